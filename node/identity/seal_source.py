@@ -19,15 +19,20 @@ from keycluster.node.config import SealConfig, SealKind
 from keycluster.node.identity.sealing import (
     PASSPHRASE_BYTES_MAX,
     PENDING_NAME,
+    SEALED_NAME,
     Seal,
     SealError,
     create_key_file,
     new_passphrase_seal,
+    open_bytes,
     open_key_file,
     open_passphrase_seal,
+    read_sealed,
 )
 
 OTHERS_MODE: Final = 0o077
+RESEALED_NAME: Final = "node.resealed"
+"""What `node.sealed` has, under a new seal. It is there only while the seal is changed (seal_change.py)."""
 
 
 class Sealed(Protocol):
@@ -56,9 +61,41 @@ def new_seal(config: Sealed, *, disk: Disk, entropy: Entropy) -> Seal:
 
 def open_seal(config: Sealed, *, disk: Disk) -> Seal:
     """The seal of an existing node. Blocking: waits until a passphrase is entered. Raises `SealError`."""
+    passphrase = read_passphrase(config.seal) if config.seal.kind is SealKind.PASSPHRASE else b""
+    settle_change(config, passphrase, disk=disk)
+    return seal_of(config, passphrase, disk=disk)
+
+
+def seal_of(config: Sealed, passphrase: bytes, *, disk: Disk, name: str = SEALED_NAME) -> Seal:
+    """The configured seal for the sealed file `name`. A key file needs no passphrase. Raises `SealError`."""
     if config.seal.kind is SealKind.PASSPHRASE:
-        return open_passphrase_seal(read_passphrase(config.seal), data=config.data, disk=disk)
+        return open_passphrase_seal(passphrase, data=config.data, disk=disk, name=name)
     return open_key_file(_key_file(config.seal), data=config.data, disk=disk)
+
+
+def opens(config: Sealed, passphrase: bytes, *, disk: Disk, name: str = SEALED_NAME) -> bool:
+    """Whether the configured seal opens the sealed file `name`."""
+    try:
+        open_bytes(read_sealed(config.data, disk, name), seal_of(config, passphrase, disk=disk, name=name))
+    except SealError:
+        return False
+    return True
+
+
+def settle_change(config: Sealed, passphrase: bytes, *, disk: Disk) -> bool:
+    """After a change of the seal was cut off, keeps the file that the configured seal opens. True if it is the new one.
+
+    The other file must go: it would keep domain keys that the node erases later. A wrong seal changes nothing.
+    """
+    resealed = config.data / RESEALED_NAME
+    if not disk.size(resealed):
+        return False
+    if opens(config, passphrase, disk=disk, name=RESEALED_NAME):
+        disk.rename(resealed, config.data / SEALED_NAME)
+        return True
+    if opens(config, passphrase, disk=disk):
+        disk.remove(resealed)
+    return False
 
 
 def seal_warning(config: Sealed) -> str | None:
@@ -90,18 +127,23 @@ def read_passphrase(seal: SealConfig, *, confirm: bool = False) -> bytes:
         return _from_descriptor(seal.descriptor)
     if seal.path is not None:
         return _from_pipe(seal.path)
+    return ask_passphrase(confirm=confirm)
+
+
+def ask_passphrase(prompt: str = "Passphrase of this node's seal: ", *, confirm: bool = False) -> bytes:
+    """A passphrase from the terminal, or the next line of standard input. Raises `SealError`."""
     if sys.stdin is None:
         raise SealError("no passphrase: standard input is closed")
     if sys.stdin.isatty():
         try:
-            return _from_terminal(confirm=confirm)
+            return _from_terminal(prompt, confirm=confirm)
         except EOFError:
             raise SealError("no passphrase was given") from None
     return _from_descriptor(sys.stdin.fileno())
 
 
-def _from_terminal(*, confirm: bool) -> bytes:
-    passphrase = getpass.getpass("Passphrase of this node's seal: ")
+def _from_terminal(prompt: str, *, confirm: bool) -> bytes:
+    passphrase = getpass.getpass(prompt)
     if confirm and getpass.getpass("Once more: ") != passphrase:
         raise SealError("the two passphrases differ")
     return _checked(passphrase.encode())

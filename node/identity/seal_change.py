@@ -1,0 +1,107 @@
+"""Puts a stopped node's secrets under another seal.
+
+The configuration names the seal, so two files have to change, and no rename does both. The steps, each durable:
+
+1. The new key file is made, if that is the seal.
+2. `node.resealed` gets the secrets under the new seal.
+3. The configuration names the new seal. From one passphrase to another it may stay as it is.
+4. `node.resealed` takes the place of `node.sealed`.
+
+After a power cut the configured seal opens one of the two files, and whoever opens the node next keeps that one
+(`settle_change`).
+"""
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from keycluster.cluster.environment import Disk, Entropy
+from keycluster.cluster.text import read_text
+from keycluster.cluster.versions import encode
+from keycluster.node.config import ConfigError, NodeConfig, SealConfig, SealKind, parse_config, toml_line
+from keycluster.node.identity.seal_source import RESEALED_NAME, new_seal, opens, seal_of, settle_change
+from keycluster.node.identity.sealing import (
+    SEALED_NAME,
+    SealError,
+    new_passphrase_seal,
+    open_secrets,
+    refuse_inside,
+    seal_bytes,
+)
+
+_SEAL_TABLE: Final = re.compile(r"^([ \t]*\[[ \t]*seal[ \t]*\].*\n)((?:(?![ \t]*\[).*\n)*)", re.MULTILINE)
+_SETTING: Final = re.compile(r"^[ \t]*[^#\s].*\n", re.MULTILINE)
+
+
+def change_seal(
+    config: NodeConfig,
+    wanted: SealConfig,
+    *,
+    config_file: Path,
+    ask_old: Callable[[], bytes],
+    ask_new: Callable[[], bytes],
+    disk: Disk,
+    entropy: Entropy,
+) -> bool:
+    """Seals the node as `wanted`. False if it had this seal already. Blocking. Raises `SealError` and `OSError`.
+
+    The caller has locked the data folder. `ask_old` and `ask_new` give passphrases, where a seal is one.
+    """
+    changed = replace(config, seal=wanted)
+    if wanted.kind is SealKind.KEY_FILE and wanted.path is not None:
+        refuse_inside(wanted.path, config.data)
+    new_text = None if changed == config else _text_of(changed, config_file, disk)
+
+    old_passphrase = ask_old() if config.seal.kind is SealKind.PASSPHRASE else b""
+    if settle_change(config, old_passphrase, disk=disk) and changed == config:
+        return True
+    try:
+        old = seal_of(config, old_passphrase, disk=disk)
+        secrets = open_secrets(old, region=config.region, node=config.node, data=config.data, disk=disk)
+    except SealError:
+        # An earlier call may have come so far that only the new passphrase opens.
+        if changed == config and wanted.kind is SealKind.PASSPHRASE and not opens(config, old_passphrase, disk=disk):
+            with suppress(SealError):
+                new_passphrase = ask_new()
+                is_finished_now = settle_change(config, new_passphrase, disk=disk)
+                if opens(config, new_passphrase, disk=disk):
+                    return is_finished_now
+        raise
+
+    if wanted.kind is SealKind.PASSPHRASE:
+        new_passphrase = ask_new()
+        if new_passphrase == old_passphrase:
+            raise SealError("the new passphrase is the one that the node has")
+        new = new_passphrase_seal(new_passphrase, entropy=entropy)
+    elif changed == config:
+        return False
+    else:
+        new = new_seal(changed, disk=disk, entropy=entropy)
+        if new == old:
+            raise SealError(f"{wanted.path} has the same key as the old seal: name a file that isn't there yet")
+
+    # Written in place, because a temporary file would outlive a power cut unnoticed. A torn one opens with no seal.
+    disk.append(config.data / RESEALED_NAME, 0, seal_bytes(encode(secrets), new, entropy=entropy))
+    if new_text is not None:
+        try:
+            disk.replace(config_file.resolve(), new_text)
+        except OSError as error:
+            raise SealError(f"{config_file} has to name the new seal, and can't be written: {error.strerror}") from None
+    disk.rename(config.data / RESEALED_NAME, config.data / SEALED_NAME)
+    return True
+
+
+def _text_of(changed: NodeConfig, file: Path, disk: Disk) -> bytes:
+    """The file with other settings in `[seal]`. All other lines stay as the operator wrote them."""
+    settings = toml_line("kind", changed.seal.kind.value)
+    if changed.seal.path is not None:
+        settings += toml_line("path", str(changed.seal.path))
+    with suppress(ConfigError, ValueError):
+        text = read_text(disk.read(file) or b"").removesuffix("\n") + "\n"
+        content = _SEAL_TABLE.sub(lambda found: found[1] + settings + _SETTING.sub("", found[2]), text).encode()
+        if parse_config(content, folder=file.absolute().parent) == changed:
+            return content
+    raise SealError(f"{file}: the new seal can't be written into it; give it a table [seal] with one setting a line")
