@@ -40,7 +40,7 @@ lint: $(INSTALLED)
 	$(BIN)/mypy -p keycluster -p tools
 	$(BIN)/lint-imports
 
-# Generates request and response types, client methods, docs/operations.md and docs/configuration.md. Run it after a
+# Generates request and response types, client methods, docs/api.md and docs/configuration.md. Run it after a
 # change to cluster/schema/operations.py or to a node's settings, or a new version of botocore.
 api: $(INSTALLED)
 	$(BIN)/python -m tools.describe_api

@@ -5,6 +5,6 @@ kms_api.txt        the facts of that model: operations, types and their constrai
 generate.py        kms_api.txt and the catalogue of operations -> the three files below
 wire_types.py      cluster/wire/operations.py: requests and responses
 client_methods.py  client/operations.py: one method per operation
-docs_page.py       docs/operations.md: what is served, and what is not
+docs_page.py       docs/api.md: what is served, and what is not
 api.py             the model as these modules see it, and the text form of kms_api.txt
 """

@@ -1,4 +1,4 @@
-"""Writes docs/operations.md: which operations a region serves, and which of AWS's it doesn't."""
+"""Writes docs/api.md: which operations a region serves, and which of AWS's it doesn't."""
 
 import textwrap
 from collections import Counter

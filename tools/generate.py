@@ -42,7 +42,7 @@ def generate() -> dict[str, str]:
         files[f"cluster/wire/{service}.py"] = write_wire_types(apis[service], names[service], service)
         files[f"client/{service}.py"] = write_service_methods(apis[service], operations[service], service)
     return {path: _formatted(source) for path, source in files.items()} | {
-        "docs/operations.md": write_docs_page(kms, list(OPERATIONS.values())),
+        "docs/api.md": write_docs_page(kms, list(OPERATIONS.values())),
         "docs/configuration.md": write_settings_page(),
         "docs/monitoring.md": with_metrics((ROOT / "docs/monitoring.md").read_text()),
     }
