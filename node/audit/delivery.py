@@ -197,15 +197,15 @@ class Delivery:
 
     async def _look(self) -> list[Segment]:
         """All segments that are left, in order. Brings the facts for `status` up to date."""
-        segments, self._spooled_bytes, self._begins = await self._disk.run(self._survey)
+        segments, self._begins = await self._disk.run(self._survey)
+        self._spooled_bytes = sum(self._spool.room.taken_by(segment_name(*segment)) for segment in segments)
         return segments
 
-    def _survey(self) -> tuple[list[Segment], int, dict[Segment, int]]:
+    def _survey(self) -> tuple[list[Segment], dict[Segment, int]]:
         names = self._disk.list(self._folder)
         segments = sorted(segment for segment in map(parse_segment_name, names) if segment is not None)
-        size = sum(self._disk.size(self._folder / segment_name(*segment)) for segment in segments)
         first = {incarnation: (incarnation, number) for incarnation, number in reversed(segments)}
-        return segments, size, {place: self._begins.get(place) or self._begin_of(place) for place in first.values()}
+        return segments, {place: self._begins.get(place) or self._begin_of(place) for place in first.values()}
 
     def _begin_of(self, segment: Segment) -> int:
         """The time of its first record; 0 if that isn't known."""

@@ -49,6 +49,11 @@ class SpoolRoom:
         if self.total > self._account_max:
             self.is_tight = True
 
+    def taken_by(self, segment: str) -> int:
+        """The bytes of its records. Its file is longer: it ends with zeros for later ones."""
+        held = self._segments.get(segment)
+        return 0 if held is None else held.total()
+
     def give_back(self, segment: str) -> None:
         """All records of the segment are delivered."""
         for account, size in self._segments.pop(segment, {}).items():

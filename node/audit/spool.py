@@ -146,7 +146,16 @@ class Spool:
         self._disk.make_folder(self._folder)
         for name in self._disk.list(self._folder):
             if parse_segment_name(name) is not None:
-                self.room.take(name, EARLIER, self._disk.size(self._folder / name))
+                self.room.take(name, EARLIER, self._written_to(self._folder / name))
+
+    def _written_to(self, segment: Path) -> int:
+        """Its size without the zeros at its end."""
+        size = self._disk.size(segment)
+        tail = max(0, size - AHEAD_BYTES_MAX)
+        try:
+            return tail + len(self._disk.read_at(segment, tail, size - tail).rstrip(b"\0"))
+        except OSError:  # The delivery names a file that can't be read.
+            return size
 
     async def _bring(self, batch: _Batch) -> None:
         """Writes a batch, however often that takes."""

@@ -234,7 +234,9 @@ async def test_outage_delays_delivery_and_nothing_else(
         status = life.delivery.status()
         assert status.trouble == f"s3://trail takes no audit records: it {outage}"
         assert status.oldest == MADE_AT + 1
-        assert status.spooled_bytes == sum(disk.size(SPOOL / name) for name in spooled(disk)) > 50_000
+        written = sum(len(disk.read(SPOOL / name).rstrip(b"\0")) for name in spooled(disk))
+        assert 0.8 * written < status.spooled_bytes <= written  # Frames have a few bytes of their own.
+        assert written > 20_000
         store.outage = None
         await trio.sleep(RETRY_LONGEST_S + 30 + 0.5 * len(spooled(disk)) + EVERY_S)
     assert [(one["log_level"], one["event"]) for one in logs] == [

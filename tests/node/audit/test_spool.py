@@ -60,6 +60,14 @@ async def test_answers_that_wait_share_a_write(nursery: trio.Nursery, autojump_c
     assert set(on_disk(disk)) >= set(kept) == set(range(1, 65))
 
 
+async def test_zeros_that_an_earlier_life_left_are_no_records(nursery: trio.Nursery, autojump_clock: Any) -> None:
+    disk, name, records = CrashDisk(1), segment_name("a", 1), frame(range(1, 9))
+    disk.put(FOLDER / name, records + bytes(50_000))
+    spool = Spool(FOLDER, incarnation="b", disk=disk)
+    await nursery.start(spool.run)
+    assert 0.9 * len(records) < spool.room.taken_by(name) <= len(records)
+
+
 async def test_most_writes_leave_the_length_of_the_file(nursery: trio.Nursery, autojump_clock: Any) -> None:
     """They go to where zeros were, since syncing a longer file takes longer. Crashes lose no record by that."""
     disk = CrashDisk(1)
