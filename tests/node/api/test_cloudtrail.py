@@ -18,8 +18,8 @@ from keycluster.cluster.schema.records import (
 from keycluster.cluster.types import SECOND, LogIndex
 from keycluster.node.audit.cloudtrail import Writer, render
 from tests.context_on_memory import ACCOUNT, NOW, OTHER_ACCOUNT, REGION
+from tests.node.api.aws_clients import connected, real_time, served
 from tests.node.api.region import ACCESS_KEY, SECRET, Region
-from tests.node.api.test_aws import connected, real_time, served
 
 
 def cloudtrail(url: str, secret: str = SECRET) -> Any:

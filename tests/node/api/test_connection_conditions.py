@@ -10,8 +10,8 @@ from keycluster.cluster.schema.records import ONLY_ROW, RegionRecord, Table
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire.frames import decode_failure
 from tests.context_on_memory import ACCOUNT, NOW, REGION
+from tests.node.api.aws_clients import connected
 from tests.node.api.region import MemoryStream, Region
-from tests.node.api.test_aws import connected
 from tests.policy_region import allow, policy
 
 ROOT = f"arn:aws:iam::{ACCOUNT}:root"

@@ -17,8 +17,8 @@ from keycluster.node.api.fair_scheduler import FairScheduler
 from keycluster.node.api.limits import DEFAULT_LIMITS
 from keycluster.node.system.suspension import SUSPENDED_NS_MAX
 from tests.context_on_memory import NOW
+from tests.node.api.aws_clients import connected, http, sign
 from tests.node.api.region import Region
-from tests.node.api.test_aws import connected, http, sign
 
 T = TypeVar("T")
 READ_AT = RunningTime(100 * SECOND)

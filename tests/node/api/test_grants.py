@@ -12,8 +12,8 @@ from keycluster.cluster.schema.records import ONLY_ROW, Table, load_region
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.audit.cloudtrail import FIRST_LINK, Writer, render
 from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
+from tests.node.api.aws_clients import boto, real_time, served
 from tests.node.api.region import Region
-from tests.node.api.test_aws import boto, real_time, served
 
 ROOT, OTHER = (f"arn:aws:iam::{account}:root" for account in (ACCOUNT, OTHER_ACCOUNT))
 

@@ -33,10 +33,10 @@ from keycluster.node.identity.session_token import session_token
 from keycluster.node.operations.handlers import request_type
 from keycluster.node.operations.invocation import Invocation
 from tests.context_on_memory import ACCOUNT, REGION
+from tests.node.api.aws_clients import connected, http, real_time, served
 from tests.node.api.botocore_query import form_of
 from tests.node.api.botocore_signing import sign_at
 from tests.node.api.region import ACCESS_KEY, SECRET, Region
-from tests.node.api.test_aws import connected, http, real_time, served
 
 ROOT = f"arn:aws:iam::{ACCOUNT}:root"
 ROLE = f"arn:aws:iam::{ACCOUNT}:role/pod"

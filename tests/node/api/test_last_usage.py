@@ -20,8 +20,8 @@ from keycluster.node.audit.use_reports import UseReports
 from keycluster.node.system.environment import real_environment
 from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.context_on_memory import REGION
+from tests.node.api.aws_clients import boto, real_time, served
 from tests.node.api.region import Region
-from tests.node.api.test_aws import boto, real_time, served
 from tests.node.region_in_process import ACCESS_KEY, RegionInProcess, region_in_process
 
 

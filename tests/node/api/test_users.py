@@ -31,8 +31,8 @@ from keycluster.node.api.withdrawals import Withdrawals
 from keycluster.node.identity.session_token import session_token
 from tests.context_on_memory import ACCOUNT, NOW, REGION, ContextOnMemory
 from tests.identity_machine import MAY_TAKE_ROLES, trust_policy, web_trust_policy
+from tests.node.api.aws_clients import served
 from tests.node.api.region import Region
-from tests.node.api.test_aws import served
 from tests.token_issuer import AUDIENCE, SUBJECT, URL, TokenIssuer
 
 USER, ROLE = "AIDA" + "A" * 17, "AROA" + "A" * 17
