@@ -40,13 +40,13 @@ class Machines:
             f'[peer]\nlisten = "{peer}"\n[native]\nlisten = "{native}"{limit}\n[aws]\nlisten = "{aws}"{limit}\n'
         )
 
-    def run(self, *words: str, given: bytes = b"", status: int = 0) -> str:
+    def run(self, *words: str, given: bytes = b"", status: int = 0, seconds_max: float = WAIT_S_MAX) -> str:
         """A command to its end; what it prints, or complains of where it has to fail."""
         done = subprocess.run(
             [sys.executable, "-m", "keycluster", *words],
             input=given,
             capture_output=True,
-            timeout=WAIT_S_MAX,
+            timeout=seconds_max,
             check=False,
             cwd=self.folder,
             env={**os.environ, "KEYCLUSTER_ENDPOINTS": str(self.endpoints)},
