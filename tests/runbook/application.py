@@ -1,0 +1,40 @@
+"""Run at the desk: `application.py ENDPOINTS COUNT` makes so many more keys, and a ciphertext under each.
+
+Without a count it prints how many of all ciphertexts so far open.
+"""
+
+import json
+import sys
+from pathlib import Path
+
+import trio
+
+from keycluster import KeyClient
+
+CALLERS = 20
+KEPT = Path("ciphertexts.json")
+
+
+async def main(endpoints: str, count: int, sealed: dict[str, str]) -> None:
+    to_make, to_open, opened = iter(range(count)), iter(list(sealed.items())), []
+
+    async def make() -> None:
+        for _ in to_make:
+            arn = (await client.create_key()).key_metadata.arn
+            sealed[arn] = (await client.encrypt(key_id=arn, plaintext=arn.encode())).ciphertext_blob.hex()
+
+    async def decrypt() -> None:
+        for arn, blob in to_open:
+            answer = await client.decrypt(ciphertext_blob=bytes.fromhex(blob))
+            opened.append((answer.key_id, answer.plaintext) == (arn, arn.encode()))
+
+    async with KeyClient.from_endpoints(endpoints, timeout=60) as client, trio.open_nursery() as nursery:
+        for _ in range(CALLERS):
+            nursery.start_soon(make if count else decrypt)
+    print(sum(opened))
+
+
+if __name__ == "__main__":
+    kept = json.loads(KEPT.read_text()) if KEPT.exists() else {}
+    trio.run(main, sys.argv[1], int(sys.argv[2]) if sys.argv[2:] else 0, kept)
+    KEPT.write_text(json.dumps(kept))

@@ -1,0 +1,179 @@
+"""docs/operations.md, followed to the letter. With `-s` it prints the commands and their output.
+
+The tests share a region. Each but the last leaves it with three voters, and each can be run alone.
+"""
+
+import re
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.full import FULL
+from tests.runbook.machine import Machine, lacking
+from tests.runbook.reader import TRAIL, Reader, node_of, section, until
+from tests.runbook.wheels import build_release
+
+pytestmark = [pytest.mark.skipif(not FULL, reason="some minutes: KEYCLUSTER_TESTS=full"), pytest.mark.timeout(600)]
+KEYS = 1_000
+ACCOUNT = "123456789012"
+
+
+@pytest.fixture(scope="module")
+def reader(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Reader]:
+    if need := lacking():
+        pytest.skip(f"machines need {need}")
+    made = Reader(tmp_path_factory.mktemp("runbook"))
+    try:
+        made.install()
+        made.make_keys(KEYS)
+        yield made
+    finally:
+        made.end()
+
+
+def asked(machine: Machine, path: str) -> str:
+    return machine.run(f"curl --silent http://127.0.0.1:7900{path}")
+
+
+def has_ended(machine: Machine) -> bool:
+    return "inactive" in machine.run("systemctl is-active keycluster")
+
+
+def test_install(reader: Reader) -> None:
+    """The application can use the keys, and the other team sees none."""
+    reader.check_ciphertexts("billing.json")
+    assert "arn:" in reader.desk.run("keycluster key list --json")
+    assert "arn:" not in reader.desk.run("keycluster key list --json --endpoints payments.json")
+
+
+def test_restore(reader: Reader) -> None:
+    """All machines are destroyed. Every ciphertext opens on new ones, and what was withdrawn stays so."""
+    desk, hosts = reader.desk, {room: machine.host for room, machine in reader.rooms.items()}
+    key, withdrawn = desk.run("keycluster key create").strip(), reader.access_key_id("payments.json")
+    desk.run("cp region.json before.json")
+    with section("Back up") as step:
+        assert "is whole" in step(desk)
+    desk.run(f"keycluster access-key deactivate {withdrawn}; keycluster key disable {key}")
+    until(lambda: key in reader.recorded("DisableKey") and withdrawn in reader.recorded("DeactivateAccessKey"))
+    reader.lose("abc")
+
+    first = reader.prepare("a", hosts["a"])
+    shutil.copy(desk.file("region.backup"), first.file("."))
+    with section("Restore") as step:
+        [since] = re.findall(r"changed after (\S+ \d\d:\d\d)", step(first, reader.shares))
+        reader.fetch_endpoints(first)
+        assert reader.is_refused("before.json")
+        desk.run("keycluster access-key create --account 210987654321 --save other.json")
+        assert not reader.is_refused("other.json")
+        found = step(desk, TRAIL=TRAIL, SINCE=since.replace(" ", "T"))
+        assert key in found
+        assert withdrawn in found
+        step(desk, WITHDRAWN=withdrawn, KEY=key)
+    for room in "bc":
+        reader.join(room, hosts[room])
+    reader.check_ciphertexts("billing.json")
+    assert reader.is_refused("payments.json")
+    assert "Disabled" in desk.run(f"keycluster key describe {key}")
+    until(lambda: '"RestoreRegion"' in reader.recorded("RestoreRegion"))
+
+
+def test_upgrade(reader: Reader) -> None:
+    """Each node runs the new package. tests/region/test_upgrade.py has releases that differ, and load."""
+    build_release(reader.wheels, ".post1")
+    for machine in reader.rooms.values():
+        with section("Upgrade") as step:
+            step(machine)
+            assert re.search(rf"{node_of(machine)} .*\d +serves", step(reader.desk))
+        assert '.post1"' in asked(machine, "/metrics")
+    reader.check_ciphertexts()
+
+
+def test_disk_full(reader: Reader) -> None:
+    machine = reader.rooms["b"]
+    used_mib = shutil.disk_usage(machine.file("/var/lib")).used >> 20
+    machine.run(f"mount -o remount,size={used_mib + 32}M /var/lib")
+
+    def is_noticed() -> bool:
+        reader.check_ciphertexts()  # A node looks at its disk when it has calls to record. The others answer them.
+        return "is full" in asked(machine, "/ready")
+
+    until(is_noticed)
+    with section("Disk full") as step:
+        assert "is full" in step(machine)
+        machine.run("mount -o remount,size=4G /var/lib")
+        step(machine)
+    reader.until_serves(machine)
+
+
+def test_clock_off(reader: Reader) -> None:
+    machine = reader.rooms["c"]
+    [packages] = machine.file("/opt/keycluster/lib").glob("*/site-packages")
+    shutil.copy(Path(__file__).parent / "wrong_clock.py", packages)
+    machine.run("cd /opt/keycluster/lib/*/site-packages; chmod 644 wrong_clock.py; echo import wrong_clock > clock.pth")
+    machine.run("systemctl restart keycluster; echo 120 > /run/clock-offset")
+    until(lambda: "clock is off" in str(reader.status()[node_of(machine)]["warnings"]))
+    with section("Clock off") as step:
+        assert re.search(r"clock is off by \+1\d\d s .* does not serve", step(reader.desk))
+        step(machine)
+        reader.until_serves(machine)
+        step(reader.desk)
+
+
+def test_seal_changed(reader: Reader) -> None:
+    """The node serves without its old key files."""
+    machine, passphrase = reader.rooms["c"], "correct horse battery staple"
+    with section("Change a seal") as step:
+        step(machine)
+        reader.until_serves(machine)
+        step(machine, [("New passphrase: ", passphrase), ("Once more: ", passphrase)])
+        machine.run("rm /etc/keycluster/*.key")
+        step(machine, [("Passphrase: ", passphrase)])
+    reader.until_serves(machine)
+
+
+def test_replace_a_machine(reader: Reader) -> None:
+    old = reader.rooms["c"]
+    reader.join("c")
+    with section("Replace a machine") as step:
+        step(reader.desk, NODE=node_of(old))
+    until(lambda: has_ended(old))
+    assert set(reader.status()) == set(map(node_of, reader.rooms.values()))
+
+
+def test_majority_lost(reader: Reader) -> None:
+    """Keys that were acknowledged just before are there."""
+    reader.make_keys(20)
+    reader.lose("bc")
+    with section("Majority lost") as step:
+        assert "known missing  nothing" in step(reader.rooms["a"], [("Type yes: ", "yes")])
+    reader.check_ciphertexts()
+    for room in "bc":
+        reader.join(room)
+
+
+def test_access_keys_compromised(reader: Reader) -> None:
+    desk = reader.desk
+    desk.run(f"keycluster access-key create --account {ACCOUNT} --save stolen.json; cp region.json operators.json")
+    for heading, stolen, new in (
+        ("An application's access key", "stolen.json", "new.json"),
+        ("An operator's access key", "operators.json", "region.json"),
+    ):
+        assert not reader.is_refused(stolen)
+        with section(heading) as step:
+            step(desk, STOLEN=reader.access_key_id(stolen), ACCOUNT=ACCOUNT)
+        assert reader.is_refused(stolen)
+        assert not reader.is_refused(new)
+
+
+def test_all_seals_lost(reader: Reader) -> None:
+    """Keys that no backup has are there."""
+    reader.make_keys(20)
+    machine = reader.rooms["a"]
+    reader.lose("bc")
+    machine.run("systemctl stop keycluster; rm /etc/keycluster/seal.key")
+    with section("When a seal is lost") as step:
+        step(machine, reader.shares)
+    reader.fetch_endpoints(machine)
+    reader.check_ciphertexts()
