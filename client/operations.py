@@ -75,6 +75,9 @@ _CREATE_BACKUP = reading("CreateBackup", admin.CreateBackupResponse)
 _READ_BACKUP = reading("ReadBackup", admin.ReadBackupResponse)
 _SET_RECOVERY_KEY = changing("SetRecoveryKey", admin.SetRecoveryKeyResponse)
 _CONFIRM_RESTORE = changing("ConfirmRestore", admin.ConfirmRestoreResponse)
+_ROTATE_DOMAIN_KEY = changing("RotateDomainKey", admin.RotateDomainKeyResponse)
+_RENEW_AUTHORITIES = changing("RenewAuthorities", admin.RenewAuthoritiesResponse)
+_DESCRIBE_ROTATION = reading("DescribeRotation", admin.DescribeRotationResponse)
 _REGISTER_ISSUER = changing("RegisterIssuer", admin.RegisterIssuerResponse)
 _DEREGISTER_ISSUER = changing("DeregisterIssuer", admin.DeregisterIssuerResponse)
 _REGISTER_SERVICE = changing("RegisterService", admin.RegisterServiceResponse)
@@ -695,9 +698,11 @@ class Operations(Calls):
         request = admin.IssueJoinTokenRequest(az=az, role=role)
         return await self._call(_ISSUE_JOIN_TOKEN, request, timeout)
 
-    async def remove_node(self, *, node_id: str, timeout: float | None = None) -> admin.RemoveNodeResponse:
+    async def remove_node(
+        self, *, node_id: str, stolen: bool | None = None, timeout: float | None = None
+    ) -> admin.RemoveNodeResponse:
         """Begins a node's removal. `node_status` shows when it is out."""
-        request = admin.RemoveNodeRequest(node_id=node_id)
+        request = admin.RemoveNodeRequest(node_id=node_id, stolen=stolen)
         return await self._call(_REMOVE_NODE, request, timeout)
 
     async def transfer_leadership(
@@ -785,6 +790,23 @@ class Operations(Calls):
         """Lets access keys from before a restore work again, and deletions go on a day later."""
         request = admin.ConfirmRestoreRequest()
         return await self._call(_CONFIRM_RESTORE, request, timeout)
+
+    async def rotate_domain_key(self, *, timeout: float | None = None) -> admin.RotateDomainKeyResponse:
+        """Has the region make a new domain key, and seal all its secrets under it."""
+        request = admin.RotateDomainKeyRequest()
+        return await self._call(_ROTATE_DOMAIN_KEY, request, timeout)
+
+    async def renew_authorities(
+        self, *, new_keys: bool | None = None, timeout: float | None = None
+    ) -> admin.RenewAuthoritiesResponse:
+        """Has the region extend its two certificate authorities, or give them new keys."""
+        request = admin.RenewAuthoritiesRequest(new_keys=new_keys)
+        return await self._call(_RENEW_AUTHORITIES, request, timeout)
+
+    async def describe_rotation(self, *, timeout: float | None = None) -> admin.DescribeRotationResponse:
+        """Describes the region's domain keys and authorities, and what is left to do."""
+        request = admin.DescribeRotationRequest()
+        return await self._call(_DESCRIBE_ROTATION, request, timeout)
 
     async def register_issuer(
         self, *, url: str, audiences: Sequence[str], keys: bytes, timeout: float | None = None

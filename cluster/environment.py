@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
-from typing import Final, NoReturn, Protocol, TypeVar
+from typing import Final, NoReturn, Protocol, TypeAlias, TypeVar
 
 from keycluster.cluster.types import Instant, WallTime
 
@@ -229,11 +229,27 @@ class TlsIdentity:
     private_key: bytes
     """PKCS #8, DER, unencrypted: kept in memory only."""
     chain: tuple[bytes, ...] = ()
-    """Certificates above it, DER, sent along with it. The native port sends its CA, because a joining node knows only
-    the CA's fingerprint."""
+    """Certificates above it, DER, sent along with it. They lead to the CA that the other side trusts."""
 
     def __repr__(self) -> str:
         return f"TlsIdentity(certificate of {len(self.certificate)} bytes)"
+
+
+Trusted = bytes | tuple[bytes, ...]
+"""The certificate of one CA, or those of several. DER."""
+
+Renewable: TypeAlias = T | Callable[[], T]
+"""A value, or a function that gives the present one. A server asks for each connection."""
+
+
+def present(value: Renewable[T]) -> T:
+    return value() if callable(value) else value
+
+
+def each_of(trusted: Renewable[Trusted]) -> tuple[bytes, ...]:
+    """The certificates that are trusted now."""
+    certificates = trusted() if callable(trusted) else trusted
+    return (certificates,) if isinstance(certificates, bytes) else certificates
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,7 +296,7 @@ class Network(Protocol):
     """
 
     async def dial_peer(
-        self, address: str, *, identity: TlsIdentity, peer_ca: bytes, expected_public_key: bytes
+        self, address: str, *, identity: TlsIdentity, peer_ca: Trusted, expected_public_key: bytes
     ) -> ByteStream:
         """Connects to a node's peer port. Raises `DialError`, also if the server's key isn't `expected_public_key`.
 
@@ -302,8 +318,8 @@ class Network(Protocol):
         address: str,
         handler: StreamHandler,
         *,
-        identity: TlsIdentity,
-        peer_ca: bytes,
+        identity: Renewable[TlsIdentity],
+        peer_ca: Renewable[Trusted],
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
@@ -315,11 +331,15 @@ class Network(Protocol):
         address: str,
         handler: StreamHandler,
         *,
-        identity: TlsIdentity,
+        identity: Renewable[TlsIdentity],
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
-        """Serves TLS 1.3 without client certificates. Clients log in over the stream."""
+        """Serves TLS 1.3 without client certificates. Clients log in over the stream.
+
+        A log-in is bound to the server's certificate. So the handler is called only while the identity is still the one
+        that the handshake showed.
+        """
         ...
 
     async def serve_plain(
@@ -327,7 +347,7 @@ class Network(Protocol):
         address: str,
         handler: StreamHandler,
         *,
-        identity: TlsIdentity | None = None,
+        identity: Renewable[TlsIdentity] | None = None,
         client_ca: bytes | None = None,
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,

@@ -4,7 +4,7 @@ A message is a msgpack array that begins with its tag. Several messages travel a
 
     1 to 15        Raft (`raft/messages.py`)
     16 to 63       leases and the witness table (`leases/messages.py`)
-    64 and above   commands forwarded to the leader, introductions of members, and room on disks
+    64 and above   commands forwarded to the leader, introductions of members, room on disks, and domain keys
 
 Decoding is strict. Unknown tags, wrong types, missing and surplus fields, values out of range and trailing bytes all
 raise `PeerMessageMalformed`. A length is never trusted for an allocation before its bytes are there. The frame bounds
@@ -79,7 +79,26 @@ class RoomLeft(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     free_bytes: Annotated[int, msgspec.Meta(ge=0)]
 
 
-PeerMessage: TypeAlias = ReplicaMessage | Forward | ForwardReply | Introduction | RoomLeft
+class DomainKeysAsk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=68):
+    """Asks for the generations that the sender lacks. `public_key` is a hybrid one that it never stores."""
+
+    since: ClassVar[int] = 2
+
+    held: tuple[int, ...]
+    public_key: bytes
+
+
+class DomainKeysAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=69):
+    """Generations by their numbers, wrapped to the key in the question."""
+
+    since: ClassVar[int] = 2
+
+    wraps: tuple[tuple[Annotated[int, msgspec.Meta(ge=1, lt=2**32)], bytes], ...]
+
+
+PeerMessage: TypeAlias = (
+    ReplicaMessage | Forward | ForwardReply | Introduction | RoomLeft | DomainKeysAsk | DomainKeysAnswer
+)
 
 
 class PeerMessageMalformed(ValueError):

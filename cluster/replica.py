@@ -20,7 +20,14 @@ from keycluster.cluster.cluster_time import ClockReading, ClockVerdict, ClusterC
 from keycluster.cluster.leases import LeaseHolder
 from keycluster.cluster.leases.followership import Followership
 from keycluster.cluster.leases.leadership import Leadership
-from keycluster.cluster.leases.messages import AppliedReport, LeaseAnswer, LeaseAsk, SettledNotice, Witness
+from keycluster.cluster.leases.messages import (
+    AppliedReport,
+    LeaseAnswer,
+    LeaseAsk,
+    SettledNotice,
+    Witness,
+    digests_differ,
+)
 from keycluster.cluster.marks import Mark
 from keycluster.cluster.peer_messages import ReplicaMessage
 from keycluster.cluster.raft.core import RaftCore
@@ -474,7 +481,7 @@ class Replica:
             return
         (index, digest), self._leader_digest = self._leader_digest, None
         own = self._digest_at(index)
-        if own is not None and own != digest:
+        if own is not None and digests_differ(own, digest):
             self._stop(StateDiverged(f"node {self._node}: the applied state at index {index} is not the leader's"))
 
     # Leases, as leader

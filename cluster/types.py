@@ -29,3 +29,6 @@ KeyId = NewType("KeyId", str)
 
 MILLISECOND: Final = 1_000_000
 SECOND: Final = 1_000_000_000
+
+FIRST_GENERATION = 1
+"""The number of the domain key that a region is founded with."""

@@ -16,6 +16,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Disk, Environment, FolderInUse
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.store.errors import StoreDamaged
@@ -23,6 +24,7 @@ from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.store.recovery import apply_decided, join_up
 from keycluster.cluster.store.state import StateStore
 from keycluster.node.config import NodeConfig
+from keycluster.node.identity.domain_keys import follow_state
 from keycluster.node.identity.sealing import PENDING_NAME, SEALED_NAME, NodeSecrets
 
 MARK_NAME = "unfinished"
@@ -74,6 +76,8 @@ class Stores:
     log: LogStore
     state: StateStore
     folder: Path
+    keyring: Keyring
+    """The node's only one. Both stores find their keys in it."""
 
     @property
     def outgoing(self) -> Path:
@@ -113,8 +117,9 @@ def open_stores(
         opened.callback(state.close)
         join_up(state_log, state, folder=config.data)
         apply_decided(state_log, state, apply_entry)
+        follow_state(keyring, state.view, secrets, environment.entropy)
         opened.pop_all()  # Both stay open.
-    stores = Stores(state_log, state, config.data)
+    stores = Stores(state_log, state, config.data, keyring)
     for leftover in stores.leftovers:
         environment.disk.remove(leftover)
     return stores

@@ -1,11 +1,12 @@
 """The half of a node that takes part in the region: Raft, the stores, its peers, who belongs to it, and what is due.
 
-    stores → Raft core → replica → driver, peers → proposals (`Consensus`) → membership, maintenance
+    stores → Raft core → replica → driver, peers → proposals (`Consensus`) → membership, rotation, maintenance
 
 The request server knows this half through `Consensus` alone.
 """
 
 from collections.abc import Collection, Sequence
+from functools import partial
 from pathlib import Path
 
 import structlog
@@ -14,7 +15,16 @@ import trio
 from keycluster.cluster.environment import Environment, ServeLimits
 from keycluster.cluster.leases.messages import LeaseAsk
 from keycluster.cluster.leases.successor import best_successor
-from keycluster.cluster.peer_messages import Forward, ForwardReply, Introduction, PeerMessage, ReplicaMessage, RoomLeft
+from keycluster.cluster.peer_messages import (
+    DomainKeysAnswer,
+    DomainKeysAsk,
+    Forward,
+    ForwardReply,
+    Introduction,
+    PeerMessage,
+    ReplicaMessage,
+    RoomLeft,
+)
 from keycluster.cluster.raft.config import RaftConfig
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.errors import RaftError
@@ -35,7 +45,7 @@ from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetentio
 from keycluster.node.consensus.region_room import RegionRoom
 from keycluster.node.consensus.store_work import StoreWork
 from keycluster.node.data_folder import Stores
-from keycluster.node.identity.sealing import NodeSecrets, SealedFile
+from keycluster.node.identity.sealing import SealedFile
 from keycluster.node.maintenance import Maintenance
 from keycluster.node.membership.actor import MembershipActor
 from keycluster.node.membership.address_updater import AddressUpdater
@@ -44,6 +54,10 @@ from keycluster.node.membership.forgotten import ForgottenMembers
 from keycluster.node.membership.key_registrar import KeyRegistrar
 from keycluster.node.membership.version_raiser import VersionRaiser
 from keycluster.node.release import THIS_RELEASE, Release
+from keycluster.node.rotation.certificates import CertificateKeeper
+from keycluster.node.rotation.domain_keys import DomainKeyKeeper
+from keycluster.node.rotation.exchange import DomainKeyExchange
+from keycluster.node.rotation.rotator import Rotator
 from keycluster.node.system.hardening import Hardening
 from keycluster.node.warnings import clock_warning, deletions_held_warning, swap_warning
 
@@ -63,7 +77,6 @@ class Member:
         config: NodeConfig,
         *,
         environment: Environment,
-        secrets: NodeSecrets,
         sealed_file: SealedFile,
         stores: Stores,
         hardening: Hardening,
@@ -78,10 +91,15 @@ class Member:
         self._asked_at: Instant | None = None  # When this node last asked for a lease.
         self.stores = stores
         view = stores.state.view
+        self._work = StoreWork(environment.disk, stores.folder)
+        self._certificates = CertificateKeeper(
+            config, stores=stores, sealed_file=sealed_file, environment=environment, work=self._work
+        )
+        self.secrets = self._certificates.secrets
         self.directory = Directory(
             node=config.node,
             view=view,
-            introduced=[Peer(c.node, c.identity_key, c.peer_address) for c in secrets.contacts],
+            introduced=[Peer(c.node, c.identity_key, c.peer_address) for c in sealed_file.secrets.contacts],
             may_serve=lambda: self.replica.may_serve(self._clock.now()),
         )
         self.peers = Peers(
@@ -89,8 +107,8 @@ class Member:
             region=config.region,
             network=environment.network,
             entropy=environment.entropy,
-            identity=secrets.peer_identity,
-            peer_ca=secrets.peer_ca,
+            identity=lambda: self.secrets().peer_identity,
+            peer_ca=lambda: self.secrets().peer_cas,
             listen=config.peer.listen,
             directory=self.directory,
             timing=lease_timing(config),
@@ -98,7 +116,6 @@ class Member:
             versions=release.versions,
         )
         self.replica = _make_replica(config, environment=environment, stores=stores)
-        self._work = StoreWork(environment.disk, stores.folder)
         self.driver = RaftDriver(
             replica=self.replica,
             stores=stores,
@@ -154,16 +171,45 @@ class Member:
             leader=lambda: self.replica.core.leader,
             cluster_time=self.consensus.cluster_time,
             network=environment.network,
-            secrets=secrets,
+            secrets=self.secrets,
         )
         self._region_version = self.region_version()
-        self._key_registrar = KeyRegistrar(
-            node=config.node, consensus=self.consensus, work=self._work, hybrid_key=sealed_file.hybrid_key
-        )
+        self._wire_rotation(sealed_file, environment)
         self._maintenance = Maintenance(
-            node=config.node, consensus=self.consensus, keyring=secrets.keyring(), entropy=environment.entropy
+            node=config.node, consensus=self.consensus, keyring=stores.keyring, entropy=environment.entropy
         )
         self.peers.connect_to(self)
+
+    def _wire_rotation(self, sealed_file: SealedFile, environment: Environment) -> None:
+        node, keyring, entropy = self._config.node, self.stores.keyring, environment.entropy
+        self._exchange = DomainKeyExchange(
+            keyring=keyring, view=self.consensus.view, sealed_file=sealed_file, entropy=entropy, send=self.peers.send
+        )
+        self._domain_keys = DomainKeyKeeper(
+            stores=self.stores,
+            sealed_file=sealed_file,
+            environment=environment,
+            work=self._work,
+            exchange=self._exchange,
+            peers=self._peers_with_domain_keys,
+            purge=self.driver.purge,
+        )
+        self._key_registrar = KeyRegistrar(
+            node=node,
+            consensus=self.consensus,
+            work=self._work,
+            hybrid_key=sealed_file.hybrid_key,
+            has_domain_keys=self._domain_keys.has_all,
+        )
+        self._rotator = Rotator(node=node, consensus=self.consensus, keyring=keyring, entropy=entropy)
+        for follower in (self._domain_keys, self._certificates.alarm, self._rotator.alarm):
+            self.consensus.subscribe(follower)
+
+    def _peers_with_domain_keys(self) -> list[NodeId]:
+        """Those that can be asked for them, the leader first."""
+        known = self.peers.versions()
+        peers = [peer for peer in self.peers.connected() if known[peer].newest >= DomainKeysAsk.since]
+        return sorted(peers, key=lambda peer: peer != self.replica.core.leader)
 
     def actors(self) -> list[ActorSpec]:
         """In the order in which they start."""
@@ -186,6 +232,9 @@ class Member:
             ActorSpec("forgotten members", self._forgotten.run, OnFailure.RESTART),
             ActorSpec("address updater", updater.run, OnFailure.RESTART),
             ActorSpec("hybrid key", self._key_registrar.run, OnFailure.STOP_NODE),
+            ActorSpec("domain keys", self._domain_keys.run, OnFailure.STOP_NODE),
+            ActorSpec("certificates", partial(self._certificates.run, self.consensus), OnFailure.STOP_NODE),
+            ActorSpec("rotation", self._rotator.run, OnFailure.RESTART),
             ActorSpec("maintenance", self._maintenance.run, OnFailure.RESTART),
             ActorSpec("room on the disk", self._room.run, OnFailure.STOP_NODE),
             ActorSpec("condition log", condition.run, OnFailure.RESTART),
@@ -268,6 +317,7 @@ class Member:
             "membership": self._membership.warning(),
             "version": self._versions.warning(),
             "recovery": self._forgotten.warning(),
+            "rotation": self._domain_keys.warning() or self._rotator.warning(),
         }
         return {subject: warning for subject, warning in warnings.items() if warning is not None}
 
@@ -285,6 +335,9 @@ class Member:
             self.directory.forget()
             self.peers.members_changed()
         self.consensus.state_moved(entries, outcomes, touched)
+
+    async def snapshot_received(self) -> None:
+        await self._domain_keys.prepare_snapshot()
 
     def state_replaced(self) -> None:
         self.consensus.clear()
@@ -312,6 +365,10 @@ class Member:
                 self.peers.members_changed()
             elif isinstance(message, RoomLeft):
                 self._room.be_told(sender, message)
+            elif isinstance(message, DomainKeysAsk):
+                self._exchange.answer(sender, message)
+            elif isinstance(message, DomainKeysAnswer):
+                self._exchange.take_answer(sender, message)
             else:
                 for_replica.append(message)
         if for_replica:

@@ -4,9 +4,11 @@ It knows the other half, the member, through `Consensus` alone.
 """
 
 import hashlib
+from collections.abc import Callable
 
 import trio
 
+from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import AddressReport, Environment
 from keycluster.cluster.types import SECOND
 from keycluster.node.actors import ActorSpec, OnFailure
@@ -56,18 +58,19 @@ class RequestServer:
         *,
         environment: Environment,
         clock: WatchedClock,
-        secrets: NodeSecrets,
+        secrets: Callable[[], NodeSecrets],
+        keyring: Keyring,
         consensus: Consensus,
     ) -> None:
         self._config = config
         self._network = environment.network
-        self._identity = secrets.native_identity
+        self._identity = lambda: secrets().native_identity
         incarnation = environment.entropy.random_bytes(8).hex()
         uses = KeyUses(incarnation)
         self.context = NodeContext(
             region=config.region,
             node=config.node,
-            keyring=secrets.keyring(),
+            keyring=keyring,
             entropy=environment.entropy,
             consensus=consensus,
             uses=uses,
@@ -137,7 +140,6 @@ class RequestServer:
             path=config.data / BACKUP_NAME,
             consensus=consensus,
             keyring=self.context.keyring,
-            generations=secrets.generations,
             entropy=environment.entropy,
             disk=environment.disk,
         )
@@ -152,15 +154,14 @@ class RequestServer:
             settles_seconds=max(SETTLES_SECONDS, LEASES_TO_SETTLE * config.timing.lease_ns / SECOND),
         )
         admitter = Admitter(
-            secrets=lambda: secrets, consensus=consensus, entropy=environment.entropy, timing=lease_timing(config)
+            secrets=secrets, consensus=consensus, entropy=environment.entropy, timing=lease_timing(config)
         )
-        certificate_sha256 = hashlib.sha256(secrets.native_certificate).digest()
         self.native = NativeServer(
             context=self.context,
             dispatch=dispatch,
             gate=self.gate,
             clock=clock,
-            certificate_sha256=lambda: certificate_sha256,
+            certificate_sha256=lambda: hashlib.sha256(secrets().native_certificate).digest(),
             join=admitter.admit,
             limits=server_limits(config.native.connections_max),
         )

@@ -15,13 +15,11 @@ from keycluster.cluster.environment import Environment
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.replica import StateDiverged
 from keycluster.cluster.store.errors import StoreError
-from keycluster.cluster.types import WallTime
 from keycluster.cluster.witness import RolledBack
 from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
-from keycluster.node.config import NodeConfig, node_hosts
-from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention, newest_stamp
+from keycluster.node.config import NodeConfig
+from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention
 from keycluster.node.data_folder import Stores
-from keycluster.node.identity.certificates import certified_for
 from keycluster.node.identity.sealing import NodeSecrets, Seal, SealedFile
 from keycluster.node.member import Member
 from keycluster.node.monitoring.listener import MonitoringListener
@@ -59,14 +57,10 @@ class Node:
         self._network = environment.network
         clock = WatchedClock(environment.clock)
         environment = replace(environment, clock=clock)
-        view = stores.state.view
-        now = WallTime(max(clock.wall(), newest_stamp(view)[0]))
         sealed_file = SealedFile(secrets, seal, data=config.data, disk=environment.disk, entropy=environment.entropy)
-        secrets = certified_for(*node_hosts(config), secrets, view=view, entropy=environment.entropy, now=now)
         self.member = self.member_type(
             config,
             environment=environment,
-            secrets=secrets,
             sealed_file=sealed_file,
             stores=stores,
             hardening=hardening,
@@ -74,10 +68,15 @@ class Node:
             retention=retention,
         )
         self.request_server = RequestServer(
-            config, environment=environment, clock=clock, secrets=secrets, consensus=self.member.consensus
+            config,
+            environment=environment,
+            clock=clock,
+            secrets=self.member.secrets,
+            keyring=stores.keyring,
+            consensus=self.member.consensus,
         )
         self._clock = clock
-        self._identity = secrets.native_identity
+        self._identity = lambda: self.member.secrets().native_identity
 
     async def run(self, stop: trio.Event, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serves until `stop` is set, then hands over and ends. Raises what a part raises that must not fail."""

@@ -12,7 +12,8 @@ docs/formats.md, "Purpose keys", has the test vectors.
 """
 
 import struct
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from enum import StrEnum
 from typing import NoReturn
 
@@ -25,6 +26,9 @@ GENERATION_BYTES = 32
 GENERATION_MAX = 2**32 - 1  # Every format stores a generation's number as a u32.
 PURPOSE_KEY_BYTES = 32
 HKDF_SALT = b"keycluster/domain-key/1"
+
+Generations = tuple[tuple[int, bytes], ...]
+"""Domain keys by their numbers, ascending."""
 
 
 class GenerationUnknown(Exception):
@@ -54,39 +58,71 @@ class Purpose(StrEnum):
 
 
 class Keyring:
-    """The domain key generations that an unsealed node holds, and their purpose keys. Immutable.
+    """The domain key generations that an unsealed node holds, and their purpose keys.
+
+    All parts of a node share one keyring. The event loop changes it; worker threads may read it meanwhile.
 
     Purpose keys are derived at first use and kept: there are a dozen per generation. A keyring shows no key in its
     `repr` and refuses to be pickled or copied, so that no key leaves the process by accident.
     """
 
-    __slots__ = ("_derived", "_generations", "newest", "region")
+    __slots__ = ("_held", "_pins", "newest", "region")
 
     def __init__(self, region: str, generations: Mapping[int, bytes], newest: int) -> None:
         """`generations` maps numbers to keys of 32 random bytes. `newest` is the number of the one to seal under."""
         if newest not in generations:
             raise ValueError(f"the newest generation, {newest}, is not among those given")
-        for number, key in generations.items():
-            if not 1 <= number <= GENERATION_MAX:
-                raise ValueError(f"a generation's number is 1 to {GENERATION_MAX}, not {number}")
-            if len(key) != GENERATION_BYTES:
-                raise ValueError(f"generation {number} has {len(key)} bytes instead of {GENERATION_BYTES}")
         self.region = region
         self.newest = newest
-        self._generations = dict(generations)
-        self._derived: dict[tuple[int, Purpose], bytes] = {}
+        self._held: dict[int, tuple[bytes, dict[Purpose, bytes]]] = {}  # Each key, with what was derived from it.
+        self._pins = 0
+        for number, key in generations.items():
+            self.add(number, key)
+
+    def __contains__(self, generation: int) -> bool:
+        return generation in self._held
 
     @property
     def generations(self) -> tuple[int, ...]:
         """The numbers of the generations held, ascending."""
-        return tuple(sorted(self._generations))
+        return tuple(sorted(self._held))
+
+    def export(self) -> Generations:
+        """The domain keys in the clear, to be sealed or wrapped at once."""
+        return tuple((number, self._held[number][0]) for number in self.generations)
+
+    def add(self, number: int, key: bytes) -> None:
+        """Takes one more generation. One that is held already stays as it is."""
+        if not 1 <= number <= GENERATION_MAX:
+            raise ValueError(f"a generation's number is 1 to {GENERATION_MAX}, not {number}")
+        if len(key) != GENERATION_BYTES:
+            raise ValueError(f"generation {number} has {len(key)} bytes instead of {GENERATION_BYTES}")
+        self._held.setdefault(number, (key, {}))
+
+    def drop_below(self, number: int) -> None:
+        """Forgets older generations, unless the keyring is pinned."""
+        if not self._pins:
+            self._held = {held: keys for held, keys in self._held.items() if held >= min(number, self.newest)}
+
+    @contextmanager
+    def pinned(self) -> Iterator[None]:
+        """No generation is dropped within the block. For long work on a state that may be outdated before it ends."""
+        self._pins += 1
+        try:
+            yield
+        finally:
+            self._pins -= 1
 
     def purpose_key(self, generation: int, purpose: Purpose) -> bytes:
         """The key for a purpose, 32 bytes. Raises `GenerationUnknown`."""
-        derived = self._derived.get((generation, purpose))
-        if derived is None:
-            derived = self._derived[generation, purpose] = self._derive(generation, purpose)
-        return derived
+        held = self._held.get(generation)
+        if held is None:
+            raise GenerationUnknown(generation)
+        key, derived = held
+        if purpose not in derived:
+            info = hkdf_info(self.region, generation, purpose)
+            derived[purpose] = HKDF(algorithm=SHA256(), length=PURPOSE_KEY_BYTES, salt=HKDF_SALT, info=info).derive(key)
+        return derived[purpose]
 
     def state_keys(self, generation: int) -> StateKeys:
         """The keys that authenticate the log store and the state store. Raises `GenerationUnknown`."""
@@ -96,14 +132,8 @@ class Keyring:
             set_hash=self.purpose_key(generation, Purpose.STATE_SET_HASH),
             sum_seal=self.purpose_key(generation, Purpose.STATE_SUM),
             log_mac=self.purpose_key(generation, Purpose.LOG_MAC),
+            of_generation=lambda other: self.state_keys(other) if other in self else None,
         )
-
-    def _derive(self, generation: int, purpose: Purpose) -> bytes:
-        key = self._generations.get(generation)
-        if key is None:
-            raise GenerationUnknown(generation)
-        info = hkdf_info(self.region, generation, purpose)
-        return HKDF(algorithm=SHA256(), length=PURPOSE_KEY_BYTES, salt=HKDF_SALT, info=info).derive(key)
 
     def __repr__(self) -> str:
         return f"Keyring(region={self.region!r}, generations={self.generations}, newest={self.newest})"

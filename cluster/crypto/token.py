@@ -8,8 +8,8 @@ encrypted with AES-256-GCM under a purpose key (`hierarchy.py`) and have one lay
 The owner of a secret is not stored in it, but bound to it as additional data. Opening takes the owner's fields from the
 record in which the secret was found. So a secret moved to another record, region, purpose or generation doesn't open.
 
-Nonces are random and made by the proposer. NIST SP 800-38D, 8.3 allows 2^32 seals under one key. A region has a single
-generation, so a purpose key lives as long as its region. At a million seals a day the limit is reached after 11 years.
+Nonces are random and made by the proposer. NIST SP 800-38D, 8.3 allows 2^32 seals under one key. A generation is active
+for 90 days at most, so that is 550 seals a second for each purpose.
 
 docs/formats.md, "Key token", has the layouts byte by byte and the test vectors.
 """

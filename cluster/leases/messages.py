@@ -11,7 +11,8 @@ import msgspec
 from keycluster.cluster.types import ClusterTime, LogIndex, NodeId, Term, WallTime
 
 NONCE_BYTES = 16
-DIGEST_BYTES_MAX = 64  # HMAC-SHA-256 has 32.
+DIGEST_BYTES_MAX = 64
+DIGEST_MAC_BYTES = 32
 MEMBERS_MAX = 256  # Bounds the witness table on the wire. Far more members than a Raft cluster has.
 NODE_ID_CHARACTERS_MAX = 128
 
@@ -77,3 +78,12 @@ class Witness(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 
 
 LeaseMessage = LeaseAsk | LeaseAnswer | AppliedReport | SettledNotice
+
+
+def digests_differ(one: bytes, other: bytes) -> bool:
+    """Whether two digests at one index show different states.
+
+    That can be told only under one domain key generation, which a digest names before its MAC. A state that is moving
+    to another generation has an empty digest.
+    """
+    return bool(one) and bool(other) and one != other and one[:-DIGEST_MAC_BYTES] == other[:-DIGEST_MAC_BYTES]

@@ -1,5 +1,4 @@
-"""What every command in the log is built on. The commands are in `commands.py`,
-`key_store_commands.py`, `identity_commands.py`, `grant_commands.py` and `service_commands.py`."""
+"""What every command in the log is built on. The commands are in `commands.py` and the modules `*_commands.py`."""
 
 from typing import ClassVar
 

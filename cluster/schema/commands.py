@@ -26,12 +26,13 @@ from keycluster.cluster.schema import (  # `CommandBody` has these.
     grant_commands,  # noqa: F401
     identity_commands,  # noqa: F401
     key_store_commands,  # noqa: F401
+    rotation_commands,  # noqa: F401
     service_commands,  # noqa: F401
 )
 from keycluster.cluster.schema.command_parts import Body, NewBackingKey, Part
 from keycluster.cluster.schema.identities import issuer_name
 from keycluster.cluster.schema.records import AuthorityRecord, KeyUseRecord, MemberRole, WebIdentity
-from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex, NodeId, RunningTime
+from keycluster.cluster.types import FIRST_GENERATION, AccountId, ClusterTime, KeyId, LogIndex, NodeId, RunningTime
 from keycluster.cluster.versions import FIRST, KNOWN, Since, encode, version_of
 from keycluster.cluster.wire.errors import KmsError, UnsupportedOperationException, error_of
 from keycluster.cluster.wire.shape import without_secrets
@@ -282,6 +283,7 @@ class AdmitMember(Body, frozen=True, tag=66):
 
 class BeginRemoveMember(Body, frozen=True, tag=67):
     node: NodeId
+    stolen: Annotated[bool, Since(2)] = False
 
 
 class CreateAccessKey(Body, frozen=True, tag=68):
@@ -323,6 +325,7 @@ class RegisterHybridKey(Body, frozen=True, tag=73):
 
     node: NodeId
     public_key: bytes
+    generation: Annotated[int, Since(2)] = FIRST_GENERATION  # Its sealed file has all that are in use, up to this one.
 
 
 class RecoverRegion(Body, frozen=True, tag=170):
@@ -331,6 +334,14 @@ class RecoverRegion(Body, frozen=True, tag=170):
     since: ClassVar[int] = 2
 
     node: NodeId
+
+
+class RecoverAccessKey(Body, frozen=True, tag=171):
+    """The region's own: somebody with a member's disk and seal makes an operator's access key."""
+
+    since: ClassVar[int] = 2
+
+    access_key: NewAccessKey
 
 
 class AnnouncedFile(Part, frozen=True):

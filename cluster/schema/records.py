@@ -68,6 +68,7 @@ class Table(IntEnum):
     SERVICE_ACCOUNTS = 47  # account 12
     RECOVERY_KEY = 50  # empty: there is only one row.
     FORGOTTEN = 55  # node id
+    ROTATION = 56  # empty: there is only one row. It is in `rotation.py`.
 
 
 class KeyState(StrEnum):
@@ -113,7 +114,7 @@ class MemberState(StrEnum):
 
 class GenerationState(StrEnum):
     ACTIVE = "active"  # New tokens are sealed under it. Exactly one generation is active.
-    RETIRING = "retiring"  # Only opens older tokens, until they are re-wrapped. No command sets this state.
+    RETIRING = "retiring"  # Only opens what was sealed under it. Its row is deleted when it is retired.
 
 
 class Record(Struct, frozen=True, array_like=True):
@@ -279,7 +280,7 @@ class MemberRecord(Record, frozen=True):
     wanted: MemberRole  # The role it was admitted for. A future voter starts as a learner.
     identity_key: bytes  # SubjectPublicKeyInfo, DER; empty once removed.
     wrap_key: bytes  # Receives domain keys by HPKE; empty once removed.
-    certificates: tuple[bytes, ...]  # DER, as issued at admission; empty once removed.
+    certificates: tuple[bytes, ...]  # DER: for peers and for clients, as the node last reported. Empty once removed.
     peer_address: str  # host:port at which other nodes reach it. The next two are for clients.
     native_address: str
     aws_address: str
@@ -287,6 +288,7 @@ class MemberRecord(Record, frozen=True):
     role: MemberRole | None  # Its role in Raft's newest applied membership; None if it isn't in it.
     admitted: ClusterTime
     hybrid_key: Annotated[bytes, Since(2)] = b""  # Receives domain keys made later. Empty until the node registers it.
+    is_stolen: Annotated[bool, Since(2)] = False  # Once it is out, the authorities are replaced.
 
 
 class ForgottenRecord(Record, frozen=True):
@@ -299,12 +301,20 @@ class ForgottenRecord(Record, frozen=True):
     since: ClusterTime
 
 
+class FormerAuthority(Record, frozen=True):
+    """An authority whose key was replaced. Both are X.509, DER."""
+
+    certificate: bytes
+    link: bytes  # Certifies its successor's key, for whoever still trusts this one alone.
+
+
 class AuthorityRecord(Record, frozen=True):
     """A certificate authority of the region: `peer` for connections between nodes, `client` for those of clients."""
 
     name: str
     certificate: bytes  # DER.
     private_key_sealed: bytes  # Purpose AUTHORITY, owner = the name.
+    former: Annotated[tuple[FormerAuthority, ...], Since(2)] = ()  # Those that it has replaced, the newest first.
 
     def __repr__(self) -> str:
         return f"AuthorityRecord({self.name})"
@@ -466,6 +476,12 @@ def store(state: StateWriter, table: Table, key: bytes, record: Record) -> None:
 ONLY_ROW = b""
 EMPTY_ROW = b""
 SCAN_ROWS = 256  # Rows that a scan of a small table reads at a time.
+
+
+def delete_rows(state: StateWriter, table: Table, *, prefix: bytes = b"") -> None:
+    while rows := state.scan(table, prefix=prefix, limit=SCAN_ROWS):
+        for row, _ in rows:
+            state.delete(table, row)
 
 
 def key_row(key_id: KeyId) -> bytes:

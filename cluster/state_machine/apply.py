@@ -32,7 +32,13 @@ from keycluster.cluster.raft.messages import (
     decode_membership_entry,
     decode_version,
 )
-from keycluster.cluster.schema import commands, identity_commands, key_store_commands, service_commands
+from keycluster.cluster.schema import (
+    commands,
+    identity_commands,
+    key_store_commands,
+    rotation_commands,
+    service_commands,
+)
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import (
     STAMP_BYTES,
@@ -63,6 +69,7 @@ from keycluster.cluster.state_machine import (
     apply_keys,
     apply_recovery,
     apply_region,
+    apply_rotation,
     apply_services,
     apply_sessions,
     apply_uses,
@@ -144,6 +151,8 @@ OPERATORS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     identity_commands.RegisterIssuer: apply_sessions.register_issuer,
     identity_commands.DeregisterIssuer: apply_sessions.deregister_issuer,
     service_commands.RegisterService: apply_services.register_service,
+    rotation_commands.RotateDomainKey: apply_rotation.rotate_domain_key,
+    rotation_commands.RenewAuthorities: apply_rotation.renew_authorities,
 }
 """Commands that need an operator's access key."""
 
@@ -156,6 +165,7 @@ REGIONS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     commands.UpdateMemberAddresses: apply_region.update_member_addresses,
     commands.RegisterHybridKey: apply_region.register_hybrid_key,
     commands.RecoverRegion: apply_region.recover_region,
+    commands.RecoverAccessKey: apply_region.recover_access_key,
     commands.RestoreRegion: apply_recovery.restore_region,
     commands.ForgetChanges: journal.forget_changes,
     commands.AnnounceFiles: apply_audit.announce_files,
@@ -166,6 +176,11 @@ REGIONS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     key_store_commands.ChooseKeyStorePassword: apply_key_stores.choose_key_store_password,
     key_store_commands.EndConnecting: apply_key_stores.end_connecting,
     key_store_commands.ForgetHsmKeys: apply_key_stores.forget_hsm_keys,
+    rotation_commands.ActivateDomainKey: apply_rotation.activate_domain_key,
+    rotation_commands.ResealSecrets: apply_rotation.reseal_secrets,
+    rotation_commands.RetireDomainKey: apply_rotation.retire_domain_key,
+    rotation_commands.ActivateAuthorities: apply_rotation.activate_authorities,
+    rotation_commands.NoteCertificates: apply_rotation.note_certificates,
 }
 """Commands that only the region itself may send. FoundRegion is another, handled apart because no region exists yet."""
 

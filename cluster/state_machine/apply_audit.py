@@ -66,6 +66,7 @@ def announce_files(transition: Transition, body: commands.AnnounceFiles) -> None
 def create_digest_key(transition: Transition, body: commands.CreateDigestKey) -> None:
     _check(1 <= len(body.public_key) <= PUBLIC_KEY_BYTES_MAX, "public key")
     _check(1 <= len(body.private_key_sealed) <= SEALED_BYTES_MAX, "private key")
+    transition.check_generation(body.private_key_sealed)
     if load_digest_key(transition.state) is None:
         record = DigestKeyRecord(body.public_key, body.private_key_sealed, transition.now)
         store(transition.state, Table.DIGEST_KEY, ONLY_ROW, record)

@@ -30,6 +30,7 @@ from keycluster.cluster.schema.records import (
     alias_row,
     load_key,
 )
+from keycluster.cluster.schema.rotation import change_rotation
 from keycluster.cluster.state_machine.apply_grants import leave_grants
 from keycluster.cluster.state_machine.apply_key_stores import accept_store_key, release_store_key
 from keycluster.cluster.state_machine.apply_policies import policy_fields
@@ -243,3 +244,4 @@ def complete_key_deletion(transition: Transition, body: commands.CompleteKeyDele
         release_store_key(transition, key)
     leave_grants(transition, key)
     transition.delete_key(key)
+    change_rotation(transition.state, erased_at=transition.index)

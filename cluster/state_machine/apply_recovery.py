@@ -17,16 +17,16 @@ from keycluster.cluster.schema.key_stores import ConnectionState, KeyStoreRecord
 from keycluster.cluster.schema.records import (
     ONLY_ROW,
     SCAN_ROWS,
-    GenerationRecord,
     RecoveryKeyRecord,
-    StateReader,
     StateWriter,
     Table,
     decode_record,
+    delete_rows,
     load_access_key,
     load_recovery_key,
     store,
 )
+from keycluster.cluster.schema.rotation import WRAPPED_BYTES, change_rotation, load_generations
 from keycluster.cluster.state_machine.apply_region import HYBRID_KEY_BYTES, check_first, store_first
 from keycluster.cluster.state_machine.apply_sessions import drop_session
 from keycluster.cluster.state_machine.timekeeping import held_for_a_day, held_until_confirmed
@@ -35,10 +35,9 @@ from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ConflictException, KMSInternalException, ValidationException
 
-WRAPPED_BYTES: Final = 1_168
-"""A domain key by HPKE with MLKEM768-X25519: the encapsulated key 1,120 ‖ ciphertext 32 ‖ tag 16."""
 OLD_REGIONS: Final = (
     Table.MEMBERS,
+    Table.WRAPS,
     Table.JOIN_TOKENS,
     Table.REQUESTS,
     Table.REQUEST_ORDER,
@@ -52,7 +51,7 @@ def set_recovery_key(transition: Transition, body: commands.SetRecoveryKey) -> a
     """Refused if the region has another recovery key than the proposer saw: older backups need that one's shares."""
     if len(body.public_key) != HYBRID_KEY_BYTES:
         raise ValidationException("The command's recovery key is malformed")
-    if [number for number, _ in body.wraps] != _generations(transition.state):
+    if [number for number, _ in body.wraps] != [generation.number for generation in load_generations(transition.state)]:
         raise KMSInternalException("The domain keys have changed since the request was made: try again")
     if any(len(wrapped) != WRAPPED_BYTES for _, wrapped in body.wraps):
         raise ValidationException("The command's wrapped domain keys are malformed")
@@ -72,12 +71,13 @@ def restore_region(transition: Transition, body: commands.RestoreRegion) -> None
     state = transition.state
     _end_all_sessions(transition)
     for table in OLD_REGIONS:
-        _clear(state, table)
+        delete_rows(state, table)
     _disconnect_key_stores(state)
     store_first(state, transition.now, body.member, body.access_key)
     region = replace(transition.region, operators=transition.region.operators + 1, held_before=transition.now)
     store(state, Table.REGION, ONLY_ROW, region)
     store(state, Table.CLOCK, ONLY_ROW, held_until_confirmed(transition.clock))
+    change_rotation(state, generation_due=True)  # Nobody knows where the old machines are.
 
 
 def confirm_restore(transition: Transition, body: commands.ConfirmRestore) -> admin.ConfirmRestoreResponse:
@@ -88,11 +88,6 @@ def confirm_restore(transition: Transition, body: commands.ConfirmRestore) -> ad
     return admin.ConfirmRestoreResponse()
 
 
-def _generations(state: StateReader) -> list[int]:
-    rows = state.scan(Table.GENERATIONS, limit=SCAN_ROWS)
-    return [decode_record(row, GenerationRecord).number for _, row in rows]
-
-
 def _end_all_sessions(transition: Transition) -> None:
     while ends := transition.state.scan(Table.SESSION_ENDS, limit=SCAN_ROWS):
         for row, _ in ends:
@@ -101,12 +96,6 @@ def _end_all_sessions(transition: Transition) -> None:
                 transition.state.delete(Table.SESSION_ENDS, row)
             else:
                 drop_session(transition, session)
-
-
-def _clear(state: StateWriter, table: Table) -> None:
-    while rows := state.scan(table, limit=SCAN_ROWS):
-        for row, _ in rows:
-            state.delete(table, row)
 
 
 def _disconnect_key_stores(state: StateWriter) -> None:

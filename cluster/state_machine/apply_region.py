@@ -36,6 +36,7 @@ from keycluster.cluster.schema.records import (
     access_key_row,
     authority_row,
     decode_record,
+    delete_rows,
     generation_row,
     load_access_key,
     load_clock,
@@ -47,11 +48,12 @@ from keycluster.cluster.schema.records import (
     store,
     wrap_row,
 )
+from keycluster.cluster.schema.rotation import Renewal, change_rotation, load_generations
 from keycluster.cluster.state_machine import quotas
 from keycluster.cluster.state_machine.apply_identities import drop_access_key
 from keycluster.cluster.state_machine.apply_sessions import drop_session
 from keycluster.cluster.state_machine.timekeeping import confirmed
-from keycluster.cluster.state_machine.transition import Transition
+from keycluster.cluster.state_machine.transition import DOMAIN_KEY_CHANGED, Transition
 from keycluster.cluster.types import SECOND, ClusterTime, NodeId
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire import admin
@@ -72,7 +74,7 @@ CERTIFICATES_MAX = 8
 SEALED_BYTES_MAX = 16_384
 WRAPPED_BYTES_MAX = 1024
 WRAPS_MAX = 64
-WITHOUT_WRAPS: Final = 2  # From this version on the state has no wrapped domain keys.
+WITHOUT_WRAPS: Final = 2  # From this version on no domain key in the state is wrapped by X25519 alone.
 ADDRESS_CHARACTERS_MAX = 320
 PRINCIPAL_CHARACTERS_MAX = 2048
 
@@ -116,6 +118,7 @@ def issue_join_token(transition: Transition, body: commands.IssueJoinToken) -> J
     _check(len(body.token_id) == TOKEN_ID_BYTES, "token id")
     _check(len(body.secret_sealed) <= SEALED_BYTES_MAX, "token secret")
     _check(NAME_PATTERN.fullmatch(body.az) is not None, "AZ")
+    transition.check_generation(body.secret_sealed)
     if load_join_token(transition.state, body.token_id) is not None:
         raise AlreadyExistsException("The command's join token id is taken")
     _drop_expired_tokens(transition)
@@ -153,7 +156,15 @@ def admit_member(transition: Transition, body: commands.AdmitMember) -> MemberRe
 
 
 def begin_remove_member(transition: Transition, body: commands.BeginRemoveMember) -> admin.RemoveNodeResponse:
+    """A theft may also be reported after the node has left."""
     member = load_member(transition.state, body.node)
+    if member is not None and body.stolen:
+        member = replace(member, is_stolen=True)
+        _put_member(transition.state, member)
+        delete_rows(transition.state, Table.JOIN_TOKENS)  # The thief knows their secrets.
+        if member.state is MemberState.REMOVED:
+            _shut_out(transition.state, member)
+            return admin.RemoveNodeResponse()
     if member is None or member.state is MemberState.REMOVED:
         raise NotFoundException(f"There is no node {body.node}")
     if member.state is MemberState.REMOVING:
@@ -184,6 +195,8 @@ def update_member_addresses(transition: Transition, body: commands.UpdateMemberA
 
 def register_hybrid_key(transition: Transition, body: commands.RegisterHybridKey) -> None:
     _check(len(body.public_key) == HYBRID_KEY_BYTES, "hybrid key")
+    if body.generation != transition.region.generation:  # From now on it counts as having every generation.
+        raise KMSInternalException(DOMAIN_KEY_CHANGED)
     member = load_member(transition.state, body.node)
     if member is None or member.state is MemberState.REMOVED:
         raise NotFoundException(f"There is no node {body.node}")
@@ -206,13 +219,20 @@ def recover_region(transition: Transition, body: commands.RecoverRegion) -> None
     _put_member(state, replace(survivor, wanted=MemberRole.VOTER, state=MemberState.ACTIVE))
 
 
-def create_access_key(transition: Transition, body: commands.CreateAccessKey) -> AccessKeyRecord:
+def create_access_key(
+    transition: Transition, body: commands.CreateAccessKey | commands.RecoverAccessKey
+) -> AccessKeyRecord:
     _check_access_key(body.access_key)
+    transition.check_generation(body.access_key.secret_sealed)
     if load_access_key(transition.state, body.access_key.access_key_id) is not None:
         raise AlreadyExistsException("The command's access key id is taken")
     if body.access_key.operator:
         _count_operators(transition, 1)
     return _store_access_key(transition.state, transition.now, body.access_key)
+
+
+def recover_access_key(transition: Transition, body: commands.RecoverAccessKey) -> None:
+    create_access_key(transition, body)
 
 
 def deactivate_access_key(
@@ -269,7 +289,7 @@ def raise_version(state: StateWriter, version: int) -> None:
     """From this entry on the region is in `version`.
 
     Release 0.1.0 stored the domain keys wrapped to each member, which nobody reads. They go with version 2, because
-    every copy of a disk would have them.
+    every copy of a disk would have them. Members that it removed have the domain key, so a new one is due.
 
     All nodes tell the region from now on when keys are used. The entry has no time, but the one before is seconds old.
     """
@@ -278,9 +298,10 @@ def raise_version(state: StateWriter, version: int) -> None:
         raise InvariantBroken(f"this release knows {KNOWN}, and the region's rises to {version}: install a newer one")
     uses_since = region.uses_since or (ClusterTime(0) if clock is None else clock.time)
     store(state, Table.REGION, ONLY_ROW, replace(region, version=version, uses_since=uses_since))
-    while wraps := state.scan(Table.WRAPS, limit=SCAN_ROWS):
-        for row, _ in wraps:
-            state.delete(Table.WRAPS, row)
+    if region.version < WITHOUT_WRAPS:
+        delete_rows(state, Table.WRAPS)
+        if any(member.state is MemberState.REMOVED for member in load_members(state)):
+            change_rotation(state, generation_due=True)
 
 
 def apply_membership(state: StateWriter, membership: Membership) -> None:
@@ -328,10 +349,18 @@ def _remove(state: StateWriter, member: MemberRecord) -> None:
         hybrid_key=b"",
     )
     _put_member(state, removed)
-    for _, row in state.scan(Table.GENERATIONS, limit=SCAN_ROWS):
-        wrap = wrap_row(decode_record(row, GenerationRecord).number, member.node)
+    _shut_out(state, member)
+    for generation in load_generations(state):
+        wrap = wrap_row(generation.number, member.node)
         if state.get(Table.WRAPS, wrap) is not None:
             state.delete(Table.WRAPS, wrap)
+
+
+def _shut_out(state: StateWriter, member: MemberRecord) -> None:
+    """Makes keys due that the removed member has never had."""
+    change_rotation(state, generation_due=True)
+    if member.is_stolen:
+        change_rotation(state, renewal_due=Renewal.REPLACE)
 
 
 def _store_member(

@@ -7,7 +7,7 @@ another node needs to write it: in the same entry, and so with the change or not
 from hashlib import sha256
 from typing import Final
 
-from keycluster.cluster.schema import commands
+from keycluster.cluster.schema import commands, rotation_commands
 from keycluster.cluster.schema.commands import NO_REQUEST_ID, Command
 from keycluster.cluster.schema.records import ChangeRecord, Table, store
 from keycluster.cluster.state_machine.transition import Transition
@@ -25,6 +25,10 @@ REGIONS_CHANGES: Final = (
     commands.AdmitMember,
     commands.RecoverRegion,
     commands.RestoreRegion,
+    commands.RecoverAccessKey,
+    rotation_commands.ActivateDomainKey,
+    rotation_commands.RetireDomainKey,
+    rotation_commands.ActivateAuthorities,
 )
 """What the region does by itself and is on record. The others change nothing that a caller could see, or bring to an
 end what one has asked for."""

@@ -50,10 +50,13 @@ from keycluster.cluster.schema.records import (
     shared_key_row,
 )
 from keycluster.cluster.state_machine.quotas import count_key, in_blocks
-from keycluster.cluster.types import ClusterTime, LogIndex
+from keycluster.cluster.state_machine.sealed_rows import generation_claimed
+from keycluster.cluster.types import FIRST_GENERATION, ClusterTime, LogIndex
+from keycluster.cluster.versions import FIRST
 from keycluster.cluster.wire.errors import KMSInternalException, ValidationException
 
 SEALED_BYTES_MAX: Final = 1_024
+DOMAIN_KEY_CHANGED: Final = "The domain key has changed since the request was made: try again"
 
 
 @dataclass(slots=True)
@@ -180,7 +183,7 @@ class Transition:
         """
         check_backing_key(backing)
         if generation_of(backing.token) != self.region.generation:
-            raise KMSInternalException("The domain key has changed since the request was made: try again")
+            raise KMSInternalException(DOMAIN_KEY_CHANGED)
         return BackingKey(backing.id, backing.token, self.now, rotation, self.index)
 
     def check_sealed(self, sealed: bytes, what: str) -> None:
@@ -195,7 +198,13 @@ class Transition:
         if generation == 0:
             raise ValidationException(f"The command's {what} is malformed")
         if generation != self.region.generation:
-            raise KMSInternalException("The domain key has changed since the request was made: try again")
+            raise KMSInternalException(DOMAIN_KEY_CHANGED)
+
+    def check_generation(self, sealed: bytes) -> None:
+        """As `check_sealed`, for secrets whose form `apply` leaves alone in a region that has had one generation."""
+        has_rotated = self.version > FIRST and self.region.generation > FIRST_GENERATION
+        if has_rotated and generation_claimed(sealed) != self.region.generation:
+            raise KMSInternalException(DOMAIN_KEY_CHANGED)
 
     def add_backing_key(self, key: KeyRecord, backing: NewBackingKey, rotation: RotationType) -> KeyRecord:
         if key.backing_key(backing.id) is not None:

@@ -15,9 +15,13 @@ Three constructions, all HMAC-SHA-256:
 The sum is sealed with AES-256-GCM-SIV (RFC 8452), with its index as the nonce. All replicas hold the same key and seal
 the same sum at the same index, so their ciphertexts agree. A region restored from a backup may reach the same index
 with another sum, and so repeat a nonce: GCM-SIV tolerates that, plain GCM does not.
+
+Each node moves its stores to a new domain key generation at its own pace. Meanwhile a row's MAC and its term are of the
+generation that its record names, so the sum goes on covering every row.
 """
 
 import hmac
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntEnum
 from struct import Struct
@@ -26,7 +30,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV
 
 from keycluster.cluster.invariant import require
-from keycluster.cluster.types import LogIndex, Term
+from keycluster.cluster.types import FIRST_GENERATION, LogIndex, Term
 
 FORMAT = 1
 KEY_BYTES = 32
@@ -40,6 +44,7 @@ _INDEX = Struct(">BIQ")  # use, generation, index
 _ENTRY = Struct(">BIQQB")  # use, generation, index, term, kind
 
 RECORD_HEAD_BYTES = _PREFIX.size + MAC_BYTES
+_NOT_IN_USE = "its format or key generation is not the one in use"
 
 
 class Use(IntEnum):
@@ -69,6 +74,15 @@ class StateKeys:
     set_hash: bytes = field(repr=False)
     sum_seal: bytes = field(repr=False)
     log_mac: bytes = field(repr=False)
+    of_generation: "Callable[[int], StateKeys | None]" = field(default=lambda _number: None, repr=False, compare=False)
+    """Finds the keys of another generation, if the node holds it."""
+
+    def other(self, generation: int) -> "StateKeys":
+        """Raises `NotAuthentic` if the node doesn't hold that generation."""
+        keys = self if generation == self.generation else self.of_generation(generation)
+        if keys is None:
+            raise NotAuthentic(_NOT_IN_USE)
+        return keys
 
     def __post_init__(self) -> None:
         sizes = {len(self.row_mac), len(self.set_hash), len(self.sum_seal), len(self.log_mac)}
@@ -105,6 +119,21 @@ class StateAuthentication:
         self._row_mac = _Mac(keys.row_mac)
         self._set_hash = _Mac(keys.set_hash)
         self._seal = AESGCMSIV(keys.sum_seal)
+        self._keys = keys
+        self._others: dict[int, StateAuthentication] = {}
+
+    def under(self, generation: int) -> "StateAuthentication":
+        """The same for any generation. Raises `NotAuthentic` if the node doesn't hold it, or no longer does."""
+        if generation == self.generation:
+            return self
+        keys = self._keys.other(generation)
+        if generation not in self._others:
+            self._others[generation] = StateAuthentication(keys)
+        return self._others[generation]
+
+    def of(self, record: bytes) -> "StateAuthentication":
+        """The same for the generation that a record names."""
+        return self if record[: _PREFIX.size] == self._prefix else self.under(generation_named(record))
 
     def seal_row(self, table: int, key: bytes, value: bytes) -> bytes:
         """The record stored for a row: prefix ‖ MAC(table, key, value) ‖ value."""
@@ -125,8 +154,9 @@ class StateAuthentication:
         return int.from_bytes(self._set_hash(head + key + value), "big")
 
     def set_digest(self, total: int, index: LogIndex) -> bytes:
-        """The digest that peers compare. Two digests for one `index` are equal exactly if the sums are."""
-        return self._set_hash(_INDEX.pack(Use.SET_DIGEST, self.generation, index) + total.to_bytes(32, "big"))
+        """The digest that peers compare. Two for one `index` and generation are equal exactly if the sums are."""
+        named = b"" if self.generation == FIRST_GENERATION else self.generation.to_bytes(4, "big")
+        return named + self._set_hash(_INDEX.pack(Use.SET_DIGEST, self.generation, index) + total.to_bytes(32, "big"))
 
     def seal_sum(self, total: int, index: LogIndex) -> bytes:
         bound = _INDEX.pack(Use.SET_SUM, self.generation, index)
@@ -184,7 +214,14 @@ class LogAuthentication:
         return body
 
 
+def generation_named(record: bytes) -> int:
+    """The generation that a record claims. Raises `NotAuthentic` if it is too short to be one."""
+    if len(record) < RECORD_HEAD_BYTES:
+        raise NotAuthentic(_NOT_IN_USE)
+    return int(_PREFIX.unpack_from(record)[1])
+
+
 def _record_value(record: bytes, prefix: bytes) -> bytes:
     if len(record) < RECORD_HEAD_BYTES or record[: len(prefix)] != prefix:
-        raise NotAuthentic("its format or key generation is not the one in use")
+        raise NotAuthentic(_NOT_IN_USE)
     return record[RECORD_HEAD_BYTES:]

@@ -7,8 +7,11 @@ and not against what the disk holds now.
 The record of an entry is link 32 ‖ term u64 ‖ kind u8 ‖ payload, stored by index. The meta record holds the last index
 and its link, so opening a log detects that its end was cut off.
 
-Threads: `write`, `compact` and `reset_to` run in a worker thread, one at a time. Everything else runs inline on the
-event loop.
+Under a new domain key generation the chain goes on from its last link. Older entries keep their links until they are
+compacted away, so nothing has to be rewritten.
+
+Threads: `write`, `compact`, `reset_to` and `move_to` run in worker threads, one at a time. Everything else runs inline
+on the event loop.
 """
 
 import struct
@@ -26,7 +29,13 @@ import msgspec
 from keycluster.cluster.environment import Disk
 from keycluster.cluster.invariant import InvariantBroken, require
 from keycluster.cluster.raft.messages import Entry, EntryKind, HardState, SnapshotMeta, entry_bytes
-from keycluster.cluster.store.authentication import MAC_BYTES, LogAuthentication, NotAuthentic, StateKeys
+from keycluster.cluster.store.authentication import (
+    MAC_BYTES,
+    LogAuthentication,
+    NotAuthentic,
+    StateKeys,
+    generation_named,
+)
 from keycluster.cluster.store.database import Database, Schema
 from keycluster.cluster.store.errors import StoreDamaged, store_errors
 from keycluster.cluster.types import LogIndex, NodeId, Term
@@ -58,6 +67,8 @@ class LogMeta(msgspec.Struct, frozen=True, array_like=True):
     last_link: bytes
     node: Annotated[NodeId | None, Since(2)] = None  # Whose log it is. A vote counts only for the node that gave it.
     decided_index: Annotated[LogIndex, Since(2)] = LogIndex(0)  # `LogStore.decided_index`.
+    older: Annotated[tuple[tuple[int, LogIndex], ...], Since(2)] = ()
+    """Generations before this record's own, the oldest first, each with the last index that is chained under it."""
 
 
 _decoder = msgspec.msgpack.Decoder(LogMeta)
@@ -66,15 +77,15 @@ _decoder = msgspec.msgpack.Decoder(LogMeta)
 class LogStore:
     """Implements the Raft core's `LogReader`. Use `create` or `open` to get one."""
 
-    def __init__(self, database: Database, authentication: LogAuthentication) -> None:
+    def __init__(self, database: Database, keys: StateKeys) -> None:
         """Internal: use `open`."""
         self._database = database
         self._path = database.path
-        self._authentication = authentication
+        self._keys = keys
         self._reader = database.connect_reader()
         self._reading = threading.Lock()
         self._guard = threading.Lock()  # Guards all fields below. Held only briefly: the event loop waits for it.
-        self._meta = _read_meta(database.writer, self._path, authentication)
+        self._meta, self._authentication, self._older = _read_meta(database.writer, self._path, keys)
         self._terms: array[int] = array("Q")
         self._links = bytearray()
         self._before: tuple[LogIndex, Term, array[int]] = (self._meta.base_index, self._meta.base_term, array("Q"))
@@ -110,7 +121,7 @@ class LogStore:
         database = Database.open(disk, folder / FILE_NAME, _SCHEMA, wal_pages_large=wal_pages_large)
         try:
             with store_errors(database.path):
-                store = cls(database, LogAuthentication(keys))
+                store = cls(database, keys)
                 store._load()
                 return store
         except BaseException:
@@ -126,6 +137,17 @@ class LogStore:
     def decided_index(self) -> LogIndex:
         """Up to here the log counts as committed, though no majority has it: an operator decided so. 0 if never."""
         return self._meta.decided_index
+
+    @property
+    def generations(self) -> tuple[int, ...]:
+        """The domain key generations that are needed to open the log, ascending. New entries are under the last."""
+        with self._guard:
+            return (*self._older, self._authentication.generation)
+
+    @property
+    def moved_at(self) -> LogIndex:
+        """Once the log is compacted up to here, it needs no older generation."""
+        return max((last for _, last in self._meta.older), default=LogIndex(0))
 
     @property
     def risen_at(self) -> LogIndex:
@@ -227,6 +249,7 @@ class LogStore:
                 links[-1] if links else self._link(keep),
                 old.node,
                 last if is_decided else old.decided_index,
+                old.older,
             )
             records = [
                 (entry.index, _HEAD.pack(link, entry.term, entry.kind) + entry.payload)
@@ -249,6 +272,22 @@ class LogStore:
                     self._put_meta(connection, meta)
                 with self._guard:
                     self._meta = meta
+
+    def move_to(self, generation: int) -> None:
+        """Chains further entries under a newer generation, which is in the node's sealed file. Blocking."""
+        with self._database.writing:
+            old, before = self._meta, self._authentication
+            if generation <= before.generation:
+                return
+            authentication = LogAuthentication(self._keys.other(generation))
+            meta = _without_erased(
+                msgspec.structs.replace(old, older=(*old.older, (before.generation, old.last_index)))
+            )
+            with self._database.transaction() as connection:
+                self._put_meta(connection, meta, authentication)
+            with self._guard:
+                self._older = {number: self._older.get(number, before) for number, _ in meta.older}
+                self._meta, self._authentication = meta, authentication
 
     def scrub(self) -> bool:
         """Empties the WAL, so that nothing is left in it of what was erased. Blocking. Returns whether it could."""
@@ -291,6 +330,7 @@ class LogStore:
         meta = msgspec.structs.replace(
             old, base_index=index, base_term=term, base_link=link, last_index=last[0], last_link=last[1]
         )
+        meta = _without_erased(meta)
         with self._database.transaction() as connection:
             if drop_suffix:
                 connection.execute("DELETE FROM entries")
@@ -301,6 +341,7 @@ class LogStore:
         with self._guard:
             self._meta = meta
             self._before = old.base_index, old.base_term, self._terms[:]
+            self._older = {number: self._older[number] for number, _ in meta.older}
             del self._terms[: None if drop_suffix else gone]
             del self._links[: None if drop_suffix else gone * MAC_BYTES]
             while self._tail and (drop_suffix or self._tail[0].index <= index):
@@ -369,7 +410,8 @@ class LogStore:
         return links
 
     def _next_link(self, link: bytes, entry: Entry) -> bytes:
-        return self._authentication.chain_next(
+        older = (self._older[number] for number, last in self._meta.older if entry.index <= last)
+        return next(older, self._authentication).chain_next(
             link, index=entry.index, term=entry.term, kind=entry.kind, payload=entry.payload
         )
 
@@ -377,8 +419,8 @@ class LogStore:
         at = (index - self._meta.base_index - 1) * MAC_BYTES
         return self._meta.base_link if at < 0 else bytes(self._links[at : at + MAC_BYTES])
 
-    def _put_meta(self, connection: apsw.Connection, meta: LogMeta) -> None:
-        record = self._authentication.seal_meta(encode(meta))
+    def _put_meta(self, connection: apsw.Connection, meta: LogMeta, under: LogAuthentication | None = None) -> None:
+        record = (under or self._authentication).seal_meta(encode(meta))
         connection.execute("UPDATE meta SET record = ? WHERE id = 1", (record,))
 
     def _note(self, meta: LogMeta, *, keep: LogIndex, entries: Sequence[Entry], links: list[bytes]) -> None:
@@ -420,11 +462,21 @@ def _bounded(entries: Iterator[Entry], bytes_max: int) -> Iterator[Entry]:
         yield entry
 
 
-def _read_meta(connection: apsw.Connection, path: Path, authentication: LogAuthentication) -> LogMeta:
+def _without_erased(meta: LogMeta) -> LogMeta:
+    """Leaves out the generations whose entries are all gone."""
+    return msgspec.structs.replace(meta, older=tuple(part for part in meta.older if part[1] > meta.base_index))
+
+
+def _read_meta(
+    connection: apsw.Connection, path: Path, keys: StateKeys
+) -> tuple[LogMeta, LogAuthentication, dict[int, LogAuthentication]]:
+    """The meta record's content, and what authenticates its own generation and the older ones that it names."""
     rows = connection.execute("SELECT id, record FROM meta").fetchall()
     if len(rows) != 1 or not isinstance(rows[0][1], bytes):
         raise StoreDamaged(path, "it has no meta record")
     try:
-        return _decoder.decode(authentication.open_meta(rows[0][1]))
+        authentication = LogAuthentication(keys.other(generation_named(rows[0][1])))
+        meta = _decoder.decode(authentication.open_meta(rows[0][1]))
+        return meta, authentication, {number: LogAuthentication(keys.other(number)) for number, _ in meta.older}
     except NotAuthentic as error:
         raise StoreDamaged(path, f"its meta record is not authentic: {error}") from None

@@ -10,7 +10,7 @@ that when the whole database is checked: at every start, and for a snapshot befo
 import struct
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import apsw
 import msgspec
@@ -20,6 +20,7 @@ from keycluster.cluster.store.authentication import SET_MODULUS_MASK, NotAuthent
 from keycluster.cluster.store.database import Schema, check_schema
 from keycluster.cluster.store.errors import READ_ERRORS, StoreDamaged, translated
 from keycluster.cluster.types import LogIndex, NodeId, Term
+from keycluster.cluster.versions import Since, encode
 
 SCHEMA = Schema(
     (
@@ -33,6 +34,7 @@ SCHEMA = Schema(
 _NOT_OURS = (NotAuthentic, TypeError, struct.error)
 
 _GET = "SELECT record FROM rows WHERE tab = ? AND key = ?"
+_ALL_FROM = "SELECT tab, key, record FROM rows WHERE (tab, key) >= (?, ?) ORDER BY tab, key LIMIT ?"
 _SCAN = "SELECT key, record FROM rows WHERE tab = ? AND key >= ? ORDER BY key LIMIT ?"
 _SCAN_BELOW = "SELECT key, record FROM rows WHERE tab = ? AND key >= ? AND key < ? ORDER BY key LIMIT ?"
 
@@ -46,6 +48,8 @@ class StateMeta(msgspec.Struct, frozen=True, array_like=True):
     last_leader: NodeId | None
     installed_index: LogIndex  # Index of the snapshot that the state was installed from, 0 if from none.
     sealed_sum: bytes
+    unmoved: Annotated[tuple[int, bytes] | None, Since(2)] = None
+    """Rows from this table and key on may be of an older generation than this record. None: no row is."""
 
     @property
     def snapshot(self) -> SnapshotMeta:
@@ -53,7 +57,7 @@ class StateMeta(msgspec.Struct, frozen=True, array_like=True):
         return SnapshotMeta(self.applied_index, self.applied_term, self.membership, self.last_leader)
 
 
-encode_meta = msgspec.msgpack.Encoder().encode
+encode_meta = encode
 _decoder = msgspec.msgpack.Decoder(StateMeta)
 
 
@@ -63,12 +67,27 @@ class RowReader:
     def __init__(self, connection: apsw.Connection, path: Path, authentication: StateAuthentication) -> None:
         self._cursor = connection.cursor()
         self._path = path
-        self._authentication = authentication
+        self.authentication = authentication
+        """Of the database's own generation, once `meta` was called."""
 
     def get(self, table: int, key: bytes) -> bytes | None:
         """The row's value, or None if there is no such row. Raises `StoreDamaged` or `StoreFailed`."""
         found = self._select(_GET, (table, key))
         return self._open(table, key, found[0][0]) if found else None
+
+    def term(self, table: int, key: bytes) -> int | None:
+        """The row's term in the set hash, or None if there is no such row. Raises as `get` does."""
+        found = self._select(_GET, (table, key))
+        if not found:
+            return None
+        record = found[0][0]
+        value = self._open(table, key, record)
+        return self.authentication.of(record).set_term(table, key, value)
+
+    def rows_from(self, table: int, key: bytes, *, limit: int) -> list[tuple[int, bytes, bytes]]:
+        """Table, key and value of up to `limit` rows from this one on, over all tables."""
+        found = self._select(_ALL_FROM, (table, key, limit))
+        return [(tab, row, self._open(tab, row, record)) for tab, row, record in found]
 
     def scan(
         self, table: int, *, prefix: bytes = b"", after: bytes | None = None, limit: int
@@ -91,7 +110,8 @@ class RowReader:
         if len(found) != 1 or not isinstance(found[0][1], bytes):
             raise StoreDamaged(self._path, "it has no meta record")
         try:
-            return _decoder.decode(self._authentication.open_meta(found[0][1]))
+            self.authentication = self.authentication.of(found[0][1])
+            return _decoder.decode(self.authentication.open_meta(found[0][1]))
         except NotAuthentic as error:
             raise StoreDamaged(self._path, f"its meta record is not authentic: {error}") from None
 
@@ -103,7 +123,7 @@ class RowReader:
 
     def _open(self, table: int, key: bytes, record: bytes) -> bytes:
         try:
-            return self._authentication.open_row(table, key, record)
+            return self.authentication.of(record).open_row(table, key, record)
         except _NOT_OURS as error:
             raise StoreDamaged(self._path, f"a row of table {table} is not authentic ({error})") from None
 
@@ -114,12 +134,12 @@ def verify_state(connection: apsw.Connection, path: Path, authentication: StateA
     Returns the meta record's content and the sum behind the set hash. Raises `StoreDamaged`.
     """
     check_schema(connection, path, SCHEMA)
-    meta = RowReader(connection, path, authentication).meta()
+    meta, authentication = read_meta(connection, path, authentication)
     total = 0
     for table, key, record in connection.execute("SELECT tab, key, record FROM rows"):
         try:
-            value = authentication.open_row(table, key, record)
-            total += authentication.set_term(table, key, value)
+            of_row = authentication if meta.unmoved is None else authentication.of(record)
+            total += of_row.set_term(table, key, of_row.open_row(table, key, record))
         except _NOT_OURS as error:
             raise StoreDamaged(path, f"a row of table {table} is not authentic ({error})") from None
     total &= SET_MODULUS_MASK
@@ -132,6 +152,14 @@ def verify_state(connection: apsw.Connection, path: Path, authentication: StateA
             path, f"its rows are not those of index {meta.applied_index}: some are missing, old or too many"
         )
     return meta, total
+
+
+def read_meta(
+    connection: apsw.Connection, path: Path, authentication: StateAuthentication
+) -> tuple[StateMeta, StateAuthentication]:
+    """The meta record's content, and what authenticates the generation that it is of. Raises `StoreDamaged`."""
+    rows = RowReader(connection, path, authentication)
+    return rows.meta(), rows.authentication
 
 
 def _end_of(prefix: bytes) -> bytes | None:

@@ -21,10 +21,10 @@ import msgspec
 from keycluster.cluster.environment import Disk
 from keycluster.cluster.invariant import require
 from keycluster.cluster.raft.messages import SnapshotMeta
-from keycluster.cluster.store.authentication import MAC_BYTES, StateAuthentication
+from keycluster.cluster.store.authentication import MAC_BYTES, NotAuthentic, StateAuthentication
 from keycluster.cluster.store.database import PAGE_BYTES, close_quietly, copy_database
 from keycluster.cluster.store.errors import SnapshotRefused, StoreDamaged, store_errors
-from keycluster.cluster.store.rows import RowReader, StateMeta, encode_meta, verify_state
+from keycluster.cluster.store.rows import StateMeta, encode_meta, read_meta, verify_state
 
 _MAGIC = b"kcsnap\x00\x01"
 _HEAD = Struct(">8sII")
@@ -48,7 +48,8 @@ def write_snapshot(
             target.pragma("synchronous", "OFF")
             copy_database(target, source)
             target.pragma("journal_mode", "DELETE")  # The copy is in WAL mode, but must be a single file.
-            meta = _mark_installed(target, unfinished, authentication)
+            meta, authentication = read_meta(target, unfinished, authentication)
+            _mark_installed(target, meta, authentication)
         _append_trailer(disk, unfinished, meta.snapshot, authentication)
         disk.rename(unfinished, path)
     return meta.snapshot
@@ -77,13 +78,17 @@ def verified_snapshot(
         raise SnapshotRefused(path, str(error)) from error
 
 
-def _mark_installed(target: apsw.Connection, path: Path, authentication: StateAuthentication) -> StateMeta:
+def snapshot_generation(disk: Disk, path: Path) -> int:
+    """The domain key generation that a snapshot claims, unverified. 0 if the file is too short to name one."""
+    size = disk.size(path)
+    return int(_HEAD.unpack(disk.read_at(path, size - PAGE_BYTES, _HEAD.size))[1]) if size >= PAGE_BYTES else 0
+
+
+def _mark_installed(target: apsw.Connection, meta: StateMeta, authentication: StateAuthentication) -> None:
     """Notes in the copy that a state made from it comes from a snapshot. `recovery.py` needs to know that."""
-    meta = RowReader(target, path, authentication).meta()
     meta = msgspec.structs.replace(meta, installed_index=meta.applied_index)
     record = authentication.seal_meta(encode_meta(meta))
     target.execute("UPDATE meta SET record = ? WHERE id = 1", (record,))
-    return meta
 
 
 def _append_trailer(disk: Disk, path: Path, meta: SnapshotMeta, authentication: StateAuthentication) -> None:
@@ -101,6 +106,10 @@ def _check_file(disk: Disk, path: Path, announced: SnapshotMeta, authentication:
         raise SnapshotRefused(path, f"{size} bytes are no snapshot")
     trailer = disk.read_at(path, size - PAGE_BYTES, PAGE_BYTES)
     body = trailer[:_BODY_BYTES]
+    try:
+        authentication = authentication.under(_HEAD.unpack_from(body)[1])
+    except NotAuthentic:
+        raise SnapshotRefused(path, "its MAC is under a domain key that this node doesn't hold") from None
     mac = _file_mac(disk, path, size - PAGE_BYTES, authentication)
     mac.update(body)
     if not hmac.compare_digest(mac.digest(), trailer[_BODY_BYTES:]):

@@ -9,8 +9,8 @@ large WAL *before* it writes, while the view is at the newest commit and everyth
 view's transaction and begins another at that same commit, which is now read from the database file instead of the WAL.
 What the view shows doesn't change.
 
-Threads: `apply`, `install_snapshot` and `checkpoint_if_large` run in a worker thread, one at a time. `write_snapshot`
-and `verify` may run in other threads beside them. `refresh` and the view are used inline on the event loop.
+Threads: `apply`, `install_snapshot`, `move_to` and `checkpoint_if_large` run in worker threads, and take turns.
+`write_snapshot` and `verify` may run beside them. `refresh` and the view are used inline on the event loop.
 """
 
 import threading
@@ -35,12 +35,14 @@ from keycluster.cluster.store.authentication import (
 )
 from keycluster.cluster.store.database import Database, close_quietly
 from keycluster.cluster.store.errors import StoreDamaged, store_errors, translated
-from keycluster.cluster.store.rows import SCHEMA, RowReader, StateMeta, encode_meta, verify_state
+from keycluster.cluster.store.rows import SCHEMA, RowReader, StateMeta, encode_meta, read_meta, verify_state
 from keycluster.cluster.types import LogIndex, NodeId, Term
 
 FILE_NAME = "state.db"
 COPY_LEAVES_BYTES = 1 << 30  # Free space that a snapshot leaves on the disk; less if the state itself is smaller.
 DIGESTS_KEPT = 4_096  # Digests of so many recent indexes are kept for comparison. Peers ask only about recent ones.
+MOVED_BYTES = 64 << 10  # Moved to another generation in one transaction, which the next entries have to wait for.
+MOVED_ROWS = 16  # Read at a time for that: one row may have 180 kB.
 
 T = TypeVar("T")
 
@@ -61,7 +63,6 @@ class StateView:
         """Internal: `StateStore` makes the only one."""
         self._connection = connection
         self._path = path
-        self._authentication = authentication
         self._rows = RowReader(connection, path, authentication)
         self._lock = threading.Lock()  # The worker thread calls `repin` after a checkpoint, perhaps during a read.
         self._meta: StateMeta
@@ -92,11 +93,19 @@ class StateView:
 
     @property
     def digest(self) -> bytes:
-        """HMAC(sum, index): equal on all replicas that have the same rows at this index."""
-        if self._digest is None:
-            total = self._authentication.open_sum(self._meta.sealed_sum, self._meta.applied_index)
-            self._digest = self._authentication.set_digest(total, self._meta.applied_index)
-        return self._digest
+        """HMAC(sum, index): equal on all replicas that have the same rows at this index, under one generation."""
+        with self._lock:
+            if self._digest is None:
+                authentication, meta = self._rows.authentication, self._meta
+                total = authentication.open_sum(meta.sealed_sum, meta.applied_index)
+                self._digest = _digest(authentication, meta, total, meta.applied_index)
+            return self._digest
+
+    @property
+    def generation(self) -> int:
+        """The domain key generation that authenticates all rows. 0 while they move to another one."""
+        with self._lock:
+            return self._rows.authentication.generation if self._meta.unmoved is None else 0
 
     def get(self, table: int, key: bytes) -> bytes | None:
         """The row's value, or None if there is no such row. Raises `StoreDamaged` if it isn't authentic."""
@@ -174,6 +183,19 @@ class StateTx:
             self._execute("DELETE FROM rows WHERE tab = ? AND key = ?", (table, key))
             self._touched.append((table, key))
 
+    def rewrite_from(self, start: tuple[int, bytes]) -> tuple[int, bytes] | None:
+        """Writes some rows again as they are, under this transaction's generation. Returns where to go on."""
+        written = 0
+        while written < MOVED_BYTES:
+            rows = self._rows.rows_from(*start, limit=MOVED_ROWS)
+            if not rows:
+                return None
+            for table, key, value in rows:
+                self.put(table, key, value)
+                written += len(key) + RECORD_HEAD_BYTES + len(value)
+                start = table, key + b"\0"
+        return start
+
     @contextmanager
     def savepoint(self) -> Iterator[None]:
         """Undoes all changes made inside it when an exception leaves it. The exception propagates. May be nested."""
@@ -191,10 +213,10 @@ class StateTx:
 
     def _drop_term(self, table: int, key: bytes) -> bool:
         """Subtracts the term of the present row from the sum. Returns whether there is such a row."""
-        present = self._rows.get(table, key)
-        if present is None:
+        term = self._rows.term(table, key)
+        if term is None:
             return False
-        self.total = (self.total - self._authentication.set_term(table, key, present)) & SET_MODULUS_MASK
+        self.total = (self.total - term) & SET_MODULUS_MASK
         return True
 
     def _execute(self, statement: str, values: tuple[int | bytes, ...] = ()) -> None:
@@ -218,7 +240,7 @@ class StateStore:
         self._meta = meta
         self._total = total
         self._digests: dict[LogIndex, bytes] = {}
-        self._note_digests([(meta.applied_index, authentication.set_digest(total, meta.applied_index))])
+        self._note_digests([(meta.applied_index, _digest(authentication, meta, total, meta.applied_index))])
         self.view = StateView(database.connect_reader(), self._path, authentication)
 
     @classmethod
@@ -255,6 +277,7 @@ class StateStore:
             authentication = StateAuthentication(keys)
             with store_errors(database.path):
                 meta, total = verify_state(database.writer, database.path, authentication)
+                _, authentication = read_meta(database.writer, database.path, authentication)
                 return cls(disk, database, authentication, meta, total)
         except BaseException:
             database.close()
@@ -286,11 +309,32 @@ class StateStore:
                 for entry in entries:
                     batch.apply(entry, apply_one, self._authentication)
                 meta = batch.meta(self._authentication)
-                record = self._authentication.seal_meta(encode_meta(meta))
-                connection.execute("UPDATE meta SET record = ? WHERE id = 1", (record,))
+                _put_meta(connection, meta, self._authentication)
             self._meta, self._total = meta, batch.tx.total
             self._note_digests(batch.digests)
         return Applied(meta.applied_index, tuple(batch.results), batch.tx.touched)
+
+    def move_to(self, generation: int) -> None:
+        """Moves some more rows to a generation that is in the node's sealed file. Blocking.
+
+        Repeat it until the view's `generation` is that one. No value changes. A state that has begun to move to a
+        newer generation goes on with that.
+        """
+        with self._database.writing:
+            authentication = self._authentication.under(max(generation, self._authentication.generation))
+            start = self._meta.unmoved if authentication is self._authentication else (0, b"")
+            if start is None:
+                return
+            self.checkpoint_if_large()
+            with self._database.transaction() as connection:
+                tx = StateTx(connection, self._path, authentication, self._total)
+                unmoved = tx.rewrite_from(start)
+                sealed_sum = authentication.seal_sum(tx.total, self._meta.applied_index)
+                meta = msgspec.structs.replace(self._meta, sealed_sum=sealed_sum, unmoved=unmoved)
+                _put_meta(connection, meta, authentication)
+            self._authentication, self._meta, self._total = authentication, meta, tx.total
+            if self.view.applied_index == meta.applied_index:  # Otherwise a `refresh` is about to come.
+                self.view.repin()
 
     def digest_at(self, index: LogIndex) -> bytes | None:
         """HMAC(sum, index) at a recent index. None if the index is too old or not applied yet."""
@@ -365,10 +409,11 @@ class StateStore:
             require(meta.index > self._meta.applied_index, f"snapshot {meta.index} is no news for {self._path}")
             if accept is not None:
                 accept(RowReader(source, path, self._authentication))
+            _, authentication = read_meta(source, path, self._authentication)
             self._database.replace_content(source)
-            self._meta, self._total = new, total
+            self._authentication, self._meta, self._total = authentication, new, total
             self._digests = {}
-            self._note_digests([(new.applied_index, self._authentication.set_digest(total, new.applied_index))])
+            self._note_digests([(new.applied_index, _digest(authentication, new, total, new.applied_index))])
 
     def close(self) -> None:
         """Closes the database; the view can't be read any more. Idempotent."""
@@ -407,7 +452,7 @@ class _Batch(Generic[T]):
             if entry.kind is EntryKind.MEMBERSHIP:
                 self._membership = decode_membership_entry(entry.payload).membership
             self.results.append(apply_one(self.tx, entry))
-        self.digests.append((self._index, authentication.set_digest(self.tx.total, self._index)))
+        self.digests.append((self._index, _digest(authentication, self._before, self.tx.total, self._index)))
 
     def meta(self, authentication: StateAuthentication) -> StateMeta:
         return msgspec.structs.replace(
@@ -418,6 +463,15 @@ class _Batch(Generic[T]):
             last_leader=self._last_leader,
             sealed_sum=authentication.seal_sum(self.tx.total, self._index),
         )
+
+
+def _put_meta(connection: apsw.Connection, meta: StateMeta, authentication: StateAuthentication) -> None:
+    connection.execute("UPDATE meta SET record = ? WHERE id = 1", (authentication.seal_meta(encode_meta(meta)),))
+
+
+def _digest(authentication: StateAuthentication, meta: StateMeta, total: int, index: LogIndex) -> bytes:
+    """Empty while rows move to another generation: no other node has the same mix of terms."""
+    return authentication.set_digest(total, index) if meta.unmoved is None else b""
 
 
 def read_unverified(disk: Disk, folder: Path, table: int, key: bytes) -> bytes | None:

@@ -81,6 +81,8 @@ class IssueJoinTokenResponse(Shape, frozen=True, kw_only=True):
 
 class RemoveNodeRequest(Shape, frozen=True, kw_only=True):
     node_id: NodeIdText
+    stolen: bool | None = None
+    """Whether somebody else may have its disk and seal. Then both authorities get new keys, too."""
 
 
 class RemoveNodeResponse(Shape, frozen=True, kw_only=True):
@@ -227,6 +229,56 @@ class ConfirmRestoreRequest(Shape, frozen=True, kw_only=True):
 
 class ConfirmRestoreResponse(Shape, frozen=True, kw_only=True):
     """Access keys from before the restore work again. Keys are deleted again after 24 hours."""
+
+
+class RotateDomainKeyRequest(Shape, frozen=True, kw_only=True):
+    """Asks for a new generation before its time."""
+
+
+class RotateDomainKeyResponse(Shape, frozen=True, kw_only=True):
+    """The region goes on with it by itself. DescribeRotation shows how far it is."""
+
+
+class RenewAuthoritiesRequest(Shape, frozen=True, kw_only=True):
+    new_keys: bool | None = None
+    """Whether their keys are replaced too."""
+
+
+class RenewAuthoritiesResponse(Shape, frozen=True, kw_only=True):
+    """The region goes on with it by itself. DescribeRotation shows how far it is."""
+
+
+class DescribeRotationRequest(Shape, frozen=True, kw_only=True):
+    """Asks about the region's own keys."""
+
+
+class DomainKey(Shape, frozen=True, kw_only=True):
+    generation: int
+    created: UnixSeconds
+    state: str
+    """`active` or `retiring`."""
+
+
+class Authority(Shape, frozen=True, kw_only=True):
+    name: str
+    """`peer` or `client`."""
+    fingerprint: str
+    """SHA-256 of its certificate, hexadecimal."""
+    expires: UnixSeconds
+    nodes_behind: tuple[str, ...]
+    """Members that still have a certificate of a key that was replaced."""
+
+
+class DescribeRotationResponse(Shape, frozen=True, kw_only=True):
+    domain_keys: tuple[DomainKey, ...]
+    """Ascending. The last is the active one."""
+    domain_key_due: bool
+    waits_for: tuple[str, ...]
+    """Voters that have to run once before there can be a new domain key."""
+    resealed_percent: int
+    """About how many of the secrets are under the active domain key. 100 only once all are."""
+    authorities: tuple[Authority, ...]
+    authorities_due: bool
 
 
 class ListAuditHeadsRequest(Shape, frozen=True, kw_only=True):

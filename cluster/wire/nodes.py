@@ -25,3 +25,5 @@ class RegionNode(Shape, frozen=True, kw_only=True):
 
 class ListNodesResponse(Shape, frozen=True, kw_only=True):
     nodes: tuple[RegionNode, ...]
+    authority: bytes | None = None
+    """The certificate by which clients shall know these nodes: X.509, DER."""

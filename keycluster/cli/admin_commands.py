@@ -2,17 +2,23 @@
 
 import argparse
 import sys
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from keycluster.cli.connection import region_command, with_client
 from keycluster.cli.new_credentials import NewCredentials, add_file_options, hand_over
 from keycluster.cli.output import CommandFailed, Output, when
+from keycluster.cli.rotation_commands import renewed_lines, rotated_line, until_rotated
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
     from keycluster.cluster.wire.admin import AccessKeyEntry, AccountQuota
 
 ACCESS_KEYS_PER_PAGE = 1000
+RECOVER = (
+    "Makes an operator's access key when the last one is lost. Run it on a node's own machine, as the node's user, "
+    "while that node is stopped and the rest of the region runs. The audit trail gets the event RecoverAccessKey."
+)
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -23,6 +29,11 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     token.add_argument("--role", choices=["voter", "learner"], default="voter", help="(default: voter)")
     remove = region_command(commands, "remove", "take a node out of the region for ever", _remove)
     remove.add_argument("node", metavar="NODE")
+    remove.add_argument(
+        "--stolen",
+        action="store_true",
+        help="somebody has its disk and seal: also replace both authorities, and list the access keys to replace",
+    )
     transfer = region_command(commands, "transfer", "let another voter lead", _transfer)
     transfer.add_argument("node", metavar="NODE", nargs="?", help="(default: the one whose log is the longest)")
     access_key = commands.add_parser("access-key", help="credentials for callers and operators").add_subparsers(
@@ -37,6 +48,14 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         access_key, "deactivate", "end an access key, everywhere at once", _deactivate_access_key
     )
     deactivate.add_argument("access_key_id", metavar="ID")
+    recover = access_key.add_parser("recover", help="make an operator's key without one", description=RECOVER)
+    recover.add_argument("--config", type=Path, required=True, metavar="FILE", help="of a node that is stopped")
+    recover.add_argument("--save", type=Path, required=True, metavar="FILE", help="the new endpoints file (0600)")
+    recover.add_argument(
+        "--account", metavar="DIGITS", help="whose root it is (default: the oldest operator's account)"
+    )
+    recover.add_argument("--json", action="store_true", help="print JSON")
+    recover.set_defaults(run=_recover_access_key)
     quota = region_command(commands, "quota", "show or change what an account may have", _quota)
     quota.add_argument("account", metavar="ACCOUNT", help="twelve digits")
     quota.add_argument("--keys", type=int, metavar="N", help="most keys")
@@ -67,7 +86,7 @@ def _remove(options: argparse.Namespace, output: Output) -> None:
     import trio
 
     async def act(client: "KeyClient") -> None:
-        await client.remove_node(node_id=options.node, timeout=options.timeout)
+        await client.remove_node(node_id=options.node, stolen=options.stolen or None, timeout=options.timeout)
         with trio.move_on_after(options.timeout) as scope:
             while any(m.node_id == options.node for m in (await client.node_status()).members):
                 await trio.sleep(0.1)
@@ -75,7 +94,20 @@ def _remove(options: argparse.Namespace, output: Output) -> None:
             raise CommandFailed(f"{options.node} is not out yet; the region goes on with it by itself")
 
     with_client(options, act)
-    output.result({"NodeId": options.node}, lines=[f"{options.node} is out of the region; its id is never used again"])
+    is_out = f"{options.node} is out of the region; its id is never used again"
+    if not options.stolen:
+        output.result({"NodeId": options.node}, lines=[is_out])
+        return
+    rotation = with_client(options, lambda client: until_rotated(client, options, output))
+    known = sorted((key for key in with_client(options, _access_keys) if key.active), key=lambda key: not key.operator)
+    lines = [
+        is_out,
+        rotated_line(rotation),
+        *renewed_lines(rotation),
+        "the thief may have the secrets of these access keys. Replace them, operators' first:",
+        *(f"  {key.access_key_id}  {key.account}  {_whose(key)}" for key in known),
+    ]
+    output.result({"NodeId": options.node, "Rotation": rotation, "AccessKeys": known}, lines=lines)
 
 
 def _transfer(options: argparse.Namespace, output: Output) -> None:
@@ -109,22 +141,29 @@ def _create_access_key(options: argparse.Namespace, output: Output) -> None:
     hand_over(options, output, create)
 
 
-def _list_access_keys(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> "list[AccessKeyEntry]":
-        keys: list[AccessKeyEntry] = []
-        marker, more = None, True
-        while more:
-            page = await client.list_access_keys(limit=ACCESS_KEYS_PER_PAGE, marker=marker, timeout=options.timeout)
-            keys += page.access_keys
-            marker, more = page.next_marker, page.next_marker is not None
-        return keys
+def _recover_access_key(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.cli.operator_recovery import recover_access_key
 
-    keys = with_client(options, act)
+    recover_access_key(options, output)
+
+
+async def _access_keys(client: "KeyClient") -> "list[AccessKeyEntry]":
+    keys: list[AccessKeyEntry] = []
+    marker, more = None, True
+    while more:
+        page = await client.list_access_keys(limit=ACCESS_KEYS_PER_PAGE, marker=marker)
+        keys += page.access_keys
+        marker, more = page.next_marker, page.next_marker is not None
+    return keys
+
+
+def _list_access_keys(options: argparse.Namespace, output: Output) -> None:
+    keys = with_client(options, _access_keys)
     rows = [
         [
             key.access_key_id,
             key.account,
-            "operator" if key.operator else _whose(key),
+            _whose(key),
             "active" if key.active else "withdrawn",
             when(key.created),
         ]
@@ -134,6 +173,8 @@ def _list_access_keys(options: argparse.Namespace, output: Output) -> None:
 
 
 def _whose(key: "AccessKeyEntry") -> str:
+    if key.operator:
+        return "operator"
     name = (key.principal or ":root").rpartition(":")[2]
     return "account's root" if name == "root" else name
 

@@ -1,8 +1,10 @@
-"""`keycluster endpoints update`: writes a region's present nodes into the endpoints file."""
+"""`keycluster endpoints update`: writes a region's present nodes into the endpoints file, and its authority."""
 
 import argparse
 import json
 from collections.abc import Mapping
+from hashlib import sha256
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from keycluster.cli.connection import ENDPOINTS_FILE, endpoints_file, read_region, region_command, with_client
@@ -13,7 +15,8 @@ if TYPE_CHECKING:
 
 DESCRIPTION: Final = (
     "Writes the region's present nodes into the endpoints file. A program needs one of its nodes to start, and then "
-    "learns the others from the region: so update the file before all of them have been replaced."
+    "learns the others from the region: so update the file before all of them have been replaced. If the "
+    "region's authority was renewed, its certificate takes the old one's place in the file that `ca_file` names."
 )
 
 
@@ -32,7 +35,8 @@ def _update(options: argparse.Namespace, output: Output) -> None:
     path = endpoints_file(options)
     if path.is_dir():
         path /= ENDPOINTS_FILE
-    region = read_region(path, options.region).region
+    endpoints = read_region(path, options.region)
+    region = endpoints.region
     answer = with_client(options, lambda client: client.list_nodes(timeout=options.timeout))
     content = read_json(path)
     known = {node["id"]: node for node in content["regions"][region]["nodes"]}
@@ -41,7 +45,28 @@ def _update(options: argparse.Namespace, output: Output) -> None:
         content["regions"][region]["nodes"] = nodes
         write_private(path, json.dumps(content, indent=2) + "\n")
     names = [node["id"] for node in nodes]
-    output.result({"Region": region, "Nodes": names}, lines=[f"{path}: {region} has {', '.join(names)}"])
+    result, lines = {"Region": region, "Nodes": names}, [f"{path}: {region} has {', '.join(names)}"]
+    if answer.authority is not None and _renew_authority(Path(endpoints.ca_file), answer.authority):
+        result["Authority"] = sha256(answer.authority).hexdigest()
+        lines.append(f"{endpoints.ca_file}: the region's new authority, with the fingerprint {result['Authority']}")
+    output.result(result, lines=lines)
+
+
+def _renew_authority(path: Path, certificate: bytes) -> bool:
+    """Replaces the certificates of that name in the file, which may have other regions' too. False: it had it."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    from keycluster.cli.endpoints import write_private
+
+    new, known = x509.load_der_x509_certificate(certificate), x509.load_pem_x509_certificates(path.read_bytes())
+    renewed = [new if old.subject == new.subject else old for old in known]
+    if renewed == known:
+        return False
+    mode = path.stat().st_mode
+    write_private(path, "".join(one.public_bytes(Encoding.PEM).decode() for one in renewed))
+    path.chmod(mode)  # It is no secret, and other users' programs may read it.
+    return True
 
 
 def _entry(node: "RegionNode", known: Mapping[str, dict[str, Any]]) -> dict[str, Any]:

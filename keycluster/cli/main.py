@@ -27,6 +27,7 @@ from keycluster.cli import (
     iam_commands,
     key_commands,
     region_commands,
+    rotation_commands,
     seal_command,
     service_commands,
     simulate_command,
@@ -40,7 +41,10 @@ EPILOG: Final = (
     "`keycluster help COMMAND` explains a command. Every command takes --json for output that machines read."
 )
 GROUPS: Final = (
-    ("regions and nodes", (region_commands, config_commands, seal_command, admin_commands, endpoints_command)),
+    (
+        "regions and nodes",
+        (region_commands, config_commands, seal_command, admin_commands, rotation_commands, endpoints_command),
+    ),
     ("backups", (backup_commands,)),
     ("keys and data", (key_commands, data_commands)),
     ("who may do what", (iam_commands, grant_commands, service_commands)),

@@ -38,6 +38,18 @@ def file_progress(title: str, total: int | None, *, prints: bool) -> Iterator[Sh
         yield show
 
 
+@contextmanager
+def percent_progress(title: str, output: Output) -> Iterator[Show]:
+    """For work that the region does."""
+    if output.json or not sys.stderr.isatty():
+        yield _show_nothing
+        return
+    from rich.progress import TaskProgressColumn, TimeRemainingColumn
+
+    with _bar(title, 100, TaskProgressColumn(), TimeRemainingColumn()) as show:
+        yield show
+
+
 def _show_nothing(_done: int) -> None:
     return
 

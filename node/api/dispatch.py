@@ -16,7 +16,7 @@ The caller's access key is looked up for each request in applied state (security
 credential's id and version, not a verdict.
 """
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, Final, NewType, cast
 
@@ -38,6 +38,7 @@ from keycluster.cluster.schema.commands import (
 )
 from keycluster.cluster.schema.operations import OPERATIONS, Plane, Service
 from keycluster.cluster.schema.records import is_confirmed
+from keycluster.cluster.state_machine.transition import DOMAIN_KEY_CHANGED
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND, Instant, LogIndex, RunningTime
 from keycluster.cluster.wire.errors import (
@@ -271,9 +272,19 @@ class Dispatch:
             case Plane.READ:
                 return await self._read(waiting)
             case Plane.WRITE:
-                return await self._write(waiting, terms)
+                return await self._under_active_key(partial(self._write, waiting, terms))
             case Plane.OPERATOR:
-                return await self._administer(waiting, terms)
+                return await self._under_active_key(partial(self._administer, waiting, terms))
+
+    async def _under_active_key(self, change: Callable[[], Awaitable[msgspec.Struct]]) -> msgspec.Struct:
+        """Makes a change anew if a new domain key has overtaken the secret that was sealed for it."""
+        while True:
+            generation = self._context.keyring.newest
+            try:
+                return await change()
+            except KMSInternalException as refusal:
+                if refusal.message != DOMAIN_KEY_CHANGED or self._context.keyring.newest == generation:
+                    raise
 
     async def _use(self, waiting: Waiting) -> msgspec.Struct:
         """A data-plane answer that had to wait for what it rests on."""

@@ -33,7 +33,21 @@ _EVENT_LABEL: Final = b"keycluster/audit-event/1"
 _TAGS: Final = "tags"
 _CONSTRAINTS: Final = "constraints"
 _UNSHOWN: Final = frozenset({"GrantToken"})
-_OURS: Final = frozenset({LOG_IN, JOIN, REFUSALS, "AdmitNode", "RemoveNode", "RecoverRegion", "RestoreRegion"})
+_OURS: Final = frozenset(
+    {
+        LOG_IN,
+        JOIN,
+        REFUSALS,
+        "AdmitNode",
+        "RemoveNode",
+        "RecoverRegion",
+        "RestoreRegion",
+        "RecoverAccessKey",
+        "ActivateDomainKey",
+        "RetireDomainKey",
+        "ActivateAuthorities",
+    }
+)
 
 _ENCODER: Final = msgspec.json.Encoder(order="sorted")
 
@@ -138,8 +152,8 @@ def _arn(text: str) -> str:
 
 def _response(record: AuditRecord) -> Any:
     """What AWS shows of it: the members of a change's response, with dates as AWS writes them there."""
-    if record.is_region:
-        return {"keyId": record.resource} if record.resource else None
+    if record.is_region and record.resource:
+        return {"keyId": record.resource}
     return _shown("", record.shown) or None
 
 

@@ -6,9 +6,10 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from keycluster.cluster.schema.commands import Caller, CommandBody, decode_command
+from keycluster.cluster.schema.commands import Caller, Command, CommandBody, RecoverAccessKey, decode_command
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.cluster.schema.records import ChangeRecord
+from keycluster.cluster.schema.rotation_commands import ActivateDomainKey, RetireDomainKey
 from keycluster.cluster.state_machine.journal import event_of
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.shape import without_secrets
@@ -148,6 +149,7 @@ class Trail:
             origin=Origin("" if caller.is_region else caller.source),
             parameters=_parameters(name, command.body),
             resource=change.key,
+            shown=_shown(command),
             event=event,
             is_region=caller.is_region,
             caller=self._recorded(caller) if caller.identity else None,
@@ -177,6 +179,15 @@ class Trail:
 
 def _account_of(arn: str) -> str:
     return arn.split(":")[4] if arn.count(":") > 4 else ""
+
+
+def _shown(command: Command) -> dict[str, Any] | None:
+    """What the record of a change by the region itself says about it."""
+    body = command.body
+    if isinstance(body, RecoverAccessKey):
+        made = body.access_key
+        return {"AccessKeyId": made.access_key_id, "Account": made.account, "NodeId": command.caller.source}
+    return {"Generation": body.generation} if isinstance(body, ActivateDomainKey | RetireDomainKey) else None
 
 
 def _parameters(operation: str, body: CommandBody) -> tuple[Any, ...]:

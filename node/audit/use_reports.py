@@ -17,10 +17,10 @@ from keycluster.cluster.schema.commands import NoteKeyUses
 from keycluster.cluster.schema.records import load_key_use, region_version
 from keycluster.cluster.state_machine.apply_uses import USES_PER_COMMAND_MAX
 from keycluster.cluster.types import SECOND, KeyId, NodeId
-from keycluster.node.audit.digests.proposing import carry_out
 from keycluster.node.audit.key_uses import KeyUses, Use
 from keycluster.node.audit.spool import Spool
 from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.proposing import carry_out
 
 LOOKS_PER_PERIOD: Final = 60
 PAUSE_S: Final = 0.5

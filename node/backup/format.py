@@ -28,10 +28,11 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from msgspec import Meta, Struct
 
+from keycluster.cluster.crypto.hierarchy import Generations
 from keycluster.cluster.environment import Entropy, WrapError
 from keycluster.cluster.raft.messages import SnapshotMeta
 from keycluster.cluster.types import ClusterTime, LogIndex
-from keycluster.node.identity.recovery_key import Generations, OpenRecoveryKey, RecoveryKey, recovery_key_id
+from keycluster.node.identity.recovery_key import OpenRecoveryKey, RecoveryKey, recovery_key_id
 from keycluster.node.identity.sealing import GenerationKey, GenerationNumber
 
 MAGIC: Final = b"KCBACK\x00\x01"

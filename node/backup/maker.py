@@ -11,11 +11,13 @@ from typing import Final
 import structlog
 import trio
 
-from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring
+from keycluster.cluster.crypto.hierarchy import Generations, GenerationUnknown, Keyring
 from keycluster.cluster.crypto.token import TokenInvalid
 from keycluster.cluster.environment import Disk, Entropy
+from keycluster.cluster.raft.messages import SnapshotMeta
 from keycluster.cluster.schema.commands import SetRecoveryKey
 from keycluster.cluster.schema.records import StateReader, load_clock, load_recovery_key, region_version
+from keycluster.cluster.schema.rotation import load_generations
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import (
     ConflictException,
@@ -25,7 +27,8 @@ from keycluster.cluster.wire.errors import (
 )
 from keycluster.node.backup.format import PART_BYTES, PartCipher, begin_backup, read_head
 from keycluster.node.consensus.interface import Consensus, NoRoomForCopy
-from keycluster.node.identity.recovery_key import Generations, RecoveryKey, open_authentication_key, seal_recovery_key
+from keycluster.node.identity.domain_keys import lacking
+from keycluster.node.identity.recovery_key import RecoveryKey, open_authentication_key, seal_recovery_key
 
 KEPT_S: Final = 60.0
 """After the last read. Longer than a client takes to go on after its connection broke."""
@@ -58,16 +61,14 @@ class BackupMaker:
         path: Path,
         consensus: Consensus,
         keyring: Keyring,
-        generations: Generations,
         entropy: Entropy,
         disk: Disk,
     ) -> None:
-        """`path`: where the copy is put. `generations`: all domain keys, without which a backup is of no use."""
+        """`path`: where the copy is put."""
         self._region = region
         self._path = path
         self._consensus = consensus
         self._keyring = keyring
-        self._generations = generations
         self._entropy = entropy
         self._disk = disk
         self._backup: Backup | None = None
@@ -75,9 +76,9 @@ class BackupMaker:
 
     def seal(self, key: RecoveryKey, *, replaces: bytes) -> SetRecoveryKey:
         """The command that makes `key` the region's recovery key, as `seal_recovery_key`."""
-        return seal_recovery_key(
-            key, self._generations, replaces=replaces, keyring=self._keyring, entropy=self._entropy
-        )
+        in_use = [generation.number for generation in load_generations(self._consensus.view)]
+        generations = tuple(held for held in self._keyring.export() if held[0] in in_use)
+        return seal_recovery_key(key, generations, replaces=replaces, keyring=self._keyring, entropy=self._entropy)
 
     async def begin(self) -> Backup:
         """Copies the state as it is now. Raises KmsError."""
@@ -90,7 +91,7 @@ class BackupMaker:
             view = self._consensus.view
             key, version, clock = self._recovery_key(view), region_version(view), load_clock(view)
             try:
-                snapshot = await self._consensus.copy_state(self._path)
+                snapshot, generations = await self._copy()
             except NoRoomForCopy:
                 raise LimitExceededException(
                     "This node's disk has no room for a copy of the state: try another node"
@@ -102,13 +103,23 @@ class BackupMaker:
                 taken=ClusterTime(0) if clock is None else clock.time,
                 snapshot=snapshot,
                 snapshot_bytes=self._disk.size(self._path),
-                generations=self._generations,
+                generations=generations,
                 entropy=self._entropy,
             )
             backup_id = self._entropy.random_bytes(ID_BYTES).hex()
             self._backup = Backup(backup_id, head, read_head(head).parts, cipher, trio.current_time())
             log.info("backup begun", index=snapshot.index, parts=self._backup.parts)
             return self._backup
+
+    async def _copy(self) -> tuple[SnapshotMeta, Generations]:
+        """Copies the state. Returns all domain keys with it: the region may rotate them meanwhile."""
+        with self._keyring.pinned():
+            snapshot = await self._consensus.copy_state(self._path)
+            await self._consensus.settled(snapshot.index)  # The copy may be ahead of the view, and so of the keyring.
+            view = self._consensus.view
+            if view.applied_index < snapshot.index or lacking(self._keyring, view):
+                raise KMSInternalException("This node isn't current. Try another node of the region.")
+            return snapshot, self._keyring.export()
 
     async def read(self, backup_id: str, number: int) -> bytes:
         """An encrypted part. It is the same however often it is read. Raises KmsError."""

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from keycluster.cluster.crypto.hierarchy import Generations
 from keycluster.cluster.raft.messages import SnapshotMeta
-from keycluster.node.identity.recovery_key import Generations
 
 
 @dataclass(frozen=True, slots=True)

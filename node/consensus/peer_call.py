@@ -28,7 +28,7 @@ async def call_peer(peer: Peer, opening: Opening, *, network: Network, secrets: 
     stream = await network.dial_peer(
         peer.address,
         identity=secrets.peer_identity,
-        peer_ca=secrets.peer_ca,
+        peer_ca=secrets.peer_cas,
         expected_public_key=peer.identity_key,
     )
     try:

@@ -34,8 +34,12 @@ from keycluster.cluster.environment import (
     DialError,
     Entropy,
     Network,
+    Renewable,
     ServeLimits,
     TlsIdentity,
+    Trusted,
+    each_of,
+    present,
 )
 from keycluster.cluster.peer_messages import Introduced, Introduction, PeerMessage, encode_peer_message
 from keycluster.cluster.types import LogIndex, NodeId, Term
@@ -177,8 +181,8 @@ class Peers:
         region: str,
         network: Network,
         entropy: Entropy,
-        identity: TlsIdentity,
-        peer_ca: bytes,
+        identity: Renewable[TlsIdentity],
+        peer_ca: Renewable[Trusted],
         listen: str,
         directory: MemberDirectory,
         timing: LeaseTiming,
@@ -301,8 +305,8 @@ class Peers:
         """Runs one stream until it breaks. Returns whether it lasted longer than `LASTING_S`."""
         stream = await self._network.dial_peer(
             outbox.peer.address,
-            identity=self._identity,
-            peer_ca=self._peer_ca,
+            identity=present(self._identity),
+            peer_ca=each_of(self._peer_ca),
             expected_public_key=outbox.peer.identity_key,
         )
         try:

@@ -73,6 +73,10 @@ class StateListener(Protocol):
         """The view now shows the effects of these entries. `touched` are the rows that they wrote or deleted."""
         ...
 
+    async def snapshot_received(self) -> None:
+        """A snapshot is installed once this returns. It may be under domain keys that this node has to get first."""
+        ...
+
     def state_replaced(self) -> None:
         """A snapshot was installed, so everything cached is void."""
         ...
@@ -131,6 +135,12 @@ class RaftDriver:
         self._applied_some = trio.Event()
         self._until_tick = trio.CancelScope()
         self._scrub_due = stores.log.risen_at > 0
+        self._purge_upto = LogIndex(0)
+
+    def purge(self, upto: LogIndex) -> None:
+        """Has the log erased up to this entry, and what it has deleted from the state, once no live member needs it."""
+        self._purge_upto, self._scrub_due = max(upto, self._purge_upto), True
+        self._applied_some.set()
 
     def receive(self, sender: NodeId, messages: Sequence[ReplicaMessage]) -> None:
         """Passes one frame's messages to the replica, with a clock that is read after the frame came."""
@@ -215,7 +225,9 @@ class RaftDriver:
                     await self._apply(entries)
                     entries = []
                 if isinstance(job, _Install):
-                    await self._install(job)
+                    with self._stores.keyring.pinned():
+                        await self._listener.snapshot_received()
+                        await self._install(job)
             if entries:
                 await self._apply(entries)
 
@@ -289,16 +301,14 @@ class RaftDriver:
             if upto is not None:
                 async with self._log_lock:
                     await self._work.run(lambda upto=upto: self._stores.log.compact(upto))  # type: ignore[misc]
-            if self._scrub_due and not self._stores.log.risen_at:
-                self._scrub_due = not await self._work.run(self._scrub)
+            if self._scrub_due and not self._unwanted():
+                self._scrub_due = False  # Before the work, during which it may become due again.
+                if not await self._work.run(self._scrub):
+                    self._scrub_due = True
             self._snapshots.tidy()
 
     def _compactable(self) -> LogIndex | None:
-        """The index up to which `retention` lets the log be compacted; None if that isn't worth it yet.
-
-        Once all members have the entry with which the region's version rose, what stands before it goes too: it may
-        hold what the new version keeps no more.
-        """
+        """The index up to which `retention` lets the log be compacted; None if that isn't worth it yet."""
         log, applied = self._stores.log, self._stores.state.view.applied_index
         unneeded = min(applied, self.replica.core.retain_above)
         if self._snapshots.begun is not None:
@@ -306,9 +316,17 @@ class RaftDriver:
         upto = applied - self.retention.kept
         if applied - log.first_index < self.retention.kept_longest:
             upto = min(upto, unneeded)
-        if 0 < log.risen_at <= unneeded:
-            return max(LogIndex(upto), log.risen_at)
+        if 0 < self._unwanted() <= unneeded:
+            return max(LogIndex(upto), self._unwanted())
         return LogIndex(upto) if upto - log.first_index + 1 >= self.retention.slack else None
+
+    def _unwanted(self) -> LogIndex:
+        """Up to here the log shall go, whatever `retention` says. 0 if there are no such entries.
+
+        That includes all before a rise of the region's version: it may hold what the new version keeps no more.
+        """
+        log = self._stores.log
+        return max(log.risen_at, self._purge_upto if self._purge_upto >= log.first_index else LogIndex(0))
 
     def _scrub(self) -> bool:
         """What was compacted and deleted is still in the stores' WALs."""

@@ -94,7 +94,8 @@ class SnapshotFiles:
                     case _Erase():
                         await self._erase()
                     case peer:
-                        await self._offer(peer)
+                        with self._stores.keyring.pinned():
+                            await self._offer(peer)
                         self._wanted.discard(peer)  # Only now: requests repeated in the meantime need no second offer.
                 self._pump()
 

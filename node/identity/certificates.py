@@ -3,14 +3,16 @@
 from msgspec.structs import replace
 
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring, Purpose
-from keycluster.cluster.crypto.token import TokenInvalid, open_secret
+from keycluster.cluster.crypto.token import NONCE_BYTES, TokenInvalid, open_secret, seal_secret
 from keycluster.cluster.environment import Entropy
-from keycluster.cluster.schema.records import StateReader, load_authority
+from keycluster.cluster.schema.records import AuthorityRecord, MemberRecord, StateReader, load_authority, load_members
 from keycluster.cluster.types import WallTime
 from keycluster.cluster.wire.errors import KMSInternalException
 from keycluster.node.identity.pki import (
     Authority,
     AuthorityName,
+    expiry_of,
+    is_issued_by,
     is_to_be_renewed,
     issue_certificate,
     names_hosts,
@@ -28,18 +30,23 @@ def certified_for(
     entropy: Entropy,
     now: WallTime,
 ) -> NodeSecrets:
-    """These secrets, with certificates that are valid for years and that clients accept at `native_hosts`.
+    """These secrets, with certificates of the region's present authorities that are valid for years.
 
-    Called at each start. A node issues itself a new certificate once half of the old one's time is over, and clients'
-    also if its addresses have changed. (Peers know each other by their keys, at whatever address.) A node that has no
-    state yet keeps the certificates that it was admitted with.
+    A node issues itself a new certificate once half of the old one's time is over or its authority has another key, and
+    clients' also if its addresses have changed. (Peers know each other by their keys, at whatever address.)
+
+    A new node keeps the certificates that it was admitted with while its state is older than these, or is under a
+    domain key that it lacks.
     """
-    if load_authority(view, AuthorityName.CLIENT) is None:
+    peer_ca, client_ca = (load_authority(view, name) for name in (AuthorityName.PEER, AuthorityName.CLIENT))
+    if peer_ca is None or client_ca is None or expiry_of(client_ca.certificate) < expiry_of(secrets.client_ca):
         return secrets
 
-    def issued(name: AuthorityName, old: bytes, hosts: tuple[str, ...]) -> bytes:
+    def renewed(authority: AuthorityRecord, old: bytes, hosts: tuple[str, ...], *, has_moved: bool = False) -> bytes:
+        if not has_moved and not is_to_be_renewed(old, now) and not _replacements_missed(old, authority):
+            return old
         return issue_certificate(
-            open_authority(view, name, secrets.keyring()),
+            open_authority(view, AuthorityName(authority.name), secrets.keyring()),
             node=secrets.node,
             public_key=public_key_of(old),
             hosts=hosts,
@@ -47,12 +54,49 @@ def certified_for(
             now=now,
         )
 
-    peer, native = secrets.peer_certificate, secrets.native_certificate
-    if is_to_be_renewed(peer, now):
-        secrets = replace(secrets, peer_certificate=issued(AuthorityName.PEER, peer, peer_hosts))
-    if is_to_be_renewed(native, now) or not names_hosts(native, native_hosts):
-        secrets = replace(secrets, native_certificate=issued(AuthorityName.CLIENT, native, native_hosts))
-    return secrets
+    try:
+        has_moved = not names_hosts(secrets.native_certificate, native_hosts)
+        peer = renewed(peer_ca, secrets.peer_certificate, peer_hosts)
+        native = renewed(client_ca, secrets.native_certificate, native_hosts, has_moved=has_moved)
+    except KMSInternalException:
+        return secrets
+    needed = max((replacements_missed(member, peer_ca) for member in load_members(view)), default=0)
+    certified = replace(
+        secrets,
+        peer_certificate=peer,
+        native_certificate=native,
+        peer_ca=peer_ca.certificate,
+        client_ca=client_ca.certificate,
+        peer_links=tuple(former.link for former in peer_ca.former),
+        client_links=tuple(former.link for former in client_ca.former),
+        former_peer_cas=tuple(former.certificate for former in peer_ca.former[:needed]),
+    )
+    return secrets if certified == secrets else certified
+
+
+def replacements_missed(member: MemberRecord, authority: AuthorityRecord) -> int:
+    """How many keys the authority has had since it issued the certificate that the member last reported."""
+    if not member.certificates:
+        return 0
+    return _replacements_missed(member.certificates[0 if authority.name == AuthorityName.PEER else 1], authority)
+
+
+def _replacements_missed(certificate: bytes, authority: AuthorityRecord) -> int:
+    issuers = (authority.certificate, *(former.certificate for former in authority.former))
+    oldest = len(issuers) - 1
+    return next((age for age, issuer in enumerate(issuers[:oldest]) if is_issued_by(certificate, issuer)), oldest)
+
+
+def seal_authority(authority: Authority, keyring: Keyring, entropy: Entropy) -> AuthorityRecord:
+    sealed = seal_secret(
+        keyring,
+        keyring.newest,
+        Purpose.AUTHORITY,
+        secret=authority.private_key,
+        owner=authority.name.value.encode(),
+        nonce=entropy.random_bytes(NONCE_BYTES),
+    )
+    return AuthorityRecord(name=authority.name.value, certificate=authority.certificate, private_key_sealed=sealed)
 
 
 def open_authority(view: StateReader, name: AuthorityName, keyring: Keyring) -> Authority:

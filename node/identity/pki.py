@@ -43,9 +43,8 @@ SERIAL_BYTES = 16  # RFC 5280, 4.1.2.2: positive, at most 20 octets. With 125 ra
 
 AUTHORITY_VALIDITY = timedelta(days=20 * 365)
 NODE_VALIDITY = timedelta(days=10 * 365)
-"""Long, because a node renews its certificates only when it starts. It needn't be short, because peers are admitted by
-their pinned keys, and only until they are removed."""
-
+"""Long, so that a node can come back after years. It needn't be short, because peers are admitted by their pinned keys,
+and only until they are removed."""
 BACKDATING = timedelta(hours=1)
 """An authority is valid from a little before it was made, because nodes' clocks may differ by 60 s (security.md, 6).
 
@@ -132,10 +131,36 @@ def new_authority(name: AuthorityName, region: str, *, entropy: Entropy, now: Wa
         since=_moment(now) - BACKDATING,
         until=_moment(now) + AUTHORITY_VALIDITY,
     )
-    key_usage = _key_usage(digital_signature=False, key_cert_sign=True)
+    return Authority(name=name, certificate=_sign(_as_authority(builder), private_key), private_key=private_key)
+
+
+def renew_authority(old: Authority, *, new_key: bool, entropy: Entropy, now: WallTime) -> tuple[Authority, bytes]:
+    """The CA with a certificate that ends later. With a new key also the link, by which the old key certifies it.
+
+    The name stays. So a link is self-issued, and doesn't count towards the old CA's path length (RFC 5280, 4.2.1.9).
+    """
+    before = _load(old.certificate)
+    private_key = new_private_key(entropy) if new_key else old.private_key
+
+    def signed_by(issuer_key: bytes) -> bytes:
+        builder = _builder(
+            entropy,
+            issuer=before.subject,
+            subject=before.subject,
+            public_key=public_key_of_private(private_key),
+            since=before.not_valid_before_utc,
+            # By their ends nodes tell which of two certificates is the newer one.
+            until=max(_moment(now) + AUTHORITY_VALIDITY, before.not_valid_after_utc + timedelta(seconds=1)),
+        )
+        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(_load_private(issuer_key).public_key())
+        return _sign(_as_authority(builder).add_extension(issuer, critical=False), issuer_key)
+
+    return Authority(old.name, signed_by(private_key), private_key), signed_by(old.private_key) if new_key else b""
+
+
+def _as_authority(builder: x509.CertificateBuilder) -> x509.CertificateBuilder:
     builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-    builder = builder.add_extension(key_usage, critical=True)
-    return Authority(name=name, certificate=_sign(builder, private_key), private_key=private_key)
+    return builder.add_extension(_key_usage(digital_signature=False, key_cert_sign=True), critical=True)
 
 
 def issue_certificate(
@@ -205,9 +230,14 @@ def names_hosts(certificate: bytes, hosts: Iterable[str]) -> bool:
     return {_general_name(host) for host in hosts} <= set(names)
 
 
-def is_to_be_renewed(certificate: bytes, now: WallTime) -> bool:
-    """Whether less than half of a node certificate's time is left."""
-    return _load(certificate).not_valid_after_utc - _moment(now) < NODE_VALIDITY / 2
+def is_to_be_renewed(certificate: bytes, now: WallTime, validity: timedelta = NODE_VALIDITY) -> bool:
+    """Whether less than half of the time is left that such certificates get."""
+    return _load(certificate).not_valid_after_utc - _moment(now) < validity / 2
+
+
+def expiry_of(certificate: bytes) -> float:
+    """When it ends, in seconds since 1970."""
+    return _load(certificate).not_valid_after_utc.timestamp()
 
 
 def to_pem(certificate: bytes) -> str:

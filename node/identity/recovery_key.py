@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from keycluster.cluster.crypto.hierarchy import Keyring, Purpose
+from keycluster.cluster.crypto.hierarchy import Generations, Keyring, Purpose
 from keycluster.cluster.crypto.token import NONCE_BYTES, open_secret, seal_secret
 from keycluster.cluster.environment import Entropy, WrapKeyPair
 from keycluster.cluster.schema.commands import SetRecoveryKey
@@ -39,9 +39,6 @@ X25519_KEY_BYTES: Final = 32
 SALT: Final = b"keycluster/recovery-key/1"
 WRAP_LABEL: Final = b"keycluster/recovery-wrap/1"
 ID_BYTES: Final = 8
-
-Generations = tuple[tuple[int, bytes], ...]
-"""Domain keys by their numbers, ascending."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +94,7 @@ def seal_recovery_key(
 ) -> SetRecoveryKey:
     """The command that gives the key to the region. `replaces`: the public key of its present one, if it has one."""
     wraps = tuple(
-        (number, entropy.wrap(generation, to=key.public_key, info=_wrap_info(keyring.region, number)))
+        (number, wrap_for_recovery(number, generation, to=key.public_key, region=keyring.region, entropy=entropy))
         for number, generation in generations
     )
     sealed = seal_secret(
@@ -109,6 +106,10 @@ def seal_recovery_key(
         nonce=entropy.random_bytes(NONCE_BYTES),
     )
     return SetRecoveryKey(key.public_key, sealed, wraps, replaces)
+
+
+def wrap_for_recovery(number: int, generation: bytes, *, to: bytes, region: str, entropy: Entropy) -> bytes:
+    return entropy.wrap(generation, to=to, info=_wrap_info(region, number))
 
 
 def open_generations(record: RecoveryKeyRecord, key: OpenRecoveryKey, *, region: str, entropy: Entropy) -> Generations:

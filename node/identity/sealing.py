@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from msgspec import Meta, Struct
 
-from keycluster.cluster.crypto.hierarchy import GENERATION_BYTES, GENERATION_MAX, Keyring
+from keycluster.cluster.crypto.hierarchy import GENERATION_BYTES, GENERATION_MAX, Generations, Keyring
 from keycluster.cluster.environment import Disk, Entropy, TlsIdentity, WrapError, WrapKeyPair
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import FIRST, KNOWN, Since, encode
@@ -92,6 +92,16 @@ class Contact(Struct, frozen=True, array_like=True):
     peer_address: str
 
 
+_CERTIFICATES = (
+    "peer_certificate",
+    "native_certificate",
+    "peer_ca",
+    "client_ca",
+    "peer_links",
+    "client_links",
+    "former_peer_cas",
+)
+
 GenerationKey = Annotated[bytes, Meta(min_length=GENERATION_BYTES, max_length=GENERATION_BYTES)]
 GenerationNumber = Annotated[int, Meta(ge=1, le=GENERATION_MAX)]
 
@@ -114,6 +124,9 @@ class NodeSecrets(Struct, frozen=True, array_like=True):
     version: Annotated[int, Since(2)] = FIRST  # The newest version that anything in the node's folder is in.
     hybrid_private: Annotated[bytes, Since(2)] = b""  # Domain keys made later are wrapped to this pair. Empty: not made
     hybrid_public: Annotated[bytes, Since(2)] = b""  # yet.
+    peer_links: Annotated[tuple[bytes, ...], Since(2)] = ()  # From `peer_ca` back to the authorities that it replaced.
+    client_links: Annotated[tuple[bytes, ...], Since(2)] = ()
+    former_peer_cas: Annotated[tuple[bytes, ...], Since(2)] = ()  # Members that were away have certificates of these.
 
     def __repr__(self) -> str:
         numbers = [number for number, _ in self.generations]
@@ -125,11 +138,21 @@ class NodeSecrets(Struct, frozen=True, array_like=True):
 
     @property
     def peer_identity(self) -> TlsIdentity:
-        return TlsIdentity(certificate=self.peer_certificate, private_key=self.peer_key)
+        return TlsIdentity(certificate=self.peer_certificate, private_key=self.peer_key, chain=self.peer_links)
+
+    @property
+    def peer_cas(self) -> tuple[bytes, ...]:
+        """All whose certificates other members may show."""
+        return (self.peer_ca, *self.former_peer_cas)
 
     @property
     def native_identity(self) -> TlsIdentity:
-        return TlsIdentity(certificate=self.native_certificate, private_key=self.native_key, chain=(self.client_ca,))
+        chain = self.client_links or (self.client_ca,)
+        return TlsIdentity(certificate=self.native_certificate, private_key=self.native_key, chain=chain)
+
+    def certificates(self) -> dict[str, bytes | tuple[bytes, ...]]:
+        """The fields that a renewal changes, by their names."""
+        return {name: getattr(self, name) for name in _CERTIFICATES}
 
     def keyring(self) -> Keyring:
         """A keyring of all generations that this node has. It seals under the highest."""
@@ -161,11 +184,19 @@ def wrap_info(region: str, generation: int, node: NodeId) -> bytes:
 def accept_generation(
     secrets: NodeSecrets, number: int, wrapped: bytes, *, key_pair: WrapKeyPair, entropy: Entropy
 ) -> NodeSecrets:
-    """Unwraps a generation and adds it to the secrets. `key_pair` is what it was wrapped to.
+    """Adds a wrapped generation to the secrets. Raises as `unwrap_generation` and `with_generation` do."""
+    return secrets.with_generation(
+        number, unwrap_generation(secrets, number, wrapped, key_pair=key_pair, entropy=entropy)
+    )
 
-    HPKE doesn't authenticate the sender. So call this only for a wrap from the authenticated join, or from a log entry
-    whose MAC verified under a generation that the node already has. Raises `SealError` if the wrap doesn't open, or as
-    `with_generation` does.
+
+def unwrap_generation(
+    secrets: NodeSecrets, number: int, wrapped: bytes, *, key_pair: WrapKeyPair, entropy: Entropy
+) -> bytes:
+    """The domain key in a wrap for this node. `key_pair` is what it was wrapped to. Raises `SealError`.
+
+    HPKE doesn't authenticate the sender. So call this only for a wrap from the authenticated join, from a member's
+    stream, or from a row whose MAC verified under a generation that the node already has.
     """
     info = wrap_info(secrets.region, number, secrets.node)
     try:
@@ -174,7 +205,7 @@ def accept_generation(
         raise SealError(f"the wrap of domain key generation {number} is not for this node") from None
     if len(key) != GENERATION_BYTES:
         raise SealError(f"the wrap of domain key generation {number} holds no domain key")
-    return secrets.with_generation(number, key)
+    return key
 
 
 def create_key_file(path: Path, *, data: Path, disk: Disk, entropy: Entropy) -> None:
@@ -247,6 +278,21 @@ class SealedFile:
         self._disk = disk
         self._entropy = entropy
         self._writing = threading.Lock()  # The log and a snapshot may be stored at the same time.
+
+    @property
+    def secrets(self) -> NodeSecrets:
+        """What is durable in the file."""
+        return self._secrets
+
+    def keep_generations(self, generations: Generations) -> None:
+        """From now on the file has these domain keys and no others. Blocking."""
+        with self._writing:
+            self._write(msgspec.structs.replace(self._secrets, generations=generations))
+
+    def keep_certificates(self, renewed: NodeSecrets) -> None:
+        """Takes the certificates of `renewed`, and nothing else of it. Blocking."""
+        with self._writing:
+            self._write(msgspec.structs.replace(self._secrets, **renewed.certificates()))
 
     def rise_to(self, version: int) -> None:
         """To be called before anything in `version` is stored. Blocking; does nothing if it is noted already."""

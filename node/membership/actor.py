@@ -10,7 +10,7 @@ successor it goes on with the other changes, because a newcomer that begins to v
 """
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Set
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -25,9 +25,10 @@ from keycluster.cluster.replica import Replica
 from keycluster.cluster.schema.records import (
     MemberRecord,
     load_members,
+    load_region,
 )
 from keycluster.cluster.store.state import StateView
-from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId
+from keycluster.cluster.types import FIRST_GENERATION, SECOND, Instant, LogIndex, NodeId
 from keycluster.node.membership.late_removals import CAUGHT_UP_NS, LateRemovals
 from keycluster.node.membership.steps import next_membership
 
@@ -148,6 +149,7 @@ class MembershipActor:
             return  # It isn't known yet which members have caught up.
         heard = members_heard_lately(core, now)
         ready = frozenset([self._node, *(node for node in heard if core.progress[node].match >= before)])
+        ready -= self._lacking_domain_keys(rows, membership.learners)
         leaving = frozenset(node for node, row in rows.items() if row.state in LEAVING)
         coming = wanted_voters(rows.values()).keys() - set(membership.voters) - ready
         tenure.newcomers = {node: tenure.newcomers.get(node, now) for node in coming}
@@ -163,6 +165,12 @@ class MembershipActor:
                 self._replica.propose_membership(target, now)
                 self._pump()
                 log.info("membership changes", voters=target.voters, learners=target.learners)
+
+    def _lacking_domain_keys(self, rows: Mapping[NodeId, MemberRecord], learners: Iterable[NodeId]) -> set[NodeId]:
+        """Those that may have missed a generation. If they took the voters' places, it could be lost."""
+        unregistered = {node for node in learners if not rows[node].hybrid_key}
+        region = load_region(self._view) if unregistered else None
+        return unregistered if region is not None and region.generation > FIRST_GENERATION else set()
 
     def _is_awaited(self, newcomer: MemberRecord, known_since: Instant, now: Instant) -> bool:
         time = self._replica.cluster_time(now)

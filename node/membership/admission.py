@@ -20,11 +20,13 @@ from keycluster.cluster.schema.records import (
     JoinTokenRecord,
     MemberRecord,
     StateReader,
+    load_authority,
     load_join_token,
     load_member,
     load_members,
     region_version,
 )
+from keycluster.cluster.schema.rotation import load_generations
 from keycluster.cluster.state_machine.apply_region import NAME_PATTERN
 from keycluster.cluster.types import ClusterTime, NodeId, WallTime
 from keycluster.cluster.versions import FIRST
@@ -42,6 +44,7 @@ from keycluster.node.identity.certificates import open_authority
 from keycluster.node.identity.pki import (
     AuthorityName,
     CertificateRefused,
+    is_issued_by,
     issue_certificate,
 )
 from keycluster.node.identity.sealing import Contact, NodeSecrets, wrap_info
@@ -153,9 +156,14 @@ def prepare_admission(
         raise ValidationException(f"This is region {secrets.region}, the new node is configured for {request.region}")
     if request.timing != timing:  # Members with other settings would close its streams (peer_link.py).
         raise ValidationException("lease_ms and election_ms must be what the region's other nodes have")
+    authority = load_authority(view, AuthorityName.CLIENT)
+    if authority is None or authority.certificate != secrets.client_ca:
+        raise DependencyTimeoutException("This node is renewing its certificates: ask another one")
     member = load_member(view, request.node)
     if member is not None and (standing is _Standing.REPEATED or _is_admitted_so(member, request)):
-        return _prepare(None, _admission(member, request, view, secrets, entropy), question, secret, secrets)
+        is_certified = is_issued_by(member.certificates[0], secrets.peer_ca)
+        again = member if is_certified else _new_member(request, view=view, keyring=keyring, entropy=entropy, now=now)
+        return _prepare(None, _admission(again, request, view, secrets, entropy), question, secret, secrets)
     if member is not None:
         raise ConflictException(f"A node {request.node} is or was a member: an id is never given again")
     admitted = _new_member(request, view=view, keyring=keyring, entropy=entropy, now=now)
@@ -196,7 +204,9 @@ def _token_secret(token: JoinTokenRecord | None, keyring: Keyring) -> bytes | No
         return None
     try:
         return open_secret(keyring, Purpose.JOIN_TOKEN, token.secret_sealed, owner=token.token_id)
-    except (TokenInvalid, GenerationUnknown):
+    except GenerationUnknown:
+        raise DependencyTimeoutException("This node lacks one of the region's domain keys: ask another one") from None
+    except TokenInvalid:
         return None
 
 
@@ -275,7 +285,7 @@ def _admission(
         native_certificate=member.certificates[1],
         peer_ca=secrets.peer_ca,
         client_ca=secrets.client_ca,
-        wraps=_wraps(member.node, request.answer_key or request.wrap_public_key, secrets, entropy),
+        wraps=_wraps(member.node, request.answer_key or request.wrap_public_key, view, secrets, entropy),
         contacts=tuple(
             Contact(known.node, known.identity_key, known.peer_address)
             for known in introducible(load_members(view))
@@ -294,12 +304,16 @@ def _prepare(
     return PreparedAdmission(command=command, answer=payload)
 
 
-def _wraps(node: NodeId, to: bytes, secrets: NodeSecrets, entropy: Entropy) -> tuple[tuple[int, bytes], ...]:
-    """Wraps each generation that this node has to the joiner's key. Old ones still open what was sealed under them."""
+def _wraps(
+    node: NodeId, to: bytes, view: StateReader, secrets: NodeSecrets, entropy: Entropy
+) -> tuple[tuple[int, bytes], ...]:
+    """Wraps each generation that this node has to the joiner's key, unless it is retired."""
+    oldest = load_generations(view)[0].number
     try:
         return tuple(
             (number, entropy.wrap(key, to=to, info=wrap_info(secrets.region, number, node)))
             for number, key in secrets.generations
+            if number >= oldest
         )
     except WrapError as error:
         raise ValidationException(f"The new node's wrap key: {error}") from None

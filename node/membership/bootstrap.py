@@ -7,8 +7,7 @@ them at its first start, like any other entries.
 
 from dataclasses import dataclass
 
-from keycluster.cluster.crypto.hierarchy import GENERATION_BYTES, Keyring, Purpose
-from keycluster.cluster.crypto.token import NONCE_BYTES, seal_secret
+from keycluster.cluster.crypto.hierarchy import GENERATION_BYTES, Keyring
 from keycluster.cluster.environment import Entropy, Environment
 from keycluster.cluster.raft.messages import (
     Entry,
@@ -27,14 +26,15 @@ from keycluster.cluster.schema.commands import (
     region_caller,
     stamp,
 )
-from keycluster.cluster.schema.records import AuthorityRecord, MemberRole
+from keycluster.cluster.schema.records import MemberRole
 from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.store.state import StateStore
-from keycluster.cluster.types import AccountId, ClusterTime, LogIndex, Term, WallTime
+from keycluster.cluster.types import FIRST_GENERATION, AccountId, ClusterTime, LogIndex, Term, WallTime
 from keycluster.cluster.versions import FIRST
 from keycluster.node.config import ConfigError, NodeConfig, node_hosts
 from keycluster.node.data_folder import LOG_FOLDER, STATE_FOLDER, new_data_folder
 from keycluster.node.identity.access_keys import AccessKeySecret, check_access_key, generate_access_key, seal_access_key
+from keycluster.node.identity.certificates import seal_authority
 from keycluster.node.identity.pki import (
     Authority,
     AuthorityName,
@@ -47,7 +47,6 @@ from keycluster.node.identity.recovery_key import NewRecoveryKey, seal_recovery_
 from keycluster.node.identity.seal_source import new_seal
 from keycluster.node.identity.sealing import NodeSecrets, write_secrets
 
-FIRST_GENERATION = 1
 FIRST_TERM = Term(1)
 
 NO_MEMBERSHIP = Membership(voters=())
@@ -102,7 +101,7 @@ def found_region(
             generation=FIRST_GENERATION,
             member=first_member(config, secrets),
             authorities=tuple(
-                _seal_authority(authorities[name], keyring, environment.entropy) for name in AuthorityName
+                seal_authority(authorities[name], keyring, environment.entropy) for name in AuthorityName
             ),
             access_key=seal_access_key(
                 access_key, account=account, operator=True, keyring=keyring, entropy=environment.entropy
@@ -177,18 +176,6 @@ def first_member(config: NodeConfig, secrets: NodeSecrets) -> NewMember:
         aws_address=config.aws.advertised,
         wraps=(),
     )
-
-
-def _seal_authority(authority: Authority, keyring: Keyring, entropy: Entropy) -> AuthorityRecord:
-    sealed = seal_secret(
-        keyring,
-        FIRST_GENERATION,
-        Purpose.AUTHORITY,
-        secret=authority.private_key,
-        owner=authority.name.value.encode(),
-        nonce=entropy.random_bytes(NONCE_BYTES),
-    )
-    return AuthorityRecord(name=authority.name.value, certificate=authority.certificate, private_key_sealed=sealed)
 
 
 def _create_stores(

@@ -45,7 +45,7 @@ class ForgottenMembers:
         leader: Callable[[], NodeId | None],
         cluster_time: Callable[[], ClusterTime | None],
         network: Network,
-        secrets: NodeSecrets,
+        secrets: Callable[[], NodeSecrets],
     ) -> None:
         self._node = node
         self._view = view
@@ -74,7 +74,7 @@ class ForgottenMembers:
             peer = Peer(record.node, record.identity_key, record.peer_address)
             said = Farewell(farewell(record.node, forgotten))
             try:
-                answer = await call_peer(peer, said, network=self._network, secrets=self._secrets)
+                answer = await call_peer(peer, said, network=self._network, secrets=self._secrets())
             except DialError:
                 continue
             if isinstance(answer, Farewell):
@@ -85,8 +85,8 @@ class ForgottenMembers:
         """For operators: who else goes on as this region."""
         if not self._others:
             return None
-        others = ", ".join(self._others)
+        others, region = ", ".join(self._others), self._secrets().region
         return (
-            f"there are two regions {self._secrets.region}, with the same keys: {others} was told to go on alone, as "
+            f"there are two regions {region}, with the same keys: {others} was told to go on alone, as "
             "this one was. Neither knows what the other changes. Stop one for good, and let its machines join the other"
         )

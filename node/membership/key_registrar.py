@@ -1,36 +1,42 @@
 """Registers the public half of this node's hybrid key pair, which domain keys made later are wrapped to.
 
 The pair is made when the region has reached version 2: before that, another release may have to read `node.sealed`.
+It is registered only when the node has all domain keys made so far. So a member with such a key lacks none.
 """
 
 from collections.abc import Callable
 from typing import Final
 
-import structlog
 import trio
 
-from keycluster.cluster.schema.commands import RegisterHybridKey, encode_command, region_caller
-from keycluster.cluster.schema.records import MemberState, load_member, region_version
+from keycluster.cluster.schema.commands import RegisterHybridKey
+from keycluster.cluster.schema.records import MemberState, load_member, load_region, region_version
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.proposing import carry_out
 from keycluster.node.consensus.store_work import StoreWork
 
 LOOK_EVERY_S: Final = 1.0
-PROPOSAL_S: Final = 5.0
-
-log = structlog.get_logger(__name__)
 
 
 class KeyRegistrar:
     """Runs at every node. Restarting it loses nothing."""
 
-    def __init__(self, *, node: NodeId, consensus: Consensus, work: StoreWork, hybrid_key: Callable[[], bytes]) -> None:
+    def __init__(
+        self,
+        *,
+        node: NodeId,
+        consensus: Consensus,
+        work: StoreWork,
+        hybrid_key: Callable[[], bytes],
+        has_domain_keys: Callable[[], bool],
+    ) -> None:
         """`hybrid_key` returns the public key. It blocks, because it may have to make the pair."""
         self._node = node
         self._consensus = consensus
         self._work = work
         self._hybrid_key = hybrid_key
+        self._has_domain_keys = has_domain_keys
         self._registered: bytes | None = None
         """The key that was last found in the node's row."""
 
@@ -53,11 +59,6 @@ class KeyRegistrar:
         if row.hybrid_key == key:
             self._registered = key
             return
-        command = encode_command(RegisterHybridKey(self._node, key), region_caller(self._node))
-        with trio.move_on_after(PROPOSAL_S):
-            try:
-                refusal = (await self._consensus.propose(command)).error()
-            except KmsError as error:
-                refusal = error
-            if refusal is not None:
-                log.info("this node's hybrid key isn't registered yet", reason=refusal.message)
+        region = load_region(view)
+        if region is not None and self._has_domain_keys():
+            await carry_out(self._consensus, self._node, RegisterHybridKey(self._node, key, region.generation))

@@ -47,6 +47,7 @@ from keycluster.node.consensus.peer_link import Farewell, Hello, lease_timing
 from keycluster.node.consensus.peers import Peer
 from keycluster.node.consensus.raft_driver import newest_stamp
 from keycluster.node.data_folder import Stores
+from keycluster.node.identity.domain_keys import lacking
 from keycluster.node.identity.sealing import NodeSecrets, SealedFile
 
 
@@ -82,6 +83,8 @@ def look_at_survivor(node: NodeId, stores: Stores) -> Survivor:
     members = [member for member in load_members(view) if member.state is not MemberState.REMOVED]
     if node not in [member.node for member in members] or not end.membership.is_member(node):
         raise RecoveryRefused(f"{node} can't go on: by its own log it is no member of the region, or not yet")
+    if lacking(stores.keyring, view):
+        raise RecoveryRefused(f"{node} can't go on: it had only just joined, and lacks one of the region's domain keys")
     if end.membership.has_quorum([node]):
         raise RecoveryRefused(f"{node} is a majority of its region's voters by itself: start it")
     return Survivor(

@@ -13,7 +13,7 @@ from typing import Final
 import structlog
 import trio
 
-from keycluster.cluster.environment import AddressReport, ByteStream, Network, ServeLimits, TlsIdentity
+from keycluster.cluster.environment import AddressReport, ByteStream, Network, Renewable, ServeLimits, TlsIdentity
 from keycluster.node.api.http import HttpParser, HttpRequest
 from keycluster.node.api.limits import DEFAULT_LIMITS, READ_BYTES
 from keycluster.node.config import MetricsConfig
@@ -39,7 +39,7 @@ class MonitoringListener:
     """One node's. `run` is an actor."""
 
     def __init__(
-        self, config: MetricsConfig, *, network: Network, identity: TlsIdentity, look: Callable[[], Seen]
+        self, config: MetricsConfig, *, network: Network, identity: Renewable[TlsIdentity], look: Callable[[], Seen]
     ) -> None:
         """`look` reads the node as it is now."""
         self._config = config

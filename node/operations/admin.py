@@ -6,7 +6,7 @@ Unlike other handlers these are asynchronous: they propose their commands and wa
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -35,9 +35,11 @@ from keycluster.cluster.schema.records import (
     load_recovery_key,
     region_version,
 )
+from keycluster.cluster.schema.rotation_commands import RenewAuthorities, RotateDomainKey
 from keycluster.cluster.schema.service_commands import RegisterService
 from keycluster.cluster.schema.services import ServiceRecord
 from keycluster.cluster.state_machine.quotas import as_response
+from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, NodeId, RunningTime
 from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire import admin
@@ -49,11 +51,14 @@ from keycluster.node.identity.issuer_keys import read_issuer_keys
 from keycluster.node.identity.recovery_key import RecoveryKey
 from keycluster.node.membership.token_issue import join_token_text, new_join_token
 from keycluster.node.operations.node_context import NodeContext
+from keycluster.node.rotation.description import describe_rotation
 
 ACCESS_KEYS_PAGE_DEFAULT = 100
 AUDIT_HEADS_PAGE_DEFAULT = 100
 ISSUERS_PAGE_DEFAULT = 100
 SERVICES_PAGE_DEFAULT = 100
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +142,7 @@ class AdminHandlers:
         return admin.IssueJoinTokenResponse(token=token, expires=record.expires / SECOND)
 
     async def remove_node(self, call: OperatorCall) -> msgspec.Struct:
-        await self._change(call, commands.BeginRemoveMember(NodeId(call.request.node_id)))
+        await self._change(call, commands.BeginRemoveMember(NodeId(call.request.node_id), bool(call.request.stolen)))
         return admin.RemoveNodeResponse()
 
     async def transfer_leadership(self, call: OperatorCall) -> msgspec.Struct:
@@ -168,34 +173,23 @@ class AdminHandlers:
         return admin.DeactivateAccessKeyResponse()
 
     async def list_access_keys(self, call: OperatorCall) -> msgspec.Struct:
-        """Lists keys in the order of their ids, without those of sessions: they end by themselves, and are many.
-
-        Like any read it shows only what is applied everywhere (rule L10).
-        """
-        consensus, request = self.context.consensus, call.request
-        if not consensus.may_serve():
-            raise KMSInternalException("This node can't serve at the moment. Try another node of the region.")
-        view, limit = self.context.view, request.limit or ACCESS_KEYS_PAGE_DEFAULT
-        seen = view.applied_index
+        """Lists keys in the order of their ids, without those of sessions: they end by themselves, and are many."""
+        request, limit = call.request, call.request.limit or ACCESS_KEYS_PAGE_DEFAULT
         after = None if request.marker is None else access_key_row(request.marker)
-        rows = view.scan(Table.ACCESS_KEYS, after=after, limit=limit + 1)
+        rows = await self._read(lambda view: view.scan(Table.ACCESS_KEYS, after=after, limit=limit + 1))
         found = [decode_record(row, AccessKeyRecord) for _, row in rows[:limit]]
-        await consensus.settled(seen)
         marker = found[-1].access_key_id if len(rows) > limit else None
         listed = tuple(_access_key_entry(access_key) for access_key in found if not access_key.expires)
         return admin.ListAccessKeysResponse(access_keys=listed, next_marker=marker)
 
     async def list_audit_heads(self, call: OperatorCall) -> msgspec.Struct:
-        """Lists digests in the order of their accounts. Like any read it shows only what is applied everywhere."""
-        consensus, request = self.context.consensus, call.request
-        if not consensus.may_serve():
-            raise KMSInternalException("This node can't serve at the moment. Try another node of the region.")
-        view, limit = self.context.view, request.limit or AUDIT_HEADS_PAGE_DEFAULT
-        seen, key = view.applied_index, load_digest_key(view)
+        """Lists digests in the order of their accounts."""
+        request, limit = call.request, call.request.limit or AUDIT_HEADS_PAGE_DEFAULT
         after = None if request.marker is None else account_row(AccountId(request.marker))
-        rows = view.scan(Table.AUDIT_CHAINS, after=after, limit=limit + 1)
+        key, rows = await self._read(
+            lambda view: (load_digest_key(view), view.scan(Table.AUDIT_CHAINS, after=after, limit=limit + 1))
+        )
         chains = [(row.decode(), decode_record(chain, AuditChainRecord).newest) for row, chain in rows]
-        await consensus.settled(seen)
         return admin.ListAuditHeadsResponse(
             heads=tuple(self._audit_head(account, digest) for account, digest in chains[:limit] if digest is not None),
             public_key=None if key is None else key.public_key,
@@ -232,14 +226,9 @@ class AdminHandlers:
         return admin.DeregisterIssuerResponse()
 
     async def list_issuers(self, call: OperatorCall) -> msgspec.Struct:
-        """In the order of their URLs. Like any read it shows only what is applied everywhere."""
-        consensus, request = self.context.consensus, call.request
-        if not consensus.may_serve():
-            raise KMSInternalException("This node can't serve at the moment. Try another node of the region.")
-        view, limit = self.context.view, request.limit or ISSUERS_PAGE_DEFAULT
-        seen = view.applied_index
-        found = list(issuers(view, after=request.marker or "", limit=limit + 1))
-        await consensus.settled(seen)
+        """In the order of their URLs."""
+        request, limit = call.request, call.request.limit or ISSUERS_PAGE_DEFAULT
+        found = await self._read(lambda view: list(issuers(view, after=request.marker or "", limit=limit + 1)))
         marker = found[limit - 1].url if len(found) > limit else None
         return admin.ListIssuersResponse(issuers=tuple(map(_issuer, found[:limit])), next_marker=marker)
 
@@ -250,16 +239,11 @@ class AdminHandlers:
         return admin.RegisterServiceResponse(**msgspec.structs.asdict(_service(service)))
 
     async def list_services(self, call: OperatorCall) -> msgspec.Struct:
-        """In the order of their names. Like any read it shows only what is applied everywhere."""
-        consensus, request = self.context.consensus, call.request
-        if not consensus.may_serve():
-            raise KMSInternalException("This node can't serve at the moment. Try another node of the region.")
-        view, limit = self.context.view, request.limit or SERVICES_PAGE_DEFAULT
-        seen = view.applied_index
+        """In the order of their names."""
+        request, limit = call.request, call.request.limit or SERVICES_PAGE_DEFAULT
         after = None if request.marker is None else request.marker.encode()
-        rows = view.scan(Table.SERVICES, after=after, limit=limit + 1)
+        rows = await self._read(lambda view: view.scan(Table.SERVICES, after=after, limit=limit + 1))
         found = [decode_record(row, ServiceRecord) for _, row in rows[:limit]]
-        await consensus.settled(seen)
         marker = found[-1].name if len(rows) > limit else None
         return admin.ListServicesResponse(services=tuple(map(_service, found)), next_marker=marker)
 
@@ -291,6 +275,26 @@ class AdminHandlers:
     async def confirm_restore(self, call: OperatorCall) -> msgspec.Struct:
         await self._change(call, commands.ConfirmRestore())
         return admin.ConfirmRestoreResponse()
+
+    async def rotate_domain_key(self, call: OperatorCall) -> msgspec.Struct:
+        await self._change(call, RotateDomainKey())
+        return admin.RotateDomainKeyResponse()
+
+    async def renew_authorities(self, call: OperatorCall) -> msgspec.Struct:
+        await self._change(call, RenewAuthorities(bool(call.request.new_keys)))
+        return admin.RenewAuthoritiesResponse()
+
+    async def describe_rotation(self, call: OperatorCall) -> msgspec.Struct:
+        return await self._read(describe_rotation)
+
+    async def _read(self, look: Callable[[StateView], T]) -> T:
+        """What `look` finds in the state. Like any read it shows only what is applied everywhere (rule L10)."""
+        consensus = self.context.consensus
+        if not consensus.may_serve():
+            raise KMSInternalException("This node can't serve at the moment. Try another node of the region.")
+        seen, found = consensus.view.applied_index, look(consensus.view)
+        await consensus.settled(seen)
+        return found
 
     async def _change(self, call: OperatorCall, body: commands.CommandBody) -> bytes:
         """Proposes the command and returns the encoded response in its outcome. Raises KmsError."""

@@ -7,9 +7,10 @@ from keycluster.cluster.authorisation.policy import policy_of
 from keycluster.cluster.authorisation.request_context import Values, values_of_key
 from keycluster.cluster.crypto.blob import BlobKey, store_blob_header
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring
-from keycluster.cluster.crypto.token import TokenInvalid, TokenMeta, open_backing_key
+from keycluster.cluster.crypto.token import TokenInvalid, open_backing_key
 from keycluster.cluster.policies import Policy
 from keycluster.cluster.schema.records import KeyRecord
+from keycluster.cluster.state_machine.sealed_rows import token_meta
 from keycluster.cluster.wire.errors import KeyUnavailableException, KMSInternalException
 from keycluster.node.consensus.interface import Consensus, NotSettledYet
 
@@ -100,16 +101,8 @@ class HotKey:
 
     def _unwrap(self, backing_key_id: bytes, token: bytes) -> BlobKey:
         record = self.record
-        meta = TokenMeta(
-            account=record.account,
-            key_id=record.key_id,
-            backing_key_id=backing_key_id,
-            spec=record.spec,
-            usage=record.usage,
-            origin=record.origin,
-        )
         try:
-            backing = open_backing_key(self._keyring, token, meta)
+            backing = open_backing_key(self._keyring, token, token_meta(record, backing_key_id))
         except (GenerationUnknown, TokenInvalid) as error:
             raise_unavailable(error, f"backing key {backing_key_id.hex()} of key {record.key_id}")
         ready = self._blob_keys[backing_key_id] = BlobKey(record.key_id, backing_key_id, backing)

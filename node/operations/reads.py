@@ -32,6 +32,7 @@ from keycluster.cluster.schema.records import (
     alias_row,
     decode_record,
     load,
+    load_authority,
     load_key_use,
     load_members,
 )
@@ -41,7 +42,7 @@ from keycluster.cluster.wire import hsm_clusters, nodes
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import CustomKeyStoreNotFoundException, ValidationException
 from keycluster.node.audit.cloudtrail import uuid_text
-from keycluster.node.identity.pki import to_pem
+from keycluster.node.identity.pki import AuthorityName, to_pem
 from keycluster.node.operations.invocation import Invocation
 from keycluster.node.operations.markers import Listing, Page, give, take
 
@@ -323,7 +324,9 @@ def _page(call: Invocation, listing: Listing, found: list[T], limit: int, *, pos
 
 def list_nodes(call: Invocation, request: nodes.ListNodesRequest) -> nodes.ListNodesResponse:
     """Members that are being removed are listed too: they serve until they are out."""
+    authority = load_authority(call.node.view, AuthorityName.CLIENT)
     return nodes.ListNodesResponse(
+        authority=None if authority is None else authority.certificate,
         nodes=tuple(
             nodes.RegionNode(
                 node_id=member.node,
@@ -334,5 +337,5 @@ def list_nodes(call: Invocation, request: nodes.ListNodesRequest) -> nodes.ListN
             )
             for member in load_members(call.node.view)
             if member.state in _SERVING
-        )
+        ),
     )

@@ -17,7 +17,6 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from functools import partial
 
 import trio
 from cryptography import x509
@@ -34,9 +33,13 @@ from keycluster.cluster.environment import (
     AddressReport,
     ByteStream,
     DialError,
+    Renewable,
     ServeLimits,
     StreamHandler,
     TlsIdentity,
+    Trusted,
+    each_of,
+    present,
 )
 from keycluster.node.addresses import join_address, split_address
 from keycluster.node.identity.pki import CertificateRefused
@@ -85,7 +88,7 @@ class RealNetwork:
         return dict(self._ports)
 
     async def dial_peer(
-        self, address: str, *, identity: TlsIdentity, peer_ca: bytes, expected_public_key: bytes
+        self, address: str, *, identity: TlsIdentity, peer_ca: Trusted, expected_public_key: bytes
     ) -> ByteStream:
         context = _client_context(peer_ca)
         context.check_hostname = False  # The pinned key proves more than a name, and stays when the address changes.
@@ -108,25 +111,32 @@ class RealNetwork:
         address: str,
         handler: StreamHandler,
         *,
-        identity: TlsIdentity,
-        peer_ca: bytes,
+        identity: Renewable[TlsIdentity],
+        peer_ca: Renewable[Trusted],
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
-        context = _server_context(identity)
-        _require_certificate(context, peer_ca)
-        await self._serve(address, _Port(handler, limits, partial(_peer_shake, context)), task_status)
+        tls = _ServerTls(identity, peer_ca)
+        await self._serve(address, _Port(handler, limits, lambda plain: _peer_shake(tls.context(), plain)), task_status)
 
     async def serve_native(
         self,
         address: str,
         handler: StreamHandler,
         *,
-        identity: TlsIdentity,
+        identity: Renewable[TlsIdentity],
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
-        shake = partial(_shake, _server_context(identity))
+        tls = _ServerTls(identity)
+
+        async def shake(plain: PlainStream) -> TlsStream:
+            shown = present(identity)
+            stream = await tls.shake(plain)
+            if present(identity).certificate != shown.certificate:
+                raise trio.BrokenResourceError("the certificate was renewed during the handshake")
+            return stream
+
         await self._serve(address, _Port(handler, limits, shake), task_status)
 
     async def serve_plain(
@@ -134,17 +144,14 @@ class RealNetwork:
         address: str,
         handler: StreamHandler,
         *,
-        identity: TlsIdentity | None = None,
+        identity: Renewable[TlsIdentity] | None = None,
         client_ca: bytes | None = None,
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
         shake: Shake = _no_shake
         if identity is not None:
-            context = _server_context(identity, oldest=ssl.TLSVersion.TLSv1_2)
-            if client_ca is not None:
-                _require_certificate(context, client_ca)
-            shake = partial(_shake, context)
+            shake = _ServerTls(identity, client_ca, oldest=ssl.TLSVersion.TLSv1_2).shake
         await self._serve(address, _Port(handler, limits, shake), task_status, loopback_only=identity is None)
 
     async def _serve(
@@ -162,6 +169,44 @@ class RealNetwork:
             for listener in listeners:
                 trio.lowlevel.notify_closing(listener)
                 listener.close()
+
+
+class _ServerTls:
+    """The TLS settings of one port, made anew when its identity or its clients' CAs have changed."""
+
+    def __init__(
+        self,
+        identity: Renewable[TlsIdentity],
+        client_ca: Renewable[Trusted] | None = None,
+        *,
+        oldest: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3,
+    ) -> None:
+        self._identity = identity
+        self._client_ca = client_ca
+        self._oldest = oldest
+        self._made_for = self._wanted()
+        self._context = self._make(*self._made_for)
+
+    def context(self) -> ssl.SSLContext:
+        wanted = self._wanted()
+        if wanted != self._made_for:
+            try:
+                self._context, self._made_for = self._make(*wanted), wanted
+            except OSError as error:  # No file descriptor is left. The next connection tries again.
+                raise trio.BrokenResourceError(f"the new certificate can't be loaded: {error}") from error
+        return self._context
+
+    async def shake(self, plain: PlainStream) -> TlsStream:
+        return await _shake(self.context(), plain)
+
+    def _wanted(self) -> tuple[TlsIdentity, Trusted | None]:
+        return present(self._identity), None if self._client_ca is None else each_of(self._client_ca)
+
+    def _make(self, identity: TlsIdentity, client_ca: Trusted | None) -> ssl.SSLContext:
+        context = _server_context(identity, oldest=self._oldest)
+        if client_ca is not None:
+            _require_certificate(context, client_ca)
+        return context
 
 
 class _Port:
@@ -320,7 +365,7 @@ def _is_loopback(listener: socket.socket) -> bool:
     return ipaddress.ip_address(host.partition("%")[0]).is_loopback
 
 
-def _client_context(ca: bytes | None) -> ssl.SSLContext:
+def _client_context(ca: Trusted | None) -> ssl.SSLContext:
     """TLS settings of a client that trusts only `ca` (DER). If that is None, the server's certificate isn't checked."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -329,7 +374,7 @@ def _client_context(ca: bytes | None) -> ssl.SSLContext:
         context.verify_mode = ssl.CERT_NONE
     else:
         context.verify_flags |= ssl.VERIFY_X509_STRICT
-        context.load_verify_locations(cadata=ca)
+        context.load_verify_locations(cadata=b"".join(each_of(ca)))
     return context
 
 
@@ -343,11 +388,11 @@ def _server_context(identity: TlsIdentity, *, oldest: ssl.TLSVersion = ssl.TLSVe
     return context
 
 
-def _require_certificate(context: ssl.SSLContext, ca: bytes) -> None:
+def _require_certificate(context: ssl.SSLContext, ca: Trusted) -> None:
     """Has clients show a certificate of this CA (DER), and of no other."""
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VERIFY_X509_STRICT
-    context.load_verify_locations(cadata=ca)
+    context.load_verify_locations(cadata=b"".join(each_of(ca)))
 
 
 def _load_identity(context: ssl.SSLContext, identity: TlsIdentity) -> None:

@@ -53,6 +53,7 @@ from keycluster.simulations.region.majority_lost import demand_recovery
 from keycluster.simulations.region.node import NodeState
 from keycluster.simulations.region.region import RegionShape, SimRegion, az_name, open_region
 from keycluster.simulations.region.releases import older_release
+from keycluster.simulations.region.rotation import demand_rotated, keep_rotating
 from keycluster.simulations.region.scarcity import demand_ways_out
 from keycluster.simulations.region.template import Template, template_of
 from keycluster.simulations.region.workload import SimWorkload
@@ -306,9 +307,10 @@ class _Run:
             await self._look_last(region, work)
 
     async def _trouble_others(self, region: SimRegion, tenant: TenantCluster | None) -> None:
-        """Faults of what isn't a member."""
+        """Faults of what isn't a member, and rotations."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(region.objects.have_outages)
+            nursery.start_soon(keep_rotating, region, random.Random(f"rotation/{self._spec.seed}"))
             if tenant is not None:
                 nursery.start_soon(have_troubles, tenant, random.Random(f"hsm-troubles/{self._spec.seed}"))
 
@@ -328,6 +330,7 @@ class _Run:
             except trio.TooSlowError:
                 region.checks.found(LIVENESS, f"what is due {days} days later isn't done")
                 break
+        await demand_rotated(region)
         await self._look_last(region, work)
         hsms = sum(hsm.is_up for hsm in region.hsms.values())
         await demand_rest(list(region.nodes.values()), region.checks.found, hsms=hsms)

@@ -22,9 +22,9 @@ from keycluster.cluster.schema.records import region_version
 from keycluster.cluster.state_machine.apply_audit import FILES_PER_COMMAND_MAX
 from keycluster.cluster.types import AccountId, ClusterTime, NodeId
 from keycluster.node.audit.digests.content import TrailPlace
-from keycluster.node.audit.digests.proposing import carry_out
 from keycluster.node.audit.packing import PackedFile
 from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.proposing import carry_out
 
 SUFFIX: Final = ".files"
 TRY_AGAIN_S: Final = 5.0

@@ -27,7 +27,6 @@ from keycluster.cluster.schema.records import (
 from keycluster.cluster.state_machine.apply_audit import files_of
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, NodeId
 from keycluster.node.audit.digests.content import TrailPlace, make_digest
-from keycluster.node.audit.digests.proposing import carry_out
 from keycluster.node.audit.digests.signing_key import (
     DigestKey,
     new_digest_key,
@@ -36,6 +35,7 @@ from keycluster.node.audit.digests.signing_key import (
     to_pem,
 )
 from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.proposing import carry_out
 
 EVERY_S: Final = 3600
 """As CloudTrail."""

@@ -12,9 +12,11 @@ from typing import cast
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.serialization import load_der_private_key
 
-from keycluster.cluster.crypto.token import TokenMeta, open_backing_key
+from keycluster.cluster.crypto.hierarchy import Generations
+from keycluster.cluster.crypto.token import generation_of, open_backing_key
 from keycluster.cluster.schema.records import Table, load_key
-from keycluster.cluster.types import KeyId
+from keycluster.cluster.state_machine.sealed_rows import token_meta
+from keycluster.cluster.types import KeyId, NodeId
 from keycluster.node.identity.sealing import NodeSecrets
 from keycluster.simulations.checkers.secrets import Found, SecretSearch
 from keycluster.simulations.region.node import SimNode
@@ -30,6 +32,8 @@ class SecrecyWatch:
         self._found = found
         self._search = SecretSearch()
         self._known: set[str] = set()
+        self.ever_held: dict[NodeId, set[bytes]] = {}
+        """The domain keys that each node has had."""
 
     def tap(self, sender: str, receiver: str, content: bytes) -> None:
         """Takes everything that is sent."""
@@ -37,8 +41,7 @@ class SecrecyWatch:
 
     def learn_node(self, node: SimNode, secrets: NodeSecrets) -> None:
         """A node has opened its folder."""
-        for number, key in secrets.generations:
-            self.add(f"domain key {number}", key)
+        self._learn_domain_keys(node, secrets.generations)
         self.add(f"wrap key of {node.name}", secrets.wrap_private)
         self.add(f"peer key of {node.name}", _scalar(secrets.peer_key))
         self.add(f"native key of {node.name}", _scalar(secrets.native_key))
@@ -52,21 +55,19 @@ class SecrecyWatch:
         running = node.running
         if running is None:
             return
+        keyring = running.member.stores.keyring
+        self._learn_domain_keys(node, keyring.export())
         for table, row in touched:
             record = load_key(running.member.stores.state.view, KeyId(row.decode())) if table == Table.KEYS else None
             for backing in record.backing_keys if record is not None and not record.custom_key_store_id else ():
                 name = f"backing key {backing.id.hex()}"
-                if record is None or name in self._known:
-                    continue
-                meta = TokenMeta(
-                    account=record.account,
-                    key_id=record.key_id,
-                    backing_key_id=backing.id,
-                    spec=record.spec,
-                    usage=record.usage,
-                    origin=record.origin,
-                )
-                self.add(name, open_backing_key(running.request_server.context.keyring, backing.token, meta))
+                if record is not None and name not in self._known and generation_of(backing.token) in keyring:
+                    self.add(name, open_backing_key(keyring, backing.token, token_meta(record, backing.id)))
+
+    def _learn_domain_keys(self, node: SimNode, generations: Generations) -> None:
+        for number, key in generations:
+            self.add(f"domain key {number}", key)
+            self.ever_held.setdefault(node.name, set()).add(key)
 
     def look_on_disk(self, node: SimNode) -> None:
         """Searches all files of a disk."""

@@ -19,11 +19,12 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from keycluster.cluster.environment import StoredObject
+from keycluster.cluster.leases.messages import DIGEST_MAC_BYTES
 from keycluster.cluster.raft.messages import Entry
 from keycluster.cluster.schema.commands import Outcome
-from keycluster.cluster.schema.records import MemberRole, Table, load_members, region_version
+from keycluster.cluster.schema.records import MemberRole, Table, generation_row, load_members, region_version
 from keycluster.cluster.state_machine.apply_region import WITHOUT_WRAPS
-from keycluster.cluster.types import LogIndex, NodeId, Term
+from keycluster.cluster.types import FIRST_GENERATION, LogIndex, NodeId, Term
 from keycluster.node.consensus.raft_driver import Touched
 from keycluster.node.identity.sealing import NodeSecrets
 from keycluster.simulations import moments
@@ -83,7 +84,7 @@ class StateChecks:
         self._now_ns = now_ns
         self._trace = trace
         self._entries: dict[LogIndex, tuple[Term, int, bytes]] = {}
-        self._digests: dict[LogIndex, bytes] = {}
+        self._digests: dict[tuple[LogIndex, bytes], bytes] = {}  # By index and generation.
         self._leads: dict[NodeId, Term] = {}
         self._serves: set[NodeId] = set()
 
@@ -134,7 +135,8 @@ class StateChecks:
         state = max(views, key=lambda view: view.applied_index)
         look_at_accounts(state, self.found)
         self.audit.look(self.nodes.values(), objects, state)
-        if region_version(state) >= WITHOUT_WRAPS and (wraps := state.count(Table.WRAPS)):
+        wraps = len(state.scan(Table.WRAPS, prefix=generation_row(FIRST_GENERATION), limit=len(self.nodes)))
+        if region_version(state) >= WITHOUT_WRAPS and wraps:
             self.found(_WRAPS, f"all nodes are upgraded, and the state still has {wraps} wrapped domain keys")
 
     # As a `NodeWatch`
@@ -289,9 +291,9 @@ class StateChecks:
     def _look_at_digest(self, node: SimNode, index: LogIndex) -> None:
         running = node.running
         digest = running.member.stores.state.digest_at(index) if running is not None else None
-        if digest is None:
+        if not digest:
             return
-        if self._digests.setdefault(index, digest) != digest:
+        if self._digests.setdefault((index, digest[:-DIGEST_MAC_BYTES]), digest) != digest:
             self.found(_DIGESTS, f"{node.name} has another state at {index} than another node")
 
     def _forget(self, node: SimNode) -> None:

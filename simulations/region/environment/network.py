@@ -26,9 +26,13 @@ from keycluster.cluster.environment import (
     AddressReport,
     ByteStream,
     DialError,
+    Renewable,
     ServeLimits,
     StreamHandler,
     TlsIdentity,
+    Trusted,
+    each_of,
+    present,
 )
 from keycluster.cluster.types import SECOND
 from keycluster.node.addresses import join_address, split_address
@@ -54,8 +58,8 @@ class _Listener:
     owner: str
     handler: StreamHandler
     limits: ServeLimits
-    identity: TlsIdentity | None
-    client_ca: bytes | None = None
+    identity: Renewable[TlsIdentity] | None
+    client_ca: Renewable[Trusted] | None = None
     """For a peer port: the CA of the certificates that diallers must show."""
     statistics: PortStatistics = field(default_factory=PortStatistics)
     nursery: trio.Nursery | None = None
@@ -75,8 +79,7 @@ class _Dial:
     connection: Connection | None = None
     failure: str | None = None
     abandoned: bool = False
-    certificate: bytes | None = None
-    """The server's certificate."""
+    server: TlsIdentity | None = None
 
     def is_wanted(self) -> bool:
         return not self.abandoned and not self.settled.is_set()
@@ -205,7 +208,7 @@ class SimNetwork:
     async def _connection(self, stream: SimStream, dial: _Dial, listener: _Listener) -> None:
         try:
             if listener.identity is not None:
-                dial.certificate = listener.identity.certificate
+                dial.server = present(listener.identity)
             accepted = _accept_client(stream, dial, listener)
             self._answer(dial, listener.owner, None)
             if accepted:
@@ -232,7 +235,7 @@ class HostNetwork:
         self._network = network
 
     async def dial_peer(
-        self, address: str, *, identity: TlsIdentity, peer_ca: bytes, expected_public_key: bytes
+        self, address: str, *, identity: TlsIdentity, peer_ca: Trusted, expected_public_key: bytes
     ) -> ByteStream:
         trust.require_own_key(identity)
         stream = await self._dial(_Dial(self.name, address, identity, tls=True), peer_ca, host=None)
@@ -255,8 +258,8 @@ class HostNetwork:
         address: str,
         handler: StreamHandler,
         *,
-        identity: TlsIdentity,
-        peer_ca: bytes,
+        identity: Renewable[TlsIdentity],
+        peer_ca: Renewable[Trusted],
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
@@ -267,7 +270,7 @@ class HostNetwork:
         address: str,
         handler: StreamHandler,
         *,
-        identity: TlsIdentity,
+        identity: Renewable[TlsIdentity],
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
@@ -278,7 +281,7 @@ class HostNetwork:
         address: str,
         handler: StreamHandler,
         *,
-        identity: TlsIdentity | None = None,
+        identity: Renewable[TlsIdentity] | None = None,
         client_ca: bytes | None = None,
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
@@ -291,7 +294,7 @@ class HostNetwork:
         if self.is_dead:
             await trio.sleep_forever()
         if listener.identity is not None:
-            trust.require_own_key(listener.identity)
+            trust.require_own_key(present(listener.identity))
         bound = self._network.listen(address, listener)
         async with trio.open_nursery() as nursery:
             listener.nursery, listener.context = nursery, copy_context()
@@ -302,7 +305,7 @@ class HostNetwork:
                 listener.nursery = None
                 self._network.stop_listening(bound, listener)
 
-    async def _dial(self, dial: _Dial, ca: bytes | None, *, host: str | None) -> SimStream:
+    async def _dial(self, dial: _Dial, ca: Trusted | None, *, host: str | None) -> SimStream:
         if self.is_dead:
             await trio.sleep_forever()
         try:
@@ -323,18 +326,18 @@ class HostNetwork:
         if refusal is not None:
             await stream.aclose()
             raise DialError(f"{dial.address} shows a certificate that is not accepted: {refusal}")
-        if dial.certificate is not None:
-            stream.peer_certificate = dial.certificate
-            stream.peer_public_key = trust.public_key_shown(dial.certificate)
+        if dial.server is not None:
+            stream.peer_certificate = dial.server.certificate
+            stream.peer_public_key = trust.public_key_shown(dial.server.certificate)
         return stream
 
 
-def _judge_server(dial: _Dial, ca: bytes | None, host: str | None) -> str | None:
+def _judge_server(dial: _Dial, ca: Trusted | None, host: str | None) -> str | None:
     """Why the server's certificate is refused, or None. Without a CA any certificate is accepted."""
-    if dial.certificate is None or ca is None:
+    if dial.server is None or ca is None:
         return None
-    refusal = trust.why_refused(dial.certificate, ca)
-    if refusal is None and host is not None and not trust.names_host(dial.certificate, host):
+    refusal = trust.why_refused(dial.server, each_of(ca))
+    if refusal is None and host is not None and not trust.names_host(dial.server.certificate, host):
         return f"Hostname mismatch, certificate is not valid for '{host}'."
     return refusal
 
@@ -346,7 +349,7 @@ def _accept_client(stream: SimStream, dial: _Dial, listener: _Listener) -> bool:
     if dial.identity is None:
         return False
     certificate = dial.identity.certificate
-    if trust.why_refused(certificate, listener.client_ca) is not None:
+    if trust.why_refused(dial.identity, each_of(listener.client_ca)) is not None:
         return False
     stream.peer_certificate = certificate
     stream.peer_public_key = trust.public_key_shown(certificate)

@@ -12,7 +12,13 @@ from cryptography import x509
 from keycluster.cluster.environment import TlsIdentity
 from keycluster.cluster.invariant import require
 from keycluster.cluster.types import SECOND, WallTime
-from keycluster.node.identity.pki import CertificateRefused, check_issued, public_key_of, public_key_of_private
+from keycluster.node.identity.pki import (
+    CertificateRefused,
+    check_issued,
+    is_issued_by,
+    public_key_of,
+    public_key_of_private,
+)
 
 
 @lru_cache(maxsize=1024)
@@ -22,8 +28,13 @@ def public_key_shown(certificate: bytes) -> bytes:
 
 
 @lru_cache(maxsize=1024)
-def why_refused(certificate: bytes, authority: bytes) -> str | None:
-    """None if that CA has issued the certificate, for a server. Otherwise the reason for the refusal."""
+def why_refused(shown: TlsIdentity, trusted: tuple[bytes, ...]) -> str | None:
+    """None if its chain leads to one of these CAs, and it is for a server. Otherwise the reason for the refusal."""
+    certificate, issuers = shown.certificate, list(trusted)
+    for link in reversed(shown.chain):
+        if any(is_issued_by(link, issuer) for issuer in issuers):
+            issuers.append(link)
+    authority = next((issuer for issuer in issuers if is_issued_by(certificate, issuer)), trusted[0])
     begins = x509.load_der_x509_certificate(certificate).not_valid_before_utc
     try:
         check_issued(certificate, authority_certificate=authority, now=WallTime(int(begins.timestamp()) * SECOND))

@@ -68,7 +68,6 @@ def maker(tmp_path: Path, consensus: CopyingConsensus) -> BackupMaker:
         path=tmp_path / "copy",
         consensus=consensus,
         keyring=KEYRING,
-        generations=GENERATIONS,
         entropy=RealEntropy(),
         disk=InlineDisk(),
     )

@@ -10,6 +10,7 @@ import pytest
 import trio
 import trio.testing
 
+from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Disk
 from keycluster.cluster.raft.messages import Entry, EntryKind, Membership, SnapshotMeta
 from keycluster.cluster.raft.progress import ProgressState
@@ -65,7 +66,12 @@ class Bench:
         self.settled_index = self.applied_index = LogIndex(0)
         self.view = SimpleNamespace(applied_index=LogIndex(0), digest=b"", get=lambda table, key: None)
         stores = SimpleNamespace(
-            log=self, state=self, outgoing=Path("out"), incoming=Path("in"), folder=Path()
+            log=self,
+            state=self,
+            outgoing=Path("out"),
+            incoming=Path("in"),
+            folder=Path(),
+            keyring=Keyring("r", {1: bytes(32)}, 1),
         )  # Each fake below is one of the methods that the driver calls on them.
         self.driver = RaftDriver(
             replica=cast(Replica, self),
@@ -192,6 +198,9 @@ class Bench:
 
     def state_moved(self, entries: Sequence[Entry], outcomes: Sequence[Outcome | None], touched: Touched) -> None:
         self.note("caches dropped")
+
+    async def snapshot_received(self) -> None:
+        pass
 
     def state_replaced(self) -> None:
         self.note("all caches dropped")

@@ -1,4 +1,4 @@
-"""Proposes commands that the region makes by itself for its audit trail."""
+"""Proposes commands that the region makes by itself."""
 
 from typing import Final
 
@@ -26,5 +26,5 @@ async def carry_out(consensus: Consensus, node: NodeId, body: CommandBody) -> bo
         if refusal is None:
             return True
     reason = "no answer in time" if refusal is None else refusal.message
-    log.info("the audit trail has to wait", command=type(body).__name__, reason=reason)
+    log.info("the region's own work has to wait", command=type(body).__name__, reason=reason)
     return False

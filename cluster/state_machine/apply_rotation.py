@@ -1,0 +1,158 @@
+"""The life of domain key generations and authorities (docs/rotation.md).
+
+A generation is activated, every secret is sealed anew under it, and then the ones before it are retired. `apply` opens
+no secret, but it alone decides that none is left under an old generation: it walks all rows itself, and accepts no new
+secret under any generation but the active one.
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from keycluster.cluster.crypto.hierarchy import GENERATION_MAX
+from keycluster.cluster.schema import rotation_commands as commands
+from keycluster.cluster.schema.records import (
+    ONLY_ROW,
+    AuthorityRecord,
+    FormerAuthority,
+    GenerationRecord,
+    GenerationState,
+    MemberState,
+    Table,
+    WrapRecord,
+    authority_row,
+    delete_rows,
+    generation_row,
+    load_authority,
+    load_member,
+    load_recovery_key,
+    member_row,
+    store,
+    wrap_row,
+)
+from keycluster.cluster.schema.rotation import (
+    FORMER_AUTHORITIES_MAX,
+    GENERATIONS_MAX,
+    WRAPPED_BYTES,
+    Renewal,
+    change_rotation,
+    load_generations,
+    load_rotation,
+    recipients,
+    voters_without_key,
+)
+from keycluster.cluster.state_machine.apply_region import CERTIFICATE_BYTES_MAX
+from keycluster.cluster.state_machine.sealed_rows import BEGINNING, next_step
+from keycluster.cluster.state_machine.transition import Transition
+from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.errors import ConflictException, NotFoundException, ValidationException
+
+OUTDATED: Final = "The region has changed since the command was made"
+
+
+def rotate_domain_key(transition: Transition, body: commands.RotateDomainKey) -> admin.RotateDomainKeyResponse:
+    change_rotation(transition.state, generation_due=True)
+    return admin.RotateDomainKeyResponse()
+
+
+def renew_authorities(transition: Transition, body: commands.RenewAuthorities) -> admin.RenewAuthoritiesResponse:
+    asked = Renewal.REPLACE if body.new_keys else Renewal.EXTEND
+    change_rotation(transition.state, renewal_due=max(asked, load_rotation(transition.state).renewal_due))
+    return admin.RenewAuthoritiesResponse()
+
+
+def activate_domain_key(transition: Transition, body: commands.ActivateDomainKey) -> None:
+    """Refused unless it is wrapped to exactly today's members and recovery key."""
+    state, number = transition.state, body.generation
+    generations, recovery = load_generations(state), load_recovery_key(state)
+    if (
+        body.replaces != transition.region.generation
+        or [node for node, _ in body.wraps] != [member.node for member in recipients(state)]
+        or body.recovery_key != (b"" if recovery is None else recovery.public_key)
+        or voters_without_key(state)
+        or len(generations) >= GENERATIONS_MAX
+    ):
+        raise ConflictException(OUTDATED)
+    wraps = [wrapped for _, wrapped in body.wraps] + ([] if recovery is None else [body.recovery_wrap])
+    if not body.replaces < number <= GENERATION_MAX or any(len(wrapped) != WRAPPED_BYTES for wrapped in wraps):
+        raise ValidationException("The command's domain key is malformed")
+    for generation in (
+        replace(generations[-1], state=GenerationState.RETIRING),
+        GenerationRecord(number, transition.now, GenerationState.ACTIVE),
+    ):
+        store(state, Table.GENERATIONS, generation_row(generation.number), generation)
+    for node, wrapped in body.wraps:
+        store(state, Table.WRAPS, wrap_row(number, node), WrapRecord(number, node, wrapped))
+    if recovery is not None:
+        recovery = replace(recovery, wraps=(*recovery.wraps, (number, body.recovery_wrap)))
+        store(state, Table.RECOVERY_KEY, ONLY_ROW, recovery)
+    store(state, Table.REGION, ONLY_ROW, replace(transition.region, generation=number))
+    change_rotation(state, generation_due=False, resealed=BEGINNING)
+
+
+def reseal_secrets(transition: Transition, body: commands.ResealSecrets) -> None:
+    """Goes on as far as the command's secrets reach: rows may have come and gone since its proposer looked."""
+    state, offered = transition.state, dict(body.secrets)
+    place = load_rotation(state).resealed
+    if place is None:
+        return
+    rows, is_finished = next_step(state, place)
+    for row in rows:
+        outdated = row.outdated(transition.region.generation)
+        if any(secret.tag not in offered for secret in outdated):
+            is_finished = False
+            break
+        new = {secret.sealed: offered[secret.tag] for secret in outdated}
+        for before, after in new.items():
+            if len(after) != len(before):  # Also keeps the row's size, which its account's quota counts.
+                raise ValidationException("The command's secret is malformed")
+            transition.check_generation(after)
+        if new:
+            store(state, row.table, row.key, row.with_secrets(new))
+        place = int(row.table), row.key
+    change_rotation(state, resealed=None if is_finished else place)
+
+
+def retire_domain_key(transition: Transition, body: commands.RetireDomainKey) -> None:
+    state, number = transition.state, body.generation
+    is_unused = number != transition.region.generation and load_rotation(state).resealed is None
+    if not is_unused or number != load_generations(state)[0].number:
+        raise ConflictException(OUTDATED)
+    state.delete(Table.GENERATIONS, generation_row(number))
+    delete_rows(state, Table.WRAPS, prefix=generation_row(number))
+    recovery = load_recovery_key(state)
+    if recovery is not None:
+        wraps = tuple(wrap for wrap in recovery.wraps if wrap[0] != number)
+        store(state, Table.RECOVERY_KEY, ONLY_ROW, replace(recovery, wraps=wraps))
+    change_rotation(state, erased_at=transition.index)
+
+
+def activate_authorities(transition: Transition, body: commands.ActivateAuthorities) -> None:
+    """Waits for a generation that is due: the machine that has left must not be able to open the new keys."""
+    state, rotation = transition.state, load_rotation(transition.state)
+    if rotation.generation_due or not body.authorities:
+        raise ConflictException(OUTDATED)
+    for new in body.authorities:
+        _check_certificates(new.certificate, new.link)
+        transition.check_sealed(new.private_key_sealed, "private key")
+        old = load_authority(state, new.name)
+        if old is None or old.certificate != new.replaces or (rotation.renewal_due is Renewal.REPLACE and not new.link):
+            raise ConflictException(OUTDATED)
+        former = (FormerAuthority(old.certificate, new.link), *old.former) if new.link else old.former
+        record = AuthorityRecord(new.name, new.certificate, new.private_key_sealed, former[:FORMER_AUTHORITIES_MAX])
+        store(state, Table.AUTHORITIES, authority_row(new.name), record)
+    delete_rows(state, Table.JOIN_TOKENS)  # They name the old certificate.
+    change_rotation(state, renewal_due=Renewal.NONE)
+
+
+def note_certificates(transition: Transition, body: commands.NoteCertificates) -> None:
+    _check_certificates(*body.certificates)
+    member = load_member(transition.state, body.node)
+    if member is None or member.state is MemberState.REMOVED:
+        raise NotFoundException(f"There is no node {body.node}")
+    store(transition.state, Table.MEMBERS, member_row(body.node), replace(member, certificates=body.certificates))
+
+
+def _check_certificates(*certificates: bytes) -> None:
+    if any(len(certificate) > CERTIFICATE_BYTES_MAX for certificate in certificates):
+        raise ValidationException("The command's certificate is malformed")

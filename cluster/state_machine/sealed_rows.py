@@ -1,0 +1,156 @@
+"""Finds every sealed secret in the state, for the move to a new domain key generation.
+
+The leader, which seals them anew, and `apply`, which puts them into their rows, walk the state by the same function.
+A secret that is missing here is lost when its generation is retired.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from keycluster.cluster.crypto.hierarchy import Purpose
+from keycluster.cluster.crypto.token import TAG_BYTES, TokenInvalid, TokenMeta, generation_of
+from keycluster.cluster.schema.key_stores import HsmClusterRecord, KeyStoreRecord
+from keycluster.cluster.schema.records import (
+    AccessKeyRecord,
+    AuthorityRecord,
+    DigestKeyRecord,
+    JoinTokenRecord,
+    KeyRecord,
+    Record,
+    RecoveryKeyRecord,
+    StateReader,
+    Table,
+    decode_record,
+)
+from keycluster.cluster.schema.rotation import Place
+
+BEGINNING: Final[Place] = (0, b"")
+STEP_ROWS: Final = 64
+STEP_BYTES: Final = 32 << 10
+"""A step ends with either limit. It takes the leader's event loop a few milliseconds."""
+SCANNED: Final = 8  # At a time: one row may have 180 kB.
+
+
+@dataclass(frozen=True, slots=True)
+class SealedSecret:
+    sealed: bytes
+    bound_to: TokenMeta | tuple[Purpose, bytes]
+    """A key token's fields, or the purpose and owner of any other secret."""
+
+    @property
+    def tag(self) -> bytes:
+        """Names it in a command, which shall not hold what an old generation opens."""
+        return self.sealed[-TAG_BYTES:]
+
+    def __repr__(self) -> str:
+        return f"SealedSecret({self.bound_to})"
+
+
+def _row_key(key: bytes, _record: Any) -> bytes:
+    return key
+
+
+def _public_key_hash(_key: bytes, record: Any) -> bytes:
+    return sha256(record.public_key).digest()
+
+
+@dataclass(frozen=True, slots=True)
+class SealedFields:
+    record: type[Record]
+    purpose: Purpose
+    names: tuple[str, ...]
+    owner: Callable[[bytes, Any], bytes] = _row_key
+
+
+SEALED_FIELDS: Final[Mapping[int, SealedFields]] = {
+    Table.ACCESS_KEYS: SealedFields(AccessKeyRecord, Purpose.ACCESS_KEY, ("secret_sealed",)),
+    Table.AUTHORITIES: SealedFields(AuthorityRecord, Purpose.AUTHORITY, ("private_key_sealed",)),
+    Table.JOIN_TOKENS: SealedFields(JoinTokenRecord, Purpose.JOIN_TOKEN, ("secret_sealed",)),
+    Table.DIGEST_KEY: SealedFields(DigestKeyRecord, Purpose.DIGEST_KEY, ("private_key_sealed",), _public_key_hash),
+    Table.HSM_CLUSTERS: SealedFields(HsmClusterRecord, Purpose.HSM_CLIENT, ("private_key_sealed",)),
+    Table.KEY_STORES: SealedFields(KeyStoreRecord, Purpose.HSM_PASSWORD, ("password_sealed", "next_password_sealed")),
+    Table.RECOVERY_KEY: SealedFields(RecoveryKeyRecord, Purpose.RECOVERY, ("authentication_sealed",), _public_key_hash),
+}
+"""Beside these, the rows of keys have key tokens."""
+
+
+@dataclass(frozen=True, slots=True)
+class SealedRow:
+    """A row of a table with secrets."""
+
+    table: Table
+    key: bytes
+    record: Record
+    size: int
+
+    def secrets(self) -> list[SealedSecret]:
+        record = self.record
+        if isinstance(record, KeyRecord):
+            found = [SealedSecret(one.token, token_meta(record, one.id)) for one in record.backing_keys]
+        else:
+            fields = SEALED_FIELDS[self.table]
+            bound_to = fields.purpose, fields.owner(self.key, record)
+            found = [SealedSecret(getattr(record, name), bound_to) for name in fields.names]
+        return [secret for secret in found if secret.sealed]
+
+    def outdated(self, generation: int) -> list[SealedSecret]:
+        """Its secrets under other generations than this one."""
+        return [secret for secret in self.secrets() if generation_claimed(secret.sealed) not in (generation, None)]
+
+    def with_secrets(self, new: Mapping[bytes, bytes]) -> Record:
+        """Its record, with each sealed secret replaced that is a key of `new`."""
+        record = self.record
+        if isinstance(record, KeyRecord):
+            backing_keys = tuple(replace(one, token=new.get(one.token, one.token)) for one in record.backing_keys)
+            return replace(record, backing_keys=backing_keys)
+        old = {name: getattr(record, name) for name in SEALED_FIELDS[self.table].names}
+        return replace(record, **{name: new.get(sealed, sealed) for name, sealed in old.items()})
+
+
+def token_meta(key: KeyRecord, backing_key_id: bytes) -> TokenMeta:
+    """What the token of one of the key's backing keys is bound to."""
+    return TokenMeta(
+        account=key.account,
+        key_id=key.key_id,
+        backing_key_id=backing_key_id,
+        spec=key.spec,
+        usage=key.usage,
+        origin=key.origin,
+    )
+
+
+def generation_claimed(sealed: bytes) -> int | None:
+    """None if the bytes are no sealed secret."""
+    try:
+        return generation_of(sealed)
+    except TokenInvalid:
+        return None
+
+
+def sealed_rows(state: StateReader, behind: Place = BEGINNING) -> Iterator[SealedRow]:
+    """All rows that may have secrets, in the order of tables and keys."""
+    for table in sorted((Table.KEYS, *SEALED_FIELDS)):
+        if table < behind[0]:
+            continue
+        of = KeyRecord if table == Table.KEYS else SEALED_FIELDS[table].record
+        after = behind[1] if table == behind[0] else None
+        while rows := state.scan(table, after=after, limit=SCANNED):
+            for key, value in rows:
+                yield SealedRow(Table(table), key, decode_record(value, of), len(value))
+            after = rows[-1][0]
+
+
+def next_step(state: StateReader, behind: Place) -> tuple[list[SealedRow], bool]:
+    """The rows that one command seals anew, and whether they are the last."""
+    rows: list[SealedRow] = []
+    size = 0
+    for row in sealed_rows(state, behind):
+        if len(rows) == STEP_ROWS or size >= STEP_BYTES:
+            return rows, False
+        rows.append(row)
+        size += row.size
+    return rows, True

@@ -1,0 +1,76 @@
+"""Renews one node's certificates while it runs. Connections that are open stay as they are."""
+
+from functools import partial
+from typing import Final
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from keycluster.cluster.environment import Environment
+from keycluster.cluster.schema.records import Table, load_authority, load_member
+from keycluster.cluster.schema.rotation_commands import NoteCertificates
+from keycluster.cluster.types import WallTime
+from keycluster.node.config import NodeConfig, node_hosts
+from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.proposing import carry_out
+from keycluster.node.consensus.raft_driver import newest_stamp
+from keycluster.node.consensus.store_work import StoreWork
+from keycluster.node.data_folder import Stores
+from keycluster.node.identity.certificates import certified_for, replacements_missed
+from keycluster.node.identity.pki import AuthorityName, fingerprint
+from keycluster.node.identity.sealing import NodeSecrets, SealedFile
+from keycluster.node.rotation.alarm import Alarm
+
+LOOK_EVERY_S: Final = 3600.0
+TRY_AGAIN_S: Final = 1.0
+
+log = structlog.get_logger(__name__)
+
+
+class CertificateKeeper:
+    """Runs at every node. Its certificates are good from its construction on, however long the node was down."""
+
+    def __init__(
+        self, config: NodeConfig, *, stores: Stores, sealed_file: SealedFile, environment: Environment, work: StoreWork
+    ) -> None:
+        self._config = config
+        self._keyring = stores.keyring
+        self._view = stores.state.view
+        self._sealed_file = sealed_file
+        self._environment = environment
+        self._work = work
+        self._certified = sealed_file.secrets
+        self.alarm = Alarm(Table.AUTHORITIES, Table.MEMBERS)
+        self._renew()
+
+    def secrets(self) -> NodeSecrets:
+        """The node's keys, with its present certificates and domain keys."""
+        return replace(self._certified, generations=self._keyring.export())
+
+    async def run(self, consensus: Consensus, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        task_status.started()
+        while True:
+            self._renew()
+            if self._certified.certificates() != self._sealed_file.secrets.certificates():
+                await self._work.run(partial(self._sealed_file.keep_certificates, self._certified))
+            await self.alarm.wait(LOOK_EVERY_S if await self._report(consensus) else TRY_AGAIN_S)
+
+    def _renew(self) -> None:
+        before, environment = self.secrets(), self._environment
+        now = WallTime(max(environment.clock.wall(), newest_stamp(self._view)[0]))
+        hosts = node_hosts(self._config)
+        self._certified = certified_for(*hosts, before, view=self._view, entropy=environment.entropy, now=now)
+        if self._certified.client_ca != before.client_ca:
+            log.info("clients' authority was renewed", fingerprint=fingerprint(self._certified.client_ca).hex())
+
+    async def _report(self, consensus: Consensus) -> bool:
+        """Tells the region that this node needs no replaced authority any more. Returns whether the region knows."""
+        own, certified = load_member(self._view, self._config.node), self._certified
+        authority = load_authority(self._view, AuthorityName.PEER)
+        if authority is not None and authority.certificate != certified.peer_ca:
+            return False
+        if own is None or authority is None or not replacements_missed(own, authority):
+            return True
+        note = NoteCertificates(own.node, (certified.peer_certificate, certified.native_certificate))
+        return await carry_out(consensus, own.node, note)

@@ -1,0 +1,47 @@
+"""Tells operators about the region's own keys."""
+
+from typing import Final
+
+from keycluster.cluster.schema.records import AuthorityRecord, StateReader, Table, load_authority, load_members
+from keycluster.cluster.schema.rotation import Place, load_generations, load_rotation, voters_without_key
+from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire import admin
+from keycluster.node.identity.certificates import replacements_missed
+from keycluster.node.identity.pki import AuthorityName, expiry_of, fingerprint
+
+ALL: Final = 100
+
+
+def describe_rotation(state: StateReader) -> admin.DescribeRotationResponse:
+    rotation = load_rotation(state)
+    authorities = filter(None, (load_authority(state, name) for name in AuthorityName))
+    return admin.DescribeRotationResponse(
+        domain_keys=tuple(
+            admin.DomainKey(generation=one.number, created=one.created / SECOND, state=one.state.value)
+            for one in load_generations(state)
+        ),
+        domain_key_due=rotation.generation_due,
+        waits_for=tuple(voters_without_key(state)),
+        resealed_percent=_percent(rotation.resealed),
+        authorities=tuple(_authority(state, authority) for authority in authorities),
+        authorities_due=bool(rotation.renewal_due),
+    )
+
+
+def _percent(place: Place | None) -> int:
+    """Most secrets are key tokens, and key ids are random. So the id that was reached tells it without a count."""
+    if place is None:
+        return ALL
+    table, key = place
+    if table != Table.KEYS:
+        return 0 if table < Table.KEYS else ALL - 1
+    return int(key[:4], 16) * ALL >> 16
+
+
+def _authority(state: StateReader, authority: AuthorityRecord) -> admin.Authority:
+    return admin.Authority(
+        name=authority.name,
+        fingerprint=fingerprint(authority.certificate).hex(),
+        expires=expiry_of(authority.certificate),
+        nodes_behind=tuple(member.node for member in load_members(state) if replacements_missed(member, authority)),
+    )

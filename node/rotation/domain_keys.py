@@ -1,0 +1,149 @@
+"""Keeps one node's keyring, sealed file and stores in step with the region's domain key generations.
+
+The order lets the node open its stores after a crash at any point:
+
+1. A new generation gets into the sealed file.
+2. The log and the state move to it.
+3. Once the region has retired an old generation, the log is purged of it.
+4. When neither store needs it any more, it leaves the keyring and then the sealed file.
+
+`apply` waits for none of this. A node that lacks a generation refuses what needs it, and clients go to another one.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
+from math import inf
+from typing import Final
+
+import structlog
+import trio
+
+from keycluster.cluster.environment import Environment
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.rotation import load_generations, load_rotation
+from keycluster.cluster.store.snapshot import snapshot_generation
+from keycluster.cluster.types import FIRST_GENERATION, LogIndex, NodeId
+from keycluster.node.consensus.store_work import StoreWork
+from keycluster.node.data_folder import Stores
+from keycluster.node.identity.domain_keys import follow_state, lacking
+from keycluster.node.identity.sealing import SealedFile
+from keycluster.node.rotation.alarm import Alarm
+from keycluster.node.rotation.exchange import DomainKeyExchange
+
+TRY_AGAIN_S: Final = 0.5
+LOOK_EVERY_S: Final = 60.0
+PURGE_EVERY_S: Final = 3600.0
+"""Deleted keys are purged this often at most: a member that is down at that moment needs a snapshot afterwards."""
+
+log = structlog.get_logger(__name__)
+
+
+class DomainKeyKeeper:
+    """Runs at every node, and is subscribed as a `StateCache` before anything that opens secrets."""
+
+    def __init__(
+        self,
+        *,
+        stores: Stores,
+        sealed_file: SealedFile,
+        environment: Environment,
+        work: StoreWork,
+        exchange: DomainKeyExchange,
+        peers: Callable[[], Sequence[NodeId]],
+        purge: Callable[[LogIndex], None],
+    ) -> None:
+        """`peers`: the members that can be asked, the most promising first. `purge`: as `RaftDriver.purge`."""
+        self._stores = stores
+        self._keyring = stores.keyring
+        self._view = stores.state.view
+        self._sealed_file = sealed_file
+        self._environment = environment
+        self._work = work
+        self._exchange = exchange
+        self._peers = peers
+        self._purge = purge
+        self._purged = LogIndex(0)
+        self._purged_at = -inf
+        self._alarm = Alarm(Table.GENERATIONS, Table.ROTATION)
+        self._turn = trio.Lock()
+
+    def invalidate(self, touched: Iterable[tuple[int, bytes]]) -> None:
+        if any(table == Table.GENERATIONS for table, _ in touched):
+            self._follow()
+        self._alarm.invalidate(touched)
+
+    def clear(self) -> None:
+        self._follow()
+        self._alarm.clear()
+
+    def has_all(self) -> bool:
+        """Whether every generation that is in use is in the sealed file."""
+        return not lacking(self._sealed_file.secrets.keyring(), self._view)
+
+    def warning(self) -> str | None:
+        missing = lacking(self._keyring, self._view)
+        return f"this node lacks domain key {missing[-1]}, and asks the other members for it" if missing else None
+
+    async def prepare_snapshot(self) -> None:
+        """Gets the keys of the snapshot that was received into the sealed file. Without them it is refused."""
+        named = await self._work.run(partial(snapshot_generation, self._environment.disk, self._stores.incoming))
+        await self._obtain([named] if named >= FIRST_GENERATION else [])
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        task_status.started()
+        while True:
+            await self._alarm.wait(LOOK_EVERY_S if await self._look() else TRY_AGAIN_S)
+
+    async def _look(self) -> bool:
+        """Does what can be done now. Returns whether nothing is left."""
+        in_use = [generation.number for generation in load_generations(self._view)]
+        if not in_use:
+            return True
+        await self._obtain(in_use)
+        if in_use[-1] in dict(self._sealed_file.secrets.generations):
+            await self._move_stores(in_use[-1])
+        has_retired = self._keyring.generations[0] < in_use[0]
+        self._purge_if_due(at_once=has_retired)
+        if has_retired:
+            async with self._turn:
+                self._keyring.drop_below(min(in_use[0], self._view.generation, self._stores.log.generations[0]))
+                await self._seal({})
+        return self._keyring.generations[0] >= in_use[0] and self.has_all()
+
+    async def _obtain(self, numbers: Collection[int]) -> None:
+        """Asks for those that this node lacks. Afterwards the sealed file has all that it holds."""
+        async with self._turn:
+            await self._seal({})
+            for peer in self._peers():
+                if any(number not in self._keyring for number in numbers):
+                    await self._seal(await self._exchange.ask(peer))
+
+    async def _seal(self, new: Mapping[int, bytes]) -> None:
+        """Writes the keyring to the sealed file. `new` ones enter the keyring only then: a snapshot may use them."""
+        generations = tuple(sorted({**new, **dict(self._keyring.export())}.items()))
+        if generations != self._sealed_file.secrets.generations:
+            await self._work.run(partial(self._sealed_file.keep_generations, generations))
+            log.info("this node's domain keys have changed", generations=[number for number, _ in generations])
+        for number, key in new.items():
+            self._keyring.add(number, key)
+        if new:
+            self._follow()
+
+    async def _move_stores(self, generation: int) -> None:
+        if self._stores.log.generations[-1] < generation:
+            await self._work.run(partial(self._stores.log.move_to, generation))
+        while self._view.generation < generation:
+            began = trio.current_time()
+            await self._work.run(partial(self._stores.state.move_to, generation))
+            await trio.sleep(min(trio.current_time() - began, TRY_AGAIN_S))  # Leaves half of the time to `apply`.
+
+    def _purge_if_due(self, *, at_once: bool) -> None:
+        upto, now = load_rotation(self._view).erased_at, trio.current_time()
+        if at_once:
+            upto = max(upto, self._stores.log.moved_at)
+        if upto > self._purged and (at_once or now - self._purged_at >= PURGE_EVERY_S):
+            self._purged, self._purged_at = upto, now
+            self._purge(upto)
+
+    def _follow(self) -> None:
+        follow_state(self._keyring, self._view, self._sealed_file.secrets, self._environment.entropy)

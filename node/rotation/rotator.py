@@ -1,0 +1,60 @@
+"""Proposes the steps of a rotation, one after the other, so that callers' commands wait for one at most."""
+
+from typing import Final
+
+import trio
+
+from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring
+from keycluster.cluster.crypto.token import TokenInvalid
+from keycluster.cluster.environment import Entropy
+from keycluster.cluster.schema.commands import CommandBody
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.rotation import load_rotation, voters_without_key
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.errors import KmsError
+from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.proposing import carry_out
+from keycluster.node.rotation.alarm import Alarm
+from keycluster.node.rotation.steps import next_command
+
+LOOK_EVERY_S: Final = 2.0
+
+
+class Rotator:
+    """Runs at every node, acts at the leader. Restarting it loses nothing."""
+
+    def __init__(self, *, node: NodeId, consensus: Consensus, keyring: Keyring, entropy: Entropy) -> None:
+        self._node = node
+        self._consensus = consensus
+        self._keyring = keyring
+        self._entropy = entropy
+        self._is_stuck = False
+        self.alarm = Alarm(Table.ROTATION, Table.MEMBERS)
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        task_status.started()
+        while True:
+            await self.alarm.wait(LOOK_EVERY_S)  # Each step that is carried out rings it.
+            command = self._next()
+            if command is not None:
+                await carry_out(self._consensus, self._node, command)
+
+    def warning(self) -> str | None:
+        """For operators: why a rotation doesn't go on."""
+        if self._is_stuck:
+            return "a sealed secret in the region's state doesn't open, so no old domain key is retired"
+        view = self._consensus.view
+        if load_rotation(view).generation_due and (voters := voters_without_key(view)):
+            return f"a new domain key is due, and waits until these have run once or are removed: {', '.join(voters)}"
+        return None
+
+    def _next(self) -> CommandBody | None:
+        self._is_stuck = False
+        now = self._consensus.cluster_time() if self._consensus.leader == self._node else None
+        if now is None:
+            return None
+        try:
+            return next_command(self._consensus.view, now=now, keyring=self._keyring, entropy=self._entropy)
+        except (TokenInvalid, GenerationUnknown, KmsError):
+            self._is_stuck = True
+            return None

@@ -1,0 +1,118 @@
+"""Domain keys and authorities are rotated in a region of whole nodes, with real disks and TLS."""
+
+import ssl
+from pathlib import Path
+
+import pytest
+import trio
+
+from keycluster.cluster.crypto.hierarchy import GenerationUnknown
+from keycluster.cluster.crypto.token import open_backing_key
+from keycluster.cluster.environment import DialError
+from keycluster.cluster.schema.commands import BeginRemoveMember
+from keycluster.cluster.schema.records import Table, region_version
+from keycluster.cluster.schema.rotation_commands import RenewAuthorities, RotateDomainKey
+from keycluster.cluster.state_machine.sealed_rows import token_meta
+from keycluster.node.audit import changes
+from keycluster.node.identity.seal_source import open_seal
+from keycluster.node.identity.sealing import open_secrets
+from keycluster.node.rotation import steps
+from keycluster.node.system.environment import real_environment
+from tests.node.region_in_process import region_in_process
+
+ENVIRONMENT = real_environment()
+
+
+@pytest.fixture(autouse=True)
+def retired_at_once(monkeypatch):
+    monkeypatch.setattr(steps, "RETIRING_NS", 0)
+    monkeypatch.setattr(changes, "LOOK_EVERY_S", 0.2)
+    monkeypatch.setattr(changes, "STAND_IN_AFTER_S", 0)
+
+
+async def three_nodes(region):
+    await region.found("n0")
+    await region.join("n1", az="b")
+    await region.join("n2", az="c")
+    await region.all_serve()
+    members = [running.node.member for running in region.running.values()]
+    await region.until(lambda: all(region_version(member.consensus.view) == 2 for member in members))
+
+
+def on_disk(region, name):
+    config, disk = region.config(name), ENVIRONMENT.disk
+    return open_secrets(open_seal(config, disk=disk), region=config.region, node=name, data=config.data, disk=disk)
+
+
+async def all_keep_only(region, generation):
+    for name in region.running:
+        await region.until(lambda name=name: on_disk(region, name).keyring().generations == (generation,))
+
+
+def material(keyring, key):
+    return open_backing_key(keyring, key.current.token, token_meta(key, key.current.id))
+
+
+async def test_node_comes_back_that_missed_two_domain_keys_and_two_authorities(tmp_path: Path) -> None:
+    async with region_in_process(tmp_path) as region:
+        await three_nodes(region)
+        key = region.stored("n0", await region.create_key("n0"))
+        founded = on_disk(region, "n0")
+        await region.until(lambda: not steps.voters_without_key(region.node("n0").member.consensus.view))
+        await region.stop("n2")
+        for generation in (2, 3):
+            await region.carry_out("n0", RenewAuthorities(new_keys=True))
+            await region.carry_out("n0", RotateDomainKey())
+            await all_keep_only(region, generation)
+        assert len(region.node("n0").member.secrets().former_peer_cas) == 2
+
+        await region.start("n2")
+        await all_keep_only(region, 3)
+        await region.until(lambda: not on_disk(region, "n0").former_peer_cas)
+        await region.kill("n2")
+        await region.start("n2")
+        await region.all_serve()
+
+        now = on_disk(region, "n2")
+        assert material(now.keyring(), region.stored("n2", key.key_id)) == material(founded.keyring(), key)
+        assert now.client_ca != founded.client_ca
+        for trusted in (founded.client_ca, now.client_ca):
+            stream = await ENVIRONMENT.network.dial_native(region.config("n2").native.advertised, client_ca=trusted)
+            await stream.aclose()
+
+
+async def test_stolen_machine_opens_nothing_later_and_passes_for_no_node(tmp_path: Path) -> None:
+    async with region_in_process(tmp_path) as region:
+        await three_nodes(region)
+        earlier = region.stored("n0", await region.create_key("n0"))
+        await region.until(lambda: not region.node("n0").member.consensus.view.count(Table.CHANGES))  # Has its token.
+        await region.carry_out("n0", BeginRemoveMember("n2", stolen=True))
+        await region.until(lambda: region.node("n0").member.stores.keyring.newest == 2)
+        await region.kill("n2")
+        await all_keep_only(region, 2)
+        stolen, later = on_disk(region, "n2"), region.stored("n0", await region.create_key("n1"))
+
+        assert material(stolen.keyring(), earlier)
+        for key in (later, region.stored("n0", earlier.key_id)):
+            with pytest.raises(GenerationUnknown):
+                material(stolen.keyring(), key)
+        databases = [path for name in region.running for path in region.data(name).glob("*/*.db*")]
+        assert any(earlier.current.token in path.read_bytes() for path in region.data("n2").glob("*/*.db*"))
+        await region.until(lambda: not any(earlier.current.token in path.read_bytes() for path in databases))
+
+        async def pose(task_status):
+            await ENVIRONMENT.network.serve_native(
+                "127.0.0.1:0", lambda stream: stream.aclose(), identity=stolen.native_identity, task_status=task_status
+            )
+
+        async with trio.open_nursery() as nursery:
+            with pytest.raises(DialError) as refusal:
+                await ENVIRONMENT.network.dial_native(
+                    await nursery.start(pose), client_ca=on_disk(region, "n0").client_ca
+                )
+            assert isinstance(refusal.value.__cause__, ssl.SSLCertVerificationError)
+            nursery.cancel_scope.cancel()
+
+        await region.join("n3", az="c")
+        await region.all_serve()
+        assert material(on_disk(region, "n3").keyring(), later)
