@@ -1,7 +1,7 @@
 """The catalogue of operations: which way each goes through a node, and what it asks of its key.
 
 Every layer reads the same row. A node's dispatch and `apply` enforce it; client methods, wire types and the table in
-docs/operations.md are generated from it (`make api`). What follows from the name is not repeated here: `CreateKey` has
+docs/api.md are generated from it (`make api`). What follows from the name is not repeated here: `CreateKey` has
 the types `CreateKeyRequest` and `CreateKeyResponse`, its handlers and the client's method are called `create_key`, and
 a policy allows it as `kms:CreateKey`.
 

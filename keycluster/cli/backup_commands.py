@@ -259,7 +259,7 @@ def _restore(options: argparse.Namespace, output: Output) -> None:
     lines += [
         f"addresses and the operator's access key: {options.endpoints} (keep it safe: it is shown nowhere else)",
         f"start the node: keycluster node --config {options.config}",
-        "no other access key works before you have said `keycluster confirm-restore`: see docs/recovery.md",
+        "no other access key works before you have said `keycluster confirm-restore`: see docs/operations.md",
     ]
     output.result(result, lines=lines)
 

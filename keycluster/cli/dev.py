@@ -1,6 +1,6 @@
 """`keycluster dev`: one or more regions of real node processes on one machine.
 
-It takes the steps that an operator takes on three machines (docs/install.md): it founds the region at the first node
+It takes the steps that an operator takes on three machines (docs/operations.md): it founds the region at the first node
 and lets each further node join with a token. In addition it keeps its settings in the folder (dev_settings.py). So the
 same folder starts again with its keys, even after a run that was interrupted while it made them.
 

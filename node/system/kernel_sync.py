@@ -11,6 +11,7 @@ import ctypes
 import os
 import platform
 import struct
+import weakref
 from typing import Final
 
 import trio
@@ -37,15 +38,12 @@ class KernelSync:
         self._context = ctypes.c_ulong(0)
         self._call(setup, ctypes.c_long(1), ctypes.byref(self._context))
         self._done = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        weakref.finalize(self, os.close, self._done)
         self._request = ctypes.create_string_buffer(_REQUEST.size)
         self._requests = (ctypes.c_void_p * 1)(ctypes.addressof(self._request))
         self._result = ctypes.create_string_buffer(_RESULT.size)
         self._one = ctypes.c_long(1)
         self.is_busy = False
-
-    def __del__(self) -> None:
-        if hasattr(self, "_done"):
-            os.close(self._done)
 
     async def sync(self, descriptor: int) -> bool:
         """As `os.fdatasync`. Waits for its end even when cancelled. False: the kernel hasn't taken the request."""

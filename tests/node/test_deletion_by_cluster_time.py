@@ -7,10 +7,11 @@ import pytest
 
 from keycluster.cluster.schema.commands import ConfirmTime, ScheduleKeyDeletion
 from keycluster.cluster.schema.limits import DAY
-from keycluster.cluster.schema.records import ClockRecord, KeyState, load_clock
+from keycluster.cluster.schema.records import ClockRecord, KeyState, Table, load_clock
 from keycluster.cluster.state_machine.timekeeping import destruction_held
 from keycluster.cluster.types import KeyId, WallTime
 from keycluster.node import maintenance
+from keycluster.node.audit import changes
 from keycluster.node.system.environment import RealClock, real_environment
 from tests.node.region_in_process import RegionInProcess, region_in_process
 
@@ -46,8 +47,10 @@ async def test_a_key_is_deleted_when_the_majority_says_it_is_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One wrong clock deletes nothing, nor do all of them until an operator, who is told to, has confirmed the leap;
-    then every node's row goes, with its tokens."""
+    then every node's row goes, and no file has its token."""
     monkeypatch.setattr(maintenance, "LOOK_EVERY_S", 0.1)
+    monkeypatch.setattr(changes, "LOOK_EVERY_S", 0.1)  # The journal has CreateKey's token until it is on record.
+    monkeypatch.setattr(changes, "STAND_IN_AFTER_S", 0)
     clocks = {name: SetClock() for name in NAMES}
     async with region_in_process(tmp_path) as region:
         for name, clock in clocks.items():
@@ -72,7 +75,12 @@ async def test_a_key_is_deleted_when_the_majority_says_it_is_time(
         await some_looks(region)
         assert is_doomed(doomed)
         assert [text for text in region.node("n1").member.warnings().values() if "confirm-time" in text]
+        token = region.stored("n1", doomed).current.token
+        files = [path for name in NAMES for path in region.data(name).glob("*/*.db*")]
+        await region.until(lambda: not region.node("n1").member.consensus.view.count(Table.CHANGES))
+        assert any(token in path.read_bytes() for path in files)
         await region.carry_out("n1", ConfirmTime())
         await region.until(lambda: all(region.stored(name, doomed) is None for name in NAMES))
         assert not [text for text in region.node("n1").member.warnings().values() if "confirm-time" in text]
         assert all(region.has(name, kept) and not region.has(name, doomed) for name in NAMES)
+        await region.until(lambda: not any(token in path.read_bytes() for path in files))

@@ -4,6 +4,7 @@ It needs a machine with cores for three nodes and their clients: on fewer it mea
 """
 
 import os
+import shutil
 import statistics
 import subprocess
 import sys
@@ -13,6 +14,7 @@ import pytest
 import trio
 
 from keycluster import KeyClient
+from keycluster.node.consensus.region_room import FLOOR_BYTES
 from tests.region.dev_region import DevRegion
 
 SECONDS = float(os.environ.get("GREEDY_SECONDS", "0"))
@@ -42,7 +44,7 @@ def slowest(taken: list[float]) -> float:
 
 @pytest.mark.timeout(SECONDS + QUIET_SECONDS + 120)
 async def test_others_hardly_notice_a_greedy_account(region: DevRegion, tmp_path: Path) -> None:
-    """Their slowest changes take three times as long at most, and no node stops serving."""
+    """Their slowest changes take three times as long at most, no node stops serving, and no disk fills up."""
     files = {account: tmp_path / f"{account}.json" for account in (GREEDY, OTHER)}
     at_region = ("--endpoints", str(region.endpoints_file))
     for account, file in files.items():
@@ -61,6 +63,11 @@ async def test_others_hardly_notice_a_greedy_account(region: DevRegion, tmp_path
         alone += await times(client, QUIET_SECONDS / 2)  # Again: machines get slower and faster meanwhile.
     quiet = slowest(alone)
     print(f"\nCreateKey, 99th percentile: {quiet * 1000:.1f} ms alone, {beside * 1000:.1f} ms beside a greedy account")
+    folders = [region.node_folder(node.id) for node in region.nodes()]
+    largest = max(sum(path.stat().st_size for path in folder.glob("data/*/*.db*")) for folder in folders)
+    free = min(shutil.disk_usage(folder).free for folder in folders)
+    print(f"the largest node's log and state take {largest >> 20:,} MiB; {free >> 20:,} MiB are free")
+    assert free > FLOOR_BYTES
     assert beside < FACTOR_MAX * quiet
     logs = [path.read_text() for path in region.folder.rglob("*.log")]
     assert len(logs) >= len(region.nodes())

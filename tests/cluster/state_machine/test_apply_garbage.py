@@ -11,6 +11,7 @@ from keycluster.cluster.schema.commands import Caller, CommandBody, CreateAlias,
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.versions import FIRST, version_of
 from tests.command_strategies import bodies, callers, values_of
 from tests.context_on_memory import MemoryState
 from tests.key_machine import KeyMachine
@@ -55,7 +56,8 @@ def test_founding_of_any_content_is_carried_out_or_refused_whole(body: FoundRegi
     """Half a region would be none."""
     machine = KeyMachine(founded=False)
     outcome = machine.apply(body, caller=machine.region_speaks)
-    assert (outcome.ok is None) is (machine.rows().keys() == {Table.CLOCK})
+    untouched = {Table.CLOCK} if version_of(body) == FIRST else set()  # One of a later version is no command yet.
+    assert (outcome.ok is None) is (machine.rows().keys() == untouched)
 
 
 @ROUNDS

@@ -11,7 +11,7 @@ import trio.testing
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.raft.messages import Membership, SnapshotMeta
 from keycluster.cluster.schema.records import ONLY_ROW, RecoveryKeyRecord, RegionRecord, Table, encode_record
-from keycluster.cluster.types import ClusterTime, LogIndex, NodeId, Term
+from keycluster.cluster.types import ClusterTime, NodeId, Term
 from keycluster.cluster.wire.errors import (
     ConflictException,
     KMSInternalException,
@@ -38,7 +38,7 @@ class CopyingConsensus(StillConsensus):
         if not self.has_room:
             raise NoRoomForCopy
         RealDisk().write_at(path, 0, bytes(1_000_000))
-        return SnapshotMeta(LogIndex(9), Term(1), Membership((NodeId("node-a"),)), None)
+        return SnapshotMeta(self.view.applied_index, Term(1), Membership((NodeId("node-a"),)), None)
 
 
 class InlineDisk(RealDisk):

@@ -132,7 +132,12 @@ def test_folder_of_a_newer_release_is_refused(data: Path, key_file: Path) -> Non
     """In one line that says what to do, whatever else the newer release has added."""
     seal, secrets = open_key_file(key_file, data=data, disk=DISK), secrets_of()
     content = msgspec.msgpack.encode(
-        [*msgspec.structs.astuple(secrets)[:12], KNOWN.newest + 1, b"", b"", "something new"]
+        [
+            *msgspec.structs.astuple(secrets)[:12],
+            KNOWN.newest + 1,
+            *msgspec.structs.astuple(secrets)[13:],
+            "something new",
+        ]
     )
     DISK.replace(data / SEALED_NAME, seal_bytes(content, seal, entropy=ENTROPY))
     with pytest.raises(SealError, match=f"in version {KNOWN.newest + 1}, which this release doesn't know"):
