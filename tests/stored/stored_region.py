@@ -132,7 +132,8 @@ def pack(folder: Path, names: Iterable[str], archive: Path) -> None:
 
 def unpack(archive: Path, folder: Path) -> "StoredRegion":
     with tarfile.open(archive) as tar:
-        tar.extractall(folder, filter="data")
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has none.
+        tar.extractall(folder)
     return StoredRegion(folder)
 
 

@@ -89,6 +89,7 @@ LATER = {  # No recorded release had them.
     Table.SERVICE_ACCOUNTS,
     Table.FORGOTTEN,
     Table.RECOVERY_KEY,
+    Table.ROTATION,
 }
 EMPTY = {Table.ACCOUNT_KEYS, Table.DUE}  # Their rows have a key alone.
 

@@ -14,6 +14,7 @@ from keycluster.cluster.schema.records import Table, region_version
 from keycluster.cluster.schema.rotation_commands import RenewAuthorities, RotateDomainKey
 from keycluster.cluster.state_machine.sealed_rows import token_meta
 from keycluster.node.audit import changes
+from keycluster.node.consensus.raft_driver import RaftDriver
 from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.identity.sealing import open_secrets
 from keycluster.node.rotation import steps
@@ -116,3 +117,19 @@ async def test_stolen_machine_opens_nothing_later_and_passes_for_no_node(tmp_pat
         await region.join("n3", az="c")
         await region.all_serve()
         assert material(on_disk(region, "n3").keyring(), later)
+
+
+async def test_retired_domain_key_stays_while_the_log_needs_it(tmp_path: Path, monkeypatch) -> None:
+    """As at a leader whose follower still needs the old entries, and which then crashes."""
+    async with region_in_process(tmp_path) as region:
+        with monkeypatch.context() as patched:
+            asked = []
+            patched.setattr(RaftDriver, "purge", lambda _, upto: asked.append(upto))
+            await region.found("n0")
+            await region.until(lambda: not steps.voters_without_key(region.node("n0").member.consensus.view))
+            await region.carry_out("n0", RotateDomainKey())
+            await region.until(lambda: bool(asked))
+            await region.stop("n0")
+        assert on_disk(region, "n0").keyring().generations == (1, 2)
+        await region.start("n0")
+        await all_keep_only(region, 2)
