@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from keycluster.cli.main import build_parser
+from tests.runbook.page import blocks
 
 ROOT = Path(__file__).parent.parent
 FOLDERS = ("cluster", "node", "client", "simulations", "keycluster/cli", "tests")
@@ -111,17 +112,19 @@ def test_commands_in_tables_exist() -> None:
             parser = commands.choices[word]
 
 
-def test_commands_of_the_installation_guide_are_understood() -> None:
-    """Every whole `keycluster …` in docs/install.md parses, with its options."""
-    page = (ROOT / "docs/install.md").read_text().replace("\\\n", " ")
-    blocks = "\n".join(re.findall(r"```(?:sh|ini)\n(.*?)```", page, re.DOTALL))
-    inline = "\n".join(re.findall(r"`(keycluster [^`…\[]+)`", page))
-    commands = re.findall(
-        r"(?:^|[ /])keycluster ((?!keycluster)[a-z][a-z-]*(?: [^<>#\n]+)?)", f"{blocks}\n{inline}", re.MULTILINE
-    )
-    lines = [shlex.split(command.replace("DIGITS", "123456789012")) for command in commands]
-    understood = {line[0] for line in lines if build_parser().parse_args(line)}
-    assert understood == {
-        "access-key", "config", "confirm-time", "endpoints", "iam", "init", "join", "node", "quota", "recover",
-        "remove", "status", "token",
-    }  # fmt: skip
+def test_commands_of_the_runbook_are_understood() -> None:
+    """Every whole `keycluster …` in it and in the pages beside it parses, with its options."""
+    pages = "\n".join((ROOT / f"docs/{name}.md").read_text() for name in ("operations", "install", "recovery"))
+    scripts = "\n".join(re.findall(r"```sh\n(.*?)```", pages.replace("\\\n", " "), re.DOTALL))
+    commands = re.findall(r"(?:^ *|keycluster )keycluster ([a-z][^<>#\n]+)", scripts, re.MULTILINE)
+    commands += re.findall(r"`keycluster ([a-z-]+ [^`…\[]*(?:--|[A-Z])[^`…\[]*)`", pages)
+    assert len(commands) > 50
+    parser = build_parser()
+    for command in commands:
+        parser.parse_args(shlex.split(command.replace("DIGITS", "123456789012").replace("$SINCE", "2026-12-20")))
+
+
+def test_no_section_of_the_runbook_is_left_out() -> None:
+    """tests/runbook/ names each heading that has commands. It runs only in full mode, so this tells sooner."""
+    tests = "".join(path.read_text() for path in (ROOT / "tests/runbook").glob("*.py"))
+    assert set(re.findall(r'(?:section\(|blocks\("sh"\)\[)"([^"]+)"', tests)) == set(blocks("sh"))

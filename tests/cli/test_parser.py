@@ -26,7 +26,7 @@ COMMANDS = sorted(commands(build_parser()))
 
 
 def test_the_commands_that_are_promised() -> None:
-    """By the README and docs/install.md."""
+    """By the README and the runbook."""
     names = {" ".join(words) for words in COMMANDS}
     assert names >= {
         "dev", "node", "init", "join", "status", "token", "remove", "transfer", "access-key create", "key create",

@@ -239,7 +239,7 @@ class DevRegion:
     def admit_node(
         self, name: str, az: str, role: str = "voter", *, ports: Ports | None = None
     ) -> subprocess.CompletedProcess[str]:
-        """`token` and `join`, as docs/install.md says. The node isn't started; `nodes` knows it if it was admitted."""
+        """`token` and `join`, as the runbook says. The node isn't started; `nodes` knows it if it was admitted."""
         ports = ports or Ports.free()
         folder = self.node_folder(name)
         folder.mkdir(mode=0o700)

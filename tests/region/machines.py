@@ -1,4 +1,4 @@
-"""Nodes as an operator installs them, on one machine: each step of docs/install.md a process of its own."""
+"""Nodes as an operator installs them, on one machine: each step of the runbook a process of its own."""
 
 import json
 import os
@@ -28,7 +28,7 @@ class Machines:
     def configure(
         self, name: str, *, az: str, role: str = "voter", seal: str = "key-file", connections_max: int | None = None
     ) -> None:
-        """Writes the configuration that docs/install.md shows, with loopback addresses."""
+        """Writes the configuration that the runbook shows, with loopback addresses."""
         limit = "" if connections_max is None else f"\nconnections_max = {connections_max}"
         peer, native, aws = (f"127.0.0.1:{free_port()}" for _ in range(3))
         folder = self.folder / name
@@ -121,7 +121,7 @@ class Machines:
         self.until(lambda nodes: nodes[name]["lease"] is True and nodes[name]["role"] == role)
 
     def list_node(self, name: str) -> None:
-        """Adds a node to the endpoints file, as docs/install.md tells."""
+        """Adds a node to the endpoints file, as the runbook tells."""
         config = tomllib.loads((self.folder / name / "node.toml").read_text())
         content = json.loads(self.endpoints.read_text())
         content["regions"]["on-prem-1"]["nodes"].append(

@@ -1,4 +1,4 @@
-"""docs/recovery.md on one machine: backup, the loss of every node, and restore, each step a process of its own."""
+"""On one machine: backup, the loss of every node, and restore, each step a process of its own."""
 
 import json
 import os

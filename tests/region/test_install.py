@@ -1,4 +1,4 @@
-"""docs/install.md on one machine: each step a process of its own, as an operator runs it."""
+"""An installation on one machine: each step a process of its own, as an operator runs it."""
 
 import base64
 import json

@@ -49,7 +49,7 @@ def memory() -> Iterator[Path]:
 
 
 class Machine:
-    """A node's machine, whose folders are made by the node, far from each other as in docs/install.md."""
+    """A node's machine, whose folders are made by the node, far from each other as in the runbook."""
 
     def __init__(self, folder: Path, node: str) -> None:
         self.folder = folder

@@ -1,4 +1,4 @@
-"""docs/install.md, "When most machines are lost", on one machine: each step a process of its own."""
+"""`keycluster recover` and what may go wrong around it, on one machine: each step a process of its own."""
 
 import json
 import os

@@ -1,11 +1,6 @@
 """What an operator does about a stolen access key works while the thief does his worst."""
 
 import json
-import os
-import re
-import shutil
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -17,7 +12,6 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 from keycluster import KeyClient, errors
-from tests.full import FULL
 from tests.region.machines import Machines
 
 NODES = ("a1", "b1", "c1")
@@ -108,53 +102,3 @@ async def test_a_stolen_key_is_withdrawn_at_once_and_holds_nothing_afterwards(ma
             assert await connections(new, stack) == SHARE
             assert await trio.to_thread.run_sync(calls, new, clients) == SHARE
             assert await connections(stolen, stack) == 0
-
-
-@pytest.mark.timeout(180)
-@pytest.mark.skipif(not FULL, reason="half a minute: KEYCLUSTER_TESTS=full")
-async def test_every_step_of_the_manual_works(machines: Machines) -> None:
-    """docs/stolen.md, from its first command to its last, by a shell."""
-    page = (Path(__file__).parents[2] / "docs/stolen.md").read_text()
-    set_up, application, operators, machine = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
-    account = json.loads(machines.endpoints.read_text())["account"]
-
-    def follow(steps: str, **names: str) -> str:
-        done = subprocess.run(
-            ["bash", "-eu", "-c", set_up + steps],
-            capture_output=True,
-            text=True,
-            timeout=100,
-            check=False,
-            cwd=machines.folder,
-            env={
-                "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-                "HOME": str(machines.folder),
-                "ACCOUNT": account,
-                **names,
-            },
-        )
-        assert done.returncode == 0, done.stderr
-        return done.stdout
-
-    async def is_refused(file: Path) -> bool:
-        try:
-            async with KeyClient.from_endpoints(file, timeout=10) as client:
-                await client.list_keys()
-        except errors.UnrecognizedClientException:
-            return True
-        return False
-
-    stolen = machines.folder / "stolen.json"
-    machines.run("access-key", "create", "--account", account, "--save", str(stolen))
-    assert not await is_refused(stolen)
-    follow(application, STOLEN=json.loads(stolen.read_text())["access_key_id"])
-    assert await is_refused(stolen)
-    assert not await is_refused(machines.folder / "new.json")
-
-    shown = follow(operators, STOLEN=json.loads(machines.endpoints.read_text())["access_key_id"])
-    assert all(name in shown for name in NODES)
-    assert await is_refused(machines.endpoints)
-
-    shutil.copy(machines.folder / "operator.json", machines.endpoints)
-    follow(machine, NODE="c1")
-    assert machines.end_of("c1") == 1

@@ -72,7 +72,7 @@ class UpgradeRegion:
         self.runs: dict[str, list[Run]] = {}
         """Of each node, the newest last."""
 
-    # Commands, as docs/install.md has them.
+    # Commands, as the runbook has them.
 
     def configure(self, name: str) -> None:
         """A voter in an AZ of its own, sealed by a file beside its data folder."""
@@ -202,7 +202,7 @@ class UpgradeRegion:
         return {str(path.relative_to(data)): path.read_bytes() for path in files}
 
     async def upgrade(self, name: str) -> None:
-        """As docs/install.md says."""
+        """As the runbook says."""
         self.stop(name)
         self.start(name, Release.TODAYS)
         await self.until_serves(name)

@@ -20,7 +20,7 @@ from string import ascii_lowercase
 
 import pytest
 
-from tests.runbook.page import TERMINAL_CODE, masked
+from tests.runbook.page import masked, on_screen
 
 COMMANDS_S_MAX = 180
 HOSTS = {name: number for number, name in enumerate(("desk", *ascii_lowercase), start=1)}
@@ -125,14 +125,12 @@ class Machine:
                     answered = len(shown)
             shell.kill()
         os.close(ours)
-        text = TERMINAL_CODE.sub("", shown.decode())
+        text = on_screen(shown)
         if shell.wait() or left:
             pytest.fail(f"{self.host}: status {shell.returncode} of\n{script}\n{masked(text)}", pytrace=False)
         return text
 
     def destroy(self) -> None:
-        """The kernel kills all of its processes when the first one ends. Of its files only the logs are left."""
+        """The kernel kills all of its processes when the first one ends. Its data and seal were in memory."""
         if self._process.returncode is None:
             self._process.communicate(timeout=COMMANDS_S_MAX)
-            for name in ("opt", "home"):
-                shutil.rmtree(self.folder / name)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from keycluster.node.monitoring.seen import NO_RECORDS
 from tests.full import FULL
 from tests.runbook.machine import Machine, lacking
 from tests.runbook.reader import TRAIL, Reader, node_of, section, until
@@ -97,11 +98,11 @@ def test_disk_full(reader: Reader) -> None:
 
     def is_noticed() -> bool:
         reader.check_ciphertexts()  # A node looks at its disk when it has calls to record. The others answer them.
-        return "is full" in asked(machine, "/ready")
+        return NO_RECORDS in asked(machine, "/ready")
 
     until(is_noticed)
     with section("Disk full") as step:
-        assert "is full" in step(machine)
+        assert NO_RECORDS in step(machine)
         machine.run("mount -o remount,size=4G /var/lib")
         step(machine)
     reader.until_serves(machine)
@@ -153,18 +154,52 @@ def test_majority_lost(reader: Reader) -> None:
         reader.join(room)
 
 
-def test_access_keys_compromised(reader: Reader) -> None:
-    desk = reader.desk
-    desk.run(f"keycluster access-key create --account {ACCOUNT} --save stolen.json; cp region.json operators.json")
-    for heading, stolen, new in (
-        ("An application's access key", "stolen.json", "new.json"),
-        ("An operator's access key", "operators.json", "region.json"),
-    ):
-        assert not reader.is_refused(stolen)
-        with section(heading) as step:
-            step(desk, STOLEN=reader.access_key_id(stolen), ACCOUNT=ACCOUNT)
-        assert reader.is_refused(stolen)
-        assert not reader.is_refused(new)
+def test_certificate(reader: Reader) -> None:
+    """Clients work with the old certificate and with the new one."""
+    authority = reader.desk.file("region.ca.pem")
+    before = authority.read_text()
+    with section("Certificate") as step:
+        step(reader.desk)
+        reader.check_ciphertexts()
+        step(reader.desk)
+    assert authority.read_text() != before
+    reader.check_ciphertexts()
+
+
+def test_last_operator_key_lost(reader: Reader) -> None:
+    machine = reader.rooms["a"]
+    reader.desk.run("mv region.json lost.json")
+    with section("Last operator key lost") as step:
+        step(machine)
+        reader.fetch_endpoints(machine)
+        step(reader.desk, LOST=reader.access_key_id("lost.json"))
+    assert reader.is_refused("lost.json")
+    reader.check_ciphertexts()
+
+
+def test_key_compromised(reader: Reader) -> None:
+    """A machine is stolen with its seal, and with it both kinds of access keys."""
+    desk, stolen = reader.desk, node_of(reader.rooms["b"])
+    desk.run(f"keycluster access-key create --account {ACCOUNT} --save applications.json")
+    desk.run("cp region.json operators.json")
+    operators, applications = map(reader.access_key_id, ("operators.json", "applications.json"))
+    key = desk.run("keycluster key create").strip()
+    reader.lose("b")
+    with section("A machine, or a copy of its disk") as step:
+        shown = step(desk, NODE=stolen)
+        assert shown.index(operators) < shown.index(applications)
+        [fingerprint] = re.findall(r"with the fingerprint (\w+)", shown)
+        assert fingerprint in step(reader.rooms["a"])
+        with section("An operator's access key") as inner:
+            inner(desk, STOLEN=operators, ACCOUNT=ACCOUNT)
+            inner(desk)
+        with section("An application's access key") as inner:
+            inner(desk, STOLEN=applications, ACCOUNT=ACCOUNT)
+        step(desk, KEY=key)
+    reader.join("b")
+    assert reader.is_refused("operators.json")
+    assert reader.is_refused("applications.json")
+    reader.check_ciphertexts("new.json")
 
 
 def test_all_seals_lost(reader: Reader) -> None:
