@@ -209,9 +209,14 @@ class RegionInProcess:
         context = self.node(name).request_server.context
         credential = context.credential(ACCESS_KEY.access_key_id)
         assert credential is not None
-        body = create_key(Invocation(OPERATIONS["CreateKey"], credential.caller("test"), context), CreateKeyRequest())
-        await self._carry_out(self.node(name), body, request_id=request_id)
-        return body.key_id
+        invocation = Invocation(OPERATIONS["CreateKey"], credential.caller("test"), context)
+
+        async def create() -> KeyId:
+            body = create_key(invocation, CreateKeyRequest())
+            await self._carry_out(self.node(name), body, request_id=request_id)
+            return body.key_id
+
+        return await self.node(name).request_server.native.dispatch._under_active_key(create)
 
     async def carry_out(self, name: str, body: CommandBody) -> None:
         """Any other command, given to a node by the region's operator; returns once it may be answered."""
@@ -240,7 +245,8 @@ class RegionInProcess:
         )
         with trio.fail_after(UNTIL_S):
             outcome: Outcome = await node.member.consensus.propose(command)
-        assert outcome.error() is None, outcome
+        if (refusal := outcome.error()) is not None:
+            raise refusal
         return outcome.ok or b""
 
     # Inside

@@ -7,9 +7,9 @@ import pytest
 import trio
 
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown
-from keycluster.cluster.crypto.token import open_backing_key
+from keycluster.cluster.crypto.token import generation_of, open_backing_key
 from keycluster.cluster.environment import DialError
-from keycluster.cluster.schema.commands import BeginRemoveMember
+from keycluster.cluster.schema.commands import BeginRemoveMember, CreateKey, decode_command
 from keycluster.cluster.schema.records import Table, region_version
 from keycluster.cluster.schema.rotation_commands import RenewAuthorities, RotateDomainKey
 from keycluster.cluster.state_machine.sealed_rows import token_meta
@@ -133,3 +133,20 @@ async def test_retired_domain_key_stays_while_the_log_needs_it(tmp_path: Path, m
         assert on_disk(region, "n0").keyring().generations == (1, 2)
         await region.start("n0")
         await all_keep_only(region, 2)
+
+
+async def test_change_that_a_new_domain_key_overtakes_is_made_anew(tmp_path: Path, monkeypatch) -> None:
+    async with region_in_process(tmp_path) as region:
+        await region.found("n0")
+        member = region.node("n0").member
+        await region.until(lambda: not steps.voters_without_key(member.consensus.view))
+        propose = member.consensus.propose
+
+        async def overtaken(command):
+            if isinstance(decode_command(command).body, CreateKey) and member.stores.keyring.newest == 1:
+                await region.carry_out("n0", RotateDomainKey())
+                await region.until(lambda: member.stores.keyring.newest == 2)
+            return await propose(command)
+
+        monkeypatch.setattr(member.consensus, "propose", overtaken)
+        assert generation_of(region.stored("n0", await region.create_key("n0")).current.token) == 2

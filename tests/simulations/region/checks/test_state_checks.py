@@ -60,7 +60,7 @@ def test_other_state_at_the_same_index_is_found() -> None:
         await write(region)
         await write(region)
         index = LogIndex(region.checks.applied)
-        region.checks._digests[index] = b"another"
+        region.checks._digests[index, b""] = b"another"
         region.checks.replaced(region.nodes[N0])
         await region.until(lambda: bool(region.checks.failures))
         assert "digests" in found_in(region)
