@@ -302,10 +302,11 @@ class ForgottenRecord(Record, frozen=True):
 
 
 class FormerAuthority(Record, frozen=True):
-    """An authority whose key was replaced. Both are X.509, DER."""
+    """An authority whose key was replaced."""
 
-    certificate: bytes
+    certificate: bytes  # X.509, DER. So is the next.
     link: bytes  # Certifies its successor's key, for whoever still trusts this one alone.
+    replaced: ClusterTime
 
 
 class AuthorityRecord(Record, frozen=True):

@@ -138,7 +138,7 @@ def activate_authorities(transition: Transition, body: commands.ActivateAuthorit
         old = load_authority(state, new.name)
         if old is None or old.certificate != new.replaces or (rotation.renewal_due is Renewal.REPLACE and not new.link):
             raise ConflictException(OUTDATED)
-        former = (FormerAuthority(old.certificate, new.link), *old.former) if new.link else old.former
+        former = (FormerAuthority(old.certificate, new.link, transition.now), *old.former) if new.link else old.former
         record = AuthorityRecord(new.name, new.certificate, new.private_key_sealed, former[:FORMER_AUTHORITIES_MAX])
         store(state, Table.AUTHORITIES, authority_row(new.name), record)
     delete_rows(state, Table.JOIN_TOKENS)  # They name the old certificate.

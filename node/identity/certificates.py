@@ -1,12 +1,14 @@
 """Issues certificates by the region's own CAs. Every member can open their private keys."""
 
+from typing import Final
+
 from msgspec.structs import replace
 
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring, Purpose
 from keycluster.cluster.crypto.token import NONCE_BYTES, TokenInvalid, open_secret, seal_secret
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.schema.records import AuthorityRecord, MemberRecord, StateReader, load_authority, load_members
-from keycluster.cluster.types import WallTime
+from keycluster.cluster.types import SECOND, WallTime
 from keycluster.cluster.wire.errors import KMSInternalException
 from keycluster.node.identity.pki import (
     Authority,
@@ -19,6 +21,10 @@ from keycluster.node.identity.pki import (
     public_key_of,
 )
 from keycluster.node.identity.sealing import NodeSecrets
+
+STILL_HEARD_NS: Final = 30 * 24 * 3600 * SECOND
+"""So long a certificate of a replaced peer authority gets a node as far as to be told that it was removed or rolled
+back. Only its pinned key gets it further."""
 
 
 def certified_for(
@@ -61,6 +67,7 @@ def certified_for(
     except KMSInternalException:
         return secrets
     needed = max((replacements_missed(member, peer_ca) for member in load_members(view)), default=0)
+    needed = max(needed, sum(now - former.replaced < STILL_HEARD_NS for former in peer_ca.former))
     certified = replace(
         secrets,
         peer_certificate=peer,

@@ -99,5 +99,3 @@ def _unfinished_at(node: SimNode, region: SimRegion, view: StateReader) -> Itera
         authority = load_authority(view, name)
         if authority is not None and not is_issued_by(shown, authority.certificate):
             yield f"{node.name} shows a certificate of a replaced {name} authority"
-    if secrets.former_peer_cas:
-        yield f"{node.name} still trusts a replaced authority"

@@ -13,8 +13,10 @@ from keycluster.cluster.schema.commands import BeginRemoveMember, CreateKey, dec
 from keycluster.cluster.schema.records import Table, region_version
 from keycluster.cluster.schema.rotation_commands import RenewAuthorities, RotateDomainKey
 from keycluster.cluster.state_machine.sealed_rows import token_meta
+from keycluster.node.actors import describe
 from keycluster.node.audit import changes
 from keycluster.node.consensus.raft_driver import RaftDriver
+from keycluster.node.identity import certificates
 from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.identity.sealing import open_secrets
 from keycluster.node.rotation import steps
@@ -54,7 +56,8 @@ def material(keyring, key):
     return open_backing_key(keyring, key.current.token, token_meta(key, key.current.id))
 
 
-async def test_node_comes_back_that_missed_two_domain_keys_and_two_authorities(tmp_path: Path) -> None:
+async def test_node_comes_back_that_missed_two_domain_keys_and_two_authorities(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(certificates, "STILL_HEARD_NS", 0)
     async with region_in_process(tmp_path) as region:
         await three_nodes(region)
         key = region.stored("n0", await region.create_key("n0"))
@@ -113,6 +116,9 @@ async def test_stolen_machine_opens_nothing_later_and_passes_for_no_node(tmp_pat
                 )
             assert isinstance(refusal.value.__cause__, ssl.SSLCertVerificationError)
             nursery.cancel_scope.cancel()
+
+        await region.start("n2")
+        assert "was removed" in describe(await region.failure_of("n2"))
 
         await region.join("n3", az="c")
         await region.all_serve()
