@@ -10,7 +10,7 @@ from typing import Final
 
 from keycluster.cluster.schema.services import managed_alias, name_in
 from keycluster.simulations.checkers.currency import ACCESS_DENIED
-from keycluster.simulations.checkers.history import NEVER, Call, History, OutcomeKind
+from keycluster.simulations.checkers.history import NEVER, NOT_MADE, Call, History, OutcomeKind
 from keycluster.simulations.checkers.references import alias_named, key_answered, managed_key_named
 from keycluster.simulations.checkers.validity import ended_everywhere
 from keycluster.simulations.runs import Failure
@@ -80,7 +80,7 @@ class _Services:
                 made = call.value["Role"]
                 alias = managed_alias(name_in(call.arguments["AWSServiceName"]))
                 self._roles[made["RoleId"]] = _LinkedRole(made["RoleName"], alias)
-            case "iam:DeleteServiceLinkedRole" if call.kind is not OutcomeKind.REFUSED:
+            case "iam:DeleteServiceLinkedRole" if call.kind is not OutcomeKind.REFUSED and call.made != NOT_MADE:
                 for role in self._roles.values():
                     if role.name == call.arguments["RoleName"] and role.leaves == NEVER:
                         role.leaves, role.left = call.began, ended_everywhere(call)

@@ -4,7 +4,7 @@ import pytest
 
 from keycluster.cluster.schema.services import linked_role, linked_role_arn, managed_alias, principal_of
 from keycluster.cluster.types import AccountId
-from keycluster.simulations.checkers.history import Call, Outcome, ok, refused, unknown
+from keycluster.simulations.checkers.history import NOT_MADE, Call, Outcome, ok, refused, unknown
 from keycluster.simulations.checkers.services import check_services
 from tests.simulations.checkers.histories import Script, described
 
@@ -83,3 +83,11 @@ def test_service_that_may_have_been_thrown_out_excuses_both(script: Services) ->
     script.use("objects", "AROA1")
     script.use("objects", "AROA1", DENIED)
     assert script.numbers() == []
+
+
+def test_service_stays_if_no_node_ever_threw_it_out(script: Services) -> None:
+    script.use("objects", "AROA1")
+    script.throw_out("objects", unknown("DeadlineExceeded"))
+    script.history.calls[-1].made = NOT_MADE
+    refused = script.use("objects", "AROA1", DENIED)
+    assert script.numbers() == [refused.number]
