@@ -1,6 +1,7 @@
 """A node's data folder: its files, and how `init` and `join` create it.
 
     node.sealed   the node's secrets under its seal (sealing.py)
+    node.resealed the same under a new seal, there only while that is changed (seal_change.py)
     log/ state/   the stores, each with a lock of its own
     lock          locked by the process that uses the folder: a running node, `init` or `join`
     unfinished    a mark, there only while `init` or `join` creates the node

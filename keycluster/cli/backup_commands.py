@@ -49,7 +49,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     backup.usage = (
         "keycluster backup [options] FILE\n       keycluster backup [options] --to PLACE [--every HOURS] [--keep N]\n"
-        "       keycluster backup verify [--open] FILE"
+        "       keycluster backup verify FILE [--open]"
     )
     backup.add_argument("words", nargs="*", metavar="[verify] FILE", help="the backup")
     backup.add_argument(

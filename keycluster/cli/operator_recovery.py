@@ -14,7 +14,7 @@ import trio
 from keycluster.cli.endpoints import EndpointNode, Endpoints, write_endpoints, write_private
 from keycluster.cli.node_process import failure_of, open_node
 from keycluster.cli.output import CommandFailed, Output
-from keycluster.cli.region_commands import config_and_environment, hardened
+from keycluster.cli.region_commands import check_owner, config_and_environment, hardened
 from keycluster.cli.server_process import set_up_logging
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.schema.commands import RecoverAccessKey
@@ -50,6 +50,7 @@ def recover_access_key(options: argparse.Namespace, output: Output) -> None:
     hardening = hardened()
     set_up_logging("error", json=output.json)
     config, environment = config_and_environment(options)
+    check_owner(config.data)
     path: Path = options.save
     if os.path.lexists(path) or os.path.lexists(_ca_file(path)):
         raise CommandFailed(f"{path} exists, or the certificate that goes beside it", hint="choose another name")

@@ -242,6 +242,12 @@ def _recover(options: argparse.Namespace, output: Output) -> None:
         print(f"start the node: keycluster node --config {options.config}")
 
 
+def check_owner(data: Path) -> None:
+    """For commands that write into a node's data folder. Raises CommandFailed if it is another user's."""
+    if data.exists() and data.stat().st_uid != os.geteuid():
+        raise CommandFailed(f"run this as the user who owns {data}: the node couldn't read your files")
+
+
 def _read_token(path: Path | None) -> str:
     """Reads the token from a file, or from the first line of standard input. Raises CommandFailed.
 

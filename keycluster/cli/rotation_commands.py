@@ -41,7 +41,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 async def until_rotated(client: "KeyClient", options: argparse.Namespace, output: Output) -> "Rotation":
     """Waits until nothing is due and all is sealed anew. Raises CommandFailed after the time-out without progress."""
-    with percent_progress("sealing anew", output) as show:
+    with percent_progress("rotating", output) as show:
         return await _follow(client, options.timeout, show)
 
 

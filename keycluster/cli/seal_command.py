@@ -1,12 +1,11 @@
 """`keycluster seal change`: another key file or passphrase for a stopped node."""
 
 import argparse
-import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.output import CommandFailed, Output
-from keycluster.cli.region_commands import config_and_environment, hardened
+from keycluster.cli.region_commands import check_owner, config_and_environment, hardened
 
 if TYPE_CHECKING:
     from keycluster.node.config import SealConfig
@@ -60,8 +59,7 @@ def _change(options: argparse.Namespace, output: Output) -> None:
     wanted = _wanted(options, config.seal)
     if not holds_node(config.data, environment.disk):
         raise CommandFailed(f"{config.data} holds no node yet")
-    if config.data.stat().st_uid != os.geteuid():
-        raise CommandFailed(f"run this as the user who owns {config.data}: the node couldn't read your files")
+    check_owner(config.data)
     try:
         unlock = lock_data(config.data, environment.disk)
     except FolderInUse as error:

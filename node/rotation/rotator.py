@@ -44,7 +44,8 @@ class Rotator:
         if self._is_stuck:
             return "a sealed secret in the region's state doesn't open, so no old domain key is retired"
         view = self._consensus.view
-        if load_rotation(view).generation_due and (voters := voters_without_key(view)):
+        voters = voters_without_key(view) if load_rotation(view).generation_due else []
+        if voters and self._node not in voters:  # This node registers its own key within a second.
             return f"a new domain key is due, and waits until these have run once or are removed: {', '.join(voters)}"
         return None
 
