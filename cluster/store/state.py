@@ -204,8 +204,9 @@ class StateTx:
         try:
             yield
         except BaseException:
-            self._execute("ROLLBACK TO inner")
-            self._execute("RELEASE inner")
+            if self._connection.in_transaction:  # A full or failing disk may have ended it, with all its savepoints.
+                self._execute("ROLLBACK TO inner")
+                self._execute("RELEASE inner")
             self.total = total
             del self._touched[touched:]
             raise

@@ -320,6 +320,21 @@ def test_a_batch_without_room_changes_nothing_and_may_be_repeated(
     assert StateStore.open(disk, FOLDER, keys).view.scan(TABLE, limit=9) == [(b"k", b"v"), (b"l", b"w")]
 
 
+def test_a_disk_that_fills_up_inside_a_savepoint_is_no_damage(disk: CrashDisk, apply: Applier) -> None:
+    """SQLite ends the whole transaction then, so there is no savepoint to go back to."""
+
+    def more_than_the_cache_holds(tx: StateTx) -> None:
+        with tx.savepoint():
+            for number in range(100):
+                tx.put(TABLE, bytes([number]), bytes(1_000_000))
+
+    disk.bytes_max = disk.bytes_used()
+    with pytest.raises(DiskFull):
+        apply(more_than_the_cache_holds)
+    disk.bytes_max = None
+    apply(put(b"k", b"v"))
+
+
 RECORD = "(SELECT record FROM rows WHERE key = x'6B31')"  # Of row "k1".
 ATTACKS = {
     "row altered": "UPDATE rows SET record = cast(record || x'00' AS BLOB) WHERE key = x'6B32'",
