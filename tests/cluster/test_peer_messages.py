@@ -18,6 +18,8 @@ from keycluster.cluster.leases.messages import (
     Witness,
 )
 from keycluster.cluster.peer_messages import (
+    DomainKeysAnswer,
+    DomainKeysAsk,
     Forward,
     ForwardReply,
     Introduced,
@@ -101,6 +103,10 @@ MESSAGES: dict[type, st.SearchStrategy[Any]] = {
         st.lists(st.builds(Introduced, nodes, st.binary(max_size=50), st.text(max_size=9)), max_size=5).map(tuple),
     ),
     RoomLeft: st.builds(RoomLeft, numbers),
+    DomainKeysAsk: st.builds(DomainKeysAsk, st.lists(numbers, max_size=4).map(tuple), st.binary(max_size=50)),
+    DomainKeysAnswer: st.builds(
+        DomainKeysAnswer, st.lists(st.tuples(st.integers(1, 2**32 - 1), st.binary(max_size=50)), max_size=4).map(tuple)
+    ),
 }
 messages = st.one_of(*MESSAGES.values())
 
@@ -167,7 +173,8 @@ def test_flipped_bytes_are_malformed_or_a_message(message: PeerMessage, data: st
         changed = decode_peer_message(encoded)
     except PeerMessageMalformed:
         return
-    assert isinstance(changed, Forward | ForwardReply | Introduction | RoomLeft) or 0 <= changed.term < 2**63
+    without_term = Forward | ForwardReply | Introduction | RoomLeft | DomainKeysAsk | DomainKeysAnswer
+    assert isinstance(changed, without_term) or 0 <= changed.term < 2**63
 
 
 @pytest.mark.parametrize(

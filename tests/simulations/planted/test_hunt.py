@@ -1,10 +1,10 @@
 """How a bug is looked for, on a stand-in for a simulator; and that real ones are found."""
 
 import json
-import re
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
+from difflib import unified_diff
 from pathlib import Path
 
 import pytest
@@ -39,11 +39,6 @@ Checkers: time
 Seeds: 6
 
 diff --git a/cluster/types.py b/cluster/types.py
---- a/cluster/types.py
-+++ b/cluster/types.py
-@@ -8 +8 @@
--SECOND: Final = 1_000_000_000
-+SECOND: Final = 999_000_000
 """
 
 # Found in a few seconds each, by different checkers. `make test-full` searches for all.
@@ -52,14 +47,11 @@ QUICK = ("l2-not-noted", "acknowledged-unsynced")
 
 @pytest.fixture
 def bug(tmp_path: Path) -> PlantedBug:
-    line = (
-        (Path(__file__).parents[3] / "cluster" / "types.py")
-        .read_text()
-        .splitlines()
-        .index("SECOND: Final = 1_000_000_000")
-    )
+    text = (Path(__file__).parents[3] / "cluster" / "types.py").read_text()
+    shorter = text.replace("SECOND: Final = 1_000_000_000", "SECOND: Final = 999_000_000")
+    diff = unified_diff(text.splitlines(True), shorter.splitlines(True), "a/cluster/types.py", "b/cluster/types.py")
     path = tmp_path / "short-second.patch"
-    path.write_text(re.sub("@@ -8 .8 @@", f"@@ -{line + 1} +{line + 1} @@", BUG))
+    path.write_text(BUG + "".join(diff))
     return read_bug(path)
 
 
