@@ -29,6 +29,14 @@ STOP_DEADLINE_S = 5.0  # How long `stop` waits for a cancelled actor before it g
 log = structlog.get_logger(__name__)
 
 
+def next_look(every_s: float) -> float:
+    """When an actor looks next that does so at this interval, on trio's clock.
+
+    All that are due wake the process together: waking up costs an idle node more than the looks.
+    """
+    return (trio.current_time() // every_s + 1) * every_s
+
+
 class MailboxFull(Exception):
     """The actor is behind. The sender has to drop the message or answer its own caller with a throttling error."""
 

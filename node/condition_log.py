@@ -11,6 +11,7 @@ import structlog
 import trio
 
 from keycluster.cluster.types import NodeId
+from keycluster.node.actors import next_look
 from keycluster.node.consensus.interface import Consensus, MemberStatus
 
 LOOK_EVERY_S: Final = 1.0
@@ -43,7 +44,7 @@ class ConditionLog:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
         while True:
-            await trio.sleep(LOOK_EVERY_S)
+            await trio.sleep_until(next_look(LOOK_EVERY_S))
             self.look()
 
     def look(self) -> None:

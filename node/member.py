@@ -127,6 +127,7 @@ class Member:
             listener=self,
             need_version=sealed_file.rise_to,
             retention=retention,
+            asked_at=lambda: self.consensus.asked_at,
         )
         self._room = RegionRoom(
             node=config.node,
@@ -136,7 +137,7 @@ class Member:
             connected=self.peers.connected,
             send=self.peers.send,
         )
-        self.consensus = Proposals(
+        self.consensus: Proposals = Proposals(
             node=config.node,
             replica=self.replica,
             view=view,
@@ -157,6 +158,7 @@ class Member:
             pump=self.driver.pump,
             until_leading=self.consensus.this_leads,
         )
+        self.consensus.subscribe(self._membership.alarm)
         self._versions = VersionRaiser(
             node=config.node,
             replica=self.replica,

@@ -7,6 +7,7 @@ import trio
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
+from keycluster.node.actors import next_look
 from keycluster.node.audit.room import SpoolRoom
 from keycluster.node.consensus.interface import Consensus
 
@@ -28,7 +29,7 @@ class Guard:
         """Looks every second, until cancelled."""
         task_status.started()
         while True:
-            await trio.sleep(LOOK_EVERY_S)
+            await trio.sleep_until(next_look(LOOK_EVERY_S))
             self.look()
 
     def look(self) -> None:

@@ -149,6 +149,8 @@ class Proposals:
         self._under_way_bytes = AccountQuota(waiting_bytes_max)
         self._all_done = trio.Event()
         self._retires = False
+        self.asked_at = clock.now()
+        """When somebody last wanted to know whether this node may serve."""
         self._leadership: tuple[NodeId | None, Term] = (replica.core.leader, replica.core.term)
         self._leadership_moved = trio.Event()
         self._serves_until = replica.serve_until
@@ -175,7 +177,8 @@ class Proposals:
         return self._replica.core.leader
 
     def may_serve(self) -> bool:
-        now = self._clock.now()  # Always read: servers rely on it to notice a suspension (`suspension.py`).
+        # Always read: servers rely on it to notice a suspension (`suspension.py`).
+        self.asked_at = now = self._clock.now()
         return not self._retires and self._replica.may_serve(now)
 
     def cluster_time(self) -> ClusterTime | None:

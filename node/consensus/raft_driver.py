@@ -29,14 +29,15 @@ from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.schema.records import StateReader, load_clock, region_version
 from keycluster.cluster.store.errors import SnapshotRefused
 from keycluster.cluster.store.state import StateTx, StateView
-from keycluster.cluster.types import SECOND, ClusterTime, LogIndex, NodeId
+from keycluster.cluster.types import SECOND, ClusterTime, Instant, LogIndex, NodeId
 from keycluster.cluster.versions import FIRST
 from keycluster.node.actors import Mailbox
+from keycluster.node.consensus.rest import Rest
 from keycluster.node.consensus.snapshot_files import SnapshotFiles
 from keycluster.node.consensus.store_work import StoreWork
 from keycluster.node.data_folder import Stores
 
-TICK_S_MAX = 0.25  # The replica says when it needs a tick. If that were ever too late, this bounds the delay.
+TICK_S_MAX = 0.35  # The replica says when it needs a tick. If that were ever too late, this bounds the delay.
 TICK_S_MIN = 0.0005  # Keeps ticks from using up the processor. A late tick delays things but never makes them unsafe.
 APPLY_ENTRIES_MAX = 256  # In one transaction. Bounds how long readers wait for new state.
 
@@ -110,9 +111,10 @@ class RaftDriver:
         listener: StateListener,
         need_version: Callable[[int], None],
         retention: LogRetention = DEFAULT_RETENTION,
+        asked_at: Callable[[], Instant] | None = None,
     ) -> None:
         """`need_version` is called in a worker thread, before this node stores anything that raises the region's
-        version."""
+        version. `asked_at`: as for `Rest`. Without it the node never rests."""
         self.replica = replica
         self.retention = retention
         """May be changed at any time. It takes effect after the next batch that is applied."""
@@ -134,6 +136,8 @@ class RaftDriver:
         self._writes_moved = trio.Event()
         self._applied_some = trio.Event()
         self._until_tick = trio.CancelScope()
+        self._rest = Rest(replica, asked_at or clock.now)
+        self._ticked_at = clock.now()
         self._scrub_due = stores.log.risen_at > 0
         self._purge_upto = LogIndex(0)
 
@@ -182,13 +186,14 @@ class RaftDriver:
         while True:
             with trio.CancelScope(deadline=self._next_tick_at()) as self._until_tick:
                 await trio.sleep_forever()
-            self.replica.tick(self._clock.now(), self._clock.wall())
+            self._ticked_at = self._clock.now()
+            self.replica.tick(self._ticked_at, self._clock.wall())
             self.pump()
 
     def _next_tick_at(self) -> float:
         """When the next tick is due, on trio's clock."""
         now = self._clock.now()
-        wait_s = (self.replica.next_wakeup(now) - now) / SECOND
+        wait_s = (self._rest.next_tick(now, self._ticked_at) - now) / SECOND
         return trio.current_time() + min(max(wait_s, TICK_S_MIN), TICK_S_MAX)
 
     async def _log_loop(self) -> None:

@@ -15,6 +15,7 @@ import trio
 from keycluster.cluster.peer_messages import RoomLeft
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.types import NodeId
+from keycluster.node.actors import next_look
 from keycluster.node.consensus.store_work import StoreWork
 
 FLOOR_BYTES: Final = 512 << 20
@@ -57,7 +58,7 @@ class RegionRoom:
             if self._region_version() >= RoomLeft.since:
                 for peer in self._connected():
                     self._send(peer, left)
-            await trio.sleep(MEASURE_EVERY_S)
+            await trio.sleep_until(next_look(MEASURE_EVERY_S))
 
     def be_told(self, member: NodeId, left: RoomLeft) -> None:
         if left.free_bytes < FLOOR_BYTES:

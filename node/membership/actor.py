@@ -24,15 +24,18 @@ from keycluster.cluster.raft.errors import RaftError
 from keycluster.cluster.replica import Replica
 from keycluster.cluster.schema.records import (
     MemberRecord,
+    Table,
     load_members,
     load_region,
 )
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import FIRST_GENERATION, SECOND, Instant, LogIndex, NodeId
+from keycluster.node.consensus.alarm import Alarm
 from keycluster.node.membership.late_removals import CAUGHT_UP_NS, LateRemovals
 from keycluster.node.membership.steps import next_membership
 
 LOOK_AGAIN_S = 0.1
+REST_S = 5.0  # The longest time between looks while no change is wanted and nothing is applied.
 HAND_OVER_AGAIN_NS = 5 * SECOND  # From a hand-over that failed to the next try. Other changes go on in the meantime.
 ARRIVES_NS = 15 * SECOND  # How long a newcomer may be silent and still be awaited: its process has to start.
 CATCHES_UP_NS = 600 * SECOND
@@ -112,6 +115,8 @@ class MembershipActor:
         self._clock = clock
         self._pump = pump
         self._tenure: Tenure | None = None
+        self.alarm = Alarm(Table.MEMBERS, Table.CLOCK)
+        """Each command rings it, by its stamp. So a rest leaves no gap in the history of commits."""
 
     def warning(self) -> str | None:
         """For operators: which removals wait, and for what. Only the leader knows."""
@@ -132,6 +137,17 @@ class MembershipActor:
                 self._next_change(tenure, now)
             except RaftError as refusal:
                 log.debug("membership change has to wait", reason=str(refusal))
+            if self._is_as_wanted(tenure):
+                await self.alarm.wait(REST_S)
+
+    def _is_as_wanted(self, tenure: Tenure) -> bool:
+        membership = self._replica.core.membership
+        staying = {node for node, row in tenure.rows.items() if row.state not in LEAVING}
+        return (
+            tenure.rows_at == self._view.applied_index
+            and set(membership.members) == staying
+            and set(membership.voters) == wanted_voters(tenure.rows.values()).keys()
+        )
 
     def _next_change(self, tenure: Tenure, now: Instant) -> None:
         core = self._replica.core

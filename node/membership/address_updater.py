@@ -20,6 +20,7 @@ from keycluster.cluster.schema.commands import UpdateMemberAddresses, encode_com
 from keycluster.cluster.schema.records import MemberRecord, MemberState, load_member
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
+from keycluster.node.actors import next_look
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.interface import Consensus
 
@@ -51,7 +52,7 @@ class AddressUpdater:
         """Compares row and configuration until cancelled."""
         task_status.started()
         while True:
-            await trio.sleep(LOOK_EVERY_S)
+            await trio.sleep_until(next_look(LOOK_EVERY_S))
             body = self._needed()
             if body is not None:
                 log.info("this node's addresses have changed", peer=body.peer_address, native=body.native_address)

@@ -12,6 +12,7 @@ import trio
 from keycluster.cluster.schema.commands import RegisterHybridKey
 from keycluster.cluster.schema.records import MemberState, load_member, load_region, region_version
 from keycluster.cluster.types import NodeId
+from keycluster.node.actors import next_look
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
 from keycluster.node.consensus.store_work import StoreWork
@@ -44,7 +45,7 @@ class KeyRegistrar:
         """Compares the node's row with its key until cancelled."""
         task_status.started()
         while True:
-            await trio.sleep(LOOK_EVERY_S)
+            await trio.sleep_until(next_look(LOOK_EVERY_S))
             await self.look()
 
     async def look(self) -> None:

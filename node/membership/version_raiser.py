@@ -17,6 +17,7 @@ from keycluster.cluster.schema.records import MemberState, load_members, region_
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import Versions
+from keycluster.node.actors import next_look
 from keycluster.node.membership.actor import Pump
 
 LOOK_EVERY_S = 1.0
@@ -50,7 +51,7 @@ class VersionRaiser:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
         while True:
-            await trio.sleep(LOOK_EVERY_S)
+            await trio.sleep_until(next_look(LOOK_EVERY_S))
             core = self._replica.core
             if core.own_term_committed and self._view.applied_index >= (core.term_start or 0):
                 self._raise()

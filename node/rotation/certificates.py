@@ -12,6 +12,7 @@ from keycluster.cluster.schema.records import Table, load_authority, load_member
 from keycluster.cluster.schema.rotation_commands import NoteCertificates
 from keycluster.cluster.types import WallTime
 from keycluster.node.config import NodeConfig, node_hosts
+from keycluster.node.consensus.alarm import Alarm
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
 from keycluster.node.consensus.raft_driver import newest_stamp
@@ -20,7 +21,6 @@ from keycluster.node.data_folder import Stores
 from keycluster.node.identity.certificates import certified_for, replacements_missed
 from keycluster.node.identity.pki import AuthorityName, fingerprint
 from keycluster.node.identity.sealing import NodeSecrets, SealedFile
-from keycluster.node.rotation.alarm import Alarm
 
 LOOK_EVERY_S: Final = 3600.0
 TRY_AGAIN_S: Final = 1.0

@@ -23,11 +23,11 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.rotation import load_generations, load_rotation
 from keycluster.cluster.store.snapshot import snapshot_generation
 from keycluster.cluster.types import FIRST_GENERATION, LogIndex, NodeId
+from keycluster.node.consensus.alarm import Alarm
 from keycluster.node.consensus.store_work import StoreWork
 from keycluster.node.data_folder import Stores
 from keycluster.node.identity.domain_keys import follow_state, lacking
 from keycluster.node.identity.sealing import SealedFile
-from keycluster.node.rotation.alarm import Alarm
 from keycluster.node.rotation.exchange import DomainKeyExchange
 
 TRY_AGAIN_S: Final = 0.5

@@ -14,7 +14,7 @@ from keycluster.node.monitoring.listener import KEPT_S
 from tests.region.dev_region import DevRegion, NodeEndpoint
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
-SETTLE_S, IDLE_S = 5, 15
+SETTLE_S, IDLE_S = 15, 15
 SCRAPES = 11
 SCRAPE_EVERY_S = 15
 CALLERS = 32
