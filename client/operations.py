@@ -19,6 +19,18 @@ _GENERATE_DATA_KEY = reading("GenerateDataKey", wire.GenerateDataKeyResponse)
 _GENERATE_DATA_KEY_WITHOUT_PLAINTEXT = reading(
     "GenerateDataKeyWithoutPlaintext", wire.GenerateDataKeyWithoutPlaintextResponse
 )
+_GENERATE_DATA_KEY_PAIR = reading("GenerateDataKeyPair", wire.GenerateDataKeyPairResponse)
+_GENERATE_DATA_KEY_PAIR_WITHOUT_PLAINTEXT = reading(
+    "GenerateDataKeyPairWithoutPlaintext", wire.GenerateDataKeyPairWithoutPlaintextResponse
+)
+_GET_PUBLIC_KEY = reading("GetPublicKey", wire.GetPublicKeyResponse)
+_SIGN = reading("Sign", wire.SignResponse)
+_VERIFY = reading("Verify", wire.VerifyResponse)
+_GENERATE_MAC = reading("GenerateMac", wire.GenerateMacResponse)
+_VERIFY_MAC = reading("VerifyMac", wire.VerifyMacResponse)
+_DERIVE_SHARED_SECRET = reading("DeriveSharedSecret", wire.DeriveSharedSecretResponse)
+_ENCAPSULATE = reading("Encapsulate", wire.EncapsulateResponse)
+_DECAPSULATE = reading("Decapsulate", wire.DecapsulateResponse)
 _GENERATE_RANDOM = reading("GenerateRandom", wire.GenerateRandomResponse)
 _DESCRIBE_KEY = reading("DescribeKey", wire.DescribeKeyResponse)
 _LIST_KEYS = reading("ListKeys", wire.ListKeysResponse)
@@ -44,6 +56,11 @@ _DELETE_ALIAS = changing("DeleteAlias", wire.DeleteAliasResponse)
 _ENABLE_KEY_ROTATION = changing("EnableKeyRotation", wire.EnableKeyRotationResponse)
 _DISABLE_KEY_ROTATION = changing("DisableKeyRotation", wire.DisableKeyRotationResponse)
 _ROTATE_KEY_ON_DEMAND = changing("RotateKeyOnDemand", wire.RotateKeyOnDemandResponse)
+_GET_PARAMETERS_FOR_IMPORT = changing("GetParametersForImport", wire.GetParametersForImportResponse)
+_IMPORT_KEY_MATERIAL = changing("ImportKeyMaterial", wire.ImportKeyMaterialResponse)
+_DELETE_IMPORTED_KEY_MATERIAL = changing("DeleteImportedKeyMaterial", wire.DeleteImportedKeyMaterialResponse)
+_REPLICATE_KEY = reading("ReplicateKey", wire.ReplicateKeyResponse)
+_UPDATE_PRIMARY_REGION = reading("UpdatePrimaryRegion", wire.UpdatePrimaryRegionResponse)
 _CREATE_GRANT = changing("CreateGrant", wire.CreateGrantResponse)
 _LIST_GRANTS = reading("ListGrants", wire.ListGrantsResponse)
 _LIST_RETIRABLE_GRANTS = reading("ListRetirableGrants", wire.ListRetirableGrantsResponse)
@@ -214,6 +231,203 @@ class Operations(Calls):
             dry_run=dry_run,
         )
         return await self._call(_GENERATE_DATA_KEY_WITHOUT_PLAINTEXT, request, timeout)
+
+    async def generate_data_key_pair(
+        self,
+        *,
+        key_id: str,
+        key_pair_spec: str,
+        encryption_context: dict[str, str] | None = None,
+        grant_tokens: Sequence[str] | None = None,
+        recipient: wire.RecipientInfo | None = None,
+        dry_run: bool | None = None,
+        timeout: float | None = None,
+    ) -> wire.GenerateDataKeyPairResponse:
+        """Makes a key pair. The private key is returned in the clear and encrypted."""
+        request = wire.GenerateDataKeyPairRequest(
+            encryption_context=encryption_context,
+            key_id=key_id,
+            key_pair_spec=key_pair_spec,
+            grant_tokens=members(grant_tokens),
+            recipient=recipient,
+            dry_run=dry_run,
+        )
+        return await self._call(_GENERATE_DATA_KEY_PAIR, request, timeout)
+
+    async def generate_data_key_pair_without_plaintext(
+        self,
+        *,
+        key_id: str,
+        key_pair_spec: str,
+        encryption_context: dict[str, str] | None = None,
+        grant_tokens: Sequence[str] | None = None,
+        dry_run: bool | None = None,
+        timeout: float | None = None,
+    ) -> wire.GenerateDataKeyPairWithoutPlaintextResponse:
+        """Makes a key pair. The private key is returned encrypted only."""
+        request = wire.GenerateDataKeyPairWithoutPlaintextRequest(
+            encryption_context=encryption_context,
+            key_id=key_id,
+            key_pair_spec=key_pair_spec,
+            grant_tokens=members(grant_tokens),
+            dry_run=dry_run,
+        )
+        return await self._call(_GENERATE_DATA_KEY_PAIR_WITHOUT_PLAINTEXT, request, timeout)
+
+    async def get_public_key(
+        self, *, key_id: str, grant_tokens: Sequence[str] | None = None, timeout: float | None = None
+    ) -> wire.GetPublicKeyResponse:
+        """Returns a key pair's public key, as SubjectPublicKeyInfo in DER."""
+        request = wire.GetPublicKeyRequest(key_id=key_id, grant_tokens=members(grant_tokens))
+        return await self._call(_GET_PUBLIC_KEY, request, timeout)
+
+    async def sign(
+        self,
+        *,
+        key_id: str,
+        message: bytes,
+        signing_algorithm: str,
+        message_type: str | None = None,
+        grant_tokens: Sequence[str] | None = None,
+        dry_run: bool | None = None,
+        timeout: float | None = None,
+    ) -> wire.SignResponse:
+        """Signs up to 4,096 bytes, or the digest of a message of any length."""
+        request = wire.SignRequest(
+            key_id=key_id,
+            message=message,
+            message_type=message_type,
+            grant_tokens=members(grant_tokens),
+            signing_algorithm=signing_algorithm,
+            dry_run=dry_run,
+        )
+        return await self._call(_SIGN, request, timeout)
+
+    async def verify(
+        self,
+        *,
+        key_id: str,
+        message: bytes,
+        signature: bytes,
+        signing_algorithm: str,
+        message_type: str | None = None,
+        grant_tokens: Sequence[str] | None = None,
+        dry_run: bool | None = None,
+        timeout: float | None = None,
+    ) -> wire.VerifyResponse:
+        """Checks a signature. A wrong one is a KMSInvalidSignatureException."""
+        request = wire.VerifyRequest(
+            key_id=key_id,
+            message=message,
+            message_type=message_type,
+            signature=signature,
+            signing_algorithm=signing_algorithm,
+            grant_tokens=members(grant_tokens),
+            dry_run=dry_run,
+        )
+        return await self._call(_VERIFY, request, timeout)
+
+    async def generate_mac(
+        self,
+        *,
+        message: bytes,
+        key_id: str,
+        mac_algorithm: str,
+        grant_tokens: Sequence[str] | None = None,
+        dry_run: bool | None = None,
+        timeout: float | None = None,
+    ) -> wire.GenerateMacResponse:
+        """Returns the HMAC of up to 4,096 bytes."""
+        request = wire.GenerateMacRequest(
+            message=message,
+            key_id=key_id,
+            mac_algorithm=mac_algorithm,
+            grant_tokens=members(grant_tokens),
+            dry_run=dry_run,
+        )
+        return await self._call(_GENERATE_MAC, request, timeout)
+
+    async def verify_mac(
+        self,
+        *,
+        message: bytes,
+        key_id: str,
+        mac_algorithm: str,
+        mac: bytes,
+        grant_tokens: Sequence[str] | None = None,
+        dry_run: bool | None = None,
+        timeout: float | None = None,
+    ) -> wire.VerifyMacResponse:
+        """Checks an HMAC. A wrong one is a KMSInvalidMacException."""
+        request = wire.VerifyMacRequest(
+            message=message,
+            key_id=key_id,
+            mac_algorithm=mac_algorithm,
+            mac=mac,
+            grant_tokens=members(grant_tokens),
+            dry_run=dry_run,
+        )
+        return await self._call(_VERIFY_MAC, request, timeout)
+
+    async def derive_shared_secret(
+        self,
+        *,
+        key_id: str,
+        key_agreement_algorithm: str,
+        public_key: bytes,
+        grant_tokens: Sequence[str] | None = None,
+        dry_run: bool | None = None,
+        recipient: wire.RecipientInfo | None = None,
+        timeout: float | None = None,
+    ) -> wire.DeriveSharedSecretResponse:
+        """Returns the secret that ECDH gives with a peer's public key."""
+        request = wire.DeriveSharedSecretRequest(
+            key_id=key_id,
+            key_agreement_algorithm=key_agreement_algorithm,
+            public_key=public_key,
+            grant_tokens=members(grant_tokens),
+            dry_run=dry_run,
+            recipient=recipient,
+        )
+        return await self._call(_DERIVE_SHARED_SECRET, request, timeout)
+
+    async def encapsulate(
+        self,
+        *,
+        key_id: str,
+        encapsulation_algorithm: str,
+        grant_tokens: Sequence[str] | None = None,
+        dry_run: bool | None = None,
+        timeout: float | None = None,
+    ) -> wire.EncapsulateResponse:
+        """Makes a shared secret and its ciphertext, by ML-KEM."""
+        request = wire.EncapsulateRequest(
+            key_id=key_id,
+            encapsulation_algorithm=encapsulation_algorithm,
+            grant_tokens=members(grant_tokens),
+            dry_run=dry_run,
+        )
+        return await self._call(_ENCAPSULATE, request, timeout)
+
+    async def decapsulate(
+        self,
+        *,
+        key_id: str,
+        shared_secret_ciphertext_blob: bytes,
+        encapsulation_algorithm: str,
+        grant_tokens: Sequence[str] | None = None,
+        dry_run: bool | None = None,
+        timeout: float | None = None,
+    ) -> wire.DecapsulateResponse:
+        """Returns a ciphertext's shared secret. An altered one gives another secret, not an error."""
+        request = wire.DecapsulateRequest(
+            key_id=key_id,
+            shared_secret_ciphertext_blob=shared_secret_ciphertext_blob,
+            encapsulation_algorithm=encapsulation_algorithm,
+            grant_tokens=members(grant_tokens),
+            dry_run=dry_run,
+        )
+        return await self._call(_DECAPSULATE, request, timeout)
 
     async def generate_random(
         self,
@@ -440,6 +654,77 @@ class Operations(Calls):
         """Rotates a key now. Old blobs go on decrypting."""
         request = wire.RotateKeyOnDemandRequest(key_id=key_id)
         return await self._call(_ROTATE_KEY_ON_DEMAND, request, timeout)
+
+    async def get_parameters_for_import(
+        self, *, key_id: str, wrapping_algorithm: str, wrapping_key_spec: str, timeout: float | None = None
+    ) -> wire.GetParametersForImportResponse:
+        """Returns a public key to wrap key material with, and a token. Any node takes them for 24 hours."""
+        request = wire.GetParametersForImportRequest(
+            key_id=key_id, wrapping_algorithm=wrapping_algorithm, wrapping_key_spec=wrapping_key_spec
+        )
+        return await self._call(_GET_PARAMETERS_FOR_IMPORT, request, timeout)
+
+    async def import_key_material(
+        self,
+        *,
+        key_id: str,
+        import_token: bytes,
+        encrypted_key_material: bytes,
+        valid_to: wire.UnixSeconds | None = None,
+        expiration_model: str | None = None,
+        import_type: str | None = None,
+        key_material_description: str | None = None,
+        key_material_id: str | None = None,
+        timeout: float | None = None,
+    ) -> wire.ImportKeyMaterialResponse:
+        """Gives a key of origin EXTERNAL its material: for the first time, or the same again."""
+        request = wire.ImportKeyMaterialRequest(
+            key_id=key_id,
+            import_token=import_token,
+            encrypted_key_material=encrypted_key_material,
+            valid_to=valid_to,
+            expiration_model=expiration_model,
+            import_type=import_type,
+            key_material_description=key_material_description,
+            key_material_id=key_material_id,
+        )
+        return await self._call(_IMPORT_KEY_MATERIAL, request, timeout)
+
+    async def delete_imported_key_material(
+        self, *, key_id: str, key_material_id: str | None = None, timeout: float | None = None
+    ) -> wire.DeleteImportedKeyMaterialResponse:
+        """Deletes imported material at once. On return, no node of the region uses it."""
+        request = wire.DeleteImportedKeyMaterialRequest(key_id=key_id, key_material_id=key_material_id)
+        return await self._call(_DELETE_IMPORTED_KEY_MATERIAL, request, timeout)
+
+    async def replicate_key(
+        self,
+        *,
+        key_id: str,
+        replica_region: str,
+        policy: str | None = None,
+        bypass_policy_lockout_safety_check: bool | None = None,
+        description: str | None = None,
+        tags: Sequence[wire.Tag] | None = None,
+        timeout: float | None = None,
+    ) -> wire.ReplicateKeyResponse:
+        """Is refused: there are no multi-Region keys."""
+        request = wire.ReplicateKeyRequest(
+            key_id=key_id,
+            replica_region=replica_region,
+            policy=policy,
+            bypass_policy_lockout_safety_check=bypass_policy_lockout_safety_check,
+            description=description,
+            tags=members(tags),
+        )
+        return await self._call(_REPLICATE_KEY, request, timeout)
+
+    async def update_primary_region(
+        self, *, key_id: str, primary_region: str, timeout: float | None = None
+    ) -> wire.UpdatePrimaryRegionResponse:
+        """Is refused: there are no multi-Region keys."""
+        request = wire.UpdatePrimaryRegionRequest(key_id=key_id, primary_region=primary_region)
+        return await self._call(_UPDATE_PRIMARY_REGION, request, timeout)
 
     async def create_grant(
         self,

@@ -12,9 +12,13 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
-from typing import Final, NoReturn, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, NoReturn, Protocol, TypeAlias, TypeVar
 
+from keycluster.cluster.key_specs import KeySpec
 from keycluster.cluster.types import Instant, WallTime
+
+if TYPE_CHECKING:
+    from keycluster.cluster.crypto.key_pairs import PrivateKey, PublicKey
 
 T = TypeVar("T")
 
@@ -59,9 +63,15 @@ class Entropy(Protocol):
         """A fresh key pair for `wrap`: of X25519, or a hybrid with ML-KEM-768 against quantum computers."""
         ...
 
-    def new_signing_key(self) -> bytes:
-        """A fresh RSA private key of 3,072 bits (PKCS #8, DER). Takes up to seconds: call it off the event loop."""
+    def new_private_key(self, spec: KeySpec) -> bytes:
+        """This and the next three are as in `cluster/crypto/key_pairs.py`. An RSA key takes up to seconds."""
         ...
+
+    def sign(self, key: "PrivateKey", algorithm: str, message: bytes, message_type: str) -> bytes: ...
+
+    def encrypt(self, key: "PublicKey", algorithm: str, plaintext: bytes) -> bytes: ...
+
+    def encapsulate(self, key: "PublicKey") -> tuple[bytes, bytes]: ...
 
     def wrap(self, plaintext: bytes, *, to: bytes, info: bytes) -> bytes:
         """Encrypts to the public key `to`, of either kind, by HPKE in base mode (RFC 9180), which doesn't authenticate
@@ -361,7 +371,21 @@ class Network(Protocol):
 
 
 class Helpers(Protocol):
-    """Work that would keep the event loop's interpreter busy, done by another process."""
+    """Work that would keep the event loop's interpreter busy, done by another thread or process."""
+
+    @property
+    def cores(self) -> int:
+        """How many of them can compute at once."""
+        ...
+
+    async def compute(self, work: Callable[[], T]) -> T:
+        """For work that lets other threads run, as most of `cryptography` does. Waits for its end even when
+        cancelled."""
+        ...
+
+    async def run_apart(self, module: str, question: bytes) -> bytes:
+        """As `run`, but never in this process, however small the question. It goes through a pipe."""
+        ...
 
     async def run(self, module: str, question: bytes) -> bytes:
         """The module's `answer(question)`. Raises `HelperFailed`."""

@@ -1,21 +1,13 @@
-"""Makes new backing keys. The key material leaves this module only as a key token, sealed under the domain key."""
+"""Makes and seals backing keys. Commands get key material only from here, as key tokens under the domain key."""
 
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring
-from keycluster.cluster.crypto.token import (
-    BACKING_KEY_BYTES,
-    BACKING_KEY_ID_BYTES,
-    NONCE_BYTES,
-    TokenMeta,
-    seal_backing_key,
-)
+from keycluster.cluster.crypto.token import BACKING_KEY_ID_BYTES, NONCE_BYTES, TokenMeta, seal_backing_key
 from keycluster.cluster.environment import Entropy
+from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, KEY_SPECS, SYMMETRIC_DEFAULT
 from keycluster.cluster.schema.command_parts import NewBackingKey
+from keycluster.cluster.schema.records import AWS_KMS
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.cluster.wire.errors import KMSInternalException
-
-SYMMETRIC_DEFAULT = "SYMMETRIC_DEFAULT"
-ENCRYPT_DECRYPT = "ENCRYPT_DECRYPT"
-AWS_KMS = "AWS_KMS"
 
 
 def new_backing_key(
@@ -28,18 +20,23 @@ def new_backing_key(
     spec: str = SYMMETRIC_DEFAULT,
     usage: str = ENCRYPT_DECRYPT,
     origin: str = AWS_KMS,
+    private_key: bytes = b"",
 ) -> NewBackingKey:
-    """A new backing key for a KMS key, sealed under `generation`, the region's active one.
-
-    Raises KMSInternalException (retryable) if this node lacks that generation.
-    """
+    """A new backing key for a KMS key: random bytes, or the `private_key` of a key pair. Raises as `key_token` does."""
     backing_key_id = entropy.random_bytes(BACKING_KEY_ID_BYTES)
     meta = TokenMeta(
         account=account, key_id=key_id, backing_key_id=backing_key_id, spec=spec, usage=usage, origin=origin
     )
-    backing, nonce = entropy.random_bytes(BACKING_KEY_BYTES), entropy.random_bytes(NONCE_BYTES)
+    backing = private_key if KEY_SPECS[spec].is_pair else entropy.random_bytes(KEY_SPECS[spec].size // 8)
+    return NewBackingKey(backing_key_id, key_token(backing, meta, keyring, generation, entropy))
+
+
+def key_token(material: bytes, meta: TokenMeta, keyring: Keyring, generation: int, entropy: Entropy) -> bytes:
+    """Seals under `generation`, the region's active one.
+
+    Raises KMSInternalException (retryable) if this node lacks that generation.
+    """
     try:
-        token = seal_backing_key(keyring, generation, backing, meta=meta, nonce=nonce)
+        return seal_backing_key(keyring, generation, material, meta=meta, nonce=entropy.random_bytes(NONCE_BYTES))
     except GenerationUnknown as unknown:
         raise KMSInternalException("", detail=f"no backing key can be made: {unknown}") from None
-    return NewBackingKey(backing_key_id, token)

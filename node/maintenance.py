@@ -1,4 +1,4 @@
-"""Proposes what the region does by itself: key deletions and rotations that are due, and a regular tick.
+"""Proposes what the region does by itself: deletions, expiries and rotations that are due, and a regular tick.
 
 Every node runs this, but only the leader proposes. The state lists due keys by time (`Table.DUE`), so the cost depends
 on how many are due and not on how many keys exist.
@@ -28,6 +28,7 @@ from keycluster.cluster.schema.commands import (
     encode_command,
     region_caller,
 )
+from keycluster.cluster.schema.import_commands import DeleteExpiredKeyMaterial, ForgetImportTokens
 from keycluster.cluster.schema.records import (
     DueKind,
     KeyRecord,
@@ -96,7 +97,8 @@ class Maintenance:
         now = self._consensus.cluster_time()
         if now is None:
             return []
-        return [*self._deletions(now), *self._rotations(now)]
+        ended = [ForgetImportTokens(key.key_id) for _, key in self._due_keys(DueKind.IMPORT_TOKEN, now)]
+        return [*self._deletions(now), *self._rotations(now), *ended]
 
     def _leads(self) -> bool:
         return self._consensus.leader == self._node
@@ -107,6 +109,8 @@ class Maintenance:
             return
         for at, key in self._due_keys(DueKind.DELETION, now):
             yield CompleteKeyDeletion(key.key_id, at)
+        for _, key in self._due_keys(DueKind.EXPIRY, now):
+            yield DeleteExpiredKeyMaterial(key.key_id)
 
     def _rotations(self, now: ClusterTime) -> Iterator[CommandBody]:
         region = load_region(self._consensus.view)

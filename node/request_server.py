@@ -147,6 +147,7 @@ class RequestServer:
             self.context,
             clock=clock,
             sessions=self.key_stores,
+            helpers=environment.helpers,
             operators=AdminHandlers(
                 self.context, az=config.az, backups=self._backups, audit=self.audit_status
             ).by_name(),

@@ -5,18 +5,23 @@ created = region.write("CreateKey", CreateKeyRequest())
 region.read("DescribeKey", DescribeKeyRequest(key_id=created.key_metadata.key_id))
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
+import trio
+import trio.testing
 
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.schema.commands import Caller, CommandBody, Outcome, decode_command, stamp
-from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.cluster.types import ClusterTime, NodeId, RunningTime
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.operations.handlers import HANDLERS, response_type
 from keycluster.node.operations.invocation import Invocation, carry_out
 from keycluster.node.operations.node_context import NodeContext
+from keycluster.node.operations.slow import NotComputedYet
+from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.context_on_memory import REGION, SeededEntropy, StillConsensus
 from tests.key_machine import KeyMachine
 
@@ -48,6 +53,18 @@ class ApplyingConsensus(StillConsensus):
         return outcome
 
 
+def with_slow_work(handler: Callable[[dict], Any]) -> Any:
+    """Runs a handler as dispatch does: again with each result that it has asked for."""
+    computed: dict = {}
+    while True:
+        try:
+            return handler(computed)
+        except NotComputedYet as needed:
+            computed[needed.name] = trio.run(
+                needed.work, SimHelpers(), clock=trio.testing.MockClock(autojump_threshold=0)
+            )
+
+
 class ApplyingContext:
     def __init__(self, machine: KeyMachine | None = None) -> None:
         self.machine = machine or KeyMachine()
@@ -62,12 +79,12 @@ class ApplyingContext:
         )
         self.consensus.context = self.context
 
-    def call(self, operation: str, caller: Caller | None) -> Invocation:
-        return Invocation(OPERATIONS[operation], caller or self.machine.caller, self.context)
+    def call(self, operation: str, caller: Caller | None, computed: dict | None = None) -> Invocation:
+        return Invocation(OPERATIONS[operation], caller or self.machine.caller, self.context, computed=computed)
 
     def body(self, operation: str, request: wire.Shape, *, caller: Caller | None = None) -> Any:
         """The command that a write proposes. Raises what the handler itself refuses."""
-        return HANDLERS[operation](self.call(operation, caller), request)
+        return with_slow_work(lambda computed: HANDLERS[operation](self.call(operation, caller, computed), request))
 
     def write(self, operation: str, request: wire.Shape, *, caller: Caller | None = None) -> Any:
         """The response after the command was applied; raises its refusal."""
@@ -80,7 +97,13 @@ class ApplyingContext:
 
     def read(self, operation: str, request: wire.Shape, *, caller: Caller | None = None) -> Any:
         caller = caller or self.machine.caller
-        return carry_out(OPERATIONS[operation], HANDLERS[operation], caller, self.context, request)
+        asked = OPERATIONS[operation], HANDLERS[operation], caller, self.context, request
+        return with_slow_work(lambda computed: carry_out(*asked, computed=computed))
+
+    def ask(self, operation: str, *, caller: Caller | None = None, **members: Any) -> Any:
+        """Any operation of KMS, by the members of its request."""
+        carry = self.write if OPERATIONS[operation].plane is Plane.WRITE else self.read
+        return carry(operation, getattr(wire, f"{operation}Request")(**members), caller=caller)
 
     def create_key(self, *, caller: Caller | None = None, **members: Any) -> str:
         """A new key's id."""

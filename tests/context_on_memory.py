@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from keycluster.cluster.crypto import key_pairs
 from keycluster.cluster.crypto.hierarchy import Keyring, Purpose
 from keycluster.cluster.crypto.token import TokenMeta, seal_backing_key, seal_secret
 from keycluster.cluster.environment import WrapKeyPair
@@ -113,8 +114,10 @@ class SeededEntropy:
     def new_wrap_key_pair(self) -> WrapKeyPair:
         raise NotImplementedError
 
-    def new_signing_key(self) -> bytes:
-        raise NotImplementedError
+    new_private_key = staticmethod(key_pairs.new_private_key)
+    sign = staticmethod(key_pairs.sign)
+    encrypt = staticmethod(key_pairs.encrypt)
+    encapsulate = staticmethod(key_pairs.encapsulate)
 
     def wrap(self, plaintext: bytes, *, to: bytes, info: bytes) -> bytes:
         raise NotImplementedError

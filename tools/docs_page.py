@@ -30,11 +30,10 @@ native one and AWS's. IAM and STS are written as at the native API and in polici
 | --- | --- | --- | --- | --- |
 {rows}
 
-## Not served yet
+## Not served
 
-{missing}.
-
-Of IAM and STS, some operations are served without all of their members. A request that uses one of these is refused:
+{missing}Of IAM and STS, some operations are served without all of their members.
+A request that uses one of these is refused:
 
 {refused}
 
@@ -56,7 +55,7 @@ def write_docs_page(api: Api, operations: Sequence[Operation]) -> str:
         own=by_service[Service.KEYCLUSTER],
         operators=sum(operation.plane is Plane.OPERATOR for operation in operations),
         rows="\n".join(map(_row, operations)),
-        missing=textwrap.fill(", ".join(missing), 120),
+        missing=textwrap.fill(", ".join(missing), 120) + ".\n\n" if missing else "",
         refused="\n".join(_refused(operation) for operation in operations if operation.refused),
     )
 

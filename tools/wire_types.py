@@ -11,11 +11,13 @@ ALWAYS_ANSWERED: Final = frozenset(
     AWSAccountId AccessKeyId Account AliasArn AliasName Aliases Arn AssumeRolePolicyDocument AssumedRoleUser Audience
     CiphertextBlob CloudHsmClusterId ConnectionState CreateDate CreationDate Credentials CustomKeyStoreId
     CustomKeyStoreName CustomKeyStoreType CustomKeyStores CustomerMasterKeySpec Description
-    DestinationEncryptionAlgorithm Enabled EncryptionAlgorithm GrantId GrantToken GranteePrincipal Grants IsTruncated
-    IssuingAccount KeyArn KeyId KeyManager KeyMetadata KeyRotationEnabled KeySpec KeyState KeyUsage Keys
-    MaxSessionDuration MultiRegion Name Operations Origin PendingWindowInDays Plaintext Policy PolicyName PolicyNames
-    Provider Rotations SourceEncryptionAlgorithm SourceKeyId Status SubjectFromWebIdentityToken Tags Truncated
-    TrustAnchorCertificate User UserId UserName
+    DestinationEncryptionAlgorithm Enabled EncapsulationAlgorithm EncryptionAlgorithm GrantId GrantToken
+    GranteePrincipal Grants ImportToken IsTruncated IssuingAccount KeyAgreementAlgorithm KeyArn KeyId KeyManager
+    KeyMetadata KeyOrigin KeyPairSpec KeyRotationEnabled KeySpec KeyState KeyUsage Keys Mac MacAlgorithm MacValid
+    MaxSessionDuration MultiRegion Name Operations Origin ParametersValidTo PendingWindowInDays Plaintext Policy
+    PolicyName PolicyNames PrivateKeyCiphertextBlob PrivateKeyPlaintext Provider PublicKey Rotations SharedSecret
+    SharedSecretCiphertextBlob Signature SignatureValid SigningAlgorithm SourceEncryptionAlgorithm SourceKeyId Status
+    SubjectFromWebIdentityToken Tags Truncated TrustAnchorCertificate User UserId UserName
     """.split()  # noqa: SIM905  # One name a line would fill the screen.
 )
 """Members that every answer has, though AWS's model calls them optional: callers needn't check them for None."""

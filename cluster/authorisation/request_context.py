@@ -9,22 +9,21 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
+from keycluster.cluster.key_specs import RAW, SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Context, fold
 from keycluster.cluster.schema import commands
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.grant_commands import CreateGrant, Pairs
-from keycluster.cluster.schema.grants import SYMMETRIC_DEFAULT
-from keycluster.cluster.schema.key_stores import AWS_CLOUDHSM
+from keycluster.cluster.schema.import_commands import GetParametersForImport, ImportKeyMaterial
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
-from keycluster.cluster.schema.records import AWS_KMS, AccessKeyRecord, KeyRecord
+from keycluster.cluster.schema.records import AccessKeyRecord, KeyRecord
 from keycluster.cluster.types import SECOND, ClusterTime
 
 Values = Mapping[tuple[str, str], tuple[str, ...]]
 """By a condition key's name and the part of it that a policy's author chose, folded: `("aws:RequestTag", "team")`."""
 
 NO_VALUES: Final[Values] = {}
-ENCRYPT_DECRYPT: Final = "ENCRYPT_DECRYPT"
 
 _PREFIXES: Final = {"kms:ReEncryptFrom": "source_", "kms:ReEncryptTo": "destination_"}
 """ReEncrypt's request is about two keys. Its members for each begin alike."""
@@ -80,7 +79,16 @@ FACTS_OF_CALLER: Final = {
     "aws:SourceIp": "source",
     "aws:TokenIssueTime": "access_key_id",
 }
-FACTS_OF_REQUEST: Final = {"kms:EncryptionAlgorithm": "encryption_algorithm", "kms:RequestAlias": "key_id"}
+_MEMBERS: Final = {
+    "kms:DataKeyPairSpec": "key_pair_spec",
+    "kms:KeyAgreementAlgorithm": "key_agreement_algorithm",
+    "kms:MacAlgorithm": "mac_algorithm",
+    "kms:MessageType": "message_type",
+    "kms:PrimaryRegion": "primary_region",
+    "kms:ReplicaRegion": "replica_region",
+    "kms:SigningAlgorithm": "signing_algorithm",
+}
+FACTS_OF_REQUEST: Final = {**_MEMBERS, "kms:EncryptionAlgorithm": "encryption_algorithm", "kms:RequestAlias": "key_id"}
 FACTS_OF_TIME: Final = frozenset({"aws:CurrentTime", "aws:EpochTime"})
 """Condition keys whose values follow from one member of the caller or of a request to use or describe a key, and those
 that change with each second. All others follow from the key or the region, but for the encryption context's and
@@ -127,6 +135,11 @@ def values_of_request(action: str, request: Any) -> dict[tuple[str, str], tuple[
     values: dict[tuple[str, str], tuple[str, ...]] = {}
     if reference and ALIAS_PREFIX in reference:
         values["kms:RequestAlias", ""] = (reference[reference.index(ALIAS_PREFIX) :],)
+    if action in ("kms:Sign", "kms:Verify"):
+        values["kms:MessageType", ""] = (RAW,)  # A Deny of the default must hold for whoever leaves the member out.
+    for condition, member in _MEMBERS.items():
+        if said := getattr(request, member, None):
+            values[condition, ""] = (said,)
     if encryption_context is _MISSING:
         return values
     values["kms:EncryptionAlgorithm", ""] = (
@@ -146,7 +159,7 @@ def values_of_command(body: Body | None) -> Values:
     values: Values = NO_VALUES
     match body:
         case commands.CreateKey():
-            kind = _kind(SYMMETRIC_DEFAULT, ENCRYPT_DECRYPT, AWS_CLOUDHSM if body.custom_key_store_id else AWS_KMS)
+            kind = _kind(body.key_spec, body.key_usage, body.origin)
             values = {**kind, **_request_tags(body.tags), **_bypass(body.bypasses_lockout_check)}
         case CreateGrant():
             values = _values_of_grant(body)
@@ -160,6 +173,14 @@ def values_of_command(body: Body | None) -> Values:
             values = {("kms:ScheduleKeyDeletionPendingWindowInDays", ""): (str(body.window_days),)}
         case commands.EnableKeyRotation():
             values = {("kms:RotationPeriodInDays", ""): (str(body.period_days),)}
+        case GetParametersForImport():
+            values = {
+                ("kms:WrappingAlgorithm", ""): (body.wrapping_algorithm,),
+                ("kms:WrappingKeySpec", ""): (body.wrapping_key_spec,),
+            }
+        case ImportKeyMaterial():
+            valid_to = () if body.expires is None else (_iso(body.expires),)
+            values = {("kms:ExpirationModel", ""): (body.expiration_model,), ("kms:ValidTo", ""): valid_to}
     return values
 
 

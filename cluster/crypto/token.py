@@ -21,6 +21,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from keycluster.cluster.crypto.hierarchy import Keyring, Purpose
+from keycluster.cluster.key_specs import KEY_SPECS
 from keycluster.cluster.types import AccountId, KeyId
 
 FORMAT_VERSION = 1
@@ -32,7 +33,7 @@ SECRET_BYTES_MAX = 16_384  # Far above need: a CA's private key has 150 bytes, a
 
 _HEADER = struct.Struct(">BI")  # Format version, generation.
 _OVERHEAD = _HEADER.size + NONCE_BYTES + TAG_BYTES
-TOKEN_BYTES = _OVERHEAD + BACKING_KEY_BYTES
+TOKEN_BYTES = _OVERHEAD + BACKING_KEY_BYTES  # Of a symmetric encryption key.
 
 
 class TokenInvalid(Exception):
@@ -55,27 +56,32 @@ class TokenMeta:
 
 
 def seal_backing_key(keyring: Keyring, generation: int, backing: bytes, *, meta: TokenMeta, nonce: bytes) -> bytes:
-    """Seals a backing key of 32 bytes into a key token. `nonce` is 12 fresh random bytes, used for nothing else.
+    """Seals a backing key into a key token. `nonce` is 12 fresh random bytes, used for nothing else.
 
     Raises `GenerationUnknown` if this node doesn't hold `generation`.
     """
-    if len(backing) != BACKING_KEY_BYTES:
-        raise ValueError(f"a backing key has {BACKING_KEY_BYTES} bytes, not {len(backing)}")
+    if not is_token_length(_OVERHEAD + len(backing), meta.spec):
+        raise ValueError(f"no backing key of {meta.spec} has {len(backing)} bytes")
     header = _HEADER.pack(FORMAT_VERSION, generation)
     key = keyring.purpose_key(generation, Purpose.TOKEN)
     return _seal(key, header, backing, _token_bound_to(keyring.region, generation, meta), nonce)
 
 
 def open_backing_key(keyring: Keyring, token: bytes, meta: TokenMeta) -> bytes:
-    """Opens a key token and returns the backing key, 32 bytes.
+    """Opens a key token and returns the backing key: a secret key, or a private one as PKCS #8.
 
     Raises `TokenInvalid`, or `GenerationUnknown` if this node doesn't hold the generation that the token names.
     """
-    if len(token) != TOKEN_BYTES:
+    if not is_token_length(len(token), meta.spec):
         raise TokenInvalid
     generation = generation_of(token)
     key = keyring.purpose_key(generation, Purpose.TOKEN)
     return _open(key, token, _token_bound_to(keyring.region, generation, meta))
+
+
+def is_token_length(length: int, spec: str) -> bool:
+    """Whether the token of a key of this spec may have so many bytes."""
+    return spec in KEY_SPECS and length - _OVERHEAD in KEY_SPECS[spec].material_bytes
 
 
 def seal_secret(

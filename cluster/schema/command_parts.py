@@ -1,6 +1,6 @@
 """What every command in the log is built on. The commands are in `commands.py` and the modules `*_commands.py`."""
 
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from msgspec import Struct
 
@@ -28,3 +28,7 @@ class NewBackingKey(Part, frozen=True):
 
     def __repr__(self) -> str:
         return f"NewBackingKey(id={self.id.hex()})"
+
+
+NO_BACKING_KEY: Final = NewBackingKey(b"", b"")
+"""Where a command has none: for a key whose material is to be imported, or because the proposer expects a refusal."""

@@ -22,16 +22,19 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, SYMMETRIC_DEFAULT
 from keycluster.cluster.schema import (  # `CommandBody` has these.
     grant_commands,  # noqa: F401
     identity_commands,  # noqa: F401
+    import_commands,  # noqa: F401
     key_store_commands,  # noqa: F401
     rotation_commands,  # noqa: F401
     service_commands,  # noqa: F401
 )
 from keycluster.cluster.schema.command_parts import Body, NewBackingKey, Part
 from keycluster.cluster.schema.identities import issuer_name
-from keycluster.cluster.schema.records import AuthorityRecord, KeyUseRecord, MemberRole, WebIdentity
+from keycluster.cluster.schema.key_stores import AWS_CLOUDHSM
+from keycluster.cluster.schema.records import AWS_KMS, EXTERNAL, AuthorityRecord, KeyUseRecord, MemberRole, WebIdentity
 from keycluster.cluster.types import FIRST_GENERATION, AccountId, ClusterTime, KeyId, LogIndex, NodeId, RunningTime
 from keycluster.cluster.versions import FIRST, KNOWN, Since, encode, version_of
 from keycluster.cluster.wire.errors import KmsError, UnsupportedOperationException, error_of
@@ -118,6 +121,16 @@ class CreateKey(Body, frozen=True, tag=1):
     tags: tuple[tuple[str, str], ...]
     custom_key_store_id: Annotated[str | None, Since(2)] = None  # The backing key is in its HSMs, and has no token.
     bypasses_lockout_check: Annotated[bool, Since(2)] = False  # The policy may lock its author out.
+    key_spec: Annotated[str, Since(2)] = SYMMETRIC_DEFAULT
+    key_usage: Annotated[str, Since(2)] = ENCRYPT_DECRYPT
+    public_key: Annotated[bytes, Since(2)] = b""
+    is_imported: Annotated[bool, Since(2)] = False
+
+    @property
+    def origin(self) -> str:
+        if self.custom_key_store_id is not None:
+            return AWS_CLOUDHSM
+        return EXTERNAL if self.is_imported else AWS_KMS
 
 
 class EnableKey(Body, frozen=True, tag=2):

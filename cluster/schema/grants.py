@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import fold
 from keycluster.cluster.schema.records import (
     Record,
@@ -91,7 +92,6 @@ IN_CONTEXT: Final = operation_set((*_ENCRYPTION, *_DATA_KEYS))
 """The operations that have an encryption context, if the key is symmetric. Its constraint is for these alone."""
 CREATE_GRANT: Final = operation_set(["CreateGrant"])
 RETIRE_GRANT: Final = operation_set(["RetireGrant"])
-SYMMETRIC_DEFAULT: Final = "SYMMETRIC_DEFAULT"
 _OF_USAGE: Final = {
     "ENCRYPT_DECRYPT": operation_set((*_MANAGEMENT, *_ENCRYPTION, "GetPublicKey")),
     "SIGN_VERIFY": operation_set((*_MANAGEMENT, "Sign", "Verify", "GetPublicKey")),

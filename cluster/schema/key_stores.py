@@ -20,6 +20,7 @@ from keycluster.cluster.schema.records import (
     Record,
     StateReader,
     Table,
+    applied_time,
     decode_record,
     load,
 )
@@ -171,8 +172,10 @@ def key_stores_of(state: StateReader, account: AccountId) -> Iterator[KeyStoreRe
             yield store
 
 
-def state_of(state: StateReader, key: KeyRecord) -> KeyState:
-    """The key's state as callers see it."""
+def state_of(state: StateReader, key: KeyRecord, now: ClusterTime | None = None) -> KeyState:
+    """The key's state as callers see it: at `now`, or as of the newest command."""
+    if key.imported is not None:
+        return key.state_at(now or applied_time(state))
     if not key.custom_key_store_id:
         return key.state
     return state_in_store(key, load_key_store(state, key.custom_key_store_id))

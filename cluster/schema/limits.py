@@ -9,11 +9,13 @@ allows more than its service does, the service's limit counts here.
 
 from collections.abc import Iterable
 
+from keycluster.cluster.key_specs import KEY_SPECS, LACKING, KeySpec
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.errors import (
     InvalidAliasNameException,
     LimitExceededException,
     TagException,
+    UnsupportedOperationException,
     ValidationException,
 )
 
@@ -26,6 +28,11 @@ ROTATION_PERIOD_DAYS_MIN = 90
 ROTATION_PERIOD_DAYS_MAX = 2560
 ROTATION_PERIOD_DAYS_DEFAULT = 365
 ON_DEMAND_ROTATIONS_MAX = 25  # Per key, over its whole life.
+IMPORT_TOKEN_NS = DAY
+IMPORT_TOKENS_MAX = 256  # Of one key, valid at a time.
+MATERIAL_DAYS_MAX = 365  # Until imported material expires, if it does.
+VALID_TO_TEXT = f"ValidTo must be in the future, by at most {MATERIAL_DAYS_MAX} days"
+MATERIAL_DESCRIPTION_CHARACTERS_MAX = 256
 ALIASES_PER_KEY_MAX = 50
 TAGS_PER_KEY_MAX = 50
 TOO_MANY_TAGS_TEXT = f"A key has at most {TAGS_PER_KEY_MAX} tags"
@@ -63,6 +70,22 @@ def check_range(value: int, member: str, *, least: int, most: int) -> None:
 def check_length(text: str, member: str, *, most: int) -> None:
     if len(text) > most:
         raise constraint_broken(text, member, f"Member must have length less than or equal to {most}")
+
+
+def check_offered(member: str, name: str) -> None:
+    """Raises UnsupportedOperationException for a key spec or algorithm that only AWS has."""
+    if name in LACKING:
+        raise UnsupportedOperationException(f"{member} {name} is not supported")
+
+
+def check_kind(spec: str, usage: str, *, is_imported: bool) -> KeySpec:
+    """Raises unless there can be such a key."""
+    check_offered("KeySpec", spec)
+    if spec not in KEY_SPECS or usage not in KEY_SPECS[spec].algorithms:
+        raise ValidationException(f"KeyUsage {usage} is not compatible with KeySpec {spec}")
+    if is_imported and not KEY_SPECS[spec].is_importable:
+        raise UnsupportedOperationException(f"KeySpec {spec} is not supported for Origin EXTERNAL")
+    return KEY_SPECS[spec]
 
 
 def check_deletion_window(days: int) -> None:

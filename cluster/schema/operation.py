@@ -34,6 +34,7 @@ class KeyStates(Enum):
 
     ANY = "any"
     NOT_PENDING = "not pending deletion"
+    SWITCHABLE = "not pending deletion or import"
     ENABLED = "enabled"
     SWITCHED_ON = "enabled or unavailable"
     PENDING = "pending deletion"

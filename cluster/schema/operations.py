@@ -5,23 +5,23 @@ docs/api.md are generated from it (`make api`). What follows from the name is no
 the types `CreateKeyRequest` and `CreateKeyResponse`, its handlers and the client's method are called `create_key`, and
 a policy allows it as `kms:CreateKey`.
 
-Source of key states: AWS KMS developer guide, "Key states of AWS KMS keys", for keys made in the region (origin
-AWS_KMS) or in a custom key store (AWS_CLOUDHSM). Where that table leaves a choice (DisabledException or
-KMSInvalidStateException for the use of a key pending deletion) ours is KMSInvalidStateException, as for every other
-operation in that state.
+Source of key states: AWS KMS developer guide, "Key states of AWS KMS keys". Where that table leaves a choice
+(DisabledException or KMSInvalidStateException for the use of a key pending deletion) ours is KMSInvalidStateException,
+as for every other operation in that state.
 Source of errors: the AWS KMS API Reference, operation by operation.
 """
 
 from typing import Final
 
 from keycluster.cluster.invariant import InvariantBroken
+from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.schema.identity_operations import IDENTITY_OPERATIONS
 from keycluster.cluster.schema.key_stores import state_of
 from keycluster.cluster.schema.operation import KeyStates as KeyStates
 from keycluster.cluster.schema.operation import Operation as Operation
 from keycluster.cluster.schema.operation import Plane as Plane
 from keycluster.cluster.schema.operation import Service as Service
-from keycluster.cluster.schema.records import KeyRecord, KeyState, StateReader
+from keycluster.cluster.schema.records import AWS_KMS, EXTERNAL, KeyRecord, KeyState, StateReader
 from keycluster.cluster.wire.errors import (
     DependencyTimeoutException,
     DisabledException,
@@ -35,6 +35,7 @@ from keycluster.cluster.wire.errors import (
 _ON_KEY: Final = ("key_id",)
 _IN_STORE: Final = ("custom_key_store_id",)
 _DATA_KEY: Final = ("key_id", "key_spec", "number_of_bytes", "encryption_context")
+_DATA_KEY_PAIR: Final = ("key_id", "key_pair_spec", "encryption_context")
 _RECORDED: Final = {
     "Encrypt": ("key_id", "encryption_algorithm", "encryption_context"),
     "Decrypt": ("key_id", "encryption_algorithm", "encryption_context"),
@@ -48,6 +49,16 @@ _RECORDED: Final = {
     ),
     "GenerateDataKey": _DATA_KEY,
     "GenerateDataKeyWithoutPlaintext": _DATA_KEY,
+    "GenerateDataKeyPair": _DATA_KEY_PAIR,
+    "GenerateDataKeyPairWithoutPlaintext": _DATA_KEY_PAIR,
+    "GetPublicKey": _ON_KEY,
+    "Sign": ("key_id", "message_type", "signing_algorithm"),
+    "Verify": ("key_id", "message_type", "signing_algorithm"),
+    "GenerateMac": ("key_id", "mac_algorithm"),
+    "VerifyMac": ("key_id", "mac_algorithm"),
+    "DeriveSharedSecret": ("key_id", "key_agreement_algorithm"),
+    "Encapsulate": ("key_id", "encapsulation_algorithm"),
+    "Decapsulate": ("key_id", "encapsulation_algorithm"),
     "GenerateRandom": ("number_of_bytes", "custom_key_store_id"),
     "DescribeKey": _ON_KEY,
     "ListKeys": ("limit", "marker"),
@@ -99,6 +110,18 @@ _RECORDED: Final = {
     "EnableKeyRotation": ("key_id", "rotation_period_in_days"),
     "DisableKeyRotation": _ON_KEY,
     "RotateKeyOnDemand": _ON_KEY,
+    "GetParametersForImport": ("key_id", "wrapping_algorithm", "wrapping_key_spec"),
+    "ImportKeyMaterial": (
+        "key_id",
+        "valid_to",
+        "expiration_model",
+        "import_type",
+        "key_material_description",
+        "key_material_id",
+    ),
+    "DeleteImportedKeyMaterial": ("key_id", "key_material_id"),
+    "ReplicateKey": ("key_id", "replica_region"),
+    "UpdatePrimaryRegion": ("key_id", "primary_region"),
     "CreateCustomKeyStore": ("custom_key_store_name", "cloud_hsm_cluster_id", "custom_key_store_type"),
     "DescribeCustomKeyStores": ("custom_key_store_id", "custom_key_store_name", "limit", "marker"),
     "UpdateCustomKeyStore": ("custom_key_store_id", "new_custom_key_store_name", "cloud_hsm_cluster_id"),
@@ -193,6 +216,7 @@ _LIST_NODES: Final = Operation(
 
 _DATA, _READ, _WRITE = Plane.DATA, Plane.READ, Plane.WRITE
 _ANY, _NOT_PENDING, _ENABLED, _PENDING = KeyStates.ANY, KeyStates.NOT_PENDING, KeyStates.ENABLED, KeyStates.PENDING
+_SWITCHABLE = KeyStates.SWITCHABLE
 _KEY, _TIMEOUT, _INTERNAL = KeyUnavailableException, DependencyTimeoutException, KMSInternalException
 
 _CATALOGUE: Final = (
@@ -234,6 +258,34 @@ _CATALOGUE: Final = (
         _KEY,
         "Makes a data key and returns it encrypted only, to be decrypted where it is used.",
     ),
+    _kms(
+        "GenerateDataKeyPair",
+        _DATA,
+        _ENABLED,
+        _KEY,
+        "Makes a key pair. The private key is returned in the clear and encrypted.",
+    ),
+    _kms(
+        "GenerateDataKeyPairWithoutPlaintext",
+        _DATA,
+        _ENABLED,
+        _KEY,
+        "Makes a key pair. The private key is returned encrypted only.",
+    ),
+    _kms("GetPublicKey", _DATA, _ENABLED, _KEY, "Returns a key pair's public key, as SubjectPublicKeyInfo in DER."),
+    _kms("Sign", _DATA, _ENABLED, _KEY, "Signs up to 4,096 bytes, or the digest of a message of any length."),
+    _kms("Verify", _DATA, _ENABLED, _KEY, "Checks a signature. A wrong one is a KMSInvalidSignatureException."),
+    _kms("GenerateMac", _DATA, _ENABLED, _KEY, "Returns the HMAC of up to 4,096 bytes."),
+    _kms("VerifyMac", _DATA, _ENABLED, _KEY, "Checks an HMAC. A wrong one is a KMSInvalidMacException."),
+    _kms("DeriveSharedSecret", _DATA, _ENABLED, _KEY, "Returns the secret that ECDH gives with a peer's public key."),
+    _kms("Encapsulate", _DATA, _ENABLED, _KEY, "Makes a shared secret and its ciphertext, by ML-KEM."),
+    _kms(
+        "Decapsulate",
+        _DATA,
+        _ENABLED,
+        _KEY,
+        "Returns a ciphertext's shared secret. An altered one gives another secret, not an error.",
+    ),
     _kms("GenerateRandom", _DATA, None, _TIMEOUT, "Returns up to 1,024 random bytes."),
     _kms("DescribeKey", _READ, _ANY, _TIMEOUT, "Describes a key, named by id, ARN, alias or alias ARN.", aliases=True),
     _kms("ListKeys", _READ, None, _TIMEOUT, "Lists the account's keys by pages."),
@@ -245,8 +297,8 @@ _CATALOGUE: Final = (
     _kms("ListKeyRotations", _READ, _ANY, _INTERNAL, "Lists a key's rotations by pages."),
     _kms("GetKeyLastUsage", _READ, _ANY, _TIMEOUT, "Says when and for what a key was last used, and in which event."),
     _kms("CreateKey", _WRITE, None, _TIMEOUT, "Makes a KMS key. On return, every node of the region can use it."),
-    _kms("EnableKey", _WRITE, _NOT_PENDING, _TIMEOUT, "Lets a disabled key be used again."),
-    _kms("DisableKey", _WRITE, _NOT_PENDING, _TIMEOUT, "Disables a key. On return, no node of the region uses it."),
+    _kms("EnableKey", _WRITE, _SWITCHABLE, _TIMEOUT, "Lets a disabled key be used again."),
+    _kms("DisableKey", _WRITE, _SWITCHABLE, _TIMEOUT, "Disables a key. On return, no node of the region uses it."),
     _kms(
         "ScheduleKeyDeletion",
         _WRITE,
@@ -274,6 +326,30 @@ _CATALOGUE: Final = (
     ),
     _kms("DisableKeyRotation", _WRITE, _ENABLED, _TIMEOUT, "Ends automatic rotation. Old blobs go on decrypting."),
     _kms("RotateKeyOnDemand", _WRITE, _ENABLED, _TIMEOUT, "Rotates a key now. Old blobs go on decrypting."),
+    _kms(
+        "GetParametersForImport",
+        _WRITE,
+        _NOT_PENDING,
+        _TIMEOUT,
+        "Returns a public key to wrap key material with, and a token. Any node takes them for 24 hours.",
+    ),
+    _kms(
+        "ImportKeyMaterial",
+        _WRITE,
+        _NOT_PENDING,
+        _TIMEOUT,
+        "Gives a key of origin EXTERNAL its material: for the first time, or the same again.",
+    ),
+    _kms(
+        "DeleteImportedKeyMaterial",
+        _WRITE,
+        _ANY,
+        _TIMEOUT,
+        "Deletes imported material at once. On return, no node of the region uses it.",
+    ),
+    # These two can change nothing here, so they go the way of reads.
+    _kms("ReplicateKey", _READ, _ENABLED, _INTERNAL, "Is refused: there are no multi-Region keys."),
+    _kms("UpdatePrimaryRegion", _READ, _ENABLED, _INTERNAL, "Is refused: there are no multi-Region keys."),
     _kms(
         "CreateGrant",
         _WRITE,
@@ -358,21 +434,31 @@ _REFUSALS: Final[dict[tuple[KeyStates, KeyState], tuple[type[KmsError], str]]] =
     (KeyStates.SWITCHED_ON, KeyState.PENDING_DELETION): (KMSInvalidStateException, "is pending deletion."),
     (KeyStates.PENDING, KeyState.ENABLED): (KMSInvalidStateException, "is not pending deletion."),
     (KeyStates.PENDING, KeyState.DISABLED): (KMSInvalidStateException, "is not pending deletion."),
+    (KeyStates.SWITCHABLE, KeyState.PENDING_DELETION): (KMSInvalidStateException, "is pending deletion."),
+    (KeyStates.SWITCHABLE, KeyState.PENDING_IMPORT): (KMSInvalidStateException, "is pending import."),
+    (KeyStates.ENABLED, KeyState.PENDING_IMPORT): (KMSInvalidStateException, "is pending import."),
+    (KeyStates.SWITCHED_ON, KeyState.PENDING_IMPORT): (KMSInvalidStateException, "is pending import."),
+    (KeyStates.PENDING, KeyState.PENDING_IMPORT): (KMSInvalidStateException, "is not pending deletion."),
     (KeyStates.ENABLED, KeyState.UNAVAILABLE): (KMSInvalidStateException, "is unavailable."),
     (KeyStates.PENDING, KeyState.UNAVAILABLE): (KMSInvalidStateException, "is not pending deletion."),
 }
 
-_ON_ROTATION: Final = frozenset(
-    {"EnableKeyRotation", "DisableKeyRotation", "RotateKeyOnDemand", "GetKeyRotationStatus", "ListKeyRotations"}
-)
-"""What no key in a custom key store allows, in whatever state."""
+_ROTATING: Final = ("EnableKeyRotation", "DisableKeyRotation", "RotateKeyOnDemand")
+_ORIGINS: Final[dict[str, tuple[str, ...]]] = {
+    **dict.fromkeys((*_ROTATING, "GetKeyRotationStatus"), (AWS_KMS,)),
+    "ListKeyRotations": (AWS_KMS, EXTERNAL),
+    **dict.fromkeys(("GetParametersForImport", "ImportKeyMaterial", "DeleteImportedKeyMaterial"), (EXTERNAL,)),
+}
+"""The operations that only keys of these origins allow, in whatever state."""
 
 
 def check_key(operation: Operation, key: KeyRecord, arn: str, state: StateReader) -> None:
     """Raises UnsupportedOperationException, DisabledException or KMSInvalidStateException unless `operation` may act on
     `key` now."""
-    if key.custom_key_store_id and operation.name in _ON_ROTATION:
+    if operation.name in _ORIGINS and key.origin not in _ORIGINS[operation.name]:
         raise UnsupportedOperationException(f"{arn} origin is {key.origin} which is not valid for this operation.")
+    if operation.name in _ROTATING and key.spec != SYMMETRIC_DEFAULT:
+        raise UnsupportedOperationException(f"{arn} key spec is {key.spec} which is not valid for this operation.")
     check_key_state(operation, state_of(state, key), arn)
 
 

@@ -19,6 +19,7 @@ from typing import Annotated, Any, Final, Protocol, TypeVar
 import msgspec
 from msgspec import Struct
 
+from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, SYMMETRIC_DEFAULT
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex, NodeId, RunningTime
 from keycluster.cluster.versions import FIRST, Since, encode
 
@@ -72,13 +73,15 @@ class Table(IntEnum):
 
 
 class KeyState(StrEnum):
-    """Key states, with AWS's names. AWS's other states are those of imported and multi-Region keys."""
+    """Key states, with AWS's names. AWS's other states are those of multi-Region keys."""
 
     ENABLED = "Enabled"
     DISABLED = "Disabled"
     PENDING_DELETION = "PendingDeletion"
     UNAVAILABLE = "Unavailable"
     """Never stored: it follows from the state of the key's custom key store (`key_stores.py`)."""
+    PENDING_IMPORT = "PendingImport"
+    """Never stored either: it follows from the key's material and the time (`KeyRecord.state_at`)."""
 
 
 class RotationType(IntEnum):
@@ -92,6 +95,8 @@ class RotationType(IntEnum):
 class DueKind(IntEnum):
     DELETION = 1
     ROTATION = 2
+    EXPIRY = 3  # Of imported material.
+    IMPORT_TOKEN = 4  # The first of the key's tokens ends.
 
 
 class MemberRole(StrEnum):
@@ -123,19 +128,44 @@ class Record(Struct, frozen=True, array_like=True):
 
 AWS_KMS: Final = "AWS_KMS"
 """The origin of keys whose material is made in the region."""
+EXTERNAL: Final = "EXTERNAL"
+"""That of keys whose material is imported."""
 
 
 class BackingKey(Record, frozen=True):
     """The key material of one rotation. It is kept as long as its CMK exists, so that old ciphertext still decrypts."""
 
-    id: bytes  # 16 bytes, named in every blob. Random, but for an HSM's key, which has this name in the HSMs.
-    token: bytes  # The key itself, sealed as a key token (`token.py`). Empty for a key that is in HSMs.
+    id: bytes  # 16 bytes, named in every blob. Random, or an HSM key's name, or the start of an import's fingerprint.
+    token: bytes  # The key itself, sealed as a key token (`token.py`). Empty if it is in HSMs, or was deleted.
     created: ClusterTime
     rotation: RotationType
     index: LogIndex  # The log entry that made it. A rotation's key encrypts only once that entry is settled (L10).
 
     def __repr__(self) -> str:
         return f"BackingKey(id={self.id.hex()}, created={self.created}, rotation={self.rotation.name})"
+
+
+class ImportSecret(Record, frozen=True):
+    """The key that one import token is encrypted under (`cluster/crypto/import_token.py`)."""
+
+    id: bytes  # 16 random bytes, named in the import token.
+    token: bytes  # Sealed as a key token.
+    valid_to: ClusterTime
+
+    def __repr__(self) -> str:
+        return f"ImportSecret(id={self.id.hex()}, valid_to={self.valid_to})"
+
+
+class Imported(Record, frozen=True):
+    """What a key of origin EXTERNAL knows about its material."""
+
+    fingerprint: bytes = b""  # Of the first material. It outlasts it: no other is ever taken.
+    description: str | None = None
+    valid_to: ClusterTime | None = None  # Set while there is material that expires.
+    secrets: tuple[ImportSecret, ...] = ()
+
+    def secret(self, secret_id: bytes) -> ImportSecret | None:
+        return next((secret for secret in self.secrets if secret.id == secret_id), None)
 
 
 class KeyRecord(Record, frozen=True):
@@ -145,9 +175,9 @@ class KeyRecord(Record, frozen=True):
     account: AccountId
     created: ClusterTime
     state: KeyState
-    backing_keys: tuple[BackingKey, ...]  # Oldest first, at least one; the last one encrypts.
-    spec: str = "SYMMETRIC_DEFAULT"
-    usage: str = "ENCRYPT_DECRYPT"
+    backing_keys: tuple[BackingKey, ...]  # Oldest first; the last one encrypts. Empty until a first import.
+    spec: str = SYMMETRIC_DEFAULT
+    usage: str = ENCRYPT_DECRYPT
     origin: str = AWS_KMS
     description: str = ""
     policy: str | None = None  # As given by PutKeyPolicy; None is the default policy.
@@ -161,6 +191,20 @@ class KeyRecord(Record, frozen=True):
     """ARN and unique id of each user and role that the policy names as a principal."""
     shared_with: Annotated[tuple[str, ...], Since(2)] = ()
     """The other accounts that the policy may allow something, or `*`. Sorted, each with its row in SHARED_KEYS."""
+    public_key: Annotated[bytes, Since(2)] = b""  # Of a key pair: SubjectPublicKeyInfo, DER.
+    imported: Annotated[Imported | None, Since(2)] = None  # Set exactly with origin EXTERNAL.
+
+    def lacks_material(self, now: ClusterTime) -> bool:
+        """Whether it was never imported, is deleted, or has expired. What has expired is erased only later."""
+        if self.imported is None:
+            return False
+        valid_to = self.imported.valid_to
+        return not self.backing_keys or not self.current.token or (valid_to is not None and valid_to <= now)
+
+    def state_at(self, now: ClusterTime) -> KeyState:
+        """As callers see it, for a key outside custom key stores."""
+        is_pending = self.state is not KeyState.PENDING_DELETION and self.lacks_material(now)
+        return KeyState.PENDING_IMPORT if is_pending else self.state
 
     @property
     def current(self) -> BackingKey:
@@ -574,6 +618,12 @@ def region_version(state: StateReader) -> int:
 
 def load_clock(state: StateReader) -> ClockRecord | None:
     return load(state, Table.CLOCK, ONLY_ROW, ClockRecord)
+
+
+def applied_time(state: StateReader) -> ClusterTime:
+    """Cluster time as of the newest command: in `apply`, that of the command itself."""
+    clock = load_clock(state)
+    return ClusterTime(0) if clock is None else clock.time
 
 
 def is_confirmed(region: RegionRecord, access_key: AccessKeyRecord) -> bool:

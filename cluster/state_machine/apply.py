@@ -35,6 +35,7 @@ from keycluster.cluster.raft.messages import (
 from keycluster.cluster.schema import (
     commands,
     identity_commands,
+    import_commands,
     key_store_commands,
     rotation_commands,
     service_commands,
@@ -65,6 +66,7 @@ from keycluster.cluster.state_machine import (
     apply_audit,
     apply_grants,
     apply_identities,
+    apply_imports,
     apply_key_stores,
     apply_keys,
     apply_recovery,
@@ -96,7 +98,7 @@ Handler = Callable[[Transition, Any], msgspec.Struct | None]
 
 
 def _handler_of(operation: Operation) -> Handler:
-    modules = (apply_keys, apply_aliases, apply_grants, apply_key_stores)
+    modules = (apply_keys, apply_aliases, apply_grants, apply_imports, apply_key_stores)
     found = [getattr(module, operation.function, None) for module in modules]
     handler: Handler | None = next(filter(None, found), None)
     if handler is None:
@@ -159,6 +161,8 @@ OPERATORS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
 REGIONS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     commands.CompleteKeyDeletion: apply_keys.complete_key_deletion,
     commands.RotateKeyAutomatically: apply_keys.rotate_key_automatically,
+    import_commands.DeleteExpiredKeyMaterial: apply_imports.delete_expired_key_material,
+    import_commands.ForgetImportTokens: apply_imports.forget_import_tokens,
     commands.Tick: _tick,
     commands.CountKeys: apply_region.count_keys,
     commands.AdmitMember: apply_region.admit_member,

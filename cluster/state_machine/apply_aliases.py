@@ -2,13 +2,14 @@
 
 from keycluster.cluster.authorisation.resolve import alias_arn
 from keycluster.cluster.invariant import InvariantBroken
+from keycluster.cluster.key_specs import KEY_SPECS
 from keycluster.cluster.schema import commands
 from keycluster.cluster.schema.limits import check_alias_count, check_alias_name, check_new_alias_name
 from keycluster.cluster.schema.records import AliasRecord, KeyRecord, Table, alias_row, load, load_key, store
 from keycluster.cluster.state_machine.quotas import aliases_max
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.wire import operations
-from keycluster.cluster.wire.errors import AlreadyExistsException, NotFoundException
+from keycluster.cluster.wire.errors import AlreadyExistsException, NotFoundException, ValidationException
 
 
 def create_alias(transition: Transition, body: commands.CreateAlias) -> operations.CreateAliasResponse:
@@ -29,6 +30,11 @@ def update_alias(transition: Transition, body: commands.UpdateAlias) -> operatio
     check_alias_name(body.alias)
     alias, old = _existing(transition, body.alias)
     new = transition.key(body.key)
+    if new.usage != old.usage or KEY_SPECS[new.spec].is_pair != KEY_SPECS[old.spec].is_pair:
+        raise ValidationException(
+            f"Alias {body.alias} names a {old.spec} key for {old.usage}. It can only be moved to a key of the same "
+            "type and key usage."
+        )
     if new.key_id != old.key_id:
         _name(transition, new, body.alias)
         _unname(transition, old, body.alias)

@@ -17,6 +17,7 @@ from keycluster.cluster.authorisation.grants import principal_named
 from keycluster.cluster.authorisation.request_context import values_of_constraint
 from keycluster.cluster.authorisation.resolve import key_arn, parse_reference
 from keycluster.cluster.authorisation.sharing import owns_key
+from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Principal, Question, decide, refusal
 from keycluster.cluster.schema import grant_commands as commands
 from keycluster.cluster.schema.grant_tokens import RANDOM_BYTES, NamedGrant, make_grant_token
@@ -29,7 +30,6 @@ from keycluster.cluster.schema.grants import (
     GRANT_ID_BYTES,
     GRANTS_MAX,
     RETIRE_GRANT,
-    SYMMETRIC_DEFAULT,
     GrantConstraints,
     GranteeRecord,
     GrantPrincipal,

@@ -8,20 +8,23 @@ from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.request_context import values_of_key
 from keycluster.cluster.authorisation.resolve import UUID_PATTERN, key_arn
+from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.schema import commands
-from keycluster.cluster.schema.key_stores import AWS_CLOUDHSM
+from keycluster.cluster.schema.command_parts import NO_BACKING_KEY
 from keycluster.cluster.schema.limits import (
     ON_DEMAND_ROTATIONS_MAX,
     check_deletion_window,
     check_description,
+    check_kind,
     check_rotation_period,
     check_tag_keys,
     check_tags,
     merge_tags,
 )
 from keycluster.cluster.schema.records import (
-    AWS_KMS,
     EMPTY_ROW,
+    BackingKey,
+    Imported,
     KeyRecord,
     KeyState,
     RotationType,
@@ -36,7 +39,7 @@ from keycluster.cluster.state_machine.apply_key_stores import accept_store_key, 
 from keycluster.cluster.state_machine.apply_policies import policy_fields
 from keycluster.cluster.state_machine.describe import days_from, key_metadata, unix_seconds
 from keycluster.cluster.state_machine.timekeeping import destruction_held
-from keycluster.cluster.state_machine.transition import Transition
+from keycluster.cluster.state_machine.transition import PROPOSER_BEHIND, Transition, check_public_key
 from keycluster.cluster.wire import operations
 from keycluster.cluster.wire.errors import (
     AlreadyExistsException,
@@ -69,16 +72,17 @@ def create_key(transition: Transition, body: commands.CreateKey) -> operations.C
         ):  # The request is repeated so late that its answer is forgotten. Its key id is the request's own.
             return operations.CreateKeyResponse(key_metadata=key_metadata(known, transition.region, transition.state))
         raise AlreadyExistsException("The command's key id is taken")
-    in_store = body.custom_key_store_id is not None
     key = KeyRecord(
         key_id=body.key_id,
         account=caller.account,
         created=transition.now,
         state=KeyState.ENABLED,
-        backing_keys=(
-            accept_store_key(transition, body) if in_store else transition.accept(body.backing, RotationType.INITIAL),
-        ),
-        origin=AWS_CLOUDHSM if in_store else AWS_KMS,
+        backing_keys=_first_backing_keys(transition, body),
+        spec=body.key_spec,
+        usage=body.key_usage,
+        origin=body.origin,
+        public_key=body.public_key,
+        imported=Imported() if body.is_imported else None,
         description=body.description,
         tags=merge_tags((), body.tags),
         custom_key_store_id=body.custom_key_store_id or "",
@@ -87,6 +91,23 @@ def create_key(transition: Transition, body: commands.CreateKey) -> operations.C
     transition.put_key(key, replacing=None)
     transition.state.put(Table.ACCOUNT_KEYS, account_key_row(key.account, key.key_id), EMPTY_ROW)
     return operations.CreateKeyResponse(key_metadata=key_metadata(key, transition.region, transition.state))
+
+
+def _first_backing_keys(transition: Transition, body: commands.CreateKey) -> tuple[BackingKey, ...]:
+    spec = check_kind(body.key_spec, body.key_usage, is_imported=body.is_imported)
+    in_store = body.custom_key_store_id is not None
+    if body.is_imported:
+        if in_store or body.public_key or body.backing != NO_BACKING_KEY:
+            raise ValidationException("A key for imported material begins without any")
+        return ()
+    if in_store and spec.name != SYMMETRIC_DEFAULT:
+        raise ValidationException("A custom key store has symmetric encryption keys only")
+    if spec.is_pair and body.backing == NO_BACKING_KEY:
+        raise DependencyTimeoutException(PROPOSER_BEHIND)
+    check_public_key(body.public_key, spec.name)
+    if in_store:
+        return (accept_store_key(transition, body),)
+    return (transition.accept(body.backing, RotationType.INITIAL, spec.name),)
 
 
 def enable_key(transition: Transition, body: commands.EnableKey) -> operations.EnableKeyResponse:

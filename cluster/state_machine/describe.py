@@ -2,10 +2,12 @@
 
 from hashlib import sha256
 
+from keycluster.cluster import key_specs
 from keycluster.cluster.authorisation.resolve import key_arn
+from keycluster.cluster.schema.import_commands import expiration_model
 from keycluster.cluster.schema.key_stores import load_key_store, state_of
 from keycluster.cluster.schema.limits import DAY
-from keycluster.cluster.schema.records import KeyRecord, KeyState, RegionRecord, StateReader
+from keycluster.cluster.schema.records import KeyRecord, KeyState, RegionRecord, StateReader, applied_time
 from keycluster.cluster.schema.services import is_managed
 from keycluster.cluster.types import ClusterTime, KeyId
 from keycluster.cluster.wire.operations import KeyMetadata, UnixSeconds
@@ -23,9 +25,31 @@ def key_material_id(key_id: KeyId, backing_key_id: bytes) -> str:
     return sha256(_MATERIAL_LABEL + key_id.encode() + backing_key_id).hexdigest()
 
 
-def key_metadata(key: KeyRecord, region: RegionRecord, state: StateReader) -> KeyMetadata:
-    """The key's metadata as DescribeKey returns it. `state` has the key's custom key store, if it is in one."""
-    key_state = state_of(state, key)
+def current_material_id(key: KeyRecord) -> str | None:
+    """AWS names the material of symmetric encryption keys outside custom key stores."""
+    is_named = key.spec == key_specs.SYMMETRIC_DEFAULT and key.backing_keys and not key.custom_key_store_id
+    return key_material_id(key.key_id, key.current.id) if is_named else None
+
+
+def algorithms_of(key: KeyRecord, usage: str) -> tuple[str, ...] | None:
+    """None unless the key has this usage."""
+    return key_specs.KEY_SPECS[key.spec].algorithms[usage] if key.usage == usage else None
+
+
+def expiry_of(key: KeyRecord, state: StateReader, now: ClusterTime | None) -> tuple[str | None, UnixSeconds | None]:
+    """AWS's ExpirationModel and ValidTo. Both are None unless the key has imported material."""
+    if key.imported is None or key.lacks_material(now or applied_time(state)):
+        return None, None
+    valid_to = key.imported.valid_to
+    return expiration_model(valid_to), None if valid_to is None else unix_seconds(valid_to)
+
+
+def key_metadata(
+    key: KeyRecord, region: RegionRecord, state: StateReader, now: ClusterTime | None = None
+) -> KeyMetadata:
+    """The key's metadata as DescribeKey returns it: at `now`, or as of the newest command in `state`."""
+    key_state = state_of(state, key, now)
+    model, valid_to = expiry_of(key, state, now)
     store = load_key_store(state, key.custom_key_store_id) if key.custom_key_store_id else None
     return KeyMetadata(
         aws_account_id=key.account,
@@ -37,15 +61,21 @@ def key_metadata(key: KeyRecord, region: RegionRecord, state: StateReader) -> Ke
         key_usage=key.usage,
         key_state=key_state,
         deletion_date=None if key.deletion_at is None else unix_seconds(key.deletion_at),
+        valid_to=valid_to,
+        expiration_model=model,
         origin=key.origin,
         custom_key_store_id=key.custom_key_store_id or None,
         cloud_hsm_cluster_id=None if store is None else store.cluster_id,
         key_manager="AWS" if is_managed(key.key_id) else "CUSTOMER",
         customer_master_key_spec=key.spec,
         key_spec=key.spec,
-        encryption_algorithms=("SYMMETRIC_DEFAULT",),
+        encryption_algorithms=algorithms_of(key, key_specs.ENCRYPT_DECRYPT),
+        signing_algorithms=algorithms_of(key, key_specs.SIGN_VERIFY),
+        key_agreement_algorithms=algorithms_of(key, key_specs.KEY_AGREEMENT),
+        encapsulation_algorithms=algorithms_of(key, key_specs.ENCAPSULATE_DECAPSULATE),
+        mac_algorithms=algorithms_of(key, key_specs.GENERATE_VERIFY_MAC),
         multi_region=False,
-        current_key_material_id=None if store is not None else key_material_id(key.key_id, key.current.id),
+        current_key_material_id=current_material_id(key),
     )
 
 

@@ -7,7 +7,7 @@ another node needs to write it: in the same entry, and so with the change or not
 from hashlib import sha256
 from typing import Final
 
-from keycluster.cluster.schema import commands, rotation_commands
+from keycluster.cluster.schema import commands, import_commands, rotation_commands
 from keycluster.cluster.schema.commands import NO_REQUEST_ID, Command
 from keycluster.cluster.schema.records import ChangeRecord, Table, store
 from keycluster.cluster.state_machine.transition import Transition
@@ -22,6 +22,7 @@ FORGOTTEN_MAX: Final = 256
 REGIONS_CHANGES: Final = (
     commands.CompleteKeyDeletion,
     commands.RotateKeyAutomatically,
+    import_commands.DeleteExpiredKeyMaterial,
     commands.AdmitMember,
     commands.RecoverRegion,
     commands.RestoreRegion,

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.crypto.hierarchy import Purpose
 from keycluster.cluster.crypto.token import TAG_BYTES, TokenInvalid, TokenMeta, generation_of
+from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.schema.key_stores import HsmClusterRecord, KeyStoreRecord
 from keycluster.cluster.schema.records import (
     AccessKeyRecord,
@@ -91,6 +92,8 @@ class SealedRow:
         record = self.record
         if isinstance(record, KeyRecord):
             found = [SealedSecret(one.token, token_meta(record, one.id)) for one in record.backing_keys]
+            if record.imported is not None:
+                found += [SealedSecret(one.token, import_meta(record, one.id)) for one in record.imported.secrets]
         else:
             fields = SEALED_FIELDS[self.table]
             bound_to = fields.purpose, fields.owner(self.key, record)
@@ -106,6 +109,9 @@ class SealedRow:
         record = self.record
         if isinstance(record, KeyRecord):
             backing_keys = tuple(replace(one, token=new.get(one.token, one.token)) for one in record.backing_keys)
+            if record.imported is not None:
+                secrets = tuple(replace(one, token=new.get(one.token, one.token)) for one in record.imported.secrets)
+                record = replace(record, imported=replace(record.imported, secrets=secrets))
             return replace(record, backing_keys=backing_keys)
         old = {name: getattr(record, name) for name in SEALED_FIELDS[self.table].names}
         return replace(record, **{name: new.get(sealed, sealed) for name, sealed in old.items()})
@@ -119,6 +125,18 @@ def token_meta(key: KeyRecord, backing_key_id: bytes) -> TokenMeta:
         backing_key_id=backing_key_id,
         spec=key.spec,
         usage=key.usage,
+        origin=key.origin,
+    )
+
+
+def import_meta(key: KeyRecord, secret_id: bytes) -> TokenMeta:
+    """The same for the secret of one of its import tokens. No key has this usage."""
+    return TokenMeta(
+        account=key.account,
+        key_id=key.key_id,
+        backing_key_id=secret_id,
+        spec=SYMMETRIC_DEFAULT,
+        usage="IMPORT",
         origin=key.origin,
     )
 

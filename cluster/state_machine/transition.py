@@ -22,11 +22,12 @@ from keycluster.cluster.authorisation.request_context import (
 from keycluster.cluster.authorisation.resolve import alias_arn, key_arn, resolve
 from keycluster.cluster.crypto.token import (
     BACKING_KEY_ID_BYTES,
-    TOKEN_BYTES,
     TokenInvalid,
     generation_of,
+    is_token_length,
 )
 from keycluster.cluster.invariant import InvariantBroken
+from keycluster.cluster.key_specs import KEY_SPECS, PUBLIC_KEY_BYTES_MAX, SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Context
 from keycluster.cluster.schema.command_parts import Body, NewBackingKey
 from keycluster.cluster.schema.commands import Caller
@@ -57,6 +58,7 @@ from keycluster.cluster.wire.errors import KMSInternalException, ValidationExcep
 
 SEALED_BYTES_MAX: Final = 1_024
 DOMAIN_KEY_CHANGED: Final = "The domain key has changed since the request was made: try again"
+PROPOSER_BEHIND: Final = "The node that was asked had not heard of the latest changes yet: try again"
 
 
 @dataclass(slots=True)
@@ -175,13 +177,13 @@ class Transition:
     def _count(self, key: KeyRecord, *, keys: int, growth: int) -> None:
         count_key(self.state, self.region, key, keys=keys, growth=growth, enforce=not self.caller.is_region)
 
-    def accept(self, backing: NewBackingKey, rotation: RotationType) -> BackingKey:
+    def accept(self, backing: NewBackingKey, rotation: RotationType, spec: str = SYMMETRIC_DEFAULT) -> BackingKey:
         """The record of the proposer's new backing key.
 
         Raises ValidationException if it is malformed. Raises KMSInternalException, which is retryable, if its token is
         not sealed under the active generation: a new attempt makes a new token.
         """
-        check_backing_key(backing)
+        check_backing_key(backing, spec)
         if generation_of(backing.token) != self.region.generation:
             raise KMSInternalException(DOMAIN_KEY_CHANGED)
         return BackingKey(backing.id, backing.token, self.now, rotation, self.index)
@@ -212,17 +214,23 @@ class Transition:
         return replace(key, backing_keys=(*key.backing_keys, self.accept(backing, rotation)))
 
 
-def check_backing_key(backing: NewBackingKey) -> None:
+def check_backing_key(backing: NewBackingKey, spec: str) -> None:
     """Checks the form of a new backing key. Raises ValidationException.
 
     Whether the token opens can't be checked here, because `apply` has no access to the domain key.
     """
-    if len(backing.id) != BACKING_KEY_ID_BYTES or len(backing.token) != TOKEN_BYTES:
+    if len(backing.id) != BACKING_KEY_ID_BYTES or not is_token_length(len(backing.token), spec):
         raise ValidationException("The command's backing key is malformed")
     try:
         generation_of(backing.token)
     except TokenInvalid:
         raise ValidationException("The command's backing key is malformed") from None
+
+
+def check_public_key(public_key: bytes, spec: str) -> None:
+    """Raises ValidationException unless exactly the material of a key pair comes with one."""
+    if bool(public_key) != KEY_SPECS[spec].is_pair or len(public_key) > PUBLIC_KEY_BYTES_MAX:
+        raise ValidationException("The command's public key is malformed")
 
 
 def _index_rows(key: KeyRecord) -> set[tuple[Table, bytes]]:
@@ -235,4 +243,10 @@ def _index_rows(key: KeyRecord) -> set[tuple[Table, bytes]]:
         rows.add((Table.DUE, due_row(DueKind.DELETION, key.deletion_at, key.key_id)))
     if key.rotation_next is not None and key.state is KeyState.ENABLED:
         rows.add((Table.DUE, due_row(DueKind.ROTATION, key.rotation_next, key.key_id)))
+    if key.imported is not None:
+        if key.imported.valid_to is not None:
+            rows.add((Table.DUE, due_row(DueKind.EXPIRY, key.imported.valid_to, key.key_id)))
+        if key.imported.secrets:
+            first = min(secret.valid_to for secret in key.imported.secrets)
+            rows.add((Table.DUE, due_row(DueKind.IMPORT_TOKEN, first, key.key_id)))
     return rows

@@ -103,6 +103,28 @@ class InvalidMarkerException(KmsError):
     code = "InvalidMarkerException"
 
 
+class ExpiredImportTokenException(KmsError):
+    code = "ExpiredImportTokenException"
+
+
+class IncorrectKeyMaterialException(KmsError):
+    code = "IncorrectKeyMaterialException"
+
+
+class InvalidImportTokenException(KmsError):
+    code = "InvalidImportTokenException"
+
+
+class KMSInvalidMacException(KmsError):
+    code = "KMSInvalidMacException"
+
+
+class KMSInvalidSignatureException(KmsError):
+    """Verify's. `InvalidSignatureException` is about the signature of a request."""
+
+    code = "KMSInvalidSignatureException"
+
+
 class KMSInvalidStateException(KmsError):
     code = "KMSInvalidStateException"
 

@@ -29,6 +29,46 @@ AttestationDocument = Annotated[bytes, Length(1, 262144)]
 DryRunModifierText = Annotated[str, OneOf("IGNORE_CIPHERTEXT")]
 NumberOfBytes = Annotated[int, Range(1, 1024)]
 DataKeySpecText = Annotated[str, OneOf("AES_256", "AES_128")]
+DataKeyPairSpecText = Annotated[
+    str,
+    OneOf(
+        "RSA_2048",
+        "RSA_3072",
+        "RSA_4096",
+        "ECC_NIST_P256",
+        "ECC_NIST_P384",
+        "ECC_NIST_P521",
+        "ECC_SECG_P256K1",
+        "SM2",
+        "ECC_NIST_EDWARDS25519",
+        "ML_KEM_512",
+        "ML_KEM_768",
+        "ML_KEM_1024",
+    ),
+]
+MessageText = Annotated[str, OneOf("RAW", "DIGEST", "EXTERNAL_MU")]
+SigningAlgorithmSpecText = Annotated[
+    str,
+    OneOf(
+        "RSASSA_PSS_SHA_256",
+        "RSASSA_PSS_SHA_384",
+        "RSASSA_PSS_SHA_512",
+        "RSASSA_PKCS1_V1_5_SHA_256",
+        "RSASSA_PKCS1_V1_5_SHA_384",
+        "RSASSA_PKCS1_V1_5_SHA_512",
+        "ECDSA_SHA_256",
+        "ECDSA_SHA_384",
+        "ECDSA_SHA_512",
+        "SM2DSA",
+        "ML_DSA_SHAKE_256",
+        "ED25519_SHA_512",
+        "ED25519_PH_SHA_512",
+    ),
+]
+MacAlgorithmSpecText = Annotated[str, OneOf("HMAC_SHA_224", "HMAC_SHA_256", "HMAC_SHA_384", "HMAC_SHA_512")]
+KeyAgreementAlgorithmSpecText = Annotated[str, OneOf("ECDH")]
+PublicKey = Annotated[bytes, Length(1, 8192)]
+EncapsulationAlgorithmSpecText = Annotated[str, OneOf("ML_KEM")]
 CustomKeyStoreIdText = Annotated[str, Length(1, 64)]
 Limit = Annotated[int, Range(1, 1000)]
 MarkerText = Annotated[str, Length(1, 1024), Pattern(r"[\u0020-\u00FF]*")]
@@ -91,6 +131,23 @@ XksKeyIdText = Annotated[str, Length(1, 128), Pattern(r"^[a-zA-Z0-9-_.]+$")]
 PendingWindowInDays = Annotated[int, Range(1, 365)]
 AliasNameText = Annotated[str, Length(1, 256), Pattern(r"^[a-zA-Z0-9:/_-]+$")]
 RotationPeriodInDays = Annotated[int, Range(90, 2560)]
+AlgorithmSpecText = Annotated[
+    str,
+    OneOf(
+        "RSAES_PKCS1_V1_5",
+        "RSAES_OAEP_SHA_1",
+        "RSAES_OAEP_SHA_256",
+        "RSA_AES_KEY_WRAP_SHA_1",
+        "RSA_AES_KEY_WRAP_SHA_256",
+        "SM2PKE",
+    ),
+]
+WrappingKeySpecText = Annotated[str, OneOf("RSA_2048", "RSA_3072", "RSA_4096", "SM2")]
+ExpirationModelText = Annotated[str, OneOf("KEY_MATERIAL_EXPIRES", "KEY_MATERIAL_DOES_NOT_EXPIRE")]
+ImportText = Annotated[str, OneOf("NEW_KEY_MATERIAL", "EXISTING_KEY_MATERIAL")]
+KeyMaterialDescriptionText = Annotated[str, Length(0, 256), Pattern(r"^[a-zA-Z0-9:/_\s.-]+$")]
+BackingKeyIdText = Annotated[str, Length(64, 64), Pattern(r"^[a-f0-9]+$")]
+RegionText = Annotated[str, Length(1, 32), Pattern(r"^([a-z]+-){2,3}\d+$")]
 PrincipalIdText = Annotated[str, Length(1, 256), Pattern(r"^[\w+=,.@:/-]+$")]
 GrantOperationText = Annotated[
     str,
@@ -235,6 +292,163 @@ class GenerateDataKeyWithoutPlaintextResponse(Shape, frozen=True, kw_only=True):
     ciphertext_blob: bytes
     key_id: str
     key_material_id: str | None = None
+
+
+class GenerateDataKeyPairRequest(Shape, frozen=True, kw_only=True):
+    encryption_context: dict[str, str] | None = None
+    key_id: KeyIdText
+    key_pair_spec: DataKeyPairSpecText
+    grant_tokens: GrantTokenList | None = None
+    recipient: RecipientInfo | None = None
+    dry_run: bool | None = None
+
+
+class GenerateDataKeyPairResponse(Shape, frozen=True, kw_only=True):
+    private_key_ciphertext_blob: bytes
+    private_key_plaintext: bytes
+    public_key: bytes
+    key_id: str
+    key_pair_spec: str
+    ciphertext_for_recipient: bytes | None = None
+    key_material_id: str | None = None
+
+
+class GenerateDataKeyPairWithoutPlaintextRequest(Shape, frozen=True, kw_only=True):
+    encryption_context: dict[str, str] | None = None
+    key_id: KeyIdText
+    key_pair_spec: DataKeyPairSpecText
+    grant_tokens: GrantTokenList | None = None
+    dry_run: bool | None = None
+
+
+class GenerateDataKeyPairWithoutPlaintextResponse(Shape, frozen=True, kw_only=True):
+    private_key_ciphertext_blob: bytes
+    public_key: bytes
+    key_id: str
+    key_pair_spec: str
+    key_material_id: str | None = None
+
+
+class GetPublicKeyRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    grant_tokens: GrantTokenList | None = None
+
+
+class GetPublicKeyResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    public_key: bytes
+    customer_master_key_spec: str
+    key_spec: str
+    key_usage: str
+    encryption_algorithms: tuple[str, ...] | None = None
+    signing_algorithms: tuple[str, ...] | None = None
+    key_agreement_algorithms: tuple[str, ...] | None = None
+    encapsulation_algorithms: tuple[str, ...] | None = None
+
+
+class SignRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    message: Plaintext
+    message_type: MessageText | None = None
+    grant_tokens: GrantTokenList | None = None
+    signing_algorithm: SigningAlgorithmSpecText
+    dry_run: bool | None = None
+
+
+class SignResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    signature: bytes
+    signing_algorithm: str
+
+
+class VerifyRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    message: Plaintext
+    message_type: MessageText | None = None
+    signature: Ciphertext
+    signing_algorithm: SigningAlgorithmSpecText
+    grant_tokens: GrantTokenList | None = None
+    dry_run: bool | None = None
+
+
+class VerifyResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    signature_valid: bool
+    signing_algorithm: str
+
+
+class GenerateMacRequest(Shape, frozen=True, kw_only=True):
+    message: Plaintext
+    key_id: KeyIdText
+    mac_algorithm: MacAlgorithmSpecText
+    grant_tokens: GrantTokenList | None = None
+    dry_run: bool | None = None
+
+
+class GenerateMacResponse(Shape, frozen=True, kw_only=True):
+    mac: bytes
+    mac_algorithm: str
+    key_id: str
+
+
+class VerifyMacRequest(Shape, frozen=True, kw_only=True):
+    message: Plaintext
+    key_id: KeyIdText
+    mac_algorithm: MacAlgorithmSpecText
+    mac: Ciphertext
+    grant_tokens: GrantTokenList | None = None
+    dry_run: bool | None = None
+
+
+class VerifyMacResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    mac_valid: bool
+    mac_algorithm: str
+
+
+class DeriveSharedSecretRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    key_agreement_algorithm: KeyAgreementAlgorithmSpecText
+    public_key: PublicKey
+    grant_tokens: GrantTokenList | None = None
+    dry_run: bool | None = None
+    recipient: RecipientInfo | None = None
+
+
+class DeriveSharedSecretResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    shared_secret: bytes
+    ciphertext_for_recipient: bytes | None = None
+    key_agreement_algorithm: str
+    key_origin: str
+
+
+class EncapsulateRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    encapsulation_algorithm: EncapsulationAlgorithmSpecText
+    grant_tokens: GrantTokenList | None = None
+    dry_run: bool | None = None
+
+
+class EncapsulateResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    shared_secret: bytes
+    shared_secret_ciphertext_blob: bytes
+    encapsulation_algorithm: str
+
+
+class DecapsulateRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    shared_secret_ciphertext_blob: Ciphertext
+    encapsulation_algorithm: EncapsulationAlgorithmSpecText
+    grant_tokens: GrantTokenList | None = None
+    dry_run: bool | None = None
+
+
+class DecapsulateResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    shared_secret: bytes
+    encapsulation_algorithm: str
 
 
 class GenerateRandomRequest(Shape, frozen=True, kw_only=True):
@@ -574,6 +788,69 @@ class RotateKeyOnDemandRequest(Shape, frozen=True, kw_only=True):
 
 class RotateKeyOnDemandResponse(Shape, frozen=True, kw_only=True):
     key_id: str
+
+
+class GetParametersForImportRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    wrapping_algorithm: AlgorithmSpecText
+    wrapping_key_spec: WrappingKeySpecText
+
+
+class GetParametersForImportResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    import_token: bytes
+    public_key: bytes
+    parameters_valid_to: UnixSeconds
+
+
+class ImportKeyMaterialRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    import_token: Ciphertext
+    encrypted_key_material: Ciphertext
+    valid_to: UnixSeconds | None = None
+    expiration_model: ExpirationModelText | None = None
+    import_type: ImportText | None = None
+    key_material_description: KeyMaterialDescriptionText | None = None
+    key_material_id: BackingKeyIdText | None = None
+
+
+class ImportKeyMaterialResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    key_material_id: str | None = None
+
+
+class DeleteImportedKeyMaterialRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    key_material_id: BackingKeyIdText | None = None
+
+
+class DeleteImportedKeyMaterialResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    key_material_id: str | None = None
+
+
+class ReplicateKeyRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    replica_region: RegionText
+    policy: PolicyText | None = None
+    bypass_policy_lockout_safety_check: bool | None = None
+    description: DescriptionText | None = None
+    tags: tuple[Tag, ...] | None = None
+
+
+class ReplicateKeyResponse(Shape, frozen=True, kw_only=True):
+    replica_key_metadata: KeyMetadata | None = None
+    replica_policy: str | None = None
+    replica_tags: tuple[Tag, ...] | None = None
+
+
+class UpdatePrimaryRegionRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    primary_region: RegionText
+
+
+class UpdatePrimaryRegionResponse(Shape, frozen=True, kw_only=True):
+    """UpdatePrimaryRegion answers with nothing but success."""
 
 
 class GrantConstraints(Shape, frozen=True, kw_only=True):

@@ -9,7 +9,7 @@ the decoded request is encoded again, which leaves out everything that decoding 
 was no duplicate:
 
 - msgpack: both encodings have the same length. msgspec writes every value in its shortest form, so a dropped member
-  always makes the input longer. Floats would be an exception, so no request may have any (`_made_for`).
+  always makes the input longer. Floats would be an exception, so requests that may have any are always searched.
 - JSON: both have the same number of colons. This is used only if the input has no escapes, because an escaped colon in
   a text could make up for a dropped one.
 
@@ -26,7 +26,6 @@ from typing import Any, Final, Generic, NoReturn, TypeVar, Union, get_args, get_
 import msgpack
 import msgspec
 
-from keycluster.cluster.invariant import require
 from keycluster.cluster.wire.errors import SerializationException
 from keycluster.cluster.wire.validate import Validator
 
@@ -48,7 +47,7 @@ class StrictDecoder(Generic[T]):
     """
 
     def __init__(self, kind: type[T]) -> None:
-        loose, self._validator = _made_for(kind)
+        loose, self._validator, self._has_floats = _made_for(kind)
         self._msgpack = msgspec.msgpack.Decoder(kind)
         self._json = msgspec.json.Decoder(kind)
         self._loose_msgpack = msgspec.msgpack.Decoder(loose)
@@ -59,7 +58,7 @@ class StrictDecoder(Generic[T]):
             request = self._msgpack.decode(content)
         except _MALFORMED:
             self._explain(self._loose_msgpack.decode, _walk_msgpack, bytes(content))
-        if len(_encode_msgpack(request)) != memoryview(content).nbytes:
+        if self._has_floats or len(_encode_msgpack(request)) != memoryview(content).nbytes:
             _refuse_duplicates(_walk_msgpack, bytes(content))
         self._validator.check(request)
         return request
@@ -96,13 +95,12 @@ class StrictDecoder(Generic[T]):
 
 
 @cache
-def _made_for(kind: type[msgspec.Struct]) -> tuple[type[msgspec.Struct], Validator]:
+def _made_for(kind: type[msgspec.Struct]) -> tuple[type[msgspec.Struct], Validator, bool]:
     """The parts of a decoder that take long to build, cached.
 
     They take a tenth of a node's start, and simulations start hundreds of nodes in one process.
     """
-    require(not _has_floats(kind), f"{kind.__name__} has floats, which msgpack may write shorter than msgspec does")
-    return _all_optional(kind), Validator(kind)
+    return _all_optional(kind), Validator(kind), _has_floats(kind)
 
 
 def _refuse_duplicates(walk: Callable[[bytes], None], content: bytes) -> None:

@@ -5,7 +5,8 @@ suspension; then the server looks up the caller's access key; then `begin` decod
 them, so all of it sees one state: the view moves only between two steps of the event loop.
 
 - The data plane is answered at once by `begin`, in plain synchronous code, without a task or a lock. Only for a key in
-  a custom key store its HSMs have to be asked first (`store_calls.py`).
+  a custom key store its HSMs have to be asked first (`store_calls.py`), and most key pairs need a thread
+  (`slow_work.py`).
 - Everything else is returned as `Waiting` and is carried out by `perform`, in a task of the connection and under the
   caller's deadline. A read waits until what it saw is applied everywhere (rule L10). A write is proposed and waits
   until it may be acknowledged (rule L5).
@@ -18,13 +19,14 @@ credential's id and version, not a verdict.
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, Final, NewType, cast
+from typing import Any, Final, NewType, TypeVar, cast
 
 import msgspec
 import trio
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.authorise import Unseen, authorise_operator
+from keycluster.cluster.environment import Helpers
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.schema.commands import (
     COMMAND_BYTES_MAX,
@@ -53,6 +55,7 @@ from keycluster.node.api.fair_scheduler import FairScheduler
 from keycluster.node.api.query_protocol import FormDecoder
 from keycluster.node.api.refusal_log import RefusalLog
 from keycluster.node.api.route import HeldBack, OperatorHandler, Route, Terms, Waiting
+from keycluster.node.api.slow_work import SlowWork
 from keycluster.node.api.store_calls import StoreCalls, answer_of, logged_as
 from keycluster.node.audit.answer import Answer, without_trace
 from keycluster.node.audit.room import SpoolRoom
@@ -65,8 +68,11 @@ from keycluster.node.operations.handlers import HANDLERS, request_type
 from keycluster.node.operations.identity_writes import caller_answered, caller_of, with_secret
 from keycluster.node.operations.invocation import Invocation, carry_out, check_write
 from keycluster.node.operations.node_context import NodeContext
+from keycluster.node.operations.slow import NotComputedYet
 from keycluster.node.operations.trails import TRAIL_HANDLERS
 from keycluster.node.system.suspension import WatchedClock
+
+T = TypeVar("T")
 
 SETTLES_SECONDS: Final = 3.0
 NOT_SERVING_TEXT: Final = "This node can't serve at the moment. Try another node of the region."
@@ -106,6 +112,7 @@ class Dispatch:
         *,
         clock: WatchedClock,
         sessions: KeyStoreSessions,
+        helpers: Helpers,
         operators: Mapping[str, OperatorHandler] | None = None,
         room: SpoolRoom | None = None,
         settles_seconds: float = SETTLES_SECONDS,
@@ -117,6 +124,7 @@ class Dispatch:
         self._context = context
         self._clock = clock
         self._refusals = RefusalLog()
+        self._slow = SlowWork(helpers)
         self._room = room or SpoolRoom()
         self._settles_seconds = settles_seconds
         self.scheduler = FairScheduler()
@@ -209,7 +217,7 @@ class Dispatch:
                 if not isinstance(response, AskStore):
                     return Answer(number, operation, caller, response, None, request)
                 ask = response
-        except NotSettledYet:
+        except (NotSettledYet, NotComputedYet):
             pass
         except Unseen as error:
             unseen = HeldBack(self._refusal(operation, error), self._clock.read_at)
@@ -290,9 +298,19 @@ class Dispatch:
         """A data-plane answer that had to wait for what it rests on."""
         while True:
             try:
-                return await self.scheduler.run(waiting.caller.account, partial(self._use_now, waiting))
+                return await self._handle(waiting, partial(self._use_now, waiting))
             except NotSettledYet as early:
                 await self._settled(waiting, early.index)
+
+    async def _handle(self, waiting: Waiting, handler: Callable[[], T]) -> T:
+        """Runs a handler in its account's turn, and again after each piece of slow work that it asks for."""
+        account = waiting.caller.account
+        while True:
+            try:
+                return await self.scheduler.run(account, handler)
+            except NotComputedYet as needed:
+                waiting.computed[needed.name] = await self._slow.run(account, needed)
+            await trio.lowlevel.checkpoint_if_cancelled()  # A thread goes on beyond the deadline. The request must not.
 
     def _use_now(self, waiting: Waiting) -> msgspec.Struct:
         self._check_serving(waiting)
@@ -306,7 +324,7 @@ class Dispatch:
             return self._body(waiting, terms)
         try:
             return self._use_now(waiting)
-        except NotSettledYet:  # This comes with a rotation. Another node may be further.
+        except (NotSettledYet, NotComputedYet):  # After a rotation, or an alias has moved. Another try will do.
             raise waiting.route.unavailable(NOT_SERVING_TEXT) from None
 
     async def _read(self, waiting: Waiting) -> msgspec.Struct:
@@ -328,7 +346,7 @@ class Dispatch:
 
     async def _write(self, waiting: Waiting, terms: Terms) -> msgspec.Struct:
         route = waiting.route
-        command = await self.scheduler.run(waiting.caller.account, partial(self._command, waiting, terms))
+        command = await self._handle(waiting, partial(self._command, waiting, terms))
         if isinstance(command, AskStore):
             call = self.stores.new(waiting, terms, command)
             await self.stores.finish(call)
@@ -353,7 +371,9 @@ class Dispatch:
     def _body(self, waiting: Waiting, terms: Terms) -> CommandBody | AskStore:
         operation = waiting.route.operation
         check_write(operation, waiting.request)
-        call = Invocation(operation, waiting.caller, self._context, request_id=terms.request_id or b"")
+        call = Invocation(
+            operation, waiting.caller, self._context, request_id=terms.request_id or b"", computed=waiting.computed
+        )
         return cast(CommandBody | AskStore, waiting.route.handler(call, waiting.request))
 
     def _encode(self, body: CommandBody, waiting: Waiting, terms: Terms) -> bytes:
@@ -409,7 +429,9 @@ class Dispatch:
 
     def _carry_out(self, waiting: Waiting) -> msgspec.Struct:
         route = waiting.route
-        response = carry_out(route.operation, route.handler, waiting.caller, self._context, waiting.request)
+        response = carry_out(
+            route.operation, route.handler, waiting.caller, self._context, waiting.request, computed=waiting.computed
+        )
         return cast(msgspec.Struct, response)
 
     async def _settled(self, waiting: Waiting, index: LogIndex) -> None:

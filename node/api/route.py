@@ -1,6 +1,6 @@
 """What dispatch passes on: operations as an API offers them, and requests that can't be answered at once."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
 from typing import Any
 
 import msgspec
@@ -70,6 +70,12 @@ class Waiting(msgspec.Struct, frozen=True, gc=False):
     """What its handler wants to know of a custom key store's HSMs. None: it waits for something else."""
     held_back: HeldBack | None = None
     """It is refused, and is only to wait."""
+    computed: dict[Hashable, Any] = {}
+    """As in `Invocation`. Each request has its own."""
+
+    def __repr__(self) -> str:
+        """What was computed may be secret."""
+        return f"Waiting({self.route.name}, {self.number})"
 
 
 class Terms(msgspec.Struct, frozen=True, gc=False):

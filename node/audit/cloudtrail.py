@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from keycluster.cluster.authorisation.resolve import is_key_id
+from keycluster.cluster.schema.commands import TIME_MAX
 from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane
 from keycluster.cluster.state_machine.describe import key_material_id
 from keycluster.cluster.types import SECOND, KeyId
@@ -88,7 +89,7 @@ def _event(record: AuditRecord, writer: Writer, previous: str) -> dict[str, Any]
         "responseElements": _response(record),
         "additionalEventData": _additional(record, writer, previous),
         "eventID": event_id(record, writer),
-        "readOnly": is_of_trail or (operation is not None and operation.plane in (Plane.DATA, Plane.READ)),
+        "readOnly": is_of_trail or (operation is not None and _only_reads(operation)),
         "eventType": "AwsServiceEvent" if record.is_region else "AwsApiCall",
         "managementEvent": True,
         "recipientAccountId": record.account,
@@ -108,6 +109,12 @@ def _event(record: AuditRecord, writer: Writer, previous: str) -> dict[str, Any]
     if origin.tls_version:
         event["tlsDetails"] = {"tlsVersion": origin.tls_version, "cipherSuite": origin.cipher}
     return event
+
+
+def _only_reads(operation: Operation) -> bool:
+    """As at AWS. Three operations go another way through a node than that suggests."""
+    is_exception = operation.name in ("GetParametersForImport", "ReplicateKey", "UpdatePrimaryRegion")
+    return (operation.plane in (Plane.DATA, Plane.READ)) != is_exception
 
 
 def _source(operation: Operation | None) -> str:
@@ -207,6 +214,8 @@ def _lowered(name: str, value: Any) -> Any:
     is."""
     if name == _CONSTRAINTS and isinstance(value, Mapping):
         return {_lower(key): member for key, member in value.items()}
+    if name == "valid_to":  # That of a refused request may be any number, or not a number.
+        return _shown("Date", value) if 0 <= value < TIME_MAX / SECOND else f"{value}"
     if name != _TAGS:
         return value
     return [{_lower(key): text for key, text in tag.items()} for tag in value if isinstance(tag, Mapping)]

@@ -12,7 +12,7 @@ from keycluster.node.audit.cloudtrail import event_at
 
 USES: Final = frozenset(
     name for name, operation in OPERATIONS.items() if operation.plane is Plane.DATA and operation.key_states is not None
-)
+) - {"GetPublicKey"}
 """The operations that count as a key's use, as at AWS: those that calculate with its material."""
 
 Use = tuple[int, str, str, str, int]

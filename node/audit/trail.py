@@ -6,6 +6,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.schema.commands import Caller, Command, CommandBody, RecoverAccessKey, decode_command
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.cluster.schema.records import ChangeRecord
@@ -28,7 +29,9 @@ from keycluster.node.audit.spool import Spool
 
 OPERATION_CHARS_MAX: Final = 64
 """Of a name that nobody knows. Those that are known are shorter."""
-CHANGES: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.plane is Plane.WRITE)
+CHANGES: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.plane is Plane.WRITE) - {
+    "GetParametersForImport"
+}
 """Operations whose responses are on record, as AWS does it, without what is secret in them."""
 NAMES: Final = {
     "CompleteKeyDeletion": "DeleteKey",
@@ -96,7 +99,7 @@ class Trail:
         if resource is None and (metadata := getattr(response, "key_metadata", None)) is not None:
             resource = metadata.arn
         material: Any = getattr(response, "key_material_id", None)
-        if material is None and operation == "Encrypt" and response is not None:
+        if operation == "Encrypt" and getattr(response, "encryption_algorithm", "") == SYMMETRIC_DEFAULT:
             material = getattr(response, "ciphertext_blob", b"")[BACKING_KEY]
         event = event_of(caller.requester, answer.request_id) if answer.request_id and error is None else b""
         record = AuditRecord(

@@ -1,4 +1,4 @@
-"""The data plane: handlers of operations that use keys. This is the hot path, in plain synchronous code.
+"""The data plane: handlers of operations that encrypt. This is the hot path, in plain synchronous code.
 
 All handlers check in the same order:
 
@@ -28,14 +28,12 @@ from keycluster.cluster.crypto.blob import (
     parse_blob,
 )
 from keycluster.cluster.crypto.encryption_context import ContextInvalid, canonical_context
+from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, KEY_SPECS, SYMMETRIC_DEFAULT
+from keycluster.cluster.schema.limits import check_offered
 from keycluster.cluster.state_machine.describe import key_material_id
 from keycluster.cluster.wire.errors import (
-    DRY_RUN_SUCCEEDED,
-    DryRunOperationException,
     IncorrectKeyException,
     InvalidCiphertextException,
-    InvalidKeyUsageException,
-    UnsupportedOperationException,
     ValidationException,
 )
 from keycluster.cluster.wire.operations import (
@@ -43,21 +41,26 @@ from keycluster.cluster.wire.operations import (
     DecryptResponse,
     EncryptRequest,
     EncryptResponse,
+    GenerateDataKeyPairRequest,
+    GenerateDataKeyPairResponse,
+    GenerateDataKeyPairWithoutPlaintextRequest,
+    GenerateDataKeyPairWithoutPlaintextResponse,
     GenerateDataKeyRequest,
     GenerateDataKeyResponse,
     GenerateDataKeyWithoutPlaintextRequest,
     GenerateDataKeyWithoutPlaintextResponse,
     GenerateRandomRequest,
     GenerateRandomResponse,
-    RecipientInfo,
     ReEncryptRequest,
     ReEncryptResponse,
 )
-from keycluster.node.backing_keys import SYMMETRIC_DEFAULT
+from keycluster.node.operations import rsa_encryption
 from keycluster.node.operations.ask_store import AskStore
 from keycluster.node.operations.hot_key import HotKey
 from keycluster.node.operations.invocation import Invocation
+from keycluster.node.operations.slow import new_key_pair
 from keycluster.node.operations.store_keys import decrypt_in_store, encrypt_in_store, random_from_store
+from keycluster.node.operations.use_checks import check_algorithm, check_recipient, end_dry_run, required
 
 T = TypeVar("T")
 
@@ -76,12 +79,15 @@ EITHER_SIZE: Final = "Please specify either number of bytes or key spec."
 def encrypt(call: Invocation, request: EncryptRequest) -> EncryptResponse | AskStore:
     encryption_context = _canonical(request.encryption_context)
     key = call.resolve(request.key_id)
-    _check_usable(call, key, request.encryption_algorithm)
+    algorithm = _check_usable(call, key, request.encryption_algorithm, request.encryption_context)
+    if key.record.public_key:
+        ciphertext = rsa_encryption.encrypt(call, key, algorithm, request.plaintext, dry_run=request.dry_run)
+        return EncryptResponse(ciphertext_blob=ciphertext, key_id=key.arn, encryption_algorithm=algorithm)
     if key.store:
-        _end_dry_run(request.dry_run)
+        end_dry_run(request.dry_run)
         return encrypt_in_store(key, request.plaintext, encryption_context, partial(_encrypted, key))
     backing = key.current
-    _end_dry_run(request.dry_run)
+    end_dry_run(request.dry_run)
     return _encrypted(
         key, backing.encrypt(request.plaintext, encryption_context, call.node.entropy.random_bytes(RANDOM_BYTES))
     )
@@ -93,21 +99,25 @@ def _encrypted(key: HotKey, blob: bytes) -> EncryptResponse:
 
 def decrypt(call: Invocation, request: DecryptRequest) -> DecryptResponse | AskStore:
     encryption_context = _canonical(request.encryption_context)
-    _check_recipient(request.recipient)
+    check_recipient(request.recipient)
     if _ignores_ciphertext(request.dry_run, request.dry_run_modifiers):
-        key = call.resolve(_required(request.key_id, "keyId"))
-        _check_usable(call, key, request.encryption_algorithm)
-        _end_dry_run(request.dry_run)
-    blob = _parsed(request.ciphertext_blob)
-    key = _key_of_blob(call, blob, encryption_context, named=request.key_id)
-    _check_usable(call, key, request.encryption_algorithm)
+        key = call.resolve(required(request.key_id, "keyId"))
+        _check_usable(call, key, request.encryption_algorithm, request.encryption_context)
+        end_dry_run(request.dry_run)
+    ciphertext = required(request.ciphertext_blob, "ciphertextBlob")
+    key, blob = _source(call, ciphertext, encryption_context, request.key_id, request.encryption_algorithm)
+    algorithm = _check_usable(call, key, request.encryption_algorithm, request.encryption_context)
+    if blob is None:
+        plaintext = _open_bare(call, key, algorithm, ciphertext)
+        end_dry_run(request.dry_run)
+        return DecryptResponse(key_id=key.arn, plaintext=plaintext, encryption_algorithm=algorithm)
     if key.store:
         return decrypt_in_store(key, blob, encryption_context, partial(_decrypted, request, key, blob))
     return _decrypted(request, key, blob, _open(key, blob, encryption_context))
 
 
 def _decrypted(request: DecryptRequest, key: HotKey, blob: Blob | StoreBlob, plaintext: bytes) -> DecryptResponse:
-    _end_dry_run(request.dry_run)
+    end_dry_run(request.dry_run)
     return DecryptResponse(
         key_id=key.arn,
         plaintext=plaintext,
@@ -121,43 +131,48 @@ def re_encrypt(call: Invocation, request: ReEncryptRequest) -> ReEncryptResponse
     source_context = _canonical(request.source_encryption_context)
     destination_context = _canonical(request.destination_encryption_context)
     if _ignores_ciphertext(request.dry_run, request.dry_run_modifiers):
-        source = call.resolve(_required(request.source_key_id, "sourceKeyId"))
-        _check_usable(call, source, request.source_encryption_algorithm)
+        source = call.resolve(required(request.source_key_id, "sourceKeyId"))
+        _check_usable(call, source, request.source_encryption_algorithm, request.source_encryption_context)
         _destination(call, request)
-        _end_dry_run(request.dry_run)
-    blob = _parsed(request.ciphertext_blob)
-    source = _key_of_blob(call, blob, source_context, named=request.source_key_id)
-    _check_usable(call, source, request.source_encryption_algorithm)
+        end_dry_run(request.dry_run)
+    ciphertext = required(request.ciphertext_blob, "ciphertextBlob")
+    source, blob = _source(call, ciphertext, source_context, request.source_key_id, request.source_encryption_algorithm)
+    algorithm = _check_usable(call, source, request.source_encryption_algorithm, request.source_encryption_context)
     destination, backing = _destination(call, request)
 
     def encrypt_again(plaintext: bytes) -> ReEncryptResponse | AskStore:
-        _end_dry_run(request.dry_run)
+        if destination.record.public_key:
+            wanted = request.destination_encryption_algorithm or ""
+            return respond(rsa_encryption.encrypt(call, destination, wanted, plaintext, dry_run=request.dry_run))
+        end_dry_run(request.dry_run)
         if backing is None:
             return encrypt_in_store(destination, plaintext, destination_context, respond)
         return respond(backing.encrypt(plaintext, destination_context, call.node.entropy.random_bytes(RANDOM_BYTES)))
 
-    respond = partial(_re_encrypted, source, blob, destination)
+    respond = partial(_re_encrypted, request, source, blob, destination)
+    if blob is None:
+        return encrypt_again(_open_bare(call, source, algorithm, ciphertext))
     if source.store:
         return decrypt_in_store(source, blob, source_context, encrypt_again)
     return encrypt_again(_open(source, blob, source_context))
 
 
 def _re_encrypted(
-    source: HotKey, old_blob: Blob | StoreBlob, destination: HotKey, new_blob: bytes
+    request: ReEncryptRequest, source: HotKey, old_blob: Blob | StoreBlob | None, destination: HotKey, new_blob: bytes
 ) -> ReEncryptResponse:
     return ReEncryptResponse(
         ciphertext_blob=new_blob,
         source_key_id=source.arn,
         key_id=destination.arn,
-        source_encryption_algorithm=SYMMETRIC_DEFAULT,
-        destination_encryption_algorithm=SYMMETRIC_DEFAULT,
-        source_key_material_id=key_material_id(old_blob.key_id, old_blob.backing_key_id),
-        destination_key_material_id=key_material_id(destination.record.key_id, destination.record.current.id),
+        source_encryption_algorithm=request.source_encryption_algorithm or SYMMETRIC_DEFAULT,
+        destination_encryption_algorithm=request.destination_encryption_algorithm or SYMMETRIC_DEFAULT,
+        source_key_material_id=None if old_blob is None else key_material_id(old_blob.key_id, old_blob.backing_key_id),
+        destination_key_material_id=None if destination.record.public_key else _current_material(destination),
     )
 
 
 def generate_data_key(call: Invocation, request: GenerateDataKeyRequest) -> GenerateDataKeyResponse | AskStore:
-    _check_recipient(request.recipient)
+    check_recipient(request.recipient)
 
     def respond(key: HotKey, data_key: bytes, blob: bytes) -> GenerateDataKeyResponse:
         return GenerateDataKeyResponse(
@@ -178,11 +193,44 @@ def generate_data_key_without_plaintext(
     return _new_data_key(call, request, respond)
 
 
+def generate_data_key_pair(
+    call: Invocation, request: GenerateDataKeyPairRequest
+) -> GenerateDataKeyPairResponse | AskStore:
+    check_recipient(request.recipient)
+
+    def respond(key: HotKey, private_key: bytes, public_key: bytes, blob: bytes) -> GenerateDataKeyPairResponse:
+        return GenerateDataKeyPairResponse(
+            private_key_ciphertext_blob=blob,
+            private_key_plaintext=private_key,
+            public_key=public_key,
+            key_id=key.arn,
+            key_pair_spec=request.key_pair_spec,
+            key_material_id=_current_material(key),
+        )
+
+    return _new_data_key_pair(call, request, respond)
+
+
+def generate_data_key_pair_without_plaintext(
+    call: Invocation, request: GenerateDataKeyPairWithoutPlaintextRequest
+) -> GenerateDataKeyPairWithoutPlaintextResponse | AskStore:
+    def respond(key: HotKey, _: bytes, public_key: bytes, blob: bytes) -> GenerateDataKeyPairWithoutPlaintextResponse:
+        return GenerateDataKeyPairWithoutPlaintextResponse(
+            private_key_ciphertext_blob=blob,
+            public_key=public_key,
+            key_id=key.arn,
+            key_pair_spec=request.key_pair_spec,
+            key_material_id=_current_material(key),
+        )
+
+    return _new_data_key_pair(call, request, respond)
+
+
 def generate_random(call: Invocation, request: GenerateRandomRequest) -> GenerateRandomResponse | AskStore:
     """Returns random bytes from this node, or from an HSM of the custom key store that the request names."""
     if request.number_of_bytes is None:
         raise ValidationException("NumberOfBytes is required.")
-    _check_recipient(request.recipient)
+    check_recipient(request.recipient)
     call.authorise()
     if request.custom_key_store_id is not None:
         return random_from_store(call, request.custom_key_store_id, request.number_of_bytes, _random_bytes)
@@ -202,14 +250,32 @@ def _new_data_key(
     size = _data_key_bytes(request.key_spec, request.number_of_bytes)
     encryption_context = _canonical(request.encryption_context)
     key = call.resolve(request.key_id)
-    _check_usable(call, key, None)
+    _check_usable(call, key, None, request.encryption_context)
     backing = None if key.store else key.current
-    _end_dry_run(request.dry_run)
+    end_dry_run(request.dry_run)
     data_key = call.node.entropy.random_bytes(size)
     if backing is None:
         return encrypt_in_store(key, data_key, encryption_context, partial(respond, key, data_key))
     blob = backing.encrypt(data_key, encryption_context, call.node.entropy.random_bytes(RANDOM_BYTES))
     return respond(key, data_key, blob)
+
+
+def _new_data_key_pair(
+    call: Invocation,
+    request: GenerateDataKeyPairRequest | GenerateDataKeyPairWithoutPlaintextRequest,
+    respond: Callable[[HotKey, bytes, bytes, bytes], T],
+) -> T | AskStore:
+    """The same for a key pair. `respond` gets the KMS key, the private and the public key, and the blob."""
+    check_offered("KeyPairSpec", request.key_pair_spec)
+    encryption_context = _canonical(request.encryption_context)
+    key = call.resolve(request.key_id)
+    _check_usable(call, key, None, request.encryption_context)
+    end_dry_run(request.dry_run)
+    private, public_key = new_key_pair(call, KEY_SPECS[request.key_pair_spec])
+    with_blob = partial(respond, key, private.der, public_key)
+    if key.store:
+        return encrypt_in_store(key, private.der, encryption_context, with_blob)
+    return with_blob(key.current.encrypt(private.der, encryption_context, call.node.entropy.random_bytes(RANDOM_BYTES)))
 
 
 def _current_material(key: HotKey) -> str:
@@ -226,10 +292,35 @@ def _data_key_bytes(key_spec: str | None, number_of_bytes: int | None) -> int:
 
 
 def _destination(call: Invocation, request: ReEncryptRequest) -> tuple[HotKey, BlobKey | None]:
-    """The key that ReEncrypt encrypts under, and its backing key unless that is in HSMs."""
+    """The key that ReEncrypt encrypts under, and its backing key unless that is in HSMs or a key pair."""
     key = call.resolve_destination(request.destination_key_id)
-    _check_usable(call, key, request.destination_encryption_algorithm)
-    return key, None if key.store else key.current
+    _check_usable(call, key, request.destination_encryption_algorithm, request.destination_encryption_context)
+    return key, None if key.store or key.record.public_key else key.current
+
+
+def _source(
+    call: Invocation, ciphertext: bytes, encryption_context: bytes, named: str | None, algorithm: str | None
+) -> tuple[HotKey, Blob | StoreBlob | None]:
+    """The key that is to decrypt, and the blob. RSA's ciphertexts are bare: they are no blobs, and name no key."""
+    is_bare = algorithm is not None and algorithm != SYMMETRIC_DEFAULT
+    if is_bare and named is not None:
+        return call.resolve(named), None
+    try:
+        blob = parse_blob(ciphertext)
+    except BlobMalformed:
+        if is_bare:
+            raise ValidationException(f"To decrypt with {algorithm}, the request must name the key.") from None
+        if named is not None and len(ciphertext) in rsa_encryption.CIPHERTEXT_BYTES:
+            return call.resolve(named), None  # Whoever has left out the algorithm is told that it doesn't fit.
+        raise InvalidCiphertextException from None
+    key = _key_of_blob(call, blob, encryption_context, named=named)
+    return key, None if is_bare else blob
+
+
+def _open_bare(call: Invocation, key: HotKey, algorithm: str, ciphertext: bytes) -> bytes:
+    if not key.record.public_key:
+        raise InvalidCiphertextException
+    return rsa_encryption.decrypt(call, key, algorithm, ciphertext)
 
 
 def _key_of_blob(call: Invocation, blob: Blob | StoreBlob, encryption_context: bytes, *, named: str | None) -> HotKey:
@@ -271,13 +362,6 @@ def _open(key: HotKey, blob: Blob | StoreBlob, encryption_context: bytes) -> byt
         raise InvalidCiphertextException from None
 
 
-def _parsed(ciphertext: bytes | None) -> Blob | StoreBlob:
-    try:
-        return parse_blob(_required(ciphertext, "ciphertextBlob"))
-    except BlobMalformed:
-        raise InvalidCiphertextException from None
-
-
 def _canonical(encryption_context: Mapping[str, str] | None) -> bytes:
     try:
         return canonical_context(encryption_context)
@@ -285,39 +369,18 @@ def _canonical(encryption_context: Mapping[str, str] | None) -> bytes:
         raise ValidationException(str(error)) from None
 
 
-def _check_usable(call: Invocation, key: HotKey, algorithm: str | None) -> None:
-    record = key.record
+def _check_usable(
+    call: Invocation, key: HotKey, algorithm: str | None, encryption_context: Mapping[str, str] | None
+) -> str:
+    """Returns the algorithm, which is the symmetric one if the request names none."""
     call.check_state(key)
-    if record.spec != SYMMETRIC_DEFAULT or (algorithm is not None and algorithm != SYMMETRIC_DEFAULT):
-        raise InvalidKeyUsageException(
-            f"Algorithm {algorithm or SYMMETRIC_DEFAULT} is incompatible with key spec {record.spec}."
-        )
-
-
-def _check_recipient(recipient: RecipientInfo | None) -> None:
-    """Refuses requests with a Recipient. They want an answer that only an attested enclave can read, and would get one
-    in the clear.
-
-    AWS uses the same error for a parameter that is not supported.
-    """
-    if recipient is not None:
-        raise UnsupportedOperationException("The Recipient parameter is not supported.")
+    algorithm = algorithm or SYMMETRIC_DEFAULT
+    if key.record.spec != SYMMETRIC_DEFAULT or algorithm != SYMMETRIC_DEFAULT:
+        check_algorithm(call, key, ENCRYPT_DECRYPT, algorithm)
+        rsa_encryption.refuse_context(encryption_context)
+    return algorithm
 
 
 def _ignores_ciphertext(dry_run: bool | None, modifiers: tuple[str, ...] | None) -> bool:
     """Whether a dry run is to skip the ciphertext. As at AWS, modifiers have no effect without `dry_run`."""
     return bool(dry_run and modifiers and IGNORE_CIPHERTEXT in modifiers)
-
-
-def _end_dry_run(dry_run: bool | None) -> None:
-    """Ends a dry run by AWS's error for success. Called after the last check that can refuse the request."""
-    if dry_run:
-        raise DryRunOperationException(DRY_RUN_SUCCEEDED)
-
-
-def _required(value: T | None, member: str) -> T:
-    if value is None:
-        raise ValidationException(
-            f"1 validation error detected: Value at '{member}' failed to satisfy constraint: Member must not be null"
-        )
-    return value

@@ -1,8 +1,7 @@
 """Finds the handler and the types of each operation by its name.
 
-`CreateKey` takes a `CreateKeyRequest` and is carried out by the function `create_key` in a module of its plane:
-`data.py`, `reads.py`, `writes.py`, `store_writes.py`, `grants.py` or `simulated_access.py`. What operators ask of the
-region is in `admin.py`, and what is asked of IAM and STS in `identities.py`.
+`CreateKey` takes a `CreateKeyRequest` and is carried out by the function `create_key` in a module of its plane.
+What operators ask of the region is in `admin.py`, and what is asked of IAM and STS in `identities.py`.
 """
 
 from typing import Final
@@ -11,15 +10,26 @@ from keycluster.cluster.invariant import require
 from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane, Service
 from keycluster.cluster.wire import access, admin, hsm_clusters, iam, nodes, sts
 from keycluster.cluster.wire import operations as wire
-from keycluster.node.operations import data, grants, reads, simulated_access, store_writes, writes
+from keycluster.node.operations import (
+    asymmetric,
+    data,
+    grants,
+    imports,
+    macs,
+    multi_region,
+    reads,
+    simulated_access,
+    store_writes,
+    writes,
+)
 from keycluster.node.operations.identities import IDENTITY_HANDLERS
 from keycluster.node.operations.invocation import Handler
 
 _IDENTITY: Final = {Service.IAM: iam, Service.STS: sts}
 _MODULES: Final = {
-    Plane.DATA: (data,),
-    Plane.READ: (reads, grants, simulated_access),
-    Plane.WRITE: (writes, store_writes, grants),
+    Plane.DATA: (data, asymmetric, macs),
+    Plane.READ: (reads, grants, simulated_access, multi_region),
+    Plane.WRITE: (writes, store_writes, grants, imports),
 }
 
 

@@ -7,7 +7,9 @@ from keycluster.cluster.authorisation.policy import policy_of
 from keycluster.cluster.authorisation.request_context import Values, values_of_key
 from keycluster.cluster.crypto.blob import BlobKey, store_blob_header
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring
-from keycluster.cluster.crypto.token import TokenInvalid, open_backing_key
+from keycluster.cluster.crypto.key_pairs import PrivateKey, PublicKey
+from keycluster.cluster.crypto.token import TokenInvalid, TokenMeta, open_backing_key
+from keycluster.cluster.key_specs import KEY_SPECS, KeySpec
 from keycluster.cluster.policies import Policy
 from keycluster.cluster.schema.records import KeyRecord
 from keycluster.cluster.state_machine.sealed_rows import token_meta
@@ -29,6 +31,9 @@ class HotKey:
         "_current",
         "_keyring",
         "_policy",
+        "_private",
+        "_public",
+        "_secret",
         "_store_header",
         "_values",
         "arn",
@@ -47,6 +52,9 @@ class HotKey:
         self._current: BlobKey | None = None  # Set once every node has it.
         self._blob_keys: dict[bytes, BlobKey] = {}
         self._store_header = b""
+        self._secret = b""
+        self._private: PrivateKey | None = None
+        self._public: PublicKey | None = None
         self._policy: Policy | None = None
         self._values: Values | None = None
         self.number = next(_numbers)
@@ -67,6 +75,31 @@ class HotKey:
         return self._values
 
     @property
+    def spec(self) -> KeySpec:
+        return KEY_SPECS[self.record.spec]
+
+    @property
+    def public(self) -> PublicKey:
+        """Of a key pair. Nothing is opened for it."""
+        if self._public is None:
+            self._public = PublicKey(self.spec, self.record.public_key)
+        return self._public
+
+    @property
+    def private(self) -> PrivateKey:
+        if self._private is None:
+            self._private = PrivateKey(self.spec, self.secret)
+        return self._private
+
+    @property
+    def secret(self) -> bytes:
+        """The material of an HMAC key or a key pair, which is never rotated. Raises as `blob_key` does."""
+        if not self._secret:
+            backing = self.record.current
+            self._secret = self.open(backing.token, token_meta(self.record, backing.id))
+        return self._secret
+
+    @property
     def store_header(self) -> bytes:
         """What the blobs of a key in a custom key store begin with."""
         if not self._store_header:
@@ -83,7 +116,8 @@ class HotKey:
         if self._current is None:
             newest = self.record.current
             # Every node has a key's first one: callers learn the key's id only after CreateKey was applied everywhere.
-            if len(self.record.backing_keys) > 1 and newest.index > self._consensus.settled_index:
+            came_later = len(self.record.backing_keys) > 1 or self.record.imported is not None
+            if came_later and newest.index > self._consensus.settled_index:
                 raise NotSettledYet(newest.index)
             self._current = self._blob_keys.get(newest.id) or self._unwrap(newest.id, newest.token)
         return self._current
@@ -101,12 +135,16 @@ class HotKey:
 
     def _unwrap(self, backing_key_id: bytes, token: bytes) -> BlobKey:
         record = self.record
-        try:
-            backing = open_backing_key(self._keyring, token, token_meta(record, backing_key_id))
-        except (GenerationUnknown, TokenInvalid) as error:
-            raise_unavailable(error, f"backing key {backing_key_id.hex()} of key {record.key_id}")
+        backing = self.open(token, token_meta(record, backing_key_id))
         ready = self._blob_keys[backing_key_id] = BlobKey(record.key_id, backing_key_id, backing)
         return ready
+
+    def open(self, token: bytes, meta: TokenMeta) -> bytes:
+        """One of the tokens in the key's record. Raises as `blob_key` does."""
+        try:
+            return open_backing_key(self._keyring, token, meta)
+        except (GenerationUnknown, TokenInvalid) as error:
+            raise_unavailable(error, f"backing key {meta.backing_key_id.hex()} of key {meta.key_id}")
 
     def __repr__(self) -> str:
         return f"HotKey({self.arn})"

@@ -5,7 +5,7 @@ response of a handler that hasn't checked both, for each key that it uses: a for
 through. Writes get an invocation too, but `apply` makes their checks.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Any, Final
 
 import msgspec
@@ -42,6 +42,8 @@ class Invocation(msgspec.Struct, eq=False, gc=False):
     """For writes: all attempts at one change have the same."""
     request: Any = None
     """What is asked for. Conditions in policies may ask what it says."""
+    computed: dict[Hashable, Any] | None = None
+    """The results of slow work that earlier runs of the handler have asked for (`slow.py`)."""
 
     def authorise(self) -> None:
         """For a call on no key in particular. Raises AccessDeniedException unless the caller may make it."""
@@ -84,6 +86,8 @@ class Invocation(msgspec.Struct, eq=False, gc=False):
         record, state = key.record, key.record.state
         if record.custom_key_store_id:
             state = state_in_store(record, self.node.key_store(record.custom_key_store_id))
+        elif record.imported is not None:
+            state = record.state_at(self.node.now())
         check_key_state(self.operation, state, key.arn)
         self.clearances += 1
 
@@ -120,9 +124,17 @@ Handler = Callable[[Invocation, Any], Any]
 """Returns the response; for a write, the body of its command. Raises KmsError. Never waits."""
 
 
-def carry_out(operation: Operation, handler: Handler, caller: Caller, node: NodeContext, request: Any) -> Any:
+def carry_out(
+    operation: Operation,
+    handler: Handler,
+    caller: Caller,
+    node: NodeContext,
+    request: Any,
+    *,
+    computed: dict[Hashable, Any] | None = None,
+) -> Any:
     """The handler's response. Raises KmsError, or `NotCleared`."""
-    invocation = Invocation(operation, caller, node, request=request)
+    invocation = Invocation(operation, caller, node, request=request, computed=computed)
     response = handler(invocation, request)
     if invocation.clearances < operation.clearances:
         raise NotCleared(operation.name)

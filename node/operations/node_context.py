@@ -34,7 +34,7 @@ from keycluster.cluster.schema.records import (
     load_region,
 )
 from keycluster.cluster.store.state import StateView
-from keycluster.cluster.types import AccountId, KeyId, NodeId
+from keycluster.cluster.types import AccountId, ClusterTime, KeyId, NodeId
 from keycluster.cluster.wire.errors import (
     AccessDeniedException,
     KeyUnavailableException,
@@ -58,6 +58,7 @@ RESOLUTION_CHARS_MAX = 400  # Longer than any ARN of ours, so a longer text name
 _ENTRY_BYTES = 1_500
 _BYTES_PER_ROW_BYTE = 3
 _BACKING_KEY_BYTES = 1_200
+_BYTES_PER_PUBLIC_KEY_BYTE = 60  # Both halves of a key pair, once OpenSSL has used them.
 _BYTES_PER_POLICY_BYTE = 13  # Once it is compiled. So is the next.
 _WILDCARD_BYTES = 600
 
@@ -114,6 +115,13 @@ class NodeContext:
             raise KMSInternalException("", detail="the region is not founded yet")
         self.cache.keep(_REGION_ROW, record, _ENTRY_BYTES, account=_NO_ACCOUNT)
         return record
+
+    def now(self) -> ClusterTime:
+        """Raises KeyUnavailableException on a node that hasn't heard the region's time lately."""
+        now = self.consensus.cluster_time()
+        if now is None:
+            raise KeyUnavailableException("", detail="the region's time isn't known here")
+        return now
 
     def resolve(self, text: str, caller: Caller, *, action: str, request: Any = None) -> HotKey:
         """Returns the key that a key id, key ARN, alias name or alias ARN names, if `caller` may do `action` with it.
@@ -188,6 +196,7 @@ class NodeContext:
         record = decode_record(stored, KeyRecord)
         key = HotKey(record, key_arn(self.region_record, record.account, key_id), self.keyring, self.consensus)
         weight = _ENTRY_BYTES + _BYTES_PER_ROW_BYTE * len(stored) + _BACKING_KEY_BYTES * len(record.backing_keys)
+        weight += _BYTES_PER_PUBLIC_KEY_BYTE * len(record.public_key)
         if record.policy is not None:
             weight += weight_of_policy(record.policy)
         self.cache.keep(row, key, weight, account=record.account)

@@ -8,9 +8,12 @@ that is created or deleted between two pages may be shown or not, but no other e
 from collections.abc import Callable
 from typing import Final, TypeVar
 
+from msgspec.structs import replace
+
 from keycluster.cluster.authorisation.policy import POLICY_NAME, default_policy
 from keycluster.cluster.authorisation.resolve import alias_arn, key_arn
 from keycluster.cluster.invariant import InvariantBroken
+from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.schema import limits
 from keycluster.cluster.schema.key_stores import (
     AWS_CLOUDHSM,
@@ -36,11 +39,15 @@ from keycluster.cluster.schema.records import (
     load_key_use,
     load_members,
 )
-from keycluster.cluster.state_machine.describe import key_material_id, key_metadata, unix_seconds
+from keycluster.cluster.state_machine.describe import expiry_of, key_material_id, key_metadata, unix_seconds
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import hsm_clusters, nodes
 from keycluster.cluster.wire import operations as wire
-from keycluster.cluster.wire.errors import CustomKeyStoreNotFoundException, ValidationException
+from keycluster.cluster.wire.errors import (
+    CustomKeyStoreNotFoundException,
+    UnsupportedOperationException,
+    ValidationException,
+)
 from keycluster.node.audit.cloudtrail import uuid_text
 from keycluster.node.identity.pki import AuthorityName, to_pem
 from keycluster.node.operations.invocation import Invocation
@@ -56,7 +63,7 @@ def describe_key(call: Invocation, request: wire.DescribeKeyRequest) -> wire.Des
     """The only control-plane operation whose KeyId may be an alias."""
     key = call.resolve(request.key_id)
     call.check_state(key)
-    metadata = key_metadata(key.record, call.node.region_record, call.node.view)
+    metadata = key_metadata(key.record, call.node.region_record, call.node.view, call.node.consensus.cluster_time())
     return wire.DescribeKeyResponse(key_metadata=metadata)
 
 
@@ -183,6 +190,8 @@ def get_key_rotation_status(
 def list_key_rotations(call: Invocation, request: wire.ListKeyRotationsRequest) -> wire.ListKeyRotationsResponse:
     """Lists rotations, oldest first. The key's first material is left out unless the caller asks for all material."""
     key = call.record(request.key_id)
+    if request.include_key_material is not None and key.spec != SYMMETRIC_DEFAULT:
+        raise UnsupportedOperationException(f"IncludeKeyMaterial is not valid for a key with KeySpec {key.spec}")
     scope = request.include_key_material or "ROTATIONS_ONLY"
     listing = Listing(f"ListKeyRotations/{scope}", call.caller, key.key_id)
     after = _position(call, listing, request.marker)
@@ -195,7 +204,7 @@ def list_key_rotations(call: Invocation, request: wire.ListKeyRotationsRequest) 
     left = shown if after is None else shown[_index_after(shown, after) :]
     page = _page(call, listing, left, limit, position=lambda backing: backing.id.hex())
     return wire.ListKeyRotationsResponse(
-        rotations=tuple(_rotation_entry(key, backing) for backing in page.entries),
+        rotations=tuple(_rotation_entry(call, key, backing) for backing in page.entries),
         next_marker=page.next_marker,
         truncated=page.truncated,
     )
@@ -206,14 +215,24 @@ def _index_after(shown: list[BackingKey], position: str) -> int:
     return next((index + 1 for index, backing in enumerate(shown) if backing.id.hex() == position), len(shown))
 
 
-def _rotation_entry(key: KeyRecord, backing: BackingKey) -> wire.RotationsListEntry:
+def _rotation_entry(call: Invocation, key: KeyRecord, backing: BackingKey) -> wire.RotationsListEntry:
     rotated = backing.rotation is not RotationType.INITIAL
-    return wire.RotationsListEntry(
+    entry = wire.RotationsListEntry(
         key_id=key.key_id,
         key_material_id=key_material_id(key.key_id, backing.id),
         key_material_state="CURRENT" if backing is key.current else "NON_CURRENT",
         rotation_date=unix_seconds(backing.created) if rotated else None,
         rotation_type=_ROTATION_TYPES.get(backing.rotation),
+    )
+    if key.imported is None:
+        return entry
+    model, valid_to = expiry_of(key, call.node.view, call.node.consensus.cluster_time())
+    return replace(
+        entry,
+        key_material_description=key.imported.description,
+        import_state="PENDING_IMPORT" if model is None else "IMPORTED",
+        expiration_model=model,
+        valid_to=valid_to,
     )
 
 

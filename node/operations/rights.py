@@ -21,15 +21,18 @@ from keycluster.cluster.authorisation.request_context import (
     Values,
     context_of,
     encryption_context_of,
+    values_of_command,
     values_of_request,
 )
 from keycluster.cluster.crypto.blob import BlobMalformed, parse_blob
+from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Context, Reason, root
+from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.identities import IdentityKind, RoleRecord, UserRecord, kind_of, role_row, user_row
 from keycluster.cluster.schema.records import AccessKeyRecord, Table, load_access_key
-from keycluster.cluster.types import AccountId, ClusterTime, KeyId
-from keycluster.cluster.wire.errors import KeyUnavailableException, UnrecognizedClientException
+from keycluster.cluster.types import AccountId, KeyId
+from keycluster.cluster.wire.errors import UnrecognizedClientException
 from keycluster.cluster.wire.operations import ReEncryptRequest
 from keycluster.node.audit.record import RoleSession
 from keycluster.node.operations.cached_grants import CachedGrants
@@ -76,6 +79,7 @@ class Rights:
 
     def __init__(self, node: "NodeContext") -> None:
         self._node = node
+        self._now = node.now
         self._kept: dict[Permission, KeptVerdicts] = {}
         self._verdicts = 0
         """How many were kept since the last time that all were forgotten."""
@@ -125,6 +129,21 @@ class Rights:
             subject = self._subject(caller, self.identity(caller))
             authorise_on(subject, action, resource, self._context(caller, action, request, None))
 
+    def check_command(self, caller: Caller, action: str, key: HotKey | None, body: Body) -> None:
+        """Raises what `apply` would in this node's state, for a command that no grant can allow.
+
+        It only saves slow work for those who may not ask for it. `apply` decides.
+        """
+        subject = self._subject(caller, self.identity(caller) if caller.identity else None)
+        of_key = NO_VALUES if key is None else key.values
+        context = context_of(partial(self._sender, caller), of_request=values_of_command(body), of_key=of_key)
+        if key is None:
+            authorise_on(subject, action, "*", context)
+        else:
+            authorise_on_key(
+                subject, action, key.record, arn=key.arn, policy=key.policy, context=context, grant=lambda: ""
+            )
+
     def check_credential(self, access_key: AccessKeyRecord) -> None:
         """Raises UnrecognizedClientException if the user or role is gone that the access key acts for, and
         ExpiredTokenException after a session's end."""
@@ -155,13 +174,6 @@ class Rights:
         self._sessions[caller.access_key_id] = known = RoleSession(role, record.created, issuer)
         return known
 
-    def _now(self) -> ClusterTime:
-        """Raises KeyUnavailableException on a node that hasn't heard the region's time lately."""
-        now = self._node.consensus.cluster_time()
-        if now is None:
-            raise KeyUnavailableException("", detail="the region's time isn't known here")
-        return now
-
     def _subject(self, caller: Caller, identity: HotIdentity | None) -> Subject:
         if identity is None:
             return _root(caller.account, self._node.region_record.partition)
@@ -185,8 +197,9 @@ class Rights:
         name: str | None = request.destination_key_id
         if action == "kms:ReEncryptTo":
             name = request.source_key_id
-            with suppress(BlobMalformed):
-                return parse_blob(request.ciphertext_blob or b"").key_id
+            if request.source_encryption_algorithm in (None, SYMMETRIC_DEFAULT):
+                with suppress(BlobMalformed):
+                    return parse_blob(request.ciphertext_blob or b"").key_id
         return None if name is None else self._node.key_id_of(name, caller, action=action)
 
     def _sender(self, caller: Caller) -> Sender:

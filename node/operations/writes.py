@@ -8,12 +8,16 @@ deterministic.
 
 import uuid
 
+from msgspec.structs import replace
+
 from keycluster.cluster.authorisation.policy import POLICIES_SINCE, POLICY_NAME, check_policy
 from keycluster.cluster.authorisation.resolve import resolve
+from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, SYMMETRIC_DEFAULT, KeySpec
 from keycluster.cluster.policies import PolicyKind, read_policy
 from keycluster.cluster.schema import commands, limits
-from keycluster.cluster.schema.command_parts import NewBackingKey
+from keycluster.cluster.schema.command_parts import NO_BACKING_KEY, NewBackingKey
 from keycluster.cluster.schema.key_stores import AWS_CLOUDHSM
+from keycluster.cluster.schema.records import AWS_KMS, EXTERNAL
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import (
@@ -23,14 +27,15 @@ from keycluster.cluster.wire.errors import (
     UnsupportedOperationException,
     ValidationException,
 )
-from keycluster.node.backing_keys import AWS_KMS, ENCRYPT_DECRYPT, SYMMETRIC_DEFAULT, new_backing_key
+from keycluster.node.backing_keys import new_backing_key
 from keycluster.node.operations.ask_store import AskStore
 from keycluster.node.operations.invocation import Invocation
+from keycluster.node.operations.slow import new_key_pair
 from keycluster.node.operations.store_writes import create_key_in_store
 
 
 def create_key(call: Invocation, request: wire.CreateKeyRequest) -> commands.CreateKey | AskStore:
-    _check_kind(request)
+    spec, usage = _kind(request)
     limits.check_description(request.description or "")
     tags = _tags(request.tags or ())
     if request.policy is not None:
@@ -46,14 +51,35 @@ def create_key(call: Invocation, request: wire.CreateKeyRequest) -> commands.Cre
             bypasses_lockout_check=bypasses,
         )
     key_id = KeyId(str(uuid.UUID(bytes=call.node.entropy.random_bytes(16), version=4)))
-    return commands.CreateKey(
+    body = commands.CreateKey(
         key_id=key_id,
-        backing=_new_backing_key(call, call.caller.account, key_id),
+        backing=NO_BACKING_KEY,
         description=request.description or "",
         policy=request.policy,
         tags=tags,
         bypasses_lockout_check=bypasses,
+        key_spec=spec.name,
+        key_usage=usage,
+        is_imported=request.origin == EXTERNAL,
     )
+    return body if body.is_imported else _with_material(call, body, spec)
+
+
+def _with_material(call: Invocation, body: commands.CreateKey, spec: KeySpec) -> commands.CreateKey:
+    """No key pair is made for a command that will be refused. `apply` gives the refusal, or asks to try again."""
+    private_key = public_key = b""
+    if spec.is_pair:
+        commands.check_version(body, call.node.region_record.version)
+        try:
+            call.node.rights.check_command(call.caller, call.operation.action, None, body)
+        except KmsError:
+            return body
+        private, public_key = new_key_pair(call, spec)
+        private_key = private.der
+    backing = _new_backing_key(
+        call, call.caller.account, body.key_id, spec=spec.name, usage=body.key_usage, private_key=private_key
+    )
+    return replace(body, backing=backing, public_key=public_key)
 
 
 def _check_policy(call: Invocation, policy: str) -> None:
@@ -70,8 +96,8 @@ def _bypasses(call: Invocation, asked: bool | None) -> bool:
     return bool(asked) and call.node.region_record.version >= POLICIES_SINCE
 
 
-def _check_kind(request: wire.CreateKeyRequest) -> None:
-    """Raises unless a key of this kind can be made: first what AWS refuses, then what this region doesn't support."""
+def _kind(request: wire.CreateKeyRequest) -> tuple[KeySpec, str]:
+    """The key's spec and usage. Raises unless such a key can be made."""
     if request.key_spec is not None and request.customer_master_key_spec is not None:
         raise ValidationException("You cannot specify KeySpec and CustomerMasterKeySpec in the same request")
     spec = request.key_spec or request.customer_master_key_spec or SYMMETRIC_DEFAULT
@@ -80,13 +106,13 @@ def _check_kind(request: wire.CreateKeyRequest) -> None:
             "You must specify a KeyUsage value for all KMS keys except for symmetric encryption keys."
         )
     usage = request.key_usage or ENCRYPT_DECRYPT
-    if spec == SYMMETRIC_DEFAULT and usage != ENCRYPT_DECRYPT:
-        raise ValidationException(f"KeyUsage {usage} is not compatible with KeySpec {spec}")
+    known = limits.check_kind(spec, usage, is_imported=request.origin == EXTERNAL)
     _check_origin(request)
-    if spec != SYMMETRIC_DEFAULT:
-        raise UnsupportedOperationException(f"KeySpec {spec} is not supported")
+    if spec != SYMMETRIC_DEFAULT and request.custom_key_store_id is not None:
+        raise UnsupportedOperationException(f"KeySpec {spec} is not supported in a custom key store")
     if request.multi_region:
         raise UnsupportedOperationException("Multi-Region keys are not supported")
+    return known, usage
 
 
 def _check_origin(request: wire.CreateKeyRequest) -> None:
@@ -101,7 +127,7 @@ def _check_origin(request: wire.CreateKeyRequest) -> None:
             raise ValidationException(f"CustomKeyStoreId is not valid when the Origin is {origin}")
         if origin == AWS_CLOUDHSM:
             return
-    if origin != AWS_KMS:
+    if origin not in (AWS_KMS, EXTERNAL):
         raise UnsupportedOperationException(f"Origin {origin} is not supported")
 
 
@@ -195,7 +221,7 @@ def rotate_key_on_demand(call: Invocation, request: wire.RotateKeyOnDemandReques
         )
     except KmsError:
         return commands.RotateKeyOnDemand(request.key_id, None)
-    backing = _new_backing_key(call, key.account, key.key_id, spec=key.spec, usage=key.usage, origin=key.origin)
+    backing = _new_backing_key(call, key.account, key.key_id)  # `apply` rotates no other kind of key.
     return commands.RotateKeyOnDemand(request.key_id, backing)
 
 
@@ -206,7 +232,7 @@ def _new_backing_key(
     *,
     spec: str = SYMMETRIC_DEFAULT,
     usage: str = ENCRYPT_DECRYPT,
-    origin: str = AWS_KMS,
+    private_key: bytes = b"",
 ) -> NewBackingKey:
     node = call.node
     return new_backing_key(
@@ -217,7 +243,7 @@ def _new_backing_key(
         key_id=key_id,
         spec=spec,
         usage=usage,
-        origin=origin,
+        private_key=private_key,
     )
 
 

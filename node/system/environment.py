@@ -22,7 +22,6 @@ from typing import TypeVar, cast
 import outcome
 import trio
 from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.asymmetric.mlkem import MLKEM768PrivateKey, MLKEM768PublicKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from cryptography.hazmat.primitives.hpke import (
@@ -33,8 +32,8 @@ from cryptography.hazmat.primitives.hpke import (
     MLKEM768X25519PublicKey,
     Suite,
 )
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from keycluster.cluster.crypto import key_pairs
 from keycluster.cluster.environment import (
     Bucket,
     Environment,
@@ -81,10 +80,6 @@ HYBRID_SUITE = Suite(KEM.MLKEM768_X25519, KDF.HKDF_SHA256, AEAD.AES_256_GCM)
 is the ML-KEM seed (64 bytes) ‖ the X25519 key (32), a public one the ML-KEM key (1,184) ‖ the X25519 key (32)."""
 X25519_KEY_BYTES = 32
 
-RSA_BITS = 3072
-"""128 bits of security (NIST SP 800-57, part 1): signatures must hold for as long as records are kept."""
-RSA_EXPONENT = 65537
-
 
 class RealClock:
     """CLOCK_BOOTTIME, which goes on while the machine sleeps (CLOCK_MONOTONIC doesn't), and the wall clock."""
@@ -117,9 +112,10 @@ class RealEntropy:
             public = lattice.public_key().public_bytes_raw() + public
         return WrapKeyPair(private=private, public=public)
 
-    def new_signing_key(self) -> bytes:
-        key = rsa.generate_private_key(RSA_EXPONENT, RSA_BITS)
-        return key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
+    new_private_key = staticmethod(key_pairs.new_private_key)
+    sign = staticmethod(key_pairs.sign)
+    encrypt = staticmethod(key_pairs.encrypt)
+    encapsulate = staticmethod(key_pairs.encapsulate)
 
     def wrap(self, plaintext: bytes, *, to: bytes, info: bytes) -> bytes:
         lattice, curve = to[:-X25519_KEY_BYTES], to[-X25519_KEY_BYTES:]
@@ -370,21 +366,34 @@ class RealDisk:
 
 
 class RealHelpers:
-    """A process of its own for each question. It gets no secret, and of this process's environment only
-    `HELPER_VARIABLES`. What is answered sooner than a process starts, a thread answers."""
+    """A process of its own for each question. Of this process's environment it gets only `HELPER_VARIABLES`. What is
+    answered sooner than a process starts, a thread answers."""
+
+    @property
+    def cores(self) -> int:
+        return len(os.sched_getaffinity(0))
+
+    async def compute(self, work: Callable[[], T]) -> T:
+        return await trio.to_thread.run_sync(work)
 
     async def run(self, module: str, question: bytes) -> bytes:
         if len(question) <= SMALL_QUESTION_BYTES:
             return await trio.to_thread.run_sync(_answer, module, question, abandon_on_cancel=True)
-        done = await trio.run_process(
-            [sys.executable, "-m", module],
-            stdin=question,
-            capture_stdout=True,
-            capture_stderr=True,
-            check=False,
-            deliver_cancel=_kill,
-            env={name: os.environ[name] for name in HELPER_VARIABLES if name in os.environ},
-        )
+        return await self.run_apart(module, question)
+
+    async def run_apart(self, module: str, question: bytes) -> bytes:
+        try:
+            done = await trio.run_process(
+                [sys.executable, "-P", "-m", module],  # No module is taken from the working folder.
+                stdin=question,
+                capture_stdout=True,
+                capture_stderr=True,
+                check=False,
+                deliver_cancel=_kill,
+                env={name: os.environ[name] for name in HELPER_VARIABLES if name in os.environ},
+            )
+        except OSError as error:
+            raise HelperFailed(f"{module} could not be started: {error.strerror}") from None
         if done.returncode != 0:
             last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
             raise HelperFailed(f"{module} ended with status {done.returncode}: {last[:500]}")

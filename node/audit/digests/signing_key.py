@@ -20,12 +20,16 @@ from cryptography.hazmat.primitives.serialization import (
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring, Purpose
 from keycluster.cluster.crypto.token import NONCE_BYTES, TokenInvalid, open_secret, seal_secret
 from keycluster.cluster.environment import Entropy
+from keycluster.cluster.key_specs import KEY_SPECS
 from keycluster.cluster.schema.commands import CreateDigestKey
 from keycluster.cluster.schema.records import DigestKeyRecord
 from keycluster.cluster.wire.errors import KMSInternalException
 
 PUBLIC_KEYS: Final = "keycluster/digest-keys"
 """The folder of public keys beside `AWSLogs`, for readers who can't ask the region."""
+
+SPEC: Final = KEY_SPECS["RSA_3072"]
+"""128 bits of security (NIST SP 800-57, part 1): signatures must hold for as long as records are kept."""
 
 
 class DigestKey:
@@ -67,7 +71,7 @@ def public_key_name(region: str, fingerprint: str) -> str:
 
 def new_digest_key(keyring: Keyring, generation: int, entropy: Entropy) -> CreateDigestKey:
     """Makes a key pair. Blocking."""
-    private_key = entropy.new_signing_key()
+    private_key = entropy.new_private_key(SPEC)
     public_key = DigestKey(private_key).public_key
     sealed = seal_secret(
         keyring,

@@ -3,6 +3,9 @@
 `cryptography` draws the ephemeral key of an HPKE wrap by itself, so the real one can't be repeated. The stand-in has
 the same sizes and properties: a wrap opens with the recipient's private key and the same `info` only, any changed byte
 is noticed, and two wraps of the same content differ. It isn't cryptography: the public key alone opens it.
+
+Key pairs are real. ECDSA draws its nonces by RFC 6979. The library takes no random bytes from outside for PSS, OAEP,
+ML-DSA's signatures and ML-KEM's encapsulation, so a run that asks for one of these fails: it couldn't be repeated.
 """
 
 import hashlib
@@ -10,11 +13,14 @@ import random
 from functools import cache
 
 from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from keycluster.cluster.crypto import key_pairs
+from keycluster.cluster.crypto.key_pairs import CURVES, RSA_EXPONENT, SEEDED, PrivateKey, PublicKey, pkcs8
 from keycluster.cluster.environment import WrapError, WrapKeyPair
+from keycluster.cluster.key_specs import Family, KeySpec
+from keycluster.simulations.region.environment.guards import EnvironmentBypassed
 
 KEY_BYTES = 32  # The size of an X25519 private, public and encapsulated key.
 HYBRID_PRIVATE_BYTES, HYBRID_PUBLIC_BYTES, HYBRID_ENCAPSULATED_BYTES = 96, 1216, 1120
@@ -30,8 +36,8 @@ PRIMES = (
     "ae8ac0ca964a4865035d72c7389c098376656838fec0e1ca44fcf9ef80e95fdf7b5d6af03a087d2b652e8890e4fcec56"
     "0dd81e83a9320bc9e398391027da6ffd4e6ff1998311c72bac42bb50920a373f0351fbb94cd4d98a16ace49818484c6b",
 )
-"""Of the one RSA key that all simulated regions sign with. `cryptography` draws real ones by itself."""
-RSA_EXPONENT = 65537
+"""Of the one RSA key that all simulated regions have. `cryptography` draws real ones by itself."""
+RSA_BITS = 3072
 _NONCE = bytes(12)  # May be constant, since each wrap has a key of its own.
 
 
@@ -57,8 +63,33 @@ class SimEntropy:
         private = self.random_bytes(HYBRID_PRIVATE_BYTES if hybrid else KEY_BYTES)
         return WrapKeyPair(private=private, public=_public(private))
 
-    def new_signing_key(self) -> bytes:
-        return _signing_key()
+    def new_private_key(self, spec: KeySpec) -> bytes:
+        match spec.family:
+            case Family.RSA if spec.size == RSA_BITS:
+                return _rsa_key()
+            case Family.ECC:
+                curve = CURVES[spec.name]
+                return pkcs8(ec.derive_private_key(self._random.randrange(1, curve.group_order), curve))
+            case Family.EDWARDS:
+                return pkcs8(SEEDED[spec.name].from_private_bytes(self.random_bytes(32)))
+            case Family.ML_DSA | Family.ML_KEM:
+                seed = self.random_bytes(32 if spec.family is Family.ML_DSA else 64)
+                return pkcs8(SEEDED[spec.name].from_seed_bytes(seed))
+        raise _unrepeatable(spec.name)
+
+    def sign(self, key: PrivateKey, algorithm: str, message: bytes, message_type: str) -> bytes:
+        if key.spec.family is Family.ECC:
+            (ecdsa,) = key_pairs.signature_parameters(key.spec, algorithm, message_type)
+            return bytes(key.loaded.sign(message, ec.ECDSA(ecdsa.algorithm, deterministic_signing=True)))
+        if key.spec.family is Family.EDWARDS or algorithm.startswith("RSASSA_PKCS1_"):
+            return key_pairs.sign(key, algorithm, message, message_type)
+        raise _unrepeatable(algorithm)
+
+    def encrypt(self, key: PublicKey, algorithm: str, plaintext: bytes) -> bytes:
+        raise _unrepeatable(algorithm)
+
+    def encapsulate(self, key: PublicKey) -> tuple[bytes, bytes]:
+        raise _unrepeatable(key.spec.name)
 
     def wrap(self, plaintext: bytes, *, to: bytes, info: bytes) -> bytes:
         if len(to) not in ENCAPSULATED_BYTES:
@@ -79,8 +110,12 @@ class SimEntropy:
             raise WrapError("the wrapped key does not open") from None
 
 
+def _unrepeatable(what: str) -> EnvironmentBypassed:
+    return EnvironmentBypassed(f"{what} draws random bytes that follow from no seed")
+
+
 @cache
-def _signing_key() -> bytes:
+def _rsa_key() -> bytes:
     p, q = (int(prime, 16) for prime in PRIMES)
     d = rsa.rsa_recover_private_exponent(RSA_EXPONENT, p, q)
     numbers = rsa.RSAPrivateNumbers(
@@ -92,9 +127,7 @@ def _signing_key() -> bytes:
         rsa.rsa_crt_iqmp(p, q),
         rsa.RSAPublicNumbers(RSA_EXPONENT, p * q),
     )
-    return numbers.private_key(unsafe_skip_rsa_key_validation=True).private_bytes(
-        Encoding.DER, PrivateFormat.PKCS8, NoEncryption()
-    )
+    return pkcs8(numbers.private_key(unsafe_skip_rsa_key_validation=True))
 
 
 def _public(private: bytes) -> bytes:

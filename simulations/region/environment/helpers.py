@@ -3,11 +3,14 @@
 from collections.abc import Callable
 from hashlib import sha256
 from importlib import import_module
-from typing import Final
+from typing import Final, TypeVar
 
 import trio
 
+T = TypeVar("T")
+
 HELPER_S: Final = 0.2
+THREAD_S: Final = 0.02
 
 STAND_INS: Final[dict[str, Callable[[bytes], bytes]]] = {
     "keycluster.node.hsm.passwords": lambda question: sha256(question).digest()
@@ -17,6 +20,15 @@ STAND_INS: Final[dict[str, Callable[[bytes], bytes]]] = {
 
 class SimHelpers:
     """The `Helpers` interface."""
+
+    cores = 2
+
+    async def compute(self, work: Callable[[], T]) -> T:
+        await trio.sleep(THREAD_S)
+        return work()
+
+    async def run_apart(self, module: str, question: bytes) -> bytes:
+        return await self.run(module, question)
 
     async def run(self, module: str, question: bytes) -> bytes:
         await trio.sleep(HELPER_S)

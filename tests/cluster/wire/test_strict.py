@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.wire import operations
 from keycluster.cluster.wire.errors import KmsError, SerializationException, ValidationException
 from keycluster.cluster.wire.operations import (
@@ -20,7 +19,7 @@ from keycluster.cluster.wire.operations import (
     EncryptRequest,
     EncryptResponse,
     GenerateRandomRequest,
-    KeyMetadata,
+    ImportKeyMaterialRequest,
     ListKeysRequest,
     TagResourceRequest,
 )
@@ -143,13 +142,11 @@ def test_duplicate_in_disguise_is_found(content: bytes) -> None:
         ENCRYPT.from_json(content)
 
 
-def test_request_types_have_no_floats() -> None:
-    """A float can be written shorter in msgpack than msgspec writes it: then a duplicate could hide."""
-    for kind in REQUESTS:
-        StrictDecoder(kind)
-    for kind in (KeyMetadata, msgspec.defstruct("Nested", [("inner", tuple[KeyMetadata, ...] | None)])):
-        with pytest.raises(InvariantBroken):
-            StrictDecoder(kind)
+def test_no_duplicate_hides_behind_a_float_that_is_written_short() -> None:
+    """The second KeyId takes the eight bytes that the date saves."""
+    pairs = [("KeyId", "a"), ("KeyId", "b"), ("ImportToken", b"t"), ("EncryptedKeyMaterial", b"m"), ("ValidTo", 1)]
+    with pytest.raises(SerializationException, match="twice"):
+        StrictDecoder(ImportKeyMaterialRequest).from_msgpack(msgpack.Packer().pack_map_pairs(pairs))
 
 
 @given(content=st.binary(max_size=80))

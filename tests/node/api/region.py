@@ -52,7 +52,7 @@ from keycluster.node.audit.gate import Gate
 from keycluster.node.audit.record import AuditRecord
 from keycluster.node.audit.trail import Trail
 from keycluster.node.key_stores.sessions import KeyStoreSessions
-from keycluster.node.system.environment import real_environment
+from keycluster.node.system.environment import RealHelpers, real_environment
 from keycluster.node.system.suspension import WatchedClock
 from tests.context_on_memory import NOW, REGION, ContextOnMemory, MemoryState, StillConsensus
 
@@ -146,7 +146,9 @@ class Region(ContextOnMemory):
             entropy=self.entropy,
         )
         """Whoever needs HSMs runs it."""
-        self.dispatch = Dispatch(self.context, clock=self.watched, sessions=self.key_stores, operators=operators)
+        self.dispatch = Dispatch(
+            self.context, clock=self.watched, helpers=RealHelpers(), sessions=self.key_stores, operators=operators
+        )
         self.spool = KeptAtOnce()
         trail = Trail(self.spool, cluster_time=self.applied.cluster_time, uses=self.context.uses)  # type: ignore[arg-type]
         self.gate = Gate(trail, store_refusal=self.context.store_refusal)

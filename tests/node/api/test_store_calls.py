@@ -19,6 +19,7 @@ from keycluster.node.api.route import Terms, Waiting
 from keycluster.node.audit.answer import Answer
 from keycluster.node.key_stores.refusals import UNREACHABLE_TEXT
 from keycluster.node.key_stores.sessions import KeyStoreSessions, NobodyReady, NotAnswered
+from keycluster.node.system.environment import RealHelpers
 from tests.context_on_memory import ACCOUNT, NOW
 from tests.node.api.region import ACCESS_KEY, Region
 
@@ -65,7 +66,7 @@ class StoreRegion(Region):
     def __init__(self) -> None:
         super().__init__()
         self.hsms = Hsms()
-        self.dispatch = Dispatch(self.context, clock=self.watched, sessions=self.hsms)
+        self.dispatch = Dispatch(self.context, clock=self.watched, helpers=RealHelpers(), sessions=self.hsms)
         store = KeyStoreRecord(STORE, ACCOUNT, "store", "cluster", NOW, b"", state=ConnectionState.CONNECTED)
         self.put(Table.KEY_STORES, key_store_row(STORE), store)
         backing = BackingKey(b"n" * 16, b"", NOW, RotationType.INITIAL, LogIndex(1))

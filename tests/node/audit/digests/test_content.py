@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 from keycluster.cluster.schema.records import AuditFileRecord, DigestRecord
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, LogIndex
 from keycluster.node.audit.digests.content import Digest, make_digest, pack_stored
-from keycluster.node.audit.digests.signing_key import DigestKey
+from keycluster.node.audit.digests.signing_key import SPEC, DigestKey
 from keycluster.simulations.region.environment.entropy import SimEntropy
 
 ACCOUNT = AccountId("111122223333")
 END = ClusterTime(1_797_739_200 * SECOND)
-KEY = DigestKey(SimEntropy("any").new_signing_key())
+KEY = DigestKey(SimEntropy("any").new_private_key(SPEC))
 
 
 def made(*, previous: DigestRecord | None = None) -> Digest:

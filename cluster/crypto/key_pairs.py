@@ -1,0 +1,201 @@
+"""Key pairs and their algorithms by AWS's names, computed by `cryptography`.
+
+Private keys are PKCS #8 and public ones SubjectPublicKeyInfo, both DER. ML-DSA's and ML-KEM's private keys are their
+seeds. Callers have checked that algorithm and message type fit the key (`cluster/key_specs.py`).
+
+The library draws random numbers by itself in `new_private_key`, `sign`, `encrypt` and `encapsulate`. A node calls these
+through its `Entropy`. The library lets other threads run while it computes.
+"""
+
+from typing import Any, Final
+
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, mldsa, mlkem, padding, rsa
+from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    PublicFormat,
+    load_der_private_key,
+    load_der_public_key,
+)
+
+from keycluster.cluster.key_specs import DIGEST, EXTERNAL_MU, RAW, Family, KeySpec
+
+RSA_EXPONENT: Final = 65_537
+MU_BYTES: Final = 64
+CURVES: Final[dict[str, ec.EllipticCurve]] = {
+    "ECC_NIST_P256": ec.SECP256R1(),
+    "ECC_NIST_P384": ec.SECP384R1(),
+    "ECC_NIST_P521": ec.SECP521R1(),
+    "ECC_SECG_P256K1": ec.SECP256K1(),
+}
+SEEDED: Final[dict[str, Any]] = {
+    "ECC_NIST_EDWARDS25519": ed25519.Ed25519PrivateKey,
+    "ML_DSA_44": mldsa.MLDSA44PrivateKey,
+    "ML_DSA_65": mldsa.MLDSA65PrivateKey,
+    "ML_DSA_87": mldsa.MLDSA87PrivateKey,
+    "ML_KEM_768": mlkem.MLKEM768PrivateKey,
+    "ML_KEM_1024": mlkem.MLKEM1024PrivateKey,
+}
+"""The library's classes of keys that are no more than random bytes."""
+
+_HASHES: Final[dict[str, hashes.HashAlgorithm]] = {
+    "1": hashes.SHA1(),  # noqa: S303  # For OAEP alone, which doesn't rest on resistance to collisions.
+    "224": hashes.SHA224(),
+    "256": hashes.SHA256(),
+    "384": hashes.SHA384(),
+    "512": hashes.SHA512(),
+}
+_EC_PUBLIC_KEY: Final = bytes.fromhex("06072a8648ce3d0201")  # The object identifier id-ecPublicKey.
+_EC_HEAD_BYTES: Final = 14  # With a named curve it stands within so many, which leaves no room for another before it.
+
+
+class PublicKey:
+    """The public half of one of the region's own keys. It is parsed at its first use, in whichever thread."""
+
+    __slots__ = ("_loaded", "der", "spec")
+
+    def __init__(self, spec: KeySpec, der: bytes) -> None:
+        self.spec = spec
+        self.der = der
+        self._loaded: Any = None
+
+    @property
+    def loaded(self) -> Any:
+        """The library's object. Its class follows from the spec."""
+        if self._loaded is None:
+            self._loaded = load_der_public_key(self.der)
+        return self._loaded
+
+
+class PrivateKey:
+    """The same for a private key that was made here, or checked when it was imported."""
+
+    __slots__ = ("_loaded", "der", "spec")
+
+    def __init__(self, spec: KeySpec, der: bytes) -> None:
+        self.spec = spec
+        self.der = der
+        self._loaded: Any = None
+
+    @property
+    def loaded(self) -> Any:
+        if self._loaded is None:
+            # To test an RSA key's primes again would stop all threads for up to half a second.
+            self._loaded = load_der_private_key(self.der, None, unsafe_skip_rsa_key_validation=True)
+        return self._loaded
+
+    def public_der(self) -> bytes:
+        return bytes(self.loaded.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
+
+
+def pkcs8(loaded: Any) -> bytes:
+    """One of the library's private keys, as it is sealed."""
+    return bytes(loaded.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption()))
+
+
+def new_private_key(spec: KeySpec) -> bytes:
+    if spec.family is Family.RSA:
+        return pkcs8(rsa.generate_private_key(RSA_EXPONENT, spec.size))
+    if spec.family is Family.ECC:
+        return pkcs8(ec.generate_private_key(CURVES[spec.name]))
+    return pkcs8(SEEDED[spec.name].generate())
+
+
+def hash_of(algorithm: str) -> hashes.HashAlgorithm:
+    """For the algorithms whose names end with `_SHA_` and a number."""
+    return _HASHES[algorithm.rpartition("_SHA_")[2]]
+
+
+def message_types(spec: KeySpec, algorithm: str) -> dict[str, int | None]:
+    """The message types that a signing algorithm takes, each with the length that a message must have, if any."""
+    if spec.family is Family.EDWARDS:
+        return {RAW: None}
+    if spec.family is Family.ML_DSA:
+        return {RAW: None, EXTERNAL_MU: MU_BYTES}
+    return {RAW: None, DIGEST: hash_of(algorithm).digest_size}
+
+
+def sign(key: PrivateKey, algorithm: str, message: bytes, message_type: str) -> bytes:
+    if message_type == EXTERNAL_MU:
+        return bytes(key.loaded.sign_mu(message))
+    return bytes(key.loaded.sign(message, *signature_parameters(key.spec, algorithm, message_type)))
+
+
+def verifies(key: PublicKey, algorithm: str, message: bytes, message_type: str, signature: bytes) -> bool:
+    # OpenSSL takes a PSS signature without its leading zeros. RFC 8017, 8.1.2 doesn't.
+    if key.spec.family is Family.RSA and len(signature) != key.spec.size // 8:
+        return False
+    try:
+        if message_type == EXTERNAL_MU:
+            key.loaded.verify_mu(signature, message)
+        else:
+            key.loaded.verify(signature, message, *signature_parameters(key.spec, algorithm, message_type))
+    except InvalidSignature:
+        return False
+    return True
+
+
+def signature_parameters(spec: KeySpec, algorithm: str, message_type: str) -> tuple[Any, ...]:
+    """What the library wants to know behind the message. As at AWS, a PSS salt is as long as the hash."""
+    if spec.family not in (Family.RSA, Family.ECC):
+        return ()
+    digest = hash_of(algorithm)
+    hashing = Prehashed(digest) if message_type == DIGEST else digest
+    if spec.family is Family.ECC:
+        return (ec.ECDSA(hashing),)
+    is_pss = algorithm.startswith("RSASSA_PSS_")
+    return padding.PSS(padding.MGF1(digest), digest.digest_size) if is_pss else padding.PKCS1v15(), hashing
+
+
+def plaintext_bytes_max(spec: KeySpec, algorithm: str) -> int:
+    """Of RSAES-OAEP (RFC 8017, 7.1.1)."""
+    return spec.size // 8 - 2 * hash_of(algorithm).digest_size - 2
+
+
+def encrypt(key: PublicKey, algorithm: str, plaintext: bytes) -> bytes:
+    return bytes(key.loaded.encrypt(plaintext, _oaep(algorithm)))
+
+
+def decrypt(key: PrivateKey, algorithm: str, ciphertext: bytes) -> bytes | None:
+    """None for every fault alike. OpenSSL checks the padding in constant time."""
+    try:
+        return bytes(key.loaded.decrypt(ciphertext, _oaep(algorithm)))
+    except ValueError:
+        return None
+
+
+def _oaep(algorithm: str) -> padding.OAEP:
+    digest = hash_of(algorithm)
+    return padding.OAEP(padding.MGF1(digest), digest, None)
+
+
+def agree(key: PrivateKey, peers_key: bytes) -> bytes | None:
+    """ECDH's shared secret. None unless `peers_key`, which anybody may have made, is a point on the key's curve."""
+    # The library must not even parse other kinds: it tests the primes of some, and no other thread runs meanwhile.
+    if _EC_PUBLIC_KEY not in peers_key[:_EC_HEAD_BYTES]:
+        return None
+    try:
+        peer = load_der_public_key(peers_key)
+        if isinstance(peer, ec.EllipticCurvePublicKey) and peer.curve.name == CURVES[key.spec.name].name:
+            return bytes(key.loaded.exchange(ec.ECDH(), peer))
+    except (ValueError, UnsupportedAlgorithm):
+        pass
+    return None
+
+
+def encapsulate(key: PublicKey) -> tuple[bytes, bytes]:
+    """A new shared secret, and its ciphertext."""
+    secret, ciphertext = key.loaded.encapsulate()
+    return secret, ciphertext
+
+
+def decapsulate(key: PrivateKey, ciphertext: bytes) -> bytes | None:
+    """None for a wrong length. Any other ciphertext gives a secret: FIPS 203 calls that implicit rejection."""
+    try:
+        return bytes(key.loaded.decapsulate(ciphertext))
+    except ValueError:
+        return None

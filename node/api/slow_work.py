@@ -1,0 +1,63 @@
+"""Shares out the threads for what handlers can't compute on the event loop (`node/operations/slow.py`).
+
+There are as many threads for each cost as the machine has cores. An account gets all but one, so another account's work
+begins at once, and a core is left for the loop. Several busy accounts take turns.
+"""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Any, Final
+
+import trio
+
+from keycluster.cluster.environment import Helpers
+from keycluster.cluster.wire.errors import ThrottlingException
+from keycluster.node.operations.slow import Cost, NotComputedYet
+from keycluster.node.quota import THROTTLED_TEXT
+
+THREADS_MIN: Final = 2
+THREADS_MAX: Final = 16
+LINE_MAX: Final = {Cost.MILLISECONDS: 512, Cost.SECONDS: 8}
+"""How much work an account may have for each of its threads. With RSA-4096 that is about five seconds: what waited
+longer would be done when its caller has given up."""
+
+
+@dataclass(slots=True)
+class _Line:
+    """One account's work of one cost."""
+
+    threads: trio.Semaphore
+    length: int = 0
+
+
+class SlowWork:
+    """One node's."""
+
+    def __init__(self, helpers: Helpers) -> None:
+        threads = min(max(helpers.cores, THREADS_MIN), THREADS_MAX)
+        self._helpers = helpers
+        self._share = threads - 1
+        self._threads = {cost: trio.Semaphore(threads) for cost in Cost}
+        self._lines: dict[tuple[str, Cost], _Line] = {}
+
+    async def run(self, account: str, needed: NotComputedYet) -> Any:
+        """The work's result. Raises ThrottlingException if the account's line is full."""
+        async with self._turn(account, needed.cost), self._threads[needed.cost]:
+            return await needed.work(self._helpers)
+
+    @asynccontextmanager
+    async def _turn(self, account: str, cost: Cost) -> AsyncIterator[None]:
+        line = self._lines.get((account, cost))
+        if line is None:
+            line = self._lines[account, cost] = _Line(trio.Semaphore(self._share))
+        if line.length >= LINE_MAX[cost] * self._share:
+            raise ThrottlingException(THROTTLED_TEXT)
+        line.length += 1
+        try:
+            async with line.threads:
+                yield
+        finally:
+            line.length -= 1
+            if not line.length:
+                del self._lines[account, cost]

@@ -1,0 +1,30 @@
+"""Key material as its owner makes and wraps it for an import."""
+
+import os
+from functools import cache
+
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import padding
+from cryptography.hazmat.primitives.keywrap import aes_key_wrap_with_padding
+from cryptography.hazmat.primitives.serialization import load_der_public_key
+
+from keycluster.cluster.crypto.key_pairs import new_private_key
+from keycluster.cluster.key_specs import KEY_SPECS
+
+RSA_AES = "RSA_AES_KEY_WRAP_SHA_256"
+
+
+@cache
+def material_of(spec: str, number: int = 0) -> bytes:
+    """The same for the same arguments within a process, because RSA keys take long to make."""
+    known = KEY_SPECS[spec]
+    return new_private_key(known) if known.is_pair else os.urandom(known.size // 8)
+
+
+def wrap(material: bytes, public_key: bytes, algorithm: str = RSA_AES) -> bytes:
+    digest = hashes.SHA1() if algorithm.endswith("SHA_1") else hashes.SHA256()
+    oaep, key = padding.OAEP(padding.MGF1(digest), digest, None), load_der_public_key(public_key)
+    if algorithm.startswith("RSAES_"):
+        return key.encrypt(material, oaep)
+    aes_key = os.urandom(32)
+    return key.encrypt(aes_key, oaep) + aes_key_wrap_with_padding(aes_key, material)
