@@ -17,6 +17,7 @@ from keycluster.simulations.checkers.key_model import (
     KEY_DISABLED,
     NOT_FOUND,
     PENDING,
+    PENDING_IMPORT,
 )
 from keycluster.simulations.checkers.references import alias_named, key_named, name_of
 from keycluster.simulations.checkers.validity import (
@@ -106,7 +107,8 @@ def _judge_refusal(call: Call, view: View, state: str) -> Complaint:
     if state == PENDING and not view.store_of_key.keys().isdisjoint(keys):
         return None  # Or its store wasn't connected, or no HSM could be reached.
     held = {key: view.may_hold(Attribute.STATE, key, call) for key in keys if key != NO_KEY}
-    if not held or any(state in states for states in held.values()):
+    fitting = {state, PENDING_IMPORT} if state == PENDING else {state}
+    if not held or any(fitting.intersection(states) for states in held.values()):
         return None
     return f"no key of it may have been {state or 'absent'} then: {_shown(held)}"
 
@@ -153,6 +155,7 @@ JUDGES: Final[dict[str, tuple[Judge, ...]]] = {
     "GenerateDataKeyWithoutPlaintext": _ENCRYPTS,
     "Decrypt": _DECRYPTS,
     "ReEncrypt": (*_DECRYPTS, _judge_material),
+    **dict.fromkeys(("Sign", "Verify", "GenerateMac", "VerifyMac"), _USES),
 }
 """What the answers of each operation of the data plane claim."""
 

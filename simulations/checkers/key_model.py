@@ -17,6 +17,7 @@ ABSENT_STATE: Final = ""
 ENABLED: Final = "Enabled"
 DISABLED: Final = "Disabled"
 PENDING: Final = "PendingDeletion"
+PENDING_IMPORT: Final = "PendingImport"
 UNAVAILABLE: Final = "Unavailable"
 """What a key in a custom key store shows while that isn't connected, unless it is pending deletion."""
 
@@ -70,7 +71,8 @@ class Key(NamedTuple):
 
 ABSENT: Final = Key()
 
-_ALWAYS: Final = frozenset({ENABLED, DISABLED, PENDING})
+_ALWAYS: Final = frozenset({ENABLED, DISABLED, PENDING, PENDING_IMPORT})
+_IMPORTING: Final = frozenset({ENABLED, DISABLED, PENDING_IMPORT})
 _UNLESS_PENDING: Final = frozenset({ENABLED, DISABLED})
 _ENABLED_ONLY: Final = frozenset({ENABLED})
 _PENDING_ONLY: Final = frozenset({PENDING})
@@ -78,6 +80,7 @@ _PENDING_ONLY: Final = frozenset({PENDING})
 ALLOWED_IN: Final[dict[str, frozenset[str]]] = {
     "CancelKeyDeletion": _PENDING_ONLY,
     "CreateAlias": _UNLESS_PENDING,
+    "DeleteImportedKeyMaterial": _IMPORTING,
     "DescribeKey": _ALWAYS,
     "DisableKey": _UNLESS_PENDING,
     "DisableKeyRotation": _ENABLED_ONLY,
@@ -85,6 +88,8 @@ ALLOWED_IN: Final[dict[str, frozenset[str]]] = {
     "EnableKeyRotation": _ENABLED_ONLY,
     "GetKeyPolicy": _ALWAYS,
     "GetKeyRotationStatus": _ALWAYS,
+    "GetParametersForImport": _IMPORTING,
+    "ImportKeyMaterial": _IMPORTING,
     "ListAliases": _ALWAYS,
     "ListKeyPolicies": _ALWAYS,
     "ListKeyRotations": _ALWAYS,
@@ -97,7 +102,8 @@ ALLOWED_IN: Final[dict[str, frozenset[str]]] = {
     "UpdateAlias": _UNLESS_PENDING,
     "UpdateKeyDescription": _UNLESS_PENDING,
 }
-"""Origin AWS_KMS. What isn't allowed in a disabled key is DisabledException, all else KMSInvalidStateException."""
+"""What isn't allowed in a disabled key is DisabledException, all else KMSInvalidStateException. Of keys with imported
+material the model knows only what workloads do: import, delete the material, and describe."""
 
 
 class _Refused(Exception):
@@ -144,10 +150,13 @@ def _rotate(key: Key, call: Call) -> Key:
 _CHANGES: Final[dict[str, Callable[[Key, Call], Key]]] = {
     "CancelKeyDeletion": _cancel_deletion,
     "CreateAlias": lambda key, call: key,
+    "DeleteImportedKeyMaterial": lambda key, call: key._replace(state=PENDING_IMPORT),
     "DisableKey": lambda key, call: key._replace(state=DISABLED),
     "DisableKeyRotation": lambda key, call: key._replace(rotation_days=None),
     "EnableKey": lambda key, call: key._replace(state=ENABLED),
     "EnableKeyRotation": _enable_rotation,
+    "GetParametersForImport": lambda key, call: key,
+    "ImportKeyMaterial": lambda key, call: key._replace(state=ENABLED),
     "PutKeyPolicy": lambda key, call: key._replace(policy=call.arguments["Policy"]),
     "RotateKeyOnDemand": _rotate,
     "ScheduleKeyDeletion": _schedule_deletion,
@@ -293,7 +302,7 @@ def _created(state: Key, call: Call) -> Key | None:
         raise _Refused(ALREADY_EXISTS)
     arguments = call.arguments
     made = Key(
-        state=ENABLED,
+        state=PENDING_IMPORT if arguments.get("Origin") == "EXTERNAL" else ENABLED,
         description=arguments.get("Description") or "",
         policy=arguments.get("Policy"),
         tags=tuple(sorted(tag_pairs(arguments.get("Tags") or ()).items())),

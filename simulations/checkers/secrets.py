@@ -12,7 +12,11 @@ import base64
 import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
+
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
+from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
+from cryptography.hazmat.primitives.serialization import load_der_private_key
 
 from keycluster.simulations.runs import Failure
 
@@ -32,6 +36,16 @@ def forms(secret: bytes) -> list[bytes]:
         part = whole[-(-before * 8 // 6) : (before + len(secret)) * 8 // 6]
         found += [part, part.replace(b"+", b"-").replace(b"/", b"_")]
     return list(dict.fromkeys(found))
+
+
+def scalar_of(private_key: bytes) -> bytes:
+    """A part of a PKCS #8 key that is secret. Its ends are public, or the same in all keys."""
+    key: Any = load_der_private_key(private_key, None, unsafe_skip_rsa_key_validation=True)
+    if isinstance(key, RSAPrivateKey):
+        return key.private_numbers().p.to_bytes(key.key_size // 16)
+    if isinstance(key, EllipticCurvePrivateKey):
+        return key.private_numbers().private_value.to_bytes((key.key_size + 7) // 8)
+    return bytes(key.private_bytes_raw())
 
 
 @dataclass(frozen=True, slots=True)

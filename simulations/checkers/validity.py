@@ -24,6 +24,7 @@ from keycluster.simulations.checkers.key_model import (
     DISABLED,
     ENABLED,
     PENDING,
+    PENDING_IMPORT,
     UNAVAILABLE,
 )
 from keycluster.simulations.checkers.partitions import judged, merge_repeats
@@ -49,7 +50,7 @@ ANY_MATERIAL: Final = "new"
 class Attribute(StrEnum):
     """What changes, and must be seen to have changed."""
 
-    STATE = "key state"  # Of a key id: Enabled, Disabled, PendingDeletion, or absent.
+    STATE = "key state"  # Of a key id: Enabled, Disabled, PendingDeletion, PendingImport, or absent.
     TARGET = "alias target"  # Of an alias: a key id or NO_KEY.
     MATERIAL = "key material"  # Of a key id: the id of the material that encrypts.
     ACCESS_KEY = "access key"  # Of an access key's id: active, inactive, absent.
@@ -208,6 +209,8 @@ WRITES: Final[dict[str, Callable[[Call], Iterable[Written]]]] = {
     "ScheduleKeyDeletion": _state(PENDING),
     "CancelKeyDeletion": _state(DISABLED),
     "CompleteKeyDeletion": _state(ABSENT_STATE),
+    "ImportKeyMaterial": _state(ENABLED),
+    "DeleteImportedKeyMaterial": _state(PENDING_IMPORT),
     "DescribeKey": _described,
     "RotateKeyOnDemand": _rotated,
     "RotateKeyAutomatically": _rotated,

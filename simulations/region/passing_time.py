@@ -4,7 +4,7 @@ by itself.
 After each leap all that is due must be done: keys whose waiting time is over are gone, and each enabled key whose
 rotation is due has been rotated exactly once. For one key the dates are kept here and not taken from its record, so
 that a rotation which the region forgets or puts off is missed. What was encrypted before still opens, and a join token
-that has expired admits nobody.
+that has expired admits nobody. Imported material and import tokens that have ended are erased.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -14,6 +14,7 @@ import trio
 
 from keycluster.cluster.schema.limits import DAY, ROTATION_PERIOD_DAYS_MIN
 from keycluster.cluster.schema.records import KeyRecord, KeyState, MemberRole, RotationType, load_clock, load_key
+from keycluster.cluster.state_machine.apply_imports import imported_of
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.consensus.proposals import FORWARD_AGAIN_S, HELD_S_MAX
@@ -95,12 +96,13 @@ class PassingTime:
 
     def _records(self) -> Records:
         """All keys that clients know of and that exist, by the newest state."""
-        view = self._region.view()
-        keys = [] if view is None else [load_key(view, KeyId(key.key_id)) for key in self._workload.shared.pool.keys]
+        view, pool = self._region.view(), self._workload.shared.pool
+        known = [*(key.key_id for key in pool.keys), *pool.imported]
+        keys = [] if view is None else [load_key(view, KeyId(key_id)) for key_id in known]
         return {record.key_id: record for record in keys if record is not None}
 
     def _due(self) -> Sequence[KeyId]:
-        """The keys that are due for deletion or rotation."""
+        """The keys that are due for deletion, rotation or the erasure of what was imported."""
         now = self._time()
         return [key_id for key_id, record in self._records().items() if _is_due(record, now)]
 
@@ -203,7 +205,9 @@ async def _until(condition: Callable[[], bool]) -> None:
 
 def _is_due(record: KeyRecord, now: int) -> bool:
     is_over = record.state is KeyState.PENDING_DELETION and (record.deletion_at or 0) <= now
-    return is_over or _is_rotation_due(record, now)
+    imported = imported_of(record)
+    ends = [imported.valid_to, *(secret.valid_to for secret in imported.secrets)]
+    return is_over or _is_rotation_due(record, now) or any(end is not None and end <= now for end in ends)
 
 
 def _is_rotation_due(record: KeyRecord, now: int) -> bool:

@@ -99,6 +99,8 @@ RIGHTS_CHANCE: Final = 0.3
 """Chance that clients make users, roles, policies and grants."""
 SERVICES_CHANCE: Final = 0.5
 """Chance that those clients let services in, too."""
+KEY_KINDS_CHANCE: Final = 0.3
+"""Chance that clients have key pairs, HMAC keys and imported material."""
 HSMS_CHANCE: Final = 0.3
 HSMS: Final = (2, 2, 3)
 """How many HSM nodes a tenant has, each in an AZ of its own."""
@@ -158,6 +160,7 @@ def _draw(spec: RunSpec) -> _Drawn:
         faults = draw_schedule(spec.seed, time_ns=spec.time_ns, kinds=kinds, nodes=nodes, gap_scale=GAP_SCALE)
     hsm_azs = _draw_hsm_azs(spec.seed, faults)
     has_rights = not _is_upgraded(faults) and random.Random(f"right/{spec.seed}").random() < RIGHTS_CHANCE
+    has_key_kinds = not _is_upgraded(faults) and random.Random(f"kinds/{spec.seed}").random() < KEY_KINDS_CHANCE
     return _Drawn(
         shape=shape,
         retention=rng.choice(RETENTIONS),
@@ -170,6 +173,7 @@ def _draw(spec: RunSpec) -> _Drawn:
             has_key_store=bool(hsm_azs),
             has_rights=has_rights,
             has_services=has_rights and random.Random(f"service/{spec.seed}").random() < SERVICES_CHANCE,
+            has_key_kinds=has_key_kinds,
         ),
         hsm_azs=hsm_azs,
     )

@@ -4,6 +4,7 @@ workload.py         many clients at a rate, and the calls at a run's end
 access_steps.py     access keys: made, used, withdrawn
 bursts.py           calls at every node right after a change; repeated changes
 crowds.py           more calls at once than a connection allows
+key_kind_steps.py   key pairs, HMAC keys and imported material
 key_store_steps.py  the account's custom key store: disconnected, looked at, connected
 trespasses.py       calls for what belongs to another account
 control_steps.py    changes and reads of the control plane

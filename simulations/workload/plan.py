@@ -67,6 +67,7 @@ STEPS: Final[dict[str, float]] = {
     "key_store": 3.0,
     "right": 4.0,
     "service": 3.0,
+    "key_kind": 3.0,
 }
 """Every step's usual weight."""
 
@@ -78,6 +79,9 @@ RIGHT: Final = "right"
 
 SERVICE: Final = "service"
 """The step that lets services in and throws them out. Likewise."""
+
+KEY_KIND: Final = "key_kind"
+"""The step that makes key pairs and HMAC keys, and imports material. Likewise."""
 
 ALWAYS: Final = ("encrypt", "decrypt", "create_key", "enable_key", "describe")
 """Steps that no seed leaves out: without them the others have nothing to work on."""
@@ -119,6 +123,7 @@ def draw_plan(
     has_key_store: bool = False,
     has_rights: bool = False,
     has_services: bool = False,
+    has_key_kinds: bool = False,
 ) -> Plan:
     """Arguments that are given aren't drawn, and change no other draw."""
     rng, people = random.Random(f"workload/{seed}"), random.Random(f"people/{seed}")
@@ -127,7 +132,7 @@ def draw_plan(
     aws_share = rng.choice((0.0, 0.2, 0.4))
     weights = {}
     for step, weight in STEPS.items():
-        if step in (KEY_STORE, RIGHT, SERVICE):
+        if step in (KEY_STORE, RIGHT, SERVICE, KEY_KIND):
             continue
         strength, is_left_out = rng.choice(STRENGTHS), rng.random() < LEFT_OUT_CHANCE
         weights[step] = weight * strength if step in ALWAYS or not is_left_out else 0.0
@@ -141,6 +146,7 @@ def draw_plan(
     weights[KEY_STORE] = STEPS[KEY_STORE] if has_key_store else 0.0
     weights[RIGHT] = STEPS[RIGHT] if has_rights else 0.0
     weights[SERVICE] = STEPS[SERVICE] if has_services else 0.0
+    weights[KEY_KIND] = STEPS[KEY_KIND] if has_key_kinds else 0.0
     count = drawn_clients if clients is None else clients
     aws_clients = min(round(count * aws_share), count - 1) if count else 0
     accounts = min(people.choice(ACCOUNTS), max(count, 1))

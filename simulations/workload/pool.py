@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
+from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
+from keycluster.cluster.schema.records import EXTERNAL
 from keycluster.cluster.schema.services import is_managed
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.operations import Shape
@@ -86,6 +88,11 @@ class Pool:
         """The keys of all accounts."""
         return [key for pool in self._accounts.values() for key in pool.keys]
 
+    @property
+    def imported(self) -> list[str]:
+        """Likewise."""
+        return [key_id for pool in self._accounts.values() for key_id in pool.imported]
+
 
 class AccountPool:
     """The pool of one account."""
@@ -95,6 +102,9 @@ class AccountPool:
         self.targets: dict[str, str] = {}
         """Key ids by alias, for aliases that are believed to exist."""
         self.keys: list[KnownKey] = []
+        """The symmetric ones with the region's own material or in its HSMs, which all steps share."""
+        self.imported: list[str] = []
+        """Ids of keys of origin EXTERNAL."""
         self.blobs: list[KnownBlob] = []
         self.changes: deque[Change] = deque(maxlen=REPEATS_KEPT)
         self.creating = 0
@@ -191,7 +201,8 @@ class AccountPool:
 
     def _learn_key(self, metadata: wire.KeyMetadata) -> str:
         """A repeated CreateKey answers with the same key again."""
-        if metadata.key_id not in self._by_id:
+        is_shared = metadata.key_spec == SYMMETRIC_DEFAULT and metadata.origin != EXTERNAL
+        if is_shared and metadata.key_id not in self._by_id:
             key = KnownKey(metadata.key_id, metadata.arn, store=metadata.custom_key_store_id)
             self._by_id[key.key_id] = key
             self.keys.append(key)
@@ -212,9 +223,10 @@ class AccountPool:
             known.belief = belief
 
     def _learn_blob(self, blob: bytes, arn: str, context: dict[str, str] | None) -> None:
-        """Leaves out what an AWS managed key has encrypted: its service alone can open that."""
+        """Leaves out what an AWS managed key has encrypted: its service alone can open that. Imported material may be
+        gone."""
         key_id = bare(arn) or ""
-        if is_managed(key_id):
+        if is_managed(key_id) or key_id in self.imported:
             return
         self._key_of_blob[blob] = key_id
         self.blobs.append(KnownBlob(blob, key_id, context))

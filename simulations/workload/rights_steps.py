@@ -27,7 +27,7 @@ from keycluster.simulations.runs import Failure
 from keycluster.simulations.workload.access_steps import holder_of
 from keycluster.simulations.workload.bursts import look_everywhere
 from keycluster.simulations.workload.pool import Belief, KnownKey
-from keycluster.simulations.workload.step_context import StepContext, StepFunction
+from keycluster.simulations.workload.step_context import StepContext, StepFunction, Stopped
 
 OPERATIONS: Final = ("Encrypt", "DescribeKey")
 """What is allowed, all or nothing."""
@@ -37,10 +37,6 @@ BORROWER: Final = "444455556666"
 SESSION_SECONDS: Final = 12 * 3600  # Clocks may leap by an hour.
 NEXT_SECOND: Final = 1.01
 TURNS: Final = 2
-
-
-class _Stopped(Exception):
-    """A change has failed, or may have been made or not."""
 
 
 class _Life:
@@ -54,12 +50,7 @@ class _Life:
         self.name = f"{step.caller.name}-{step.rng.randrange(10**9)}"
 
     async def change(self, request: Shape, *, by: StepContext | None = None) -> Any:
-        """The response. Others don't repeat the request: it could undo what came after it."""
-        by = by or self.root
-        response = await by.ask(request, at=by.node(), request_id=by.request_id())
-        if response is None:
-            raise _Stopped
-        return response
+        return await (by or self.root).change(request)
 
     @asynccontextmanager
     async def holding(self, made: Any, *, is_native: bool = False) -> AsyncIterator[StepContext]:
@@ -265,7 +256,7 @@ async def _live(step: StepContext, through: Callable[[_Life], Awaitable[None]]) 
     life = _Life(step, key)
     try:
         await through(life)
-    except _Stopped:
+    except Stopped:
         return
     except KmsError as refusal:  # At a log-in, though none of these access keys is withdrawn before it.
         if not refusal.retryable:

@@ -28,6 +28,10 @@ from keycluster.simulations.workload.pool import AccountPool, Change, Pool
 REQUEST_ID_BYTES = 16
 
 
+class Stopped(Exception):
+    """A change has failed, or may have been made or not."""
+
+
 @dataclass(slots=True)
 class Record:
     """Records calls in the history and the trace. `now_ns` is the run's clock."""
@@ -111,6 +115,13 @@ class StepContext:
     def request_id(self) -> bytes | None:
         """A new request id. None for a client that sends none."""
         return self.rng.randbytes(REQUEST_ID_BYTES) if self.caller.client.sends_ids else None
+
+    async def change(self, request: Shape) -> Any:
+        """The response. Raises `Stopped` without one. Others don't repeat the request: it could undo a later one."""
+        response = await self.ask(request, at=self.node(), request_id=self.request_id())
+        if response is None:
+            raise Stopped
+        return response
 
     async def ask(
         self, request: Shape, *, at: str | None = None, request_id: bytes | None = None, seconds: float | None = None

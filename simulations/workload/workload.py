@@ -15,6 +15,7 @@ from keycluster.simulations.workload.bursts import BURST_STEPS, LOOK_SECONDS
 from keycluster.simulations.workload.control_steps import CONTROL_STEPS
 from keycluster.simulations.workload.crowds import CROWD_STEPS, crowd
 from keycluster.simulations.workload.data_steps import DATA_STEPS
+from keycluster.simulations.workload.key_kind_steps import KEY_KIND_STEPS
 from keycluster.simulations.workload.key_store_steps import KEY_STORE_STEPS
 from keycluster.simulations.workload.plan import KEY_STORE, RIGHT, SERVICE, STEPS, Plan
 from keycluster.simulations.workload.pool import Pool
@@ -31,6 +32,7 @@ ALL_STEPS: Final[dict[str, StepFunction]] = {
     **CROWD_STEPS,
     **KEY_STORE_STEPS,
     **RIGHTS_STEPS,
+    **KEY_KIND_STEPS,
 }
 PICKS_MAX: Final = 4
 """How many kinds of step are tried until one finds something to do."""

@@ -7,21 +7,15 @@ end it also covers the disks, except for the seals' own files, which an operator
 """
 
 from collections.abc import Callable, Collection
-from typing import cast
 
-from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
-from cryptography.hazmat.primitives.serialization import load_der_private_key
-
-from keycluster.cluster.crypto.hierarchy import Generations
+from keycluster.cluster.crypto.hierarchy import Generations, Keyring
 from keycluster.cluster.crypto.token import generation_of, open_backing_key
-from keycluster.cluster.schema.records import Table, load_key
+from keycluster.cluster.schema.records import KeyRecord, Table, load_key
 from keycluster.cluster.state_machine.sealed_rows import token_meta
 from keycluster.cluster.types import KeyId, NodeId
 from keycluster.node.identity.sealing import NodeSecrets
-from keycluster.simulations.checkers.secrets import Found, SecretSearch
+from keycluster.simulations.checkers.secrets import Found, SecretSearch, scalar_of
 from keycluster.simulations.region.node import SimNode
-
-SCALAR_BYTES = 32  # Of EC P-256.
 
 
 class SecrecyWatch:
@@ -43,8 +37,8 @@ class SecrecyWatch:
         """A node has opened its folder."""
         self._learn_domain_keys(node, secrets.generations)
         self.add(f"wrap key of {node.name}", secrets.wrap_private)
-        self.add(f"peer key of {node.name}", _scalar(secrets.peer_key))
-        self.add(f"native key of {node.name}", _scalar(secrets.native_key))
+        self.add(f"peer key of {node.name}", scalar_of(secrets.peer_key))
+        self.add(f"native key of {node.name}", scalar_of(secrets.native_key))
         path = node.config.seal.path
         seal = node.disk.read(path) if path is not None else None
         if seal:
@@ -59,10 +53,15 @@ class SecrecyWatch:
         self._learn_domain_keys(node, keyring.export())
         for table, row in touched:
             record = load_key(running.member.stores.state.view, KeyId(row.decode())) if table == Table.KEYS else None
-            for backing in record.backing_keys if record is not None and not record.custom_key_store_id else ():
-                name = f"backing key {backing.id.hex()}"
-                if record is not None and name not in self._known and generation_of(backing.token) in keyring:
-                    self.add(name, open_backing_key(keyring, backing.token, token_meta(record, backing.id)))
+            if record is not None:
+                self._learn_key(record, keyring)
+
+    def _learn_key(self, record: KeyRecord, keyring: Keyring) -> None:
+        for backing in record.backing_keys:
+            name = f"backing key {backing.id.hex()}"
+            if backing.token and name not in self._known and generation_of(backing.token) in keyring:
+                material = open_backing_key(keyring, backing.token, token_meta(record, backing.id))
+                self.add(name, scalar_of(material) if record.public_key else material)
 
     def _learn_domain_keys(self, node: SimNode, generations: Generations) -> None:
         for number, key in generations:
@@ -85,9 +84,3 @@ class SecrecyWatch:
         for one in found:
             failure = one.failure()
             self._found(failure.checker, failure.message)
-
-
-def _scalar(private_key: bytes) -> bytes:
-    """The secret part of a private key's encoding. The rest is public, or the same for all keys."""
-    loaded = cast(EllipticCurvePrivateKey, load_der_private_key(private_key, None))
-    return loaded.private_numbers().private_value.to_bytes(SCALAR_BYTES, "big")
