@@ -41,6 +41,7 @@ from keycluster.cluster.types import LogIndex, NodeId, Term
 FILE_NAME = "state.db"
 COPY_LEAVES_BYTES = 1 << 30  # Free space that a snapshot leaves on the disk; less if the state itself is smaller.
 DIGESTS_KEPT = 4_096  # Digests of so many recent indexes are kept for comparison. Peers ask only about recent ones.
+_BEHIND_ALL = (2**32 - 1, b"")  # Where a move stands whose rows are only left to be verified.
 MOVED_BYTES = 64 << 10  # Moved to another generation in one transaction, which the next entries have to wait for.
 MOVED_ROWS = 16  # Read at a time for that: one row may have 180 kB.
 
@@ -319,23 +320,37 @@ class StateStore:
         """Moves some more rows to a generation that is in the node's sealed file. Blocking.
 
         Repeat it until the view's `generation` is that one. No value changes. A state that has begun to move to a
-        newer generation goes on with that.
+        newer generation goes on with that. Raises `StoreDamaged`.
         """
         with self._database.writing:
             authentication = self._authentication.under(max(generation, self._authentication.generation))
             start = self._meta.unmoved if authentication is self._authentication else (0, b"")
             if start is None:
                 return
-            self.checkpoint_if_large()
-            with self._database.transaction() as connection:
-                tx = StateTx(connection, self._path, authentication, self._total)
-                unmoved = tx.rewrite_from(start)
-                sealed_sum = authentication.seal_sum(tx.total, self._meta.applied_index)
-                meta = msgspec.structs.replace(self._meta, sealed_sum=sealed_sum, unmoved=unmoved)
-                _put_meta(connection, meta, authentication)
-            self._authentication, self._meta, self._total = authentication, meta, tx.total
-            if self.view.applied_index == meta.applied_index:  # Otherwise a `refresh` is about to come.
-                self.view.repin()
+            self._move(authentication, start, then=_BEHIND_ALL)
+            if self._meta.unmoved != _BEHIND_ALL:
+                return
+        # A row that the disk has lost leaves its old term in the sum. With the digest of that, a leader would make all
+        # sound members stop. So there is no digest before the sum is verified.
+        self.verify()
+        with self._database.writing:
+            if self._meta.unmoved == _BEHIND_ALL:  # A snapshot may have come meanwhile.
+                self._move(self._authentication, _BEHIND_ALL, then=None)
+
+    def _move(
+        self, authentication: StateAuthentication, start: tuple[int, bytes], *, then: tuple[int, bytes] | None
+    ) -> None:
+        """One transaction of a move. `then`: where the move stands if no row is left."""
+        self.checkpoint_if_large()
+        with self._database.transaction() as connection:
+            tx = StateTx(connection, self._path, authentication, self._total)
+            unmoved = tx.rewrite_from(start) or then
+            sealed_sum = authentication.seal_sum(tx.total, self._meta.applied_index)
+            meta = msgspec.structs.replace(self._meta, sealed_sum=sealed_sum, unmoved=unmoved)
+            _put_meta(connection, meta, authentication)
+        self._authentication, self._meta, self._total = authentication, meta, tx.total
+        if self.view.applied_index == meta.applied_index:  # Otherwise a `refresh` is about to come.
+            self.view.repin()
 
     def digest_at(self, index: LogIndex) -> bytes | None:
         """HMAC(sum, index) at a recent index. None if the index is too old or not applied yet."""

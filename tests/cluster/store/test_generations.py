@@ -79,15 +79,20 @@ def test_move_goes_on_after_a_power_cut(operations) -> None:
     disk.close()
 
 
-def test_move_does_not_make_a_row_good_that_was_put_back(disk) -> None:
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_move_ends_without_a_digest_if_a_row_was_put_back_or_lost(disk, is_lost) -> None:
+    """A leader that showed the digest of such a state would make all sound members stop."""
     state = filled(disk)
     sql, where = state._database.writer.execute, "WHERE tab = 3 AND key = x'303030'"
     (old,) = sql(f"SELECT record FROM rows {where}").fetchall()
     write(state, {(3, b"000"): b"disabled"})
-    sql(f"UPDATE rows SET record = ? {where}", old)
-    move(state, 2)
+    if is_lost:
+        sql(f"DELETE FROM rows {where}")
+    else:
+        sql(f"UPDATE rows SET record = ? {where}", old)
     with pytest.raises(StoreDamaged, match="missing, old or too many"):
-        state.verify()
+        move(state, 2)
+    assert state.view.digest == b""
 
 
 @pytest.mark.parametrize("held", [(1,), (2,), (1, 2)])
