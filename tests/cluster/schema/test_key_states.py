@@ -1,4 +1,4 @@
-"""Operations by key states, as AWS documents them: the table, and the state machine that keeps to it."""
+"""Operations by key states, as AWS documents them: the table, and the handlers and `apply` that keep to it."""
 
 import pytest
 
@@ -16,82 +16,156 @@ from keycluster.cluster.schema.commands import (
     RotateKeyOnDemand,
     ScheduleKeyDeletion,
     TagResource,
+    Tick,
     UntagResource,
     UpdateAlias,
     UpdateKeyDescription,
 )
-from keycluster.cluster.schema.operations import OPERATIONS, check_key_state
-from keycluster.cluster.schema.records import KeyRecord, KeyState
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.schema.records import AWS_KMS, EXTERNAL, KeyRecord, KeyState
+from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire.errors import KmsError
 from tests.context_on_memory import ACCOUNT
 from tests.key_machine import KeyMachine
+from tests.key_material import material_of
+from tests.kinds_region import KindsRegion
+from tests.usual_requests import IMPORTING, Members, fitting_key, in_memory, kind_for, naming, new_key, usual_request
 
-# AWS KMS developer guide, "Key states of AWS KMS keys", for Origin AWS_KMS. "·" success, "D" DisabledException
-# "is disabled.", "P" KMSInvalidStateException "is pending deletion.", "N" KMSInvalidStateException "is not pending
-# deletion.".              Enabled Disabled PendingDeletion
+# AWS KMS developer guide, "Key states of AWS KMS keys", as of December 2022. The columns are Enabled, Disabled and
+# PendingDeletion for the origin AWS_KMS, then the same and PendingImport for EXTERNAL. "·" is success, "-" a key that
+# can't exist; `ERRORS` has the rest.
+#
+# That table has no rows for Decapsulate, DeriveSharedSecret, Encapsulate, GetKeyLastUsage, ListKeyRotations and
+# RotateKeyOnDemand, and no key pairs or HMAC keys that are pending import: those cells follow the nearest row. Today's
+# AWS rotates imported material on demand, which isn't offered here. Nor are multi-Region keys: "M" stands for success.
 AWS_TABLE = """
-CancelKeyDeletion                N N ·
-CreateAlias                      · · P
-CreateGrant                      · D P
-Decrypt                          · D P
-DeleteAlias                      · · ·
-DescribeKey                      · · ·
-DisableKey                       · · P
-DisableKeyRotation               · D P
-EnableKey                        · · P
-EnableKeyRotation                · D P
-Encrypt                          · D P
-GenerateDataKey                  · D P
-GenerateDataKeyWithoutPlaintext  · D P
-GetKeyLastUsage                  · · ·
-GetKeyPolicy                     · · ·
-GetKeyRotationStatus             · · ·
-ListAliases                      · · ·
-ListGrants                       · · ·
-ListKeyPolicies                  · · ·
-ListKeyRotations                 · · ·
-ListResourceTags                 · · ·
-PutKeyPolicy                     · · ·
-ReEncrypt                        · D P
-RetireGrant                      · · ·
-RevokeGrant                      · · ·
-RotateKeyOnDemand                · D P
-ScheduleKeyDeletion              · · P
-TagResource                      · · P
-UntagResource                    · · P
-UpdateAlias                      · · P
-UpdateKeyDescription             · · P
+CancelKeyDeletion                    N N ·   N N · N
+CreateAlias                          · · P   · · P ·
+CreateGrant                          · D P   · D P I
+Decapsulate                          · D P   - - - -
+Decrypt                              · D P   · D P I
+DeleteAlias                          · · ·   · · · ·
+DeleteImportedKeyMaterial            O O O   · · · ·
+DeriveSharedSecret                   · D P   · D P I
+DescribeKey                          · · ·   · · · ·
+DisableKey                           · · P   · · P I
+DisableKeyRotation                   · D P   O O O O
+EnableKey                            · · P   · · P I
+EnableKeyRotation                    · D P   O O O O
+Encapsulate                          · D P   - - - -
+Encrypt                              · D P   · D P I
+GenerateDataKey                      · D P   · D P I
+GenerateDataKeyPair                  · D P   · D P I
+GenerateDataKeyPairWithoutPlaintext  · D P   · D P I
+GenerateDataKeyWithoutPlaintext      · D P   · D P I
+GenerateMac                          · D P   · D P I
+GetKeyLastUsage                      · · ·   · · · ·
+GetKeyPolicy                         · · ·   · · · ·
+GetKeyRotationStatus                 · · ·   O O O O
+GetParametersForImport               O O O   · · P ·
+GetPublicKey                         · D P   · D P I
+ImportKeyMaterial                    O O O   · · P ·
+ListAliases                          · · ·   · · · ·
+ListGrants                           · · ·   · · · ·
+ListKeyPolicies                      · · ·   · · · ·
+ListKeyRotations                     · · ·   · · · ·
+ListResourceTags                     · · ·   · · · ·
+PutKeyPolicy                         · · ·   · · · ·
+ReEncrypt                            · D P   · D P I
+ReplicateKey                         M D P   M D P I
+RetireGrant                          · · ·   · · · ·
+RevokeGrant                          · · ·   · · · ·
+RotateKeyOnDemand                    · D P   O O O O
+ScheduleKeyDeletion                  · · P   · · P ·
+Sign                                 · D P   · D P I
+TagResource                          · · P   · · P ·
+UntagResource                        · · P   · · P ·
+UpdateAlias                          · · P   · · P ·
+UpdateKeyDescription                 · · P   · · P ·
+UpdatePrimaryRegion                  M D P   M D P I
+Verify                               · D P   · D P I
+VerifyMac                            · D P   · D P I
 """
 ERRORS = {
     "D": ("DisabledException", "is disabled."),
     "P": ("KMSInvalidStateException", "is pending deletion."),
     "N": ("KMSInvalidStateException", "is not pending deletion."),
+    "I": ("KMSInvalidStateException", "is pending import."),
+    "O": ("UnsupportedOperationException", "origin is {origin} which is not valid for this operation."),
+    "M": ("UnsupportedOperationException", "is not a multi-Region key. Multi-Region keys are not supported."),
 }
 STATES = (KeyState.ENABLED, KeyState.DISABLED, KeyState.PENDING_DELETION)
+COLUMNS = [(AWS_KMS, state) for state in STATES] + [(EXTERNAL, state) for state in (*STATES, KeyState.PENDING_IMPORT)]
 CELLS = [
-    (line.split()[0], state, mark)
+    (line.split()[0], origin, state, mark)
     for line in AWS_TABLE.strip().splitlines()
-    for state, mark in zip(STATES, line.split()[1:], strict=True)
+    for (origin, state), mark in zip(COLUMNS, line.split()[1:], strict=True)
+    if mark != "-"
 ]
+PENDING_IMPORT = [(operation, mark) for operation, _, state, mark in CELLS if state is KeyState.PENDING_IMPORT]
+LEADS_TO = {
+    KeyState.DISABLED: "DisableKey",
+    KeyState.PENDING_DELETION: "ScheduleKeyDeletion",
+    KeyState.PENDING_IMPORT: "DeleteImportedKeyMaterial",
+}
+NEED_EARLIER_USE = ("Decrypt", "ReEncrypt", "RetireGrant", "RevokeGrant", "Verify", "VerifyMac")
 
 
 def test_table_has_every_operation_on_a_key() -> None:
-    """No operation is without a rule, and none has a rule that AWS's table lacks."""
-    assert {operation for operation, _, _ in CELLS} == {
-        name for name, operation in OPERATIONS.items() if operation.key_states is not None
-    }
+    """No operation is without a rule, and none has a rule that the table lacks."""
+    on_key = {name for name, operation in OPERATIONS.items() if operation.key_states is not None}
+    assert {cell[0] for cell in CELLS} == on_key
+    assert (len(on_key), len(CELLS)) == (46, 314)
 
 
-@pytest.mark.parametrize(("operation", "state", "mark"), CELLS)
-def test_check_state_refuses_as_aws_does(operation: str, state: KeyState, mark: str) -> None:
-    """Code and text of each cell."""
+def check_cell(region: KindsRegion, operation: str, request: Members, key: str, mark: str) -> None:
+    """Code and text. A refusal leaves the key's row as it was."""
+    ask, key_id = in_memory(region), KeyId(key.rpartition("/")[2])
     if mark == "·":
-        check_key_state(OPERATIONS[operation], state, "arn:k")
+        ask(operation, **request)
         return
-    code, text = ERRORS[mark]
+    before, (code, text) = region.machine.key(key_id), ERRORS[mark]
     with pytest.raises(KmsError) as refusal:
-        check_key_state(OPERATIONS[operation], state, "arn:k")
-    assert (refusal.value.code, refusal.value.message) == (code, f"arn:k {text}")
+        ask(operation, **request)
+    assert (refusal.value.code, refusal.value.message) == (code, f"{key} {text.format(origin=before.origin)}")
+    assert region.machine.key(key_id) == before
+
+
+@pytest.mark.parametrize(("operation", "origin", "state", "mark"), CELLS)
+def test_request_meets_the_cell_of_its_key(operation: str, origin: str, state: KeyState, mark: str) -> None:
+    """Through the operation's handler, and `apply` if it is a change."""
+    region = KindsRegion()
+    ask = in_memory(region)
+    key = fitting_key(ask, operation, imported=origin == EXTERNAL)
+    request = usual_request(ask, operation, key)
+    if operation in IMPORTING and origin == AWS_KMS:
+        key = new_key(ask)
+        request = naming(request, key)
+    if state in LEADS_TO:
+        ask(LEADS_TO[state], KeyId=key)
+    assert region.describe(key).key_state == state
+    check_cell(region, operation, request, key, mark)
+
+
+@pytest.mark.parametrize(("operation", "mark"), PENDING_IMPORT)
+def test_key_whose_material_has_expired_is_pending_import_before_it_is_erased(operation: str, mark: str) -> None:
+    region = KindsRegion()
+    ask, kind = in_memory(region), kind_for(operation)
+    key = new_key(ask, **kind, Origin=EXTERNAL)
+    region.put(key, material_of(kind["KeySpec"]), valid_to=region.machine.time / SECOND + 60)
+    request = usual_request(ask, operation, key)
+    region.machine.pass_time(60)
+    region.machine.ok(Tick(), caller=region.machine.region_speaks)
+    check_cell(region, operation, request, key, mark)
+
+
+@pytest.mark.parametrize(("operation", "mark"), [cell for cell in PENDING_IMPORT if cell[0] not in NEED_EARLIER_USE])
+def test_key_that_never_had_material_is_pending_import(operation: str, mark: str) -> None:
+    """Its record has no backing key at all."""
+    region = KindsRegion()
+    ask = in_memory(region)
+    key = new_key(ask, **kind_for(operation), Origin=EXTERNAL)
+    check_cell(region, operation, usual_request(ask, operation, key), key, mark)
 
 
 def commands_on(machine: KeyMachine, key: KeyRecord) -> dict[str, CommandBody]:
@@ -128,9 +202,12 @@ def key_in(machine: KeyMachine, state: KeyState) -> KeyRecord:
 LOGGED = commands_on(KeyMachine(), KeyMachine().create_key()).keys()
 
 
-@pytest.mark.parametrize(("operation", "state", "mark"), [cell for cell in CELLS if cell[0] in LOGGED])
+@pytest.mark.parametrize(
+    ("operation", "state", "mark"),
+    [(operation, state, mark) for operation, origin, state, mark in CELLS if operation in LOGGED and origin == AWS_KMS],
+)
 def test_command_meets_the_cell_of_its_key(operation: str, state: KeyState, mark: str) -> None:
-    """`apply` keeps to the table, and a refusal leaves the key's row as it was."""
+    """In a region of version 1 too, `apply` keeps to the table, and a refusal leaves the key's row as it was."""
     machine = KeyMachine()
     key = key_in(machine, state)
     command = commands_on(machine, key)[operation]
