@@ -5,7 +5,7 @@ from typing import ClassVar, Final
 
 from keycluster.cluster.key_specs import SINCE
 from keycluster.cluster.schema.command_parts import NO_BACKING_KEY, Body, NewBackingKey, Part
-from keycluster.cluster.types import ClusterTime, KeyId
+from keycluster.cluster.types import SECOND, ClusterTime, KeyId
 
 EXPIRES: Final = "KEY_MATERIAL_EXPIRES"
 DOES_NOT_EXPIRE: Final = "KEY_MATERIAL_DOES_NOT_EXPIRE"
@@ -71,6 +71,11 @@ class ImportKeyMaterial(Body, frozen=True, tag=191):
     @property
     def expiration_model(self) -> str:
         return expiration_model(self.expires)
+
+    @property
+    def valid_to(self) -> float | None:
+        """In seconds, as the request had it: for an audit record that is made from the command."""
+        return None if self.expires is None else self.expires / SECOND
 
 
 class DeleteImportedKeyMaterial(Body, frozen=True, tag=192):
