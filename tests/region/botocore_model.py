@@ -18,6 +18,8 @@ def illegal(shape: Any) -> Any:
             return bytes(shape.metadata["max"] + 1)
         case "integer":
             return shape.metadata["max"] + 1
+        case "timestamp":  # botocore sends nothing but numbers, so it is one that no request may have.
+            return -1
         case "boolean":
             return "perhaps"
         case "list":

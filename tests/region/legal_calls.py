@@ -1,17 +1,23 @@
 """A legal value for each member of each input of KMS that is offered, in calls that a region can carry out.
 
 A call is its members, and the code of the refusal if what a legal value asks for isn't to be had. DryRun is one of
-these: AWS answers its success by an error. Custom key stores have tests with HSMs (test_hsm_nodes.py); here there are
-none.
+these: AWS answers its success by an error. The calls here leave the account's custom key store alone: `done_work.py`
+has those that change it.
 """
 
+import os
+import signal
 from collections.abc import Callable
 from itertools import count
+from pathlib import Path
 from typing import Any
+
+from botocore import xform_name
+from botocore.exceptions import ClientError
 
 from tests.identity_machine import trust_policy
 from tests.policy_region import allow, policy
-from tests.region.dev_region import REGION
+from tests.region.dev_region import REGION, DevRegion
 
 ACCOUNT = "123456789012"
 ROOT = f"arn:aws:iam::{ACCOUNT}:root"
@@ -33,27 +39,32 @@ Members = dict[str, Any]
 Call = tuple[Members, str]
 
 
+def answer(call: Callable[..., Any], members: Members) -> str:
+    """The code of the refusal, or an empty text."""
+    try:
+        call(**members)
+    except ClientError as refused:
+        return str(refused.response["Error"]["Code"])
+    return ""
+
+
 class Scene:
     """Makes what calls are about. `key` and the like lead to new ones."""
 
-    def __init__(
-        self,
-        clients: dict[str, Any],
-        *,
-        certificate: str,
-        role: str,
-        web_role: str,
-        token: str,
-        register: Callable[[str], object],
-    ) -> None:
-        """`token`: an identity token by which `web_role` is taken. Roles are ARNs. `register` makes a service."""
-        self.clients, self.kms, self.iam = clients, clients["kms"], clients["iam"]
-        self.certificate = certificate
+    def __init__(self, region: DevRegion, clients: dict[str, Any], *, role: str, web_role: str, token: str) -> None:
+        """`token`: an identity token by which `web_role` is taken. Roles are ARNs."""
+        self.region, self.clients, self.kms, self.iam = region, clients, clients["kms"], clients["iam"]
+        self.certificate = Path(region.read()["ca_file"]).read_text()
         self.role_to_take, self.web_role, self.token = role, web_role, token
-        self._register = register
         self._numbers = count(1)
         self.shared = self.key()
         """For calls that leave it as it is."""
+
+    def ask(self, operation: str, **members: Any) -> Members:
+        return getattr(self.kms, xform_name(operation))(**members)
+
+    def lose_an_hsm(self) -> None:
+        os.kill(self.region.hsms()[0], signal.SIGKILL)
 
     def name(self, prefix: str) -> str:
         return f"{prefix}{next(self._numbers)}"
@@ -105,7 +116,7 @@ class Scene:
     def service(self) -> str:
         """The principal of a service that the account may let in."""
         name = self.name("service")
-        self._register(name)
+        self.region.command("service", "create", name, "--endpoints", str(self.region.endpoints_file))
         return f"{name}.amazonaws.com"
 
     def linked_role(self) -> str:

@@ -2,75 +2,79 @@
 
 A legal value does what it says, or is refused by name where that isn't to be had. An illegal one, made from botocore's
 own model, is refused as malformed. botocore reads all answers and refusals, and loses nothing of them.
+
+For KMS the model is walked further: each operation does its work, and each of its errors is provoked or has a reason
+why it can't be. The last test prints the table. The tests of the custom key store build on each other.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import pytest
 from botocore import UNSIGNED, xform_name
-from botocore.exceptions import ClientError
 
 from keycluster.cluster.schema.operations import OPERATIONS, Service
 from tests.full import FULL
 from tests.identity_machine import trust_policy
 from tests.node.api.test_query_protocol import VALUES
 from tests.policy_region import allow
+from tests.region import errors_in_process
 from tests.region.botocore_model import check_answer, illegal
 from tests.region.callers import ROOT, Callers
-from tests.region.dev_region import DevRegion, dev_region
-from tests.region.legal_calls import KMS, Scene
+from tests.region.dev_region import DevRegion
+from tests.region.done_work import STORIES, Story
+from tests.region.legal_calls import KMS, Members, Scene, answer
 from tests.region.legal_identity_calls import IDENTITIES
+from tests.region.legal_kind_calls import KINDS
+from tests.region.modelled_errors import BY_RULE, MODEL, MULTI_REGION, PAIRS, RULES, Pair, errors_of_a_store, why_not
 
 MALFORMED = {
     Service.KMS: {"ValidationException", "SerializationException"},
     Service.IAM: {"ValidationError", "MalformedInput"},
     Service.STS: {"ValidationError", "MalformedInput"},
 }
-pytestmark = pytest.mark.skipif(not FULL, reason="some 700 calls: KEYCLUSTER_TESTS=full")
+pytestmark = pytest.mark.skipif(not FULL, reason="a region with HSMs, for a minute: KEYCLUSTER_TESTS=full")
 
-CALLS = {**KMS, **IDENTITIES}
-tried: Counter[str] = Counter()
+CALLS = {**KMS, **KINDS, **IDENTITIES}
+
+# What the tests have shown so far.
+members_tried: dict[str, int] = {}
+working: set[str] = set()
+at_region: set[Pair] = set()
+in_process: set[Pair] = set()
 
 
 @pytest.fixture(scope="module")
 def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:
-    with dev_region(tmp_path_factory.mktemp("region") / "region", "--nodes", "1") as running:
-        yield running
+    running = DevRegion(tmp_path_factory.mktemp("region") / "region", "--nodes", "1", "--hsm", "2")
+    try:
+        yield running.with_software_tokens().start()
+    finally:
+        running.stop()
 
 
 @pytest.fixture(scope="module")
 def scene(region: DevRegion) -> Scene:
-    callers, endpoints = Callers(region), str(region.endpoints_file)
+    callers = Callers(region)
     admin = callers.user("admin", allow("*"))
     clients = {service.value: admin.boto3(service, parameter_validation=False) for service in MALFORMED}
     clients["stranger"] = admin.boto3("sts", parameter_validation=False, signature_version=UNSIGNED)
     for client in clients.values():
         client.meta.events.register("after-call", check_answer)
     return Scene(
+        region,
         clients,
-        certificate=Path(region.read()["ca_file"]).read_text(),
         role=callers.make_role("nightly", trust_policy({"AWS": ROOT})),
         web_role=callers.web_role("pod"),
         token=callers.identity_token(),
-        register=lambda name: region.command("service", "create", name, "--endpoints", endpoints),
     )
-
-
-def answer(call: Callable[..., Any], members: dict[str, Any]) -> str:
-    """The code of the refusal, or an empty text."""
-    try:
-        call(**members)
-    except ClientError as refused:
-        return str(refused.response["Error"]["Code"])
-    return ""
 
 
 def test_every_operation_has_its_calls() -> None:
     """All that AWS has too."""
     assert set(CALLS) == {name for name, operation in OPERATIONS.items() if operation.service in MALFORMED}
+    assert {*KMS, *KINDS} == set(MODEL.operation_names)
 
 
 @pytest.mark.parametrize("name", CALLS)
@@ -90,10 +94,85 @@ def test_each_member_has_a_legal_and_an_illegal_value(scene: Scene, name: str) -
             assert answer(call, {**given, member: VALUES[shape.name][0]}) == "ValidationError", member
     for given, code in calls:
         assert answer(call, given) == code, given
-    tried.update(operations=1, members=len(members))
+    members_tried[name] = len(members)
 
 
-def test_nothing_is_left_out() -> None:
-    """As many as botocore's models have."""
-    print(f"\n{tried['operations']} operations; {tried['members']} members, each with a legal and an illegal value")
-    assert tried in (Counter(), Counter(operations=68, members=230))
+@pytest.mark.parametrize("story", STORIES, ids=lambda story: story.__name__)
+def test_operations_do_their_work(scene: Scene, story: Story) -> None:
+    """A story counts only for operations that have succeeded in it."""
+    succeeded = set()
+
+    def note(http_response: Any, model: Any, **_: Any) -> None:
+        if http_response.status_code == 200:
+            succeeded.add(model.name)
+
+    scene.kms.meta.events.register("after-call", note)
+    try:
+        story(scene)
+    finally:
+        scene.kms.meta.events.unregister("after-call", note)
+    assert set(STORIES[story]) <= succeeded
+    working.update(STORIES[story])
+
+
+@pytest.mark.parametrize(("operation", "code"), BY_RULE)
+def test_modelled_error_is_provoked(scene: Scene, operation: str, code: str) -> None:
+    """boto3 raises the class that programs catch."""
+    request = RULES[code](scene, operation)
+    with pytest.raises(getattr(scene.kms.exceptions, code)):
+        scene.ask(operation, **request)
+    at_region.add((operation, code))
+
+
+def modelled(answers: Iterable[Pair]) -> set[Pair]:
+    pairs = set(answers)
+    assert pairs <= set(PAIRS)
+    return pairs
+
+
+def test_store_refuses_by_modelled_errors_in_each_of_its_states(scene: Scene) -> None:
+    at_region.update(modelled(errors_of_a_store(scene)))
+
+
+def test_time_and_many_clusters_bring_modelled_errors() -> None:
+    in_process.update(modelled(errors_in_process.a_day_later()), modelled(errors_in_process.with_many_clusters()))
+
+
+def test_failing_node_answers_by_modelled_errors(scene: Scene) -> None:
+    """The requests are legal ones. Their keys are of another region, which nobody gets to find out."""
+    requests: dict[str, Members] = {name: CALLS[name](scene)[0][0] for name in MODEL.operation_names}
+    for failure in (errors_in_process.cut_off, errors_in_process.with_a_bug):
+        in_process.update(modelled(failure(requests)))
+
+
+def test_nothing_is_left_out(request: pytest.FixtureRequest) -> None:
+    """As many as botocore's models have. No error has a reason why it can't be, and is provoked all the same."""
+    chosen = {item.originalname for item in request.session.items if item.path == request.path}
+    if request.config.option.keyword or chosen != {name for name in globals() if name.startswith("test_")}:
+        pytest.skip("counts what all other tests of the file have shown")
+    provoked, marked = at_region | in_process, {pair for pair in PAIRS if why_not(*pair)}
+    print_table(provoked, marked)
+    assert (len(members_tried), sum(members_tried.values())) == (83, 303)
+    assert working == set(MODEL.operation_names) - set(MULTI_REGION)
+    assert set(PAIRS) - provoked == marked
+    assert len(PAIRS) == 410
+
+
+def print_table(provoked: set[Pair], marked: set[Pair]) -> None:
+    names = MODEL.operation_names
+    print(f"\n{'operation':<36} works members errors provoked can't be")
+    for name in names:
+        errors, seen, not_seen = (sum(of == name for of, _ in pairs) for pairs in (PAIRS, provoked, marked))
+        works = "yes" if name in working else "no"
+        print(f"{name:<36} {works:>5} {members_tried.get(name, 0):>7} {errors:>6} {seen:>8} {not_seen:>8}")
+    for reason, count in Counter(why_not(*pair) for pair in sorted(marked)).most_common():
+        print(f"{count:>3} can't be: {reason}")
+    answered = [name for name in names if name in members_tried]
+    print(
+        f"KMS: {len(answered)} of {len(names)} operations answer, {len(working)} do their work\n"
+        f"{sum(map(members_tried.get, answered))} members, each with a legal and an illegal value; "
+        f"with IAM and STS {sum(members_tried.values())} of {len(members_tried)} operations\n"
+        f"{len(PAIRS)} pairs of operation and error: {len(at_region)} provoked at a real region, "
+        f"{len(in_process - at_region)} in process, {len(marked)} can't be\n"
+        f"{len({code for _, code in provoked})} of {len(MODEL.error_shapes)} errors provoked"
+    )
