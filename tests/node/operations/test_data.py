@@ -489,11 +489,11 @@ def test_other_algorithms_are_an_invalid_key_usage(region: Region) -> None:
 
 
 def test_key_of_another_spec_is_never_used_symmetrically(region: Region) -> None:
-    """Whatever later issues store: what isn't a symmetric key doesn't encrypt."""
+    """An HMAC key has a secret of the same length, and doesn't encrypt."""
     uses = region.uses()
     region.change_key(region.key.key_id, spec="HMAC_256", usage="GENERATE_VERIFY_MAC")
     for _, use in uses:
-        with pytest.raises(InvalidKeyUsageException, match="key spec HMAC_256"):
+        with pytest.raises(InvalidKeyUsageException, match="key usage is GENERATE_VERIFY_MAC"):
             use()
 
 

@@ -1,5 +1,6 @@
 """What a node keeps of policies' verdicts never makes it answer otherwise than without."""
 
+from types import SimpleNamespace
 from typing import Any, Final
 
 import pytest
@@ -15,15 +16,18 @@ from keycluster.cluster.authorisation.request_context import (
     FACTS_OF_TIME,
     values_of_request,
 )
+from keycluster.cluster.schema.operations import OPERATIONS, Plane, Service
 from keycluster.cluster.types import SECOND, ClusterTime, KeyId
 from keycluster.cluster.wire.errors import AccessDeniedException
 from keycluster.cluster.wire.operations import CreateGrantRequest, EncryptRequest, GrantConstraints, ReEncryptRequest
 from keycluster.node.operations import rights
+from keycluster.node.operations.handlers import request_type
 from keycluster.node.operations.kept_verdicts import ASKED_MAX, CHARACTERS_MAX
 from keycluster.node.operations.rights import Rights
 from tests.context_on_memory import NOW
 from tests.policy_region import ROOT, PolicyRegion, allow, deny, from_address
 
+CONTEXTS: Final = {"encryption_context", "source_encryption_context"}
 Asked = dict[str, Any]
 """What of a request a test cares for: `context`, `source`, `secure`, `later` (seconds after `NOW`) and `alias`."""
 
@@ -127,9 +131,13 @@ def test_every_value_of_a_request_follows_from_a_known_fact() -> None:
     again = ReEncryptRequest(
         ciphertext_blob=b"x", destination_key_id="alias/two", destination_encryption_context={"a": "b"}
     )
-    for action, request in (("kms:Encrypt", encrypt), ("kms:ReEncryptTo", again)):
-        names = {name for name, _ in values_of_request(action, request)}
-        assert names == {CONTEXT_PAIR, CONTEXT_NAMES, *FACTS_OF_REQUEST}
+    asked = [("kms:Encrypt", encrypt), ("kms:ReEncryptTo", again)]
+    for operation in OPERATIONS.values():
+        if operation.service is Service.KMS and operation.plane is not Plane.WRITE:
+            members = dict.fromkeys(request_type(operation).__struct_fields__, "said")
+            asked.append((operation.action, SimpleNamespace(**members | dict.fromkeys(CONTEXTS & members.keys()))))
+    names = {name for action, request in asked for name, _ in values_of_request(action, request)}
+    assert names == {CONTEXT_PAIR, CONTEXT_NAMES, *FACTS_OF_REQUEST}
     assert _OF_SENDER.keys() - facts == {"aws:RequestedRegion"}, "the same for all requests"
 
 

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -246,6 +247,8 @@ ON_A_KEY = {
     "GetKeyLastUsage": wire.GetKeyLastUsageRequest,
     "ListAliases": wire.ListAliasesRequest,
     "ListGrants": wire.ListGrantsRequest,
+    "ReplicateKey": partial(wire.ReplicateKeyRequest, replica_region="eu-west-1"),
+    "UpdatePrimaryRegion": partial(wire.UpdatePrimaryRegionRequest, primary_region="eu-west-1"),
 }
 
 

@@ -41,12 +41,12 @@ def test_create_key_makes_a_random_id_and_a_token_that_opens_for_that_key_alone(
     ("members", "code", "text"),
     [
         ({"multi_region": True}, "UnsupportedOperationException", "Multi-Region"),
-        ({"key_spec": "RSA_2048", "key_usage": "SIGN_VERIFY"}, "UnsupportedOperationException", "RSA_2048"),
+        ({"key_spec": "SM2", "key_usage": "SIGN_VERIFY"}, "UnsupportedOperationException", "SM2"),
         ({"key_spec": "RSA_2048"}, "ValidationException", "You must specify a KeyUsage value"),
         (
-            {"customer_master_key_spec": "HMAC_256", "key_usage": "GENERATE_VERIFY_MAC"},
-            "UnsupportedOperationException",
-            "HMAC_256",
+            {"customer_master_key_spec": "HMAC_256", "key_usage": "SIGN_VERIFY"},
+            "ValidationException",
+            "not compatible with KeySpec HMAC_256",
         ),
         ({"key_usage": "SIGN_VERIFY"}, "ValidationException", "KeyUsage SIGN_VERIFY is not compatible"),
         (
@@ -54,7 +54,11 @@ def test_create_key_makes_a_random_id_and_a_token_that_opens_for_that_key_alone(
             "ValidationException",
             "KeySpec and CustomerMasterKeySpec",
         ),
-        ({"origin": "EXTERNAL"}, "UnsupportedOperationException", "EXTERNAL"),
+        (
+            {"origin": "EXTERNAL", "key_spec": "ML_DSA_44", "key_usage": "SIGN_VERIFY"},
+            "UnsupportedOperationException",
+            "EXTERNAL",
+        ),
         ({"origin": "AWS_CLOUDHSM"}, "ValidationException", "CustomKeyStoreId"),
         ({"origin": "EXTERNAL_KEY_STORE", "custom_key_store_id": "cks-1"}, "ValidationException", "XksKeyId"),
         ({"xks_key_id": "x"}, "ValidationException", "XksKeyId"),
@@ -188,4 +192,5 @@ def test_every_write_answers_with_its_type() -> None:
     writes = {name for name, one in OPERATIONS.items() if one.plane is Plane.WRITE and one.service is Service.KMS}
     stores = {name for name in writes if "CustomKeyStore" in name}  # test_key_stores.py has them.
     grants = {name for name in writes if name.endswith("Grant")}  # tests/node/api/test_grants.py has them.
-    assert {operation for operation, _ in calls} | {"CreateKey"} == writes - stores - grants
+    imports = {name for name in writes if "Import" in name}  # test_imports.py has them.
+    assert {operation for operation, _ in calls} | {"CreateKey"} == writes - stores - grants - imports
