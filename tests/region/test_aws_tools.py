@@ -97,7 +97,7 @@ def test_boto3_gets_awss_errors(region: DevRegion, number: int) -> None:
         "too soon": code_of(kms.schedule_key_deletion, KeyId=key, PendingWindowInDays=6),
         "empty policy": code_of(kms.create_key, Policy='{"Version":"2012-10-17","Statement":[]}'),
         "nobody's grant": code_of(kms.create_grant, KeyId=key, GranteePrincipal="a", Operations=["Encrypt"]),
-        "not built": code_of(kms.get_public_key, KeyId=key),
+        "no public key": code_of(kms.get_public_key, KeyId=key),
     }  # fmt: skip
     kms.disable_key(KeyId=key)
     refusals["disabled"] = code_of(kms.encrypt, KeyId=key, Plaintext=b"x")
@@ -114,7 +114,7 @@ def test_boto3_gets_awss_errors(region: DevRegion, number: int) -> None:
         "too soon": "ValidationException",
         "empty policy": "MalformedPolicyDocumentException",
         "nobody's grant": "InvalidArnException",
-        "not built": "UnknownOperationException",
+        "no public key": "UnsupportedOperationException",
         "disabled": "DisabledException",
     }
 
