@@ -45,7 +45,7 @@ def _add_query(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     which.add_argument("--error", type=word, metavar="CODE", help="such as AccessDeniedException")
     which.add_argument("--refused", action="store_true", help="only calls that were refused, whatever the error")
     which.add_argument(
-        "--from", type=_moment, dest="begin", metavar="TIME", help="a day or a time in UTC, as in 2026-12-20T04:00"
+        "--from", type=moment_of, dest="begin", metavar="TIME", help="a day or a time in UTC, as in 2026-12-20T04:00"
     )
     which.add_argument("--to", type=_last_moment, dest="end", metavar="TIME", help="the same, included")
     parser.add_argument("--oldest-first", action="store_true", help="(default: newest first)")
@@ -134,7 +134,7 @@ def _short(text: str) -> str:
     return text if len(text) <= CELL_CHARACTERS_MAX else f"{text[: CELL_CHARACTERS_MAX - 1]}…"
 
 
-def _moment(text: str) -> datetime:
+def moment_of(text: str) -> datetime:
     """Parses a day, or a time. Without a time zone it is in UTC."""
     try:
         moment = datetime.fromisoformat(text)
@@ -147,7 +147,7 @@ def _moment(text: str) -> datetime:
 def _last_moment(text: str) -> datetime:
     """The end of the day or the second that the text names."""
     length = timedelta(days=1) if len(text) <= len("2026-12-20") else timedelta(seconds=1)
-    return min(_moment(text), datetime.max.replace(tzinfo=UTC) - length) + length
+    return min(moment_of(text), datetime.max.replace(tzinfo=UTC) - length) + length
 
 
 def _positive(text: str) -> int:

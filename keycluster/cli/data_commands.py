@@ -6,20 +6,24 @@ the CMK (the AWS Encryption SDK's message format). files.py says how they are wr
 
 import argparse
 import base64
+import itertools
 import json
 import os
 import stat
 import sys
-from collections.abc import Awaitable, Callable
-from contextlib import redirect_stdout
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 import keycluster
+from keycluster.cli import encryption_algorithms as algorithms
 from keycluster.cli.connection import add_connection_options, with_client
 from keycluster.cli.key_commands import context_of
+from keycluster.cli.key_kinds import add_algorithm_option
 from keycluster.cli.output import CommandFailed, Output, reason
 from keycluster.cli.progress import byte_progress
+from keycluster.cluster.key_specs import ENCRYPT_DECRYPT
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -34,12 +38,17 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     encrypt = _command(commands, "encrypt", "encrypt up to 4,096 bytes under a key; prints Base64", _encrypt)
     encrypt.add_argument("--key", required=True, metavar="KEY", help="key id, ARN, alias or alias ARN")
     _input_option(encrypt, "the plaintext")
+    _algorithm_option(encrypt)
     decrypt = _command(commands, "decrypt", "decrypt what `encrypt` printed", _decrypt)
-    decrypt.add_argument("--key", metavar="KEY", help="refuse anything that another key encrypted")
+    decrypt.add_argument("--key", metavar="KEY", help="refuse anything that another key encrypted; needed for RSA")
     _input_option(decrypt, "the ciphertext, Base64")
+    _algorithm_option(decrypt)
     re_encrypt = _command(commands, "re-encrypt", "decrypt and encrypt again under another key", _re_encrypt)
     re_encrypt.add_argument("--key", required=True, metavar="KEY", help="the key to encrypt under")
     _input_option(re_encrypt, "the ciphertext, Base64")
+    _algorithm_option(re_encrypt)
+    re_encrypt.add_argument("--source-key", metavar="KEY", help="the key that encrypted it; needed for RSA")
+    _algorithm_option(re_encrypt, "--source-algorithm")
     data_key = _command(commands, "generate-data-key", "make a data key; prints it and its ciphertext", _data_key)
     data_key.add_argument("--key", required=True, metavar="KEY", help="key id, ARN, alias or alias ARN")
     data_key.add_argument("--without-plaintext", action="store_true", help="print the ciphertext alone")
@@ -102,6 +111,10 @@ def _input_option(parser: argparse.ArgumentParser, what: str) -> None:
     parser.add_argument("--in", dest="input", type=Path, metavar="FILE", help=f"{what} (default: standard input)")
 
 
+def _algorithm_option(parser: argparse.ArgumentParser, name: str = "--algorithm") -> None:
+    add_algorithm_option(parser, ENCRYPT_DECRYPT, f"by the key, {algorithms.RSA_DEFAULT} for RSA", name)
+
+
 def _read_input(options: argparse.Namespace, limit: int) -> bytes:
     from keycluster.cli.files import open_source
 
@@ -139,30 +152,34 @@ def _ciphertext_in(answer: str) -> str:
 
 
 def _encrypt(options: argparse.Namespace, output: Output) -> None:
-    plaintext = _read_input(options, PLAINTEXT_BYTES_MAX)
+    plaintext, context = _read_input(options, PLAINTEXT_BYTES_MAX), context_of(options.context)
     answer = with_client(
         options,
-        lambda client: client.encrypt(
-            key_id=options.key,
-            plaintext=plaintext,
-            encryption_context=context_of(options.context),
-            timeout=options.timeout,
+        lambda client: algorithms.first_fitting(
+            algorithms.to_encrypt(options.algorithm),
+            lambda algorithm: client.encrypt(
+                key_id=options.key, plaintext=plaintext, encryption_context=context, encryption_algorithm=algorithm
+            ),
         ),
     )
     output.result(answer, lines=[base64.b64encode(answer.ciphertext_blob).decode()])
 
 
 def _decrypt(options: argparse.Namespace, output: Output) -> None:
-    ciphertext = _read_ciphertext(options)
-    answer = with_client(
-        options,
-        lambda client: client.decrypt(
-            ciphertext_blob=ciphertext,
-            key_id=options.key,
-            encryption_context=context_of(options.context),
-            timeout=options.timeout,
-        ),
-    )
+    ciphertext, context = _read_ciphertext(options), context_of(options.context)
+    with _hint_at_rsa(ciphertext, "--key and the --algorithm"):
+        answer = with_client(
+            options,
+            lambda client: algorithms.first_fitting(
+                algorithms.to_decrypt(options.algorithm, ciphertext, options.key),
+                lambda algorithm: client.decrypt(
+                    ciphertext_blob=ciphertext,
+                    key_id=options.key,
+                    encryption_context=context,
+                    encryption_algorithm=algorithm,
+                ),
+            ),
+        )
     if output.json:
         output.result(answer)
     else:
@@ -172,17 +189,37 @@ def _decrypt(options: argparse.Namespace, output: Output) -> None:
 
 def _re_encrypt(options: argparse.Namespace, output: Output) -> None:
     ciphertext, context = _read_ciphertext(options), context_of(options.context)
-    answer = with_client(
-        options,
-        lambda client: client.re_encrypt(
-            ciphertext_blob=ciphertext,
-            destination_key_id=options.key,
-            source_encryption_context=context,
-            destination_encryption_context=context,
-            timeout=options.timeout,
-        ),
+    choices = itertools.product(
+        algorithms.to_decrypt(options.source_algorithm, ciphertext, options.source_key),
+        algorithms.to_encrypt(options.algorithm),
     )
+
+    async def call(client: "KeyClient", source: str | None, destination: str | None) -> Any:
+        # The context is for the symmetric keys. If there is none it is sent all the same, and the region refuses it.
+        from_rsa, to_rsa = algorithms.is_rsa(source), algorithms.is_rsa(destination)
+        return await client.re_encrypt(
+            ciphertext_blob=ciphertext,
+            source_key_id=options.source_key,
+            source_encryption_algorithm=source,
+            source_encryption_context=None if from_rsa else context,
+            destination_key_id=options.key,
+            destination_encryption_algorithm=destination,
+            destination_encryption_context=None if to_rsa and not from_rsa else context,
+        )
+
+    with _hint_at_rsa(ciphertext, "--source-key and the --source-algorithm"):
+        answer = with_client(options, lambda client: algorithms.first_fitting(choices, lambda two: call(client, *two)))
     output.result(answer, lines=[base64.b64encode(answer.ciphertext_blob).decode()])
+
+
+@contextmanager
+def _hint_at_rsa(ciphertext: bytes, needed: str) -> Iterator[None]:
+    try:
+        yield
+    except CommandFailed as failure:
+        if failure.code == "InvalidCiphertextException" and len(ciphertext) in algorithms.RSA_CIPHERTEXT_BYTES:
+            failure.hint = f"if an RSA key encrypted it, give the {needed} that it was encrypted with"
+        raise
 
 
 def _data_key(options: argparse.Namespace, output: Output) -> None:

@@ -12,7 +12,7 @@ import os
 import re
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import FrameType
 from typing import Any, BinaryIO, Final
@@ -72,9 +72,10 @@ def open_source(path: Path) -> BinaryIO:
 
 
 @contextmanager
-def written(path: Path, *, check: Check | None = None) -> Iterator[Target]:
+def written(path: Path, *, check: Check | None = None, is_public: bool = False) -> Iterator[Target]:
     """Opens a file to write. A regular one takes its place, mode 0600, if the block ends well.
 
+    `is_public`: it has no secret, and gets the mode that the umask gives.
     Raises CommandFailed or OSError.
     """
     try:
@@ -89,9 +90,18 @@ def written(path: Path, *, check: Check | None = None) -> Iterator[Target]:
             if check is not None and target.exists():
                 check(target)
             with _replaced(target, path, check) as file:
+                if is_public:
+                    _follow_umask(file)
                 yield file
     except OSError as error:  # It may name a file that the user never heard of, or none.
         raise OSError(error.errno, error.strerror, str(path)) from None
+
+
+def _follow_umask(file: Target) -> None:
+    umask = os.umask(0o077)  # It can't be read without setting it.
+    os.umask(umask)
+    with suppress(OSError):  # Some file systems have no modes.
+        os.fchmod(file.fileno(), 0o666 & ~umask)
 
 
 def _resolved(path: Path) -> tuple[Path, int | None]:

@@ -1,15 +1,17 @@
 """The commands that manage keys: `keycluster key …` and `keycluster alias …`."""
 
 import argparse
-import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import keycluster
+from keycluster.cli import import_commands
 from keycluster.cli.connection import add_connection_options, refused, with_client
 from keycluster.cli.iam_documents import read_document
+from keycluster.cli.key_kinds import EXTERNAL, add_kind_options, algorithms_of, expiry_of, usage_for
+from keycluster.cli.key_list import list_keys
 from keycluster.cli.output import CommandFailed, Output, when
 
 if TYPE_CHECKING:
@@ -28,6 +30,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     _add_key_lookups(key)
     _add_key_changes(key)
+    import_commands.add_to(key)
     _add_rotation(key)
     _add_tags(key)
     alias = commands.add_parser("alias", help="names for keys").add_subparsers(
@@ -71,14 +74,18 @@ def _positive(text: str) -> int:
 
 
 def _add_key_lookups(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    parser = _command(commands, "list", "list the account's keys", _list_keys, key=False)
+    parser = _command(commands, "list", "list the account's keys", list_keys, key=False)
     parser.add_argument("--limit", type=_positive, default=1000, help="how many at most (default: 1000)")
+    parser.add_argument(
+        "-l", "--long", action="store_true", help="with each key's state, spec, usage, origin and expiry"
+    )
     _command(commands, "describe", "show a key", _describe)
     _command(commands, "policy", "print a key's policy", _policy)
 
 
 def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    create = _command(commands, "create", "create a symmetric encryption key", _create, key=False)
+    create = _command(commands, "create", "create a key: a symmetric one, or as --spec says", _create, key=False)
+    add_kind_options(create)
     create.add_argument("--description", default="", help="what the key is for")
     create.add_argument("--tag", action="append", default=[], metavar="KEY=VALUE", help="may be given several times")
     create.add_argument("--alias", help="also create this alias for it, such as alias/app")
@@ -223,14 +230,20 @@ def context_of(texts: list[str]) -> dict[str, str] | None:
 
 
 def _create(options: argparse.Namespace, output: Output) -> None:
-    tags = _tags(options.tag) or None
+    usage, tags = usage_for(options.spec, options.usage), _tags(options.tag) or None
     policy = None if options.policy is None else read_document(options.policy)
 
     async def act(client: "KeyClient") -> "KeyMetadata":
         if options.alias:
             await _check_free(client, options)
         created = await client.create_key(
-            description=options.description, tags=tags, policy=policy, timeout=options.timeout
+            description=options.description,
+            key_spec=options.spec,
+            key_usage=usage,
+            origin=options.origin,
+            tags=tags,
+            policy=policy,
+            timeout=options.timeout,
         )
         if options.alias:
             key_id = created.key_metadata.key_id
@@ -268,29 +281,15 @@ def _describe(options: argparse.Namespace, output: Output) -> None:
         ["state", key.key_state or "-"],
         ["description", key.description or "-"],
         ["spec", f"{key.key_spec}, {key.key_usage}"],
+        ["algorithms", ", ".join(algorithms_of(key)) or "-"],
+        ["origin", key.origin],
         ["created", when(key.creation_date)],
     ]
+    if key.origin == EXTERNAL:
+        rows.append(["expires", expiry_of(key)])
     if key.deletion_date is not None:
         rows.append(["deleted at", when(key.deletion_date)])
     output.table(["", ""], rows, value=answer)
-
-
-def _list_keys(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> tuple[list[Any], bool]:
-        keys: list[Any] = []
-        marker, more = None, True
-        while more and len(keys) < options.limit:
-            page = await client.list_keys(
-                limit=min(1000, options.limit - len(keys)), marker=marker, timeout=options.timeout
-            )
-            keys += page.keys
-            marker, more = page.next_marker, bool(page.truncated)
-        return keys, more
-
-    keys, more = with_client(options, act)
-    if more:
-        print(f"keycluster: there are more than {options.limit:,} keys; see --limit", file=sys.stderr)
-    output.table(["KEY", "ARN"], [[key.key_id or "", key.key_arn or ""] for key in keys], value={"Keys": keys})
 
 
 def _policy(options: argparse.Namespace, output: Output) -> None:

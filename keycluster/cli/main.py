@@ -1,8 +1,8 @@
 """Runs the chosen command and returns its exit status.
 
 Exit status: 0 done, 1 failed (with the reason in one line on stderr), 2 wrong command line. For commands that search
-for bugs, 1 means that they found one; their failures have status 2 (`set_defaults(failed=2)`). A user's mistake never
-shows a traceback.
+for bugs or check a signature, 1 means that they found something wrong; their failures have status 2
+(`set_defaults(failed=2)`). A user's mistake never shows a traceback.
 """
 
 import argparse
@@ -30,6 +30,7 @@ from keycluster.cli import (
     rotation_commands,
     seal_command,
     service_commands,
+    signature_commands,
     simulate_command,
     torture_command,
     usage_command,
@@ -46,7 +47,7 @@ GROUPS: Final = (
         (region_commands, config_commands, seal_command, admin_commands, rotation_commands, endpoints_command),
     ),
     ("backups", (backup_commands,)),
-    ("keys and data", (key_commands, data_commands)),
+    ("keys and data", (key_commands, data_commands, signature_commands)),
     ("who may do what", (iam_commands, grant_commands, service_commands)),
     ("dedicated HSMs", (hsm_commands,)),
     ("audit trail and usage", (audit_commands, usage_command)),

@@ -31,6 +31,7 @@ def test_the_commands_that_are_promised() -> None:
     assert names >= {
         "dev", "node", "init", "join", "status", "token", "remove", "transfer", "access-key create", "key create",
         "key list", "key describe", "encrypt", "decrypt", "encrypt-file", "decrypt-file", "bench", "simulate",
+        "sign", "verify", "mac", "public-key", "key import", "key delete-material",
     }  # fmt: skip
 
 

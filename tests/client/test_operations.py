@@ -88,7 +88,7 @@ def sample(annotation: object) -> object:
     if issubclass(annotation, msgspec.Struct):
         hints = typing.get_type_hints(annotation, include_extras=True)
         return annotation(**{name: sample(hint) for name, hint in hints.items()})
-    samples: dict[type, object] = {str: "text", bytes: b"bytes", int: 7, bool: True}
+    samples: dict[type, object] = {str: "text", bytes: b"bytes", int: 7, float: 1.5, bool: True}
     return samples[annotation]
 
 
@@ -128,7 +128,10 @@ def test_operations_that_change_something_are_told_from_those_that_do_not() -> N
         if isinstance(operation, Operation)
     }
     reads = re.compile(
-        r"CreateBackup|ReadBackup|Describe|List|Get|Encrypt|Decrypt|ReEncrypt|Generate|NodeStatus|Simulate"
+        r"CreateBackup|ReadBackup|Describe|List|Encrypt|Decrypt|ReEncrypt|Generate|NodeStatus|Simulate"
+        r"|Sign|Verify|DeriveSharedSecret|Encapsulate|Decapsulate"
+        r"|Get(?!ParametersForImport)"  # That one leaves a secret in the key's row.
+        r"|ReplicateKey|UpdatePrimaryRegion"  # These are always refused.
     )
     assert found == {name: reads.match(name) is None for name in NAMES}
 

@@ -1,0 +1,86 @@
+"""`keycluster key list`.
+
+ListKeys gives ids and ARNs alone. All else takes one DescribeKey for each key, with its own right and its own record
+in the audit trail, so it is asked for only with --long.
+"""
+
+import argparse
+import sys
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+import keycluster
+from keycluster.cli.connection import with_client
+from keycluster.cli.key_kinds import expiry_of
+from keycluster.cli.output import Output
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+    from keycluster.cluster.wire.operations import KeyListEntry, KeyMetadata
+
+KEYS_PER_PAGE: Final = 1000  # The most that ListKeys returns at once.
+DESCRIBED_AT_ONCE: Final = 32
+LONG_COLUMNS: Final = ("KEY", "STATE", "SPEC", "USAGE", "ORIGIN", "EXPIRES", "DESCRIPTION")
+
+
+def list_keys(options: argparse.Namespace, output: Output) -> None:
+    """Runs the command."""
+    keys, more = with_client(options, lambda client: _listed(client, options.limit))
+    if more:
+        print(f"keycluster: there are more than {options.limit:,} keys; see --limit", file=sys.stderr)
+    if not options.long:
+        output.table(["KEY", "ARN"], [[key.key_id or "", key.key_arn or ""] for key in keys], value={"Keys": keys})
+        return
+    described = with_client(options, lambda client: _described(client, [key.key_id or "" for key in keys]))
+    rows: list[list[str]] = []
+    entries: list[dict[str, Any]] = []
+    for key in keys:
+        key_id = key.key_id or ""
+        found = described[key_id]
+        rows.append([key_id, *_cells(found)])
+        member = "Error" if isinstance(found, str) else "KeyMetadata"
+        entries.append({"KeyId": key_id, "KeyArn": key.key_arn, member: found})
+    output.table(LONG_COLUMNS, rows, value={"Keys": entries})
+
+
+async def _listed(client: "KeyClient", limit: int) -> "tuple[list[KeyListEntry], bool]":
+    keys: list[KeyListEntry] = []
+    marker, more = None, True
+    while more and len(keys) < limit:
+        page = await client.list_keys(limit=min(KEYS_PER_PAGE, limit - len(keys)), marker=marker)
+        keys += page.keys
+        marker, more = page.next_marker, bool(page.truncated)
+    return keys, more
+
+
+async def _described(client: "KeyClient", key_ids: list[str]) -> "dict[str, KeyMetadata | str]":
+    """An error's code stands for a key that the caller may not describe, or that has been deleted meanwhile."""
+    import trio
+
+    found: dict[str, KeyMetadata | str] = {}
+    failures: list[Exception] = []
+
+    async def describe(waiting: Iterator[str]) -> None:
+        for key_id in waiting:
+            try:
+                found[key_id] = (await client.describe_key(key_id=key_id)).key_metadata
+            except (keycluster.errors.AccessDeniedException, keycluster.errors.NotFoundException) as refusal:
+                found[key_id] = refusal.code
+            except keycluster.errors.KeyclusterError as error:  # Raised below: the nursery would wrap it into a group.
+                failures.append(error)
+                nursery.cancel_scope.cancel()
+                return
+
+    shared = iter(key_ids)
+    async with trio.open_nursery() as nursery:
+        for _ in range(DESCRIBED_AT_ONCE):
+            nursery.start_soon(describe, shared)
+    if failures:
+        raise failures[0]
+    return found
+
+
+def _cells(key: "KeyMetadata | str") -> list[str]:
+    if isinstance(key, str):
+        return ["?", "?", "?", "?", "?", f"({key})"]
+    return [key.key_state, key.key_spec, key.key_usage, key.origin, expiry_of(key), key.description or "-"]
