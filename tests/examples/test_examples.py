@@ -3,6 +3,7 @@
 import io
 import json
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -22,6 +23,7 @@ from tests.region.dev_region import dev_region
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLE_SECONDS_MAX = 30
+needs_openssl = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the command openssl")
 
 
 @pytest.fixture(scope="module")
@@ -31,9 +33,9 @@ def endpoints(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         yield region.endpoints_file
 
 
-def run_example(name: str, endpoints: Path) -> str:
+def run_example(name: str, endpoints: Path, *more: str) -> str:
     """What the example prints; it must end well."""
-    command = [sys.executable, str(ROOT / "examples" / name), str(endpoints)]
+    command = [sys.executable, str(ROOT / "examples" / name), str(endpoints), *more]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=EXAMPLE_SECONDS_MAX, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout
@@ -62,6 +64,15 @@ def test_boto3_example_runs(endpoints: Path) -> None:
     assert "refused without its context" in printed
 
 
+@needs_openssl
+def test_release_example_runs(endpoints: Path, tmp_path: Path) -> None:
+    """OpenSSL accepts both releases, and the second has the first one's key."""
+    for name in ("first", "second"):
+        (tmp_path / name).write_bytes(os.urandom(100_000))
+        assert run_example("sign_release.py", endpoints, str(tmp_path / name)).endswith("Verified OK\n")
+    assert (tmp_path / "first.pem").read_text() == (tmp_path / "second.pem").read_text()
+
+
 @pytest.fixture
 def first_steps(endpoints: Path, tmp_path: Path) -> Path:
     return beside_region(endpoints, tmp_path)
@@ -82,6 +93,17 @@ def test_usage_runs_from_top_to_bottom(first_steps: Path) -> None:
     assert "big.iso.enc → back.iso" in printed
     assert "b'database password'\ndisabled everywhere\n" in printed
     assert "b'from boto3'" in printed
+
+
+@needs_openssl
+def test_keys_runs_from_top_to_bottom(first_steps: Path) -> None:
+    """Signatures, MACs, RSA encryption, shared secrets and import, with OpenSSL on the other side."""
+    printed = run_page("docs/keys.md", first_steps)
+    assert "Verified OK\n" in printed
+    assert "valid: MAC by" in printed
+    assert "from outside\nfrom inside\n" in printed
+    assert "has its material, which expires at" in printed
+    assert "ECDH agrees: True\nML-KEM agrees: True\nthe private key comes back: True\n" in printed
 
 
 @pytest.mark.parametrize("suite", [Suite.SIGNED, Suite.UNSIGNED])
