@@ -3,7 +3,7 @@
 To wake up costs an idle process more than what it then does, because the processor's caches are cold. A late tick
 delays things but never makes them unsafe, so a node at rest ticks late:
 
-- A leader sends the fewest heartbeats that a configuration may ask for: three in the shortest election time-out.
+- A leader sends a heartbeat each 0.4 of the shortest election time-out. The next but one still comes in time.
 - A follower renews its lease together with its answer to the next heartbeat. Its election time-out stays exact.
 
 A node rests while no caller has asked it anything for a while, it may serve, and its whole log is settled.
@@ -14,9 +14,9 @@ from typing import Final
 
 from keycluster.cluster.replica import Replica
 from keycluster.cluster.types import SECOND, Instant
-from keycluster.node.config import HEARTBEATS_PER_ELECTION_MIN
 
 RESTS_AFTER_NS: Final = 2 * SECOND
+BEAT_OF_ELECTION: Final = 0.4
 
 
 class Rest:
@@ -26,7 +26,7 @@ class Rest:
         """`asked_at`: when a caller last wanted something of this node."""
         self._replica = replica
         self._asked_at = asked_at
-        self._beat_ns = replica.core.config.election_ns // HEARTBEATS_PER_ELECTION_MIN
+        self._beat_ns = round(BEAT_OF_ELECTION * replica.core.config.election_ns)
 
     def next_tick(self, now: Instant, ticked_at: Instant) -> Instant:
         """When the replica is to get its next tick."""
