@@ -34,6 +34,7 @@ from keycluster.cluster.state_machine.describe import key_material_id
 from keycluster.cluster.wire.errors import (
     IncorrectKeyException,
     InvalidCiphertextException,
+    UnsupportedOperationException,
     ValidationException,
 )
 from keycluster.cluster.wire.operations import (
@@ -193,9 +194,7 @@ def generate_data_key_without_plaintext(
     return _new_data_key(call, request, respond)
 
 
-def generate_data_key_pair(
-    call: Invocation, request: GenerateDataKeyPairRequest
-) -> GenerateDataKeyPairResponse | AskStore:
+def generate_data_key_pair(call: Invocation, request: GenerateDataKeyPairRequest) -> GenerateDataKeyPairResponse:
     check_recipient(request.recipient)
 
     def respond(key: HotKey, private_key: bytes, public_key: bytes, blob: bytes) -> GenerateDataKeyPairResponse:
@@ -213,7 +212,7 @@ def generate_data_key_pair(
 
 def generate_data_key_pair_without_plaintext(
     call: Invocation, request: GenerateDataKeyPairWithoutPlaintextRequest
-) -> GenerateDataKeyPairWithoutPlaintextResponse | AskStore:
+) -> GenerateDataKeyPairWithoutPlaintextResponse:
     def respond(key: HotKey, _: bytes, public_key: bytes, blob: bytes) -> GenerateDataKeyPairWithoutPlaintextResponse:
         return GenerateDataKeyPairWithoutPlaintextResponse(
             private_key_ciphertext_blob=blob,
@@ -264,18 +263,20 @@ def _new_data_key_pair(
     call: Invocation,
     request: GenerateDataKeyPairRequest | GenerateDataKeyPairWithoutPlaintextRequest,
     respond: Callable[[HotKey, bytes, bytes, bytes], T],
-) -> T | AskStore:
+) -> T:
     """The same for a key pair. `respond` gets the KMS key, the private and the public key, and the blob."""
     check_offered("KeyPairSpec", request.key_pair_spec)
     encryption_context = _canonical(request.encryption_context)
     key = call.resolve(request.key_id)
     _check_usable(call, key, None, request.encryption_context)
+    if key.store:
+        raise UnsupportedOperationException(
+            f"{key.arn} origin is {key.record.origin} which is not valid for this operation."
+        )
     end_dry_run(request.dry_run)
     private, public_key = new_key_pair(call, KEY_SPECS[request.key_pair_spec])
-    with_blob = partial(respond, key, private.der, public_key)
-    if key.store:
-        return encrypt_in_store(key, private.der, encryption_context, with_blob)
-    return with_blob(key.current.encrypt(private.der, encryption_context, call.node.entropy.random_bytes(RANDOM_BYTES)))
+    blob = key.current.encrypt(private.der, encryption_context, call.node.entropy.random_bytes(RANDOM_BYTES))
+    return respond(key, private.der, public_key, blob)
 
 
 def _current_material(key: HotKey) -> str:

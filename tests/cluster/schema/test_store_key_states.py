@@ -40,8 +40,8 @@ EnableKeyRotation                    O O O O
 Encapsulate                          K D P U
 Encrypt                              · D P U
 GenerateDataKey                      · D P U
-GenerateDataKeyPair                  · D P U
-GenerateDataKeyPairWithoutPlaintext  · D P U
+GenerateDataKeyPair                  O D P U
+GenerateDataKeyPairWithoutPlaintext  O D P U
 GenerateDataKeyWithoutPlaintext      · D P U
 GenerateMac                          K D P U
 GetKeyLastUsage                      · · · ·
