@@ -38,7 +38,7 @@ from keycluster.node.consensus.store_work import LOW_BYTES
 from keycluster.node.data_folder import LOCK_NAME, is_unfinished
 from keycluster.node.hsm.config import HSM_TABLES, HsmConfig, hsm_config_of
 from keycluster.node.hsm.secrets import open_hsm_secrets
-from keycluster.node.identity.seal_source import OTHERS_MODE, seal_warning
+from keycluster.node.identity.seal_source import OTHERS_MODE, RESEALED_NAME, seal_warning
 from keycluster.node.identity.sealing import (
     SEALED_NAME,
     Seal,
@@ -249,6 +249,9 @@ def _seal(config: Config, disk: Disk) -> Iterator[Finding]:
     seal, data = config.seal, config.data
     try:
         is_made = disk.size(data / SEALED_NAME) > 0 and not is_unfinished(data, disk)
+        if disk.size(data / RESEALED_NAME):
+            yield _warning("seal: a change was cut off. The next start keeps the file that the configured seal opens")
+            is_made = False  # Either file may be the one.
         if seal.kind is SealKind.KEY_FILE and seal.path is not None:
             if is_made:
                 _open(config, open_key_file(seal.path, data=data, disk=disk), disk)

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from keycluster.cli.config_check import check_config
 from keycluster.cli.main import main
 from keycluster.node.config import SealConfig, SealKind, load_config
 from keycluster.node.data_folder import lock_data
@@ -71,3 +72,14 @@ def test_mistakes_are_one_line(
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
     assert "as the user who owns" in fails("--key-file", "new.key")
     assert not Path("new.key").exists()
+
+
+def test_config_check_finds_no_error_in_a_change_that_lacks_its_last_step(typed: list[str]) -> None:
+    """Such a node starts."""
+    sealed = load_config(FILE).data / "node.sealed"
+    old = sealed.read_bytes()
+    assert main([*CHANGE, "--key-file", "new.key"]) == 0
+    sealed.rename(sealed.with_suffix(".resealed"))
+    sealed.write_bytes(old)
+    about_seal = [finding for finding in check_config(FILE) if finding.text.startswith("seal")]
+    assert [(finding.is_error, "cut off" in finding.text) for finding in about_seal] == [(False, True)]
