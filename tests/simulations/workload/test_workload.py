@@ -105,10 +105,11 @@ async def test_change_is_looked_at_from_every_node() -> None:
 
 
 def test_every_change_has_its_look() -> None:
-    """A change that nobody could look at would be no burst. Key stores and rights have steps of their own."""
+    """A change that nobody could look at would be no burst. Key stores, imports and rights have their own steps."""
     looked = {kind.__name__.removesuffix("Request") for kind in bursts.LOOKS}
     of_key_stores = {name for name in CHANGES if "CustomKeyStore" in name or "HsmCluster" in name}
-    assert looked == CHANGES - of_key_stores - RIGHTS_CHANGES - {
+    of_imports = {name for name in CHANGES if "Import" in name}
+    assert looked == CHANGES - of_key_stores - of_imports - RIGHTS_CHANGES - {
         "CreateAccessKey",
         "DeactivateAccessKey",
         "ConfirmTime",
