@@ -21,6 +21,8 @@ from keycluster.cluster.crypto.blob import (
 )
 from keycluster.cluster.crypto.encryption_context import canonical_context
 from keycluster.cluster.crypto.hierarchy import Keyring, Purpose, hkdf_info
+from keycluster.cluster.crypto.import_token import fingerprint, make_import_token, open_import_token, parse_import_token
+from keycluster.cluster.crypto.key_pairs import PrivateKey
 from keycluster.cluster.crypto.token import (
     TokenMeta,
     open_backing_key,
@@ -28,6 +30,7 @@ from keycluster.cluster.crypto.token import (
     seal_backing_key,
     seal_secret,
 )
+from keycluster.cluster.key_specs import KEY_SPECS
 from keycluster.cluster.schema.records import BackingKey, KeyRecord, KeyState, RotationType
 from keycluster.cluster.types import LogIndex
 from keycluster.cluster.wire.errors import InvalidCiphertextException
@@ -121,6 +124,22 @@ def test_key_token_vector(vector: Vector) -> None:
     assert open_backing_key(ring, token, meta) == vector["backing key"]
     gcm = AESGCM(ring.purpose_key(vector["generation"], Purpose.TOKEN))
     assert gcm.decrypt(token[5:17], token[17:], vector["additional data"]) == vector["backing key"]
+
+
+@pytest.mark.parametrize("vector", format_vectors("import token"))
+def test_import_token_vector(vector: Vector) -> None:
+    """Made and opened by our code, and opened as a blob with the documented header."""
+    under, token = BlobKey(vector["key id"], vector["secret id"], vector["secret"]), vector["token"]
+    wrapping_key = PrivateKey(KEY_SPECS[vector["wrapping spec"]], vector["wrapping key"])
+    terms = vector["algorithm"], vector["valid to"]
+    assert make_import_token(under, wrapping_key, *terms, vector["salt and nonce"]) == token
+    claimed = parse_import_token(token)
+    assert (claimed.algorithm, claimed.valid_to) == terms
+    assert open_import_token(claimed, under).der == wrapping_key.der
+    header = b"\x02\x03" + (4096).to_bytes(2) + vector["valid to"].to_bytes(8)
+    assert under.decrypt(parsed(token.removeprefix(header)), header) == wrapping_key.der
+    by_hand = sha256(b"keycluster/imported-material/2" + vector["key id"].encode() + vector["material"]).digest()
+    assert fingerprint(vector["key id"], vector["material"]) == by_hand == vector["fingerprint"]
 
 
 @pytest.mark.parametrize("vector", format_vectors("sealed secret"))

@@ -137,7 +137,7 @@ def test_secret_with_any_bit_flipped_is_refused() -> None:
 
 def test_wrong_sizes_are_refused_when_sealing() -> None:
     """A caller's mistake is a ValueError, before anything is sealed."""
-    with pytest.raises(ValueError, match="backing key has 32"):
+    with pytest.raises(ValueError, match="no backing key of SYMMETRIC_DEFAULT has 16"):
         seal_backing_key(RING, 1, BACKING[:16], meta=META, nonce=NONCE)
     with pytest.raises(ValueError, match="nonce"):
         seal_backing_key(RING, 1, BACKING, meta=META, nonce=NONCE[:8])
