@@ -2,6 +2,7 @@
 
 import os
 from functools import cache
+from typing import Any
 
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import padding
@@ -28,3 +29,15 @@ def wrap(material: bytes, public_key: bytes, algorithm: str = RSA_AES) -> bytes:
         return key.encrypt(material, oaep)
     aes_key = os.urandom(32)
     return key.encrypt(aes_key, oaep) + aes_key_wrap_with_padding(aes_key, material)
+
+
+async def prepared_import(client: Any, spec: str, usage: str, material: bytes) -> dict[str, Any]:
+    """Makes a key of origin EXTERNAL. Returns the arguments of `import_key_material` that give it this material."""
+    key = (await client.create_key(key_spec=spec, key_usage=usage, origin="EXTERNAL")).key_metadata.key_id
+    given = await client.get_parameters_for_import(key_id=key, wrapping_algorithm=RSA_AES, wrapping_key_spec="RSA_2048")
+    return {
+        "key_id": key,
+        "import_token": given.import_token,
+        "encrypted_key_material": wrap(material, given.public_key),
+        "expiration_model": "KEY_MATERIAL_DOES_NOT_EXPIRE",
+    }

@@ -6,12 +6,13 @@ from typing import Any
 from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT
 from tests.applying_context import ApplyingContext
 from tests.identity_machine import IdentityMachine
+from tests.key_machine import KeyMachine
 from tests.key_material import RSA_AES, material_of, wrap
 
 
 class KindsRegion(ApplyingContext):
-    def __init__(self) -> None:
-        super().__init__(IdentityMachine())
+    def __init__(self, machine: KeyMachine | None = None) -> None:
+        super().__init__(machine or IdentityMachine())
         numbers = {spec: count(1) for spec in KEY_SPECS}
         self.context.entropy.new_private_key = lambda spec: material_of(spec.name, next(numbers[spec.name]))
 

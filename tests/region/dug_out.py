@@ -7,11 +7,9 @@ from pathlib import Path
 from typing import TypeVar
 
 import msgspec
-from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
-from cryptography.hazmat.primitives.serialization import load_der_private_key
 
 from keycluster.cluster.crypto.hierarchy import Keyring, Purpose
-from keycluster.cluster.crypto.token import TokenMeta, open_backing_key, open_secret
+from keycluster.cluster.crypto.token import open_backing_key, open_secret
 from keycluster.cluster.schema.key_stores import HsmClusterRecord, KeyStoreRecord, hsm_cluster_row, key_store_row
 from keycluster.cluster.schema.records import (
     AccessKeyRecord,
@@ -22,6 +20,7 @@ from keycluster.cluster.schema.records import (
     Table,
     decode_record,
 )
+from keycluster.cluster.state_machine.sealed_rows import import_meta, token_meta
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.wire.frames import session_key
 from keycluster.node.hsm.config import load_hsm_config
@@ -29,7 +28,7 @@ from keycluster.node.hsm.secrets import TOKEN_FOLDER, open_hsm_secrets
 from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.identity.sealing import Seal, SealTag, open_bytes
 from keycluster.node.system.environment import real_environment
-from keycluster.simulations.checkers.secrets import HALF_BYTES, forms
+from keycluster.simulations.checkers.secrets import HALF_BYTES, forms, scalar_of
 from tests.region.node_disk import NodeDisk
 
 ROWS_MAX = 1000
@@ -42,11 +41,17 @@ class Secrets:
 
     by_name: dict[str, bytes] = field(default_factory=dict)
     allowed: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    private_keys: dict[str, bytes] = field(default_factory=dict)
+    """Whole, as PKCS #8."""
 
     def add(self, name: str, secret: bytes, *, allowed: tuple[str, ...] = ()) -> None:
         """`allowed`: ends of the names of places where it belongs."""
         self.by_name[name] = secret
         self.allowed[name] = allowed
+
+    def add_private_key(self, name: str, private_key: bytes) -> None:
+        self.private_keys[name] = private_key
+        self.add(name, scalar_of(private_key))
 
     def found_in(self, places: Mapping[str, bytes]) -> list[str]:
         return sorted(
@@ -80,13 +85,6 @@ def process_tables(pids: Iterable[int]) -> dict[str, bytes]:
     }
 
 
-def scalar_of(private_key: bytes) -> bytes:
-    """The part of a PKCS #8 key that is secret."""
-    key = load_der_private_key(private_key, None)
-    assert isinstance(key, EllipticCurvePrivateKey)
-    return key.private_numbers().private_value.to_bytes(32, "big")
-
-
 def dig_out(secrets: Secrets, disks: Iterable[NodeDisk]) -> None:
     """With each node's seal: its own keys, and what the state holds sealed. The nodes' folders are copies."""
     for disk in disks:
@@ -110,15 +108,13 @@ def _dig_out_state(secrets: Secrets, view: StateView, keyring: Keyring) -> None:
         for backing_key in key.backing_keys:
             if not backing_key.token:
                 continue  # HSMs have it.
-            meta = TokenMeta(
-                account=key.account,
-                key_id=key.key_id,
-                backing_key_id=backing_key.id,
-                spec=key.spec,
-                usage=key.usage,
-                origin=key.origin,
-            )
-            secrets.add(f"backing key {backing_key.id.hex()}", open_backing_key(keyring, backing_key.token, meta))
+            material = open_backing_key(keyring, backing_key.token, token_meta(key, backing_key.id))
+            if key.public_key:
+                secrets.add_private_key(f"private key {key.key_id}", material)
+            else:
+                secrets.add(f"backing key {backing_key.id.hex()}", material)
+        for one in key.imported.secrets if key.imported else ():
+            secrets.add(f"import secret {one.id.hex()}", open_backing_key(keyring, one.token, import_meta(key, one.id)))
     for cluster in _rows(view, Table.HSM_CLUSTERS, HsmClusterRecord):
         owner = hsm_cluster_row(cluster.account, cluster.cluster_id)
         private_key = open_secret(keyring, Purpose.HSM_CLIENT, cluster.private_key_sealed, owner=owner)

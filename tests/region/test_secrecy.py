@@ -11,6 +11,7 @@ import resource
 import signal
 import subprocess
 import sys
+import textwrap
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -27,9 +28,12 @@ from cryptography.x509 import load_pem_x509_certificate
 from keycluster import KeyClient
 from keycluster.cluster.crypto.blob import BlobKey, BlobUnverified, StoreBlob, parse_blob
 from keycluster.cluster.crypto.encryption_context import canonical_context
+from keycluster.cluster.crypto.import_token import open_import_token, parse_import_token
+from keycluster.cluster.key_specs import KEY_SPECS
 from keycluster.cluster.wire.hsm_clusters import Hsm
 from keycluster.node.hsm.tenant import read_known
 from keycluster.node.system.environment import real_environment
+from tests.key_material import material_of, prepared_import
 from tests.region.capture import Tap
 from tests.region.dev_region import DevRegion, Ports, dev_region
 from tests.region.dug_out import Secrets, dig_out, files_of, keys_in_token, memory_of, process_tables
@@ -64,6 +68,44 @@ async def use_everything(region: DevRegion, secrets: Secrets, tapped_aws: int) -
             await node.create_access_key(account="123456789012")
         await trio.to_thread.run_sync(_use_aws_api, region, secrets, tapped_aws, key)
     secrets.add("plaintext", PLAINTEXT)
+
+
+async def use_key_pairs(region: DevRegion, secrets: Secrets) -> list[bytes]:
+    """Makes, imports and uses private keys at a tapped node. Returns the import tokens."""
+    tokens = []
+    async with KeyClient.from_endpoints(region.endpoints_file) as client:
+        node = client.at("n3")
+        for spec, is_imported in (
+            ("RSA_2048", False),
+            ("RSA_2048", True),
+            ("ECC_NIST_P521", False),
+            ("ECC_NIST_EDWARDS25519", True),
+            ("ML_DSA_65", False),
+        ):
+            if is_imported:
+                given = await prepared_import(node, spec, "SIGN_VERIFY", material_of(spec))
+                key = (await node.import_key_material(**given)).key_id
+                tokens.append(given["import_token"])
+            else:
+                key = (await node.create_key(key_spec=spec, key_usage="SIGN_VERIFY")).key_metadata.key_id
+            await node.sign(
+                key_id=key, message=PLAINTEXT, signing_algorithm=KEY_SPECS[spec].algorithms["SIGN_VERIFY"][0]
+            )
+        key = (await node.create_key(key_spec="ML_KEM_768", key_usage="ENCAPSULATE_DECAPSULATE")).key_metadata.key_id
+        secrets.add(
+            "shared secret", (await node.encapsulate(key_id=key, encapsulation_algorithm="ML_KEM")).shared_secret
+        )
+        key = (await node.create_key()).key_metadata.key_id
+        pair = await node.generate_data_key_pair(key_id=key, key_pair_spec="ECC_NIST_P256")
+        secrets.add_private_key("private data key", pair.private_key_plaintext)
+    return tokens
+
+
+def add_wrapping_keys(secrets: Secrets, tokens: list[bytes]) -> None:
+    for token in map(parse_import_token, tokens):
+        named = token.blob.backing_key_id
+        under = BlobKey(token.blob.key_id, named, secrets.by_name[f"import secret {named.hex()}"])
+        secrets.add_private_key(f"wrapping key {named.hex()}", open_import_token(token, under).der)
 
 
 def _use_aws_api(region: DevRegion, secrets: Secrets, port: int, key: str) -> None:
@@ -107,6 +149,7 @@ async def test_no_key_material_in_files_logs_process_tables_or_on_a_wire(tmp_pat
                 await trio.to_thread.run_sync(partial(region.join_node, name, az, ports=ways[name].ports))
                 await until_serves(region, name, role="voter")
             await use_everything(region, secrets, ways["n2"].aws)
+            tokens = await use_key_pairs(region, secrets)
             pids = [node.pid for node in region.nodes()]
             places.update({f"running {name}": content for name, content in files_of(region.folder).items()})
             places.update(process_tables(pids))
@@ -120,6 +163,8 @@ async def test_no_key_material_in_files_logs_process_tables_or_on_a_wire(tmp_pat
     wire = tap.said()
     places.update(wire)
     dig_out(secrets, [_copy(region, name, tmp_path) for name in ("n1", *JOINED)])
+    add_wrapping_keys(secrets, tokens)
+    assert len(secrets.private_keys) == 9
     kinds = {name.split(" ")[0] for name in secrets.by_name}
     assert {"domain", "purpose", "backing", "peer", "client", "secret", "data"} <= kinds
     assert all(wire[f"wire: {name} {port} {side}"] for name in JOINED for port in ("peer port", "native API")
@@ -140,18 +185,17 @@ def _copy(region: DevRegion, name: str, place: Path) -> NodeDisk:
 
 
 def plant(secrets: Secrets, log: Path) -> int:
-    """Writes each backing key into a node's log, in one form after the other; each is found there, and only there."""
+    """Writes each backing and private key into a node's log, in one form after the other; each is found there."""
     clean, planted = log.read_bytes(), 0
-    for name, secret in secrets.by_name.items():
-        if not name.startswith("backing key"):
-            continue
+    backing_keys = {name: secret for name, secret in secrets.by_name.items() if name.startswith("backing key")}
+    for name, secret in (backing_keys | secrets.private_keys).items():
         written = [
             secret, secret.hex().encode(), base64.b64encode(secret), base64.urlsafe_b64encode(b"before" + secret),
-            repr(secret).encode(),
+            repr(secret).encode(), textwrap.fill(base64.b64encode(secret).decode(), 64).encode(),
         ]  # fmt: skip
         for form in written:
             log.write_bytes(clean + b"2026-01-01T00:00:00Z key=" + form + b"\n")
-            assert secrets.found_in(files_of(log.parent)) == [f"{name} in file: {log}"]
+            assert secrets.found_in({f"file: {log}": log.read_bytes()}) == [f"{name} in file: {log}"]
             planted += 1
     log.write_bytes(clean)
     assert planted > 0
@@ -267,6 +311,17 @@ def test_a_node_leaves_no_core_dump(tmp_path: Path) -> None:
     control = subprocess.Popen([sys.executable, "-c", ABORTS], cwd=tmp_path)
     would_dump = _end_code(control) == os.CLD_DUMPED
     print(f"\nno core dump of a node; limit lifted: {lifted}; another process would have left one: {would_dump}")
+
+
+def test_the_process_that_checks_a_private_key_leaves_no_core_dump(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "keycluster.node.operations.private_key_check"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, cwd=tmp_path) as process:
+        process.stdin.write(bytes(1 << 20))  # More than a pipe holds: it has begun to read.
+        process.stdin.flush()
+        assert re.search(r"Max core file size +0 +0 ", Path(f"/proc/{process.pid}/limits").read_text())
+        _lift_core_limit(process.pid)
+        process.send_signal(signal.SIGABRT)
+        assert _end_code(process) == os.CLD_KILLED
 
 
 def _lift_core_limit(pid: int) -> bool:

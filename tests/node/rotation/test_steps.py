@@ -29,6 +29,8 @@ from keycluster.node.rotation.steps import next_command
 from keycluster.node.system.environment import RealEntropy
 from tests.context_on_memory import ACCOUNT, REGION
 from tests.key_machine import FOUNDING, KeyMachine, key_id_of, new_access_key, new_member
+from tests.key_material import material_of
+from tests.kinds_region import KindsRegion
 
 ENTROPY = RealEntropy()
 PAIR = ENTROPY.new_wrap_key_pair(hybrid=True)
@@ -119,6 +121,21 @@ def test_after_90_days_all_moves_to_a_generation_that_the_recovery_key_opens(lea
     assert leader.keyring.generations == (2,)
     assert [leader.material(number) for number in numbers] == before
     assert open_authentication_key(record, leader.keyring) == RECOVERY.authentication_key
+
+
+def test_private_keys_and_import_tokens_outlive_their_generation(leader) -> None:
+    region = KindsRegion(leader)
+    region.context.keyring = leader.keyring
+    made, imported = region.key("RSA_2048"), region.key("ECC_NIST_P256", origin="EXTERNAL")
+    parameters = region.parameters(imported)
+    leader.ok(RotateDomainKey())
+    leader.work()
+    leader.keyring.drop_below(2)
+    region.context.clear()
+    region.put(imported, material_of("ECC_NIST_P256"), parameters)
+    for key, algorithm in ((made, "RSASSA_PSS_SHA_256"), (imported, "ECDSA_SHA_256")):
+        asked = {"key_id": key, "message": b"x", "signing_algorithm": algorithm}
+        assert region.ask("Verify", signature=region.ask("Sign", **asked).signature, **asked).signature_valid
 
 
 def test_nothing_new_is_taken_under_the_old_generation(leader) -> None:
