@@ -4,6 +4,7 @@ Whatever a test does, nothing it started outlives it: nodes end with `dev` (PDEA
 process id.
 """
 
+import itertools
 import json
 import os
 import random
@@ -33,7 +34,7 @@ HOST = "127.0.0.1"
 START_S_MAX = 60.0
 STOP_S_MAX = 30.0
 COMMAND_S_MAX = 90.0
-PORTS_FROM, PORTS_BELOW = 20_000, 32_768  # Below what Linux gives to outgoing connections.
+PORTS_FROM, WORKER_PORTS, WORKERS = 10_000, 1_000, 8  # Below those of `keycluster dev` and of outgoing connections.
 CONNECTIONS_MAX = 1_024
 """Set KEYCLUSTER_TESTS=full for the numbers that are promised; else a few rounds show that all is in order."""
 
@@ -74,10 +75,14 @@ class NodeEndpoint:
         return False
 
 
+_turns = itertools.count(random.randrange(WORKER_PORTS))
+
+
 def free_port() -> int:
-    """One that nobody listens at and nobody is given meanwhile."""
+    """One that nobody listens at and nobody is given meanwhile: each worker of pytest goes round its own."""
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % WORKERS
     while True:
-        port = random.randrange(PORTS_FROM, PORTS_BELOW)
+        port = PORTS_FROM + worker * WORKER_PORTS + next(_turns) % WORKER_PORTS
         with socket.socket() as probe, suppress(OSError):
             probe.bind((HOST, port))
             return port
