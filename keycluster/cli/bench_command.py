@@ -3,6 +3,7 @@ region that exists."""
 
 import argparse
 import sys
+from dataclasses import asdict
 from typing import Any, Final
 
 from keycluster.cli.connection import add_connection_options, client_for, endpoints_file, read_region, run_calls
@@ -12,6 +13,7 @@ OPERATIONS: Final = ("encrypt", "decrypt", "generate-data-key", "describe-key")
 RATE_MAX: Final = 100_000.0
 SECONDS_MAX: Final = 86_400.0
 MEASURED_SECONDS: Final = 2.0
+ROUND_SECONDS_MAX: Final = 240.0  # A ready-made request's signature is good for five minutes.
 LOADED_SECONDS: Final = 10.0
 
 
@@ -31,6 +33,11 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     parser.add_argument("--rounds", type=int, default=3, help="of each comparison (default: 3)")
     parser.add_argument("--keys", type=int, default=10_000, help="how many are many (default: 10,000)")
+    parser.add_argument(
+        "--emulators",
+        action="store_true",
+        help="instead compare the AWS API with moto and local-kms, where they are installed",
+    )
     load = parser.add_argument_group("load on a region that exists")
     load.add_argument("--rate", type=float, metavar="N", help="calls a second, spread over the region's AZs")
     load.add_argument("--operation", choices=OPERATIONS, default=OPERATIONS[0], help=f"(default: {OPERATIONS[0]})")
@@ -40,11 +47,15 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 
 def _bench(options: argparse.Namespace, output: Output) -> int | None:
+    if options.rate is not None and options.emulators:
+        raise CommandFailed("--emulators starts servers of its own, so it doesn't go with --rate", status=2)
     if options.rate is not None:
         return _load(options, output)
     if options.endpoints is not None or options.dir is not None:
         raise CommandFailed("how many calls a second shall the region get?", hint="give --rate N", status=2)
-    _measure(options, output)
+    if options.rounds < 1 or (options.seconds is not None and not 0 < options.seconds <= ROUND_SECONDS_MAX):
+        raise CommandFailed(f"--rounds: one at least, of up to {ROUND_SECONDS_MAX:.0f} --seconds", status=2)
+    (_compare if options.emulators else _measure)(options, output)
     return None
 
 
@@ -82,13 +93,28 @@ def _load(options: argparse.Namespace, output: Output) -> int:
     return 1 if result.failed else 0
 
 
+def _tell(text: str) -> None:
+    print(f"… {text}", file=sys.stderr, flush=True)
+
+
+def _compare(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.simulations.benchmarks.emulators import ServerFailed, measure_emulators
+
+    try:
+        rows = measure_emulators(seconds=options.seconds or MEASURED_SECONDS, rounds=options.rounds, tell=_tell)
+    except ServerFailed as failure:
+        raise CommandFailed(str(failure)) from None
+    output.table(
+        ["SERVER", "ENCRYPT/S", "PROCESSOR, µs", "KEYCLUSTER'S RATE TO IT"],
+        [[row.server, f"{row.per_s:,.0f}", f"{row.processor_us:,.0f}", f"{row.ratio:.2f}"] for row in rows],
+        value={"rows": [asdict(row) for row in rows]},
+    )
+
+
 def _measure(options: argparse.Namespace, output: Output) -> None:
     from keycluster.simulations.benchmarks.bench import BenchOptions, run_bench
 
-    def tell(text: str) -> None:
-        print(f"… {text}", file=sys.stderr, flush=True)
-
-    result = run_bench(BenchOptions(options.seconds or MEASURED_SECONDS, options.rounds, options.keys), tell)
+    result = run_bench(BenchOptions(options.seconds or MEASURED_SECONDS, options.rounds, options.keys), _tell)
     rows = [
         [
             row["what"],

@@ -143,6 +143,11 @@ def region(folder: Path, *, nodes: int, hsms: int = 0, module: str = "keycluster
         running.stop()
 
 
+def processor_seconds(pid: int) -> float:
+    """What all threads of a process have used. The number is its clock's, as clock_getcpuclockid(3) makes it."""
+    return time.clock_gettime((~pid << 3) | 2)
+
+
 def resident_mib(pid: int) -> float:
     """A process's resident memory."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():

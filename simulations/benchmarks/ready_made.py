@@ -95,12 +95,17 @@ def today() -> str:
 def aws_unit(address: str, key_id: str, access_key_id: str, secret: str) -> bytes:
     """A signed Encrypt as boto3 sends it. Its time stamp is now, so it is valid for five minutes."""
     body = json.dumps({"KeyId": key_id, "Plaintext": msgspec.to_builtins(PLAINTEXT)}).encode()
+    return aws_request(address, "Encrypt", body, Credentials(access_key_id, secret))
+
+
+def aws_request(address: str, operation: str, body: bytes, credentials: Credentials) -> bytes:
+    """The same for any operation of KMS."""
     headers = signed_headers(
-        Credentials(access_key_id, secret),
+        credentials,
         service="kms",
         region=REGION,
         host=address,
-        target="TrentService.Encrypt",
+        target=f"TrentService.{operation}",
         body=body,
         wall_ns=time.time_ns(),
     )

@@ -26,10 +26,9 @@ from keycluster import KeyClient
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.simulations.benchmarks.bare_token import IN_FLIGHT
 from keycluster.simulations.benchmarks.light import Load, count_frame_replies, drive
-from keycluster.simulations.benchmarks.processes import Region, region
+from keycluster.simulations.benchmarks.processes import Region, processor_seconds, region
 from keycluster.simulations.benchmarks.ready_made import PLAINTEXT, logged_in, native_unit
 
-TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 BARE_TOKEN: Final = "keycluster.simulations.benchmarks.bare_token"  # noqa: S105
 SETTLE_S: Final = 1.0
 """After an HSM has come back, until the KMS node uses it again."""
@@ -133,14 +132,9 @@ def _load(one: Region, key: str, seconds: float) -> _Loaded:
     unit = native_unit("Encrypt", key)
     load = Load(unit, count_frame_replies, in_flight=IN_FLIGHT, seconds=seconds, warm_up_seconds=0.0)
     connection = logged_in(node["native"], endpoints["access_key_id"], endpoints["secret_access_key"])
-    before = _processor_s(node["pid"])
+    before = processor_seconds(node["pid"])
     rate = drive(load, [connection])
-    return _Loaded(rate, (_processor_s(node["pid"]) - before) / (rate * seconds) * 1e6)
-
-
-def _processor_s(pid: int) -> float:
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
+    return _Loaded(rate, (processor_seconds(node["pid"]) - before) / (rate * seconds) * 1e6)
 
 
 # HSMs that fail.

@@ -11,6 +11,7 @@ import trio
 
 from keycluster import KeyClient
 from keycluster.node.monitoring.listener import KEPT_S
+from keycluster.simulations.benchmarks.processes import processor_seconds
 from tests.region.dev_region import DevRegion, NodeEndpoint
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
@@ -20,29 +21,26 @@ SCRAPE_EVERY_S = 15
 CALLERS = 32
 
 
-def processor_s(node: NodeEndpoint) -> float:
-    """Of all its threads. The number is that of the process's clock, as clock_getcpuclockid(3) makes it on Linux."""
-    return time.clock_gettime((~node.pid << 3) | 2)
-
-
 def scrape(node: NodeEndpoint) -> float:
     """The node's processor time from the connection to the end of the answer."""
-    before = processor_s(node)
+    before = processor_seconds(node.pid)
     connection = HTTPConnection(urlsplit(node.metrics).netloc, timeout=10)
     try:
         connection.request("GET", "/metrics")
         assert b'operation="Encrypt"' in connection.getresponse().read()
     finally:
         connection.close()
-    return processor_s(node) - before
+    return processor_seconds(node.pid) - before
 
 
 def test_an_idle_node_takes_under_2_percent_of_a_core(region: DevRegion) -> None:
     """Each of three, the leader too."""
     time.sleep(SETTLE_S)
-    before, began = {node: processor_s(node) for node in region.nodes()}, time.monotonic()
+    before, began = {node: processor_seconds(node.pid) for node in region.nodes()}, time.monotonic()
     time.sleep(IDLE_S)
-    shares = {node.id: (processor_s(node) - used) / (time.monotonic() - began) for node, used in before.items()}
+    shares = {
+        node.id: (processor_seconds(node.pid) - used) / (time.monotonic() - began) for node, used in before.items()
+    }
     print("\nidle, of a core:", ", ".join(f"{name} {share:.2%}" for name, share in shares.items()))
     assert max(shares.values()) < 0.02
 
@@ -62,13 +60,13 @@ async def test_scrapes_take_under_1_percent_of_a_busy_node(region: DevRegion) ->
                 await client.at(node.id).encrypt(key_id=key, plaintext=b"x")
                 calls += 1
 
-        before = processor_s(node)
+        before = processor_seconds(node.pid)
         for _ in range(SCRAPES):
             async with trio.open_nursery() as nursery:
                 for _ in range(CALLERS):
                     nursery.start_soon(call, trio.current_time() + 1.1 * KEPT_S)  # No scrape gets a kept answer.
             costs.append(scrape(node))
-        call_s, scrape_s = (processor_s(node) - before - sum(costs)) / calls, median(costs)
+        call_s, scrape_s = (processor_seconds(node.pid) - before - sum(costs)) / calls, median(costs)
     print(
         f"\na scrape takes {scrape_s * 1000:.1f} ms, as {scrape_s / call_s:.0f} Encrypts do: of the highest rate "
         f"{scrape_s / SCRAPE_EVERY_S:.3%} at one every {SCRAPE_EVERY_S} s, {scrape_s:.2%} at one a second"
