@@ -10,6 +10,7 @@ AWS's.
 """
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -94,9 +95,18 @@ def _parse_arn(text: str, region: RegionRecord) -> Reference:
 
 
 def resolve(
-    state: StateReader, text: str, caller: Caller, region: RegionRecord, *, action: str, aliases: bool
+    state: StateReader,
+    text: str,
+    caller: Caller,
+    region: RegionRecord,
+    *,
+    action: str,
+    aliases: bool,
+    own_key: Callable[[KeyId], KeyRecord | None] | None = None,
 ) -> KeyRecord:
     """Finds the key that `text` names. Whether `caller` may carry out `action` on it is still to be decided.
+
+    `own_key` gets a key of the caller's account by way of a cache, so that its row isn't read twice.
 
     Raises NotFoundException or InvalidArnException. For another account's key that isn't there, or that nobody can have
     allowed the caller, raises `Unseen`.
@@ -112,7 +122,7 @@ def resolve(
         key_id = alias.key_id
     if not owns_key(state, account, key_id):
         raise NotFoundException(f"Key '{key_arn(region, account, reference.name)}' does not exist")
-    key = load_key(state, key_id)
+    key = load_key(state, key_id) if own_key is None else own_key(key_id)
     if key is None or key.account != account:
         raise InvariantBroken(f"account {account} is to have key {key_id}, and its row says otherwise")
     return key

@@ -148,7 +148,7 @@ class NodeContext:
             return None
 
     def _find(self, text: str, caller: Caller, action: str) -> HotKey:
-        record = resolve(self.view, text, caller, self.region_record, action=action, aliases=True)
+        record = resolve(self.view, text, caller, self.region_record, action=action, aliases=True, own_key=self.key)
         if len(text) <= RESOLUTION_CHARS_MAX:
             if len(self._resolutions) >= RESOLUTIONS_MAX:
                 self._resolutions.popitem(last=False)

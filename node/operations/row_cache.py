@@ -63,7 +63,9 @@ class RowCache:
         self.loads += 1
         self._kept[row] = (value, weight, account)
         self._bytes_kept += weight
-        share = self._shares.setdefault(account, _Share())
+        share = self._shares.get(account)
+        if share is None:
+            share = self._shares[account] = _Share()
         share.rows[row] = None
         share.bytes_kept += weight
         if share.bytes_kept > self._bytes_max // 2:

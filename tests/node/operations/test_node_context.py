@@ -26,6 +26,7 @@ from keycluster.cluster.wire.errors import (
 )
 from keycluster.node.operations.hot_key import HotKey
 from keycluster.node.operations.row_cache import CacheStatistics, RowCache
+from tests.applying_context import ApplyingContext
 from tests.context_on_memory import ACCOUNT, NOW, OTHER_ACCOUNT, REGION, ContextOnMemory, key_arn
 from tests.policy_region import allow, policy
 
@@ -346,3 +347,13 @@ def test_reprs_show_no_secret(region: ContextOnMemory) -> None:
     key = hot_key(region, record.key_id)
     assert repr(key) == f"HotKey({key_arn(record)})"
     assert repr(credential) == "Credential(AKIAONE)"
+
+
+def test_a_key_that_is_not_cached_is_read_once(monkeypatch) -> None:
+    """Before it, only the small row that says whose it is."""
+    region, tables = ApplyingContext(), []
+    key = region.create_key()
+    get = region.context.view.get
+    monkeypatch.setattr(region.context.view, "get", lambda table, row: tables.append(table) or get(table, row))
+    region.ask("Encrypt", key_id=key, plaintext=b"x")
+    assert [table for table in tables if table != Table.REGION] == [Table.ACCOUNT_KEYS, Table.KEYS]
