@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.environment import ByteStream
 from keycluster.cluster.schema.commands import REQUEST_ID_BYTES
-from keycluster.cluster.types import SECOND, ClusterTime, RunningTime
+from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.cluster.wire.errors import (
     InvalidSignatureException,
     KmsError,
@@ -60,6 +60,9 @@ _VARIANT: Final = {digit: "89ab"[int(digit, 16) % 4] for digit in "0123456789abc
 READ_REST_SECONDS: Final = 5.0
 READ_REST_PAUSE_SECONDS: Final = 0.5
 _INVOCATION_LABEL: Final = b"keycluster/aws/request-id/1"
+
+_Manner = tuple[AwsService, bool, bool]
+"""How a request is answered: in whose protocol, whether the connection stays open, and whether it was a HEAD."""
 
 
 class AwsServer:
@@ -198,27 +201,32 @@ class _Connection:
         deadline. It bounds how long the connection's next requests lie unread, and so how much too late those are
         dated.
         """
-        asked = self._server.dispatch.running_time
+        server = self._server
+        asked = server.dispatch.running_time
         came = trio.current_time()
         deadline = came + self._limits.http_deadline_seconds
         answers: list[Answer] = []
-        keeps_alive = [request.keeps_alive for request in requests]
-        are_heads = [request.method == b"HEAD" for request in requests]
-        services = [self._server.services.of(request.headers) for request in requests]
+        manners: list[_Manner] = []
+        keeps_alive = True
         for request in requests:
             self._number += 1
-            answers.append(await self._carry_out(request, self._number, asked=asked, deadline=deadline))
+            service = server.services.of(request.headers)
+            begun = await server.dispatch.scheduler.run(self._line, partial(self._begin, request, service))
+            if isinstance(begun, Waiting):
+                begun = await self._wait(begun, Terms(deadline, asked, _request_id_of(request, begun.route.name)))
+            answers.append(on_record(begun))
+            manners.append((service, request.keeps_alive, request.method == b"HEAD"))
+            keeps_alive &= request.keeps_alive
         if self._parser.refusal is not None:
             self._number += 1
-            keeps_alive.append(False)
-            are_heads.append(False)
-            services.append(self._server.services.of(self._parser.headers))
             answers.append(Answer(self._number, "", None, None, self._parser.refusal))
-        request_ids = [answer.logged_as or self._server.next_request_id() for answer in answers]
-        released = await self._server.gate.pass_out(answers, self._origin_of(requests), request_ids)
-        self._server.counts.count(released, trio.current_time() - came)
-        await self._send(self._encode(released, services, request_ids, keeps_alive, are_heads))
-        return all(keeps_alive)
+            manners.append((server.services.of(self._parser.headers), False, False))
+            keeps_alive = False
+        request_ids = [answer.logged_as or server.next_request_id() for answer in answers]
+        released = await server.gate.pass_out(answers, self._origin_of(requests), request_ids)
+        server.counts.count(released, trio.current_time() - came)
+        await self._send(self._encode(released, manners, request_ids))
+        return keeps_alive
 
     def _origin_of(self, requests: list[HttpRequest]) -> Origin:
         """SDKs name themselves in each request, always alike."""
@@ -230,17 +238,11 @@ class _Connection:
             )
         return self._origin
 
-    async def _carry_out(self, request: HttpRequest, number: int, *, asked: RunningTime, deadline: float) -> Answer:
-        begun = await self._server.dispatch.scheduler.run(self._line, partial(self._begin, request, number))
-        if isinstance(begun, Waiting):
-            begun = await self._wait(begun, Terms(deadline, asked, _request_id_of(request, begun.route.name)))
-        return on_record(begun)
-
-    def _begin(self, request: HttpRequest, number: int) -> Answer | Waiting:
+    def _begin(self, request: HttpRequest, service: AwsService) -> Answer | Waiting:
         """Returns the answer, or what `_wait` has to carry out. Raises `SessionVoid`."""
         dispatch = self._server.dispatch
         serving = dispatch.enter(self._session)
-        caller, service = None, self._server.services.of(request.headers)
+        caller, number = None, self._number
         try:
             signed = _signed_request(request)
             asked = service.read_unsigned(request)
@@ -313,18 +315,9 @@ class _Connection:
         await self._stream.send_all(content)
         self.deadlines.written()
 
-    def _encode(
-        self,
-        released: Released,
-        services: list[AwsService],
-        request_ids: list[str],
-        keeps_alive: list[bool],
-        are_heads: list[bool],
-    ) -> bytes:
+    def _encode(self, released: Released, manners: list[_Manner], request_ids: list[str]) -> bytes:
         date, content = self._server.date_line(), []
-        for answer, service, request_id, keeps, is_head in zip(
-            released, services, request_ids, keeps_alive, are_heads, strict=True
-        ):
+        for answer, (service, keeps, is_head), request_id in zip(released, manners, request_ids, strict=True):
             status, body = service.encode(answer, request_id)
             content.append(
                 encode_http(
@@ -345,7 +338,8 @@ _ABSOLUTE: Final = re.compile(rb"^https?://[^/?]*", re.IGNORECASE)
 
 
 def _signed_request(request: HttpRequest) -> SignedRequest:
-    path, _, query = _ABSOLUTE.sub(b"", request.target).partition(b"?")
+    target = request.target
+    path, _, query = (target if target == b"/" else _ABSOLUTE.sub(b"", target)).partition(b"?")
     path = path or b"/"
     if request.method != b"POST" or path != b"/":
         raise NoSuchResource("Requests are posted to /.")

@@ -23,6 +23,8 @@ from hashlib import sha256
 from typing import Final, Generic, NamedTuple, NoReturn, Protocol, TypeVar
 
 import msgspec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.hmac import HMAC
 
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.cluster.wire.errors import (
@@ -102,7 +104,8 @@ class _Derived(NamedTuple, Generic[C]):
 
     credential: C
     day: bytes
-    signing_key: bytes
+    signer: HMAC
+    """Keyed with the signing key. A copy takes half the time of keying a new one."""
     session_token: bytes
 
 
@@ -120,7 +123,7 @@ class Verifier(Generic[C]):
         self._decoy = decoy
         self._forms: dict[tuple[bytes, ...], _Form] = {}
         self._keys: OrderedDict[str, _Derived[C]] = OrderedDict()
-        self._decoy_key = (b"", b"")
+        self._decoy_of_day: tuple[bytes, HMAC] | None = None
         self._last_date = (b"", 0)
 
     def verify(self, request: SignedRequest, *, now: ClusterTime, find: Callable[[str], C | None]) -> C:
@@ -138,11 +141,12 @@ class Verifier(Generic[C]):
         credential = find(form.access_key_id)
         if credential is None:
             self._keys.pop(form.access_key_id, None)
-            key, token = self._decoy_signing_key(form.day), b""
+            signer, token = self._decoy_signer(form.day), b""
         else:
-            _, _, key, token = self._derived(form, credential)
-        expected = hmac.digest(key, _string_to_sign(request, form, date), "sha256").hex().encode()
-        is_right = hmac.compare_digest(expected, signature)
+            _, _, signer, token = self._derived(form, credential)
+        signer = signer.copy()
+        signer.update(_string_to_sign(request, form, date))
+        is_right = hmac.compare_digest(signer.finalize().hex().encode(), signature)
         has_token = hmac.compare_digest(token, headers.get(TOKEN_HEADER, b""))
         if credential is None or not has_token:
             raise UnrecognizedClientException(UNKNOWN_CLIENT_TEXT)
@@ -217,20 +221,21 @@ class Verifier(Generic[C]):
         kept = self._keys.get(form.access_key_id)
         if kept is not None and kept.credential is credential and kept.day == form.day:
             return kept
-        key = derive_signing_key(credential.secret, day=form.day, region=self._region, service=self._service)
         self._keys.pop(form.access_key_id, None)
         self._keys[form.access_key_id] = derived = _Derived(
-            credential, form.day, key, credential.session_token.encode()
+            credential, form.day, self._signer(credential.secret, form.day), credential.session_token.encode()
         )
         if len(self._keys) > SIGNING_KEYS_MAX:
             self._keys.popitem(last=False)
         return derived
 
-    def _decoy_signing_key(self, day: bytes) -> bytes:
-        if self._decoy_key[0] != day:
-            key = derive_signing_key(self._decoy, day=day, region=self._region, service=self._service)
-            self._decoy_key = (day, key)
-        return self._decoy_key[1]
+    def _decoy_signer(self, day: bytes) -> HMAC:
+        if self._decoy_of_day is None or self._decoy_of_day[0] != day:
+            self._decoy_of_day = day, self._signer(self._decoy, day)
+        return self._decoy_of_day[1]
+
+    def _signer(self, secret: bytes, day: bytes) -> HMAC:
+        return HMAC(derive_signing_key(secret, day=day, region=self._region, service=self._service), SHA256())
 
 
 def derive_signing_key(secret: bytes, *, day: bytes, region: bytes, service: bytes) -> bytes:
