@@ -60,6 +60,8 @@ class _Growth:
     """How many fields the first version has. They are always encoded."""
     later: tuple[tuple[int, Any], ...]
     """The version and the default of each later field."""
+    nested: tuple[int, ...]
+    """The places of the fields that may have structures in them."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -84,9 +86,13 @@ def version_of(value: object) -> int:
     if growth is None:
         return FIRST
     members = msgspec.structs.astuple(value)  # type: ignore[arg-type]  # `_growth` is None for anything else.
-    later = zip(members[growth.first :], growth.later, strict=True)
-    brought = (since for member, (since, default) in later if member != default)
-    return max(growth.since, *brought, *map(version_of, members), FIRST)
+    version = growth.since
+    for member, (since, default) in zip(members[growth.first :], growth.later, strict=True):
+        if member != default:
+            version = max(version, since)
+    for place in growth.nested:
+        version = max(version, version_of(members[place]))
+    return version
 
 
 def _trimmed(value: Any) -> Any:
@@ -99,8 +105,10 @@ def _trimmed(value: Any) -> Any:
     members = list(msgspec.structs.astuple(value))
     while len(members) > growth.first and members[-1] == growth.later[len(members) - growth.first - 1][1]:
         members.pop()
-    trimmed = [_trimmed(member) for member in members]
-    return trimmed if growth.tag is None else [growth.tag, *trimmed]
+    for place in growth.nested:
+        if place < len(members):
+            members[place] = _trimmed(members[place])
+    return members if growth.tag is None else [growth.tag, *members]
 
 
 @cache
@@ -118,7 +126,8 @@ def _growth(of: type[Struct]) -> _Growth | None:
     inside = (part for name in names for part in _structures(hints[name]) if part is not of)
     if since == FIRST and not later and all(_growth(part) is None for part in inside):
         return None
-    return _Growth(of.__struct_config__.tag, since, first, tuple(zip(later, defaults, strict=True)))
+    nested = tuple(place for place, name in enumerate(names) if any(_structures(hints[name])))
+    return _Growth(of.__struct_config__.tag, since, first, tuple(zip(later, defaults, strict=True)), nested)
 
 
 def _since(hint: Any) -> int:

@@ -7,7 +7,7 @@ from typing import Final
 from keycluster.cluster.raft.messages import Entry
 from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.state_machine.apply import apply_entry
-from keycluster.cluster.store.state import StateTx
+from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.versions import KNOWN, Versions
 
 

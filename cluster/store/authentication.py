@@ -28,6 +28,8 @@ from struct import Struct
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.hmac import HMAC
 
 from keycluster.cluster.invariant import require
 from keycluster.cluster.types import FIRST_GENERATION, LogIndex, Term
@@ -39,6 +41,7 @@ SET_MODULUS_MASK = (1 << 256) - 1
 
 _PREFIX = Struct(">BI")  # format, generation
 _ROW = Struct(">BIII")  # use, generation, table, bytes of the key
+_ROW_AFTER_USE = Struct(">III")
 _USE = Struct(">BI")  # use, generation
 _INDEX = Struct(">BIQ")  # use, generation, index
 _ENTRY = Struct(">BIQQB")  # use, generation, index, term, kind
@@ -92,22 +95,24 @@ class StateKeys:
 class _Mac:
     """HMAC-SHA-256 under one key, safe to use from several threads.
 
-    Each MAC starts from a copy of the keyed state: that takes two thirds of the time of keying a new one.
+    Each MAC starts from a copy of the keyed state: that takes half the time of keying a new one.
     """
 
     __slots__ = ("_keyed",)
 
     def __init__(self, key: bytes) -> None:
-        self._keyed = hmac.new(key, digestmod="sha256")
+        self._keyed = HMAC(key, SHA256())
 
     def __call__(self, *parts: bytes) -> bytes:
         state = self._keyed.copy()
         for part in parts:
             state.update(part)
-        return state.digest()
+        return state.finalize()
 
-    def start(self) -> hmac.HMAC:
-        return self._keyed.copy()
+    def begun(self, use: Use) -> HMAC:
+        state = self._keyed.copy()
+        state.update(bytes((use,)))
+        return state
 
 
 class StateAuthentication:
@@ -118,6 +123,8 @@ class StateAuthentication:
         self._prefix = _PREFIX.pack(FORMAT, keys.generation)
         self._row_mac = _Mac(keys.row_mac)
         self._set_hash = _Mac(keys.set_hash)
+        self._row_begun = self._row_mac.begun(Use.ROW)
+        self._term_begun = self._set_hash.begun(Use.SET_TERM)
         self._seal = AESGCMSIV(keys.sum_seal)
         self._keys = keys
         self._others: dict[int, StateAuthentication] = {}
@@ -153,6 +160,16 @@ class StateAuthentication:
         head = _ROW.pack(Use.SET_TERM, self.generation, table, len(key))
         return int.from_bytes(self._set_hash(head + key + value), "big")
 
+    def verified_term(self, table: int, key: bytes, record: bytes) -> int:
+        """`set_term` of what `open_row` gives, in two thirds of their time: a start takes that for every row."""
+        covered = _ROW_AFTER_USE.pack(self.generation, table, len(key)) + key + _record_value(record, self._prefix)
+        mac, term = self._row_begun.copy(), self._term_begun.copy()
+        mac.update(covered)
+        if not hmac.compare_digest(mac.finalize(), record[5:RECORD_HEAD_BYTES]):
+            raise NotAuthentic("its MAC doesn't match")
+        term.update(covered)
+        return int.from_bytes(term.finalize(), "big")
+
     def set_digest(self, total: int, index: LogIndex) -> bytes:
         """The digest that peers compare. Two for one `index` and generation are equal exactly if the sums are."""
         named = b"" if self.generation == FIRST_GENERATION else self.generation.to_bytes(4, "big")
@@ -181,10 +198,11 @@ class StateAuthentication:
         return body
 
     def snapshot_mac(self) -> hmac.HMAC:
-        """A running MAC for a snapshot file. Update it with the whole database file, then with the trailer's body."""
-        mac = self._row_mac.start()
-        mac.update(_USE.pack(Use.SNAPSHOT, self.generation))
-        return mac
+        """A running MAC for a snapshot file. Update it with the whole database file, then with the trailer's body.
+
+        Python's own lets other threads run while it takes long inputs.
+        """
+        return hmac.new(self._keys.row_mac, _USE.pack(Use.SNAPSHOT, self.generation), "sha256")
 
 
 class LogAuthentication:

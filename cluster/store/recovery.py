@@ -13,7 +13,8 @@ from keycluster.cluster.invariant import require
 from keycluster.cluster.raft.messages import Entry
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.store.log import LogStore
-from keycluster.cluster.store.state import StateStore, StateTx
+from keycluster.cluster.store.state import StateStore
+from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import LogIndex
 
 APPLIED_BYTES: Final = 1 << 20

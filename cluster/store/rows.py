@@ -75,14 +75,13 @@ class RowReader:
         found = self._select(_GET, (table, key))
         return self._open(table, key, found[0][0]) if found else None
 
-    def term(self, table: int, key: bytes) -> int | None:
-        """The row's term in the set hash, or None if there is no such row. Raises as `get` does."""
+    def read(self, table: int, key: bytes) -> tuple[bytes, StateAuthentication] | None:
+        """As `get`, and what authenticates the generation that the row is of."""
         found = self._select(_GET, (table, key))
         if not found:
             return None
         record = found[0][0]
-        value = self._open(table, key, record)
-        return self.authentication.of(record).set_term(table, key, value)
+        return self._open(table, key, record), self.authentication.of(record)
 
     def rows_from(self, table: int, key: bytes, *, limit: int) -> list[tuple[int, bytes, bytes]]:
         """Table, key and value of up to `limit` rows from this one on, over all tables."""
@@ -139,7 +138,7 @@ def verify_state(connection: apsw.Connection, path: Path, authentication: StateA
     for table, key, record in connection.execute("SELECT tab, key, record FROM rows"):
         try:
             of_row = authentication if meta.unmoved is None else authentication.of(record)
-            total += of_row.set_term(table, key, of_row.open_row(table, key, record))
+            total += of_row.verified_term(table, key, record)
         except _NOT_OURS as error:
             raise StoreDamaged(path, f"a row of table {table} is not authentic ({error})") from None
     total &= SET_MODULUS_MASK

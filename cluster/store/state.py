@@ -14,8 +14,7 @@ Threads: `apply`, `install_snapshot`, `move_to` and `checkpoint_if_large` run in
 """
 
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Generic, TypeVar
@@ -29,21 +28,19 @@ from keycluster.cluster.raft.messages import Entry, EntryKind, Membership, Snaps
 from keycluster.cluster.store import snapshot
 from keycluster.cluster.store.authentication import (
     RECORD_HEAD_BYTES,
-    SET_MODULUS_MASK,
     StateAuthentication,
     StateKeys,
 )
 from keycluster.cluster.store.database import Database, close_quietly
 from keycluster.cluster.store.errors import StoreDamaged, store_errors, translated
 from keycluster.cluster.store.rows import SCHEMA, RowReader, StateMeta, encode_meta, read_meta, verify_state
+from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import LogIndex, NodeId, Term
 
 FILE_NAME = "state.db"
 COPY_LEAVES_BYTES = 1 << 30  # Free space that a snapshot leaves on the disk; less if the state itself is smaller.
 DIGESTS_KEPT = 4_096  # Digests of so many recent indexes are kept for comparison. Peers ask only about recent ones.
 _BEHIND_ALL = (2**32 - 1, b"")  # Where a move stands whose rows are only left to be verified.
-MOVED_BYTES = 64 << 10  # Moved to another generation in one transaction, which the next entries have to wait for.
-MOVED_ROWS = 16  # Read at a time for that: one row may have 180 kB.
 
 T = TypeVar("T")
 
@@ -141,93 +138,6 @@ class StateView:
         self._digest = None
 
 
-class StateTx:
-    """The state inside a batch's transaction, its own uncommitted writes included."""
-
-    def __init__(
-        self, connection: apsw.Connection, path: Path, authentication: StateAuthentication, total: int
-    ) -> None:
-        """Internal: `StateStore.apply` makes one per batch."""
-        self._connection = connection
-        self._path = path
-        self._authentication = authentication
-        self._rows = RowReader(connection, path, authentication)
-        self._touched: list[tuple[int, bytes]] = []
-        self.total = total
-
-    @property
-    def touched(self) -> frozenset[tuple[int, bytes]]:
-        """Rows put or deleted so far, by table and key."""
-        return frozenset(self._touched)
-
-    def get(self, table: int, key: bytes) -> bytes | None:
-        """The row's value, or None if there is no such row. Raises `StoreDamaged` if it isn't authentic."""
-        return self._rows.get(table, key)
-
-    def scan(
-        self, table: int, *, prefix: bytes = b"", after: bytes | None = None, limit: int
-    ) -> list[tuple[bytes, bytes]]:
-        """Up to `limit` pairs (key, value) of keys that begin with `prefix` and come after `after`, in byte order."""
-        return self._rows.scan(table, prefix=prefix, after=after, limit=limit)
-
-    def put(self, table: int, key: bytes, value: bytes) -> None:
-        """Inserts the row or replaces its value."""
-        self._drop_term(table, key)
-        record = self._authentication.seal_row(table, key, value)
-        self._execute("INSERT OR REPLACE INTO rows VALUES (?, ?, ?)", (table, key, record))
-        self.total = (self.total + self._authentication.set_term(table, key, value)) & SET_MODULUS_MASK
-        self._touched.append((table, key))
-
-    def delete(self, table: int, key: bytes) -> None:
-        """Deletes the row if it exists."""
-        if self._drop_term(table, key):
-            self._execute("DELETE FROM rows WHERE tab = ? AND key = ?", (table, key))
-            self._touched.append((table, key))
-
-    def rewrite_from(self, start: tuple[int, bytes]) -> tuple[int, bytes] | None:
-        """Writes some rows again as they are, under this transaction's generation. Returns where to go on."""
-        written = 0
-        while written < MOVED_BYTES:
-            rows = self._rows.rows_from(*start, limit=MOVED_ROWS)
-            if not rows:
-                return None
-            for table, key, value in rows:
-                self.put(table, key, value)
-                written += len(key) + RECORD_HEAD_BYTES + len(value)
-                start = table, key + b"\0"
-        return start
-
-    @contextmanager
-    def savepoint(self) -> Iterator[None]:
-        """Undoes all changes made inside it when an exception leaves it. The exception propagates. May be nested."""
-        total, touched = self.total, len(self._touched)
-        self._execute("SAVEPOINT inner")
-        try:
-            yield
-        except BaseException:
-            if self._connection.in_transaction:  # A full or failing disk may have ended it, with all its savepoints.
-                self._execute("ROLLBACK TO inner")
-                self._execute("RELEASE inner")
-            self.total = total
-            del self._touched[touched:]
-            raise
-        self._execute("RELEASE inner")
-
-    def _drop_term(self, table: int, key: bytes) -> bool:
-        """Subtracts the term of the present row from the sum. Returns whether there is such a row."""
-        term = self._rows.term(table, key)
-        if term is None:
-            return False
-        self.total = (self.total - term) & SET_MODULUS_MASK
-        return True
-
-    def _execute(self, statement: str, values: tuple[int | bytes, ...] = ()) -> None:
-        try:
-            self._connection.execute(statement, values)
-        except apsw.Error as error:
-            raise translated(error, self._path) from error
-
-
 class StateStore:
     """See the module's docstring. Use `create` or `open` to get one."""
 
@@ -310,6 +220,7 @@ class StateStore:
                 )
                 for entry in entries:
                     batch.apply(entry, apply_one, self._authentication)
+                batch.tx.flush()
                 meta = batch.meta(self._authentication)
                 _put_meta(connection, meta, self._authentication)
             self._meta, self._total = meta, batch.tx.total
@@ -345,6 +256,7 @@ class StateStore:
         with self._database.transaction() as connection:
             tx = StateTx(connection, self._path, authentication, self._total)
             unmoved = tx.rewrite_from(start) or then
+            tx.flush()
             sealed_sum = authentication.seal_sum(tx.total, self._meta.applied_index)
             meta = msgspec.structs.replace(self._meta, sealed_sum=sealed_sum, unmoved=unmoved)
             _put_meta(connection, meta, authentication)

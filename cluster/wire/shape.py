@@ -3,7 +3,7 @@
 from typing import Any, Final
 
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 UnixSeconds = float  # Seconds since 1970-01-01 UTC, as AWS's JSON protocol sends times.
 
@@ -29,9 +29,12 @@ def without_secrets(shape: Any) -> Any:
     """The request or response without its secret texts, also those of the shapes in it. Any other value as it is."""
     if not isinstance(shape, Shape):
         return shape
-    members = {name: getattr(shape, name) for name in shape.__struct_fields__}
-    kept = {name: None if name in SECRET_TEXTS else without_secrets(value) for name, value in members.items()}
-    changed = {name: value for name, value in kept.items() if value is not members[name]}
+    changed: dict[str, Any] = {}
+    for name, value in zip(shape.__struct_fields__, astuple(shape), strict=True):
+        if value is not None and name in SECRET_TEXTS:
+            changed[name] = None
+        elif isinstance(value, Shape) and (kept := without_secrets(value)) is not value:
+            changed[name] = kept
     return replace(shape, **changed) if changed else shape
 
 

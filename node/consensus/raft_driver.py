@@ -28,7 +28,8 @@ from keycluster.cluster.replica import NO_STAMP, Replica, ReplicaPersist
 from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.schema.records import StateReader, load_clock, region_version
 from keycluster.cluster.store.errors import SnapshotRefused
-from keycluster.cluster.store.state import StateTx, StateView
+from keycluster.cluster.store.state import StateView
+from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import SECOND, ClusterTime, Instant, LogIndex, NodeId
 from keycluster.cluster.versions import FIRST
 from keycluster.node.actors import Mailbox

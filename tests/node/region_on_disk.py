@@ -38,7 +38,8 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.store.log import LogStore
-from keycluster.cluster.store.state import StateStore, StateTx, StateView
+from keycluster.cluster.store.state import StateStore, StateView
+from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, LogIndex, NodeId, RunningTime, Term
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.frames import (

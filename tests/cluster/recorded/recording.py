@@ -33,7 +33,8 @@ from keycluster.cluster.schema.commands import Outcome, encode_command, encode_o
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.apply import apply_entry
-from keycluster.cluster.store.state import StateStore, StateTx
+from keycluster.cluster.store.state import StateStore
+from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import KeyId, LogIndex, NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.operations.handlers import request_type

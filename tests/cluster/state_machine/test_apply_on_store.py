@@ -18,7 +18,8 @@ from keycluster.cluster.schema.commands import (
 )
 from keycluster.cluster.schema.records import KeyState, Table, key_row, load_key
 from keycluster.cluster.state_machine.apply import apply_entry
-from keycluster.cluster.store.state import StateStore, StateTx
+from keycluster.cluster.store.state import StateStore
+from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import KeyId, NodeId
 from keycluster.node.system.environment import RealDisk
 from tests.key_machine import FOUNDING, KeyMachine

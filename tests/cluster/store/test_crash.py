@@ -12,7 +12,8 @@ from keycluster.cluster.store import database
 from keycluster.cluster.store.authentication import StateKeys
 from keycluster.cluster.store.errors import StoreDamaged, StoreError, StoreFailed
 from keycluster.cluster.store.log import LogStore
-from keycluster.cluster.store.state import StateStore, StateTx
+from keycluster.cluster.store.state import StateStore
+from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import LogIndex, NodeId, Term
 from keycluster.simulations.disk import CrashDisk
 

@@ -11,7 +11,8 @@ from keycluster.cluster.store.authentication import StateKeys
 from keycluster.cluster.store.errors import SnapshotRefused, StoreDamaged, StoreFailed
 from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.store.recovery import join_up
-from keycluster.cluster.store.state import StateStore, StateTx
+from keycluster.cluster.store.state import StateStore
+from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import LogIndex, NodeId, Term
 from keycluster.simulations.disk import CrashDisk
 

@@ -15,7 +15,8 @@ from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.raft.messages import Entry, EntryKind, Membership, SnapshotMeta, encode_membership_entry
 from keycluster.cluster.store.authentication import StateKeys
 from keycluster.cluster.store.errors import DiskFull, StoreDamaged, StoreFailed, StoreLocked
-from keycluster.cluster.store.state import StateStore, StateTx
+from keycluster.cluster.store.state import StateStore
+from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import LogIndex, NodeId, Term
 from keycluster.simulations.disk import CrashDisk
 

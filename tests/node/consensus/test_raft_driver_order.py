@@ -18,7 +18,7 @@ from keycluster.cluster.raft.ready import IncomingChunk, SnapshotRead
 from keycluster.cluster.replica import Replica, ReplicaPersist, ReplicaReady
 from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.store.errors import SnapshotRefused
-from keycluster.cluster.store.state import StateTx
+from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import MILLISECOND, SECOND, Instant, LogIndex, NodeId, Term, WallTime
 from keycluster.node.consensus import raft_driver, snapshot_files
 from keycluster.node.consensus.raft_driver import LogRetention, RaftDriver, Touched
