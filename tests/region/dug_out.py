@@ -1,6 +1,7 @@
 """Digs the secrets of nodes out of their disks, with their seals, and looks for them anywhere."""
 
 import os
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -32,6 +33,7 @@ from keycluster.simulations.checkers.secrets import HALF_BYTES, forms, scalar_of
 from tests.region.node_disk import NodeDisk
 
 ROWS_MAX = 1000
+_PEM_LINE = re.compile(rb"\n[A-Za-z0-9+/]{64}\r?\n")
 R = TypeVar("R", bound=Record)
 
 
@@ -54,15 +56,21 @@ class Secrets:
         self.add(name, scalar_of(private_key))
 
     def found_in(self, places: Mapping[str, bytes]) -> list[str]:
+        searched = {place: content + _unwrapped(content) for place, content in places.items()}
         return sorted(
             f"{name} in {place}"
             for name, secret in self.by_name.items()
-            for place, content in places.items()
+            for place, content in searched.items()
             if not place.endswith(self.allowed[name] or ("\0",)) and is_in(secret, content)
         )
 
     def __repr__(self) -> str:
         return f"Secrets({sorted(self.by_name)})"
+
+
+def _unwrapped(content: bytes) -> bytes:
+    """Without line ends, if it has PEM's: they cut through both ends of a key of P-521."""
+    return content.translate(None, b"\r\n") if _PEM_LINE.search(content) else b""
 
 
 def is_in(secret: bytes, content: bytes) -> bool:
