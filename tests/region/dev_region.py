@@ -9,7 +9,6 @@ import json
 import os
 import random
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -21,7 +20,7 @@ from pathlib import Path
 from typing import Any, Self
 from unittest.mock import patch
 
-from keycluster.cli.dev_settings import settle
+from keycluster.cli.dev_settings import is_free, settle
 from keycluster.cli.main import build_parser
 from keycluster.cluster.schema.records import MemberRole
 from keycluster.cluster.types import NodeId
@@ -35,8 +34,8 @@ START_S_MAX = 60.0
 STOP_S_MAX = 30.0
 COMMAND_S_MAX = 90.0
 PORTS_FROM, WORKER_PORTS, WORKERS = 10_000, 1_000, 8  # Below those of `keycluster dev` and of outgoing connections.
+REGION_PORTS = 32
 CONNECTIONS_MAX = 1_024
-"""Set KEYCLUSTER_TESTS=full for the numbers that are promised; else a few rounds show that all is in order."""
 
 
 def rounds(full: int, few: int) -> int:
@@ -78,14 +77,14 @@ class NodeEndpoint:
 _turns = itertools.count(random.randrange(WORKER_PORTS))
 
 
-def free_port() -> int:
+def free_port(in_a_row: int = 1) -> int:
     """One that nobody listens at and nobody is given meanwhile: each worker of pytest goes round its own."""
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % WORKERS
-    while True:
-        port = PORTS_FROM + worker * WORKER_PORTS + next(_turns) % WORKER_PORTS
-        with socket.socket() as probe, suppress(OSError):
-            probe.bind((HOST, port))
-            return port
+    for _ in range(WORKER_PORTS):
+        ports = [PORTS_FROM + worker * WORKER_PORTS + next(_turns) % WORKER_PORTS for _ in range(in_a_row)]
+        if ports[0] <= ports[-1] and all(map(is_free, ports)):
+            return ports[0]
+    raise AssertionError("this worker has no free ports left")
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +130,8 @@ class DevRegion:
     def __init__(self, folder: Path, *options: str, program: Sequence[str] = ("-m", "keycluster")) -> None:
         """`program`: what runs the command line of `dev`."""
         self.folder = folder
-        self._options = options
+        # Left to themselves, two that start together may draw the same port.
+        self._options = ("--port-base", str(free_port(REGION_PORTS)), *options)
         self._program = program
         self._process: subprocess.Popen[bytes] | None = None
         self._restarted: dict[tuple[str, str], subprocess.Popen[bytes]] = {}

@@ -21,7 +21,7 @@ from tests.full import FULL
 from tests.mongo_driver import MongoDriver
 from tests.policy_region import allow
 from tests.region.callers import Callers
-from tests.region.dev_region import REGION, DevRegion, dev_region
+from tests.region.dev_region import REGION, DevRegion, dev_region, free_port
 
 WAIT_S_MAX = 30.0
 
@@ -167,7 +167,7 @@ async def test_two_regions_with_given_credentials_and_ports(tmp_path: Path) -> N
         "--secret-access-key",
         "a secret of forty characters or fewer",
     )
-    base = free_base()
+    base = free_port(6)
     with dev_region(tmp_path / "region", *options, *credentials, "--port-base", str(base)) as region:
         content = region.read()
         assert sorted(content["regions"]) == ["eu-west-1", "us-east-1"]
@@ -221,22 +221,6 @@ def encrypt_for_mongodb(callers: Callers) -> None:
         driver.make_data_key("aws", user, master_key)
     with pytest.raises(MongoCryptError, match="AccessDeniedException"):
         driver.encrypt_and_decrypt("aws", maker, data_key)
-
-
-def free_base() -> int:
-    """Six ports in a row that nobody has now."""
-    for base in range(19_000, 20_000, 10):
-        probes = [socket.socket() for _ in range(6)]
-        try:
-            for number, probe in enumerate(probes):
-                probe.bind(("127.0.0.1", base + number))
-        except OSError:
-            continue
-        finally:
-            for probe in probes:
-                probe.close()
-        return base
-    raise AssertionError("no six free ports in a row")
 
 
 def test_one_node_is_one_process(tmp_path: Path) -> None:
