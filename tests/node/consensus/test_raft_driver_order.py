@@ -62,7 +62,8 @@ class Bench:
         self.risen_at = LogIndex(0)
         self.next_snapshot = 0
         self.has_room = True
-        self.core = SimpleNamespace(progress={}, retain_above=LogIndex(10**9))
+        config = SimpleNamespace(election_ns=300 * MILLISECOND)
+        self.core = SimpleNamespace(progress={}, retain_above=LogIndex(10**9), config=config)
         self.settled_index = self.applied_index = LogIndex(0)
         self.view = SimpleNamespace(applied_index=LogIndex(0), digest=b"", get=lambda table, key: None)
         stores = SimpleNamespace(

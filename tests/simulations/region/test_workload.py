@@ -25,7 +25,7 @@ from tests.simulations.region.quiet_region import in_region
 
 PLAN = replace(
     draw_plan(1, clients=4, rate_per_s=60.0),
-    weights={**STEPS, "crowd": 0.0},
+    weights={**STEPS, "crowd": 0.0, "key_kind": 0.0},
     aws_clients=1,
     clients_without_ids=0,
     accounts=1,
@@ -104,9 +104,20 @@ def test_another_process_with_other_hashes_does_the_same(ran: Ran) -> None:
     assert said.stdout.split()[-1] == ran.trace.sha256()
 
 
+def test_other_kinds_of_keys_are_used_refused_and_left_to_expire() -> None:
+    ran = Ran(replace(PLAN, weights={**PLAN.weights, "key_kind": 60.0}), seconds=3.0, days=(8,))
+    assert {
+        *(f"{operation} ok" for operation in ("Sign", "Verify", "GenerateMac", "DeleteImportedKeyMaterial")),
+        "Sign refused DisabledException",
+        "Sign refused KMSInvalidStateException",
+    } <= ran.history.counts().keys()
+    assert any("ValidTo" in call.arguments and call.is_ok for call in ran.history.calls)
+    assert (check_all(ran.history), ran.work.failures, ran.found) == ([], [], [])
+
+
 def test_accounts_do_the_same_side_by_side() -> None:
     """With aliases of the same names. What one of them tries with the other's keys is refused, and nobody is misled."""
-    plan = replace(PLAN, accounts=2, aws_clients=2, weights={**STEPS, "trespass": 10.0, "crowd": 0.0, "service": 0.0})
+    plan = replace(PLAN, accounts=2, aws_clients=2, weights={**PLAN.weights, "trespass": 10.0, "service": 0.0})
     ran = Ran(plan, days=(8,))
     accounts = [
         {call.arguments["AliasName"] for call in own if call.operation == "CreateAlias" and call.is_ok}

@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keycluster.cluster.environment import Entropy, WrapError
+from keycluster.cluster.key_specs import KEY_SPECS
 from keycluster.node.audit.digests.signing_key import DigestKey
 from keycluster.node.system.environment import RealEntropy
 from keycluster.simulations.region.environment.entropy import SimEntropy
@@ -67,6 +68,7 @@ def test_sizes_are_the_real_ones(size: int) -> None:
 
 def test_signing_key_is_like_a_real_one() -> None:
     """An RSA key of the same size, and the same in each run."""
-    fixed, real = SimEntropy("a").new_signing_key(), RealEntropy().new_signing_key()
-    assert fixed == SimEntropy("b").new_signing_key()
+    spec = KEY_SPECS["RSA_3072"]
+    fixed, real = SimEntropy("a").new_private_key(spec), RealEntropy().new_private_key(spec)
+    assert fixed == SimEntropy("b").new_private_key(spec)
     assert [len(DigestKey(key).sign(b"x")) for key in (fixed, real)] == [384, 384]
