@@ -53,8 +53,6 @@ def _bench(options: argparse.Namespace, output: Output) -> int | None:
         return _load(options, output)
     if options.endpoints is not None or options.dir is not None:
         raise CommandFailed("how many calls a second shall the region get?", hint="give --rate N", status=2)
-    if options.rounds < 1 or (options.seconds is not None and not 0 < options.seconds <= ROUND_SECONDS_MAX):
-        raise CommandFailed(f"--rounds: one at least, of up to {ROUND_SECONDS_MAX:.0f} --seconds", status=2)
     (_compare if options.emulators else _measure)(options, output)
     return None
 
@@ -100,8 +98,11 @@ def _tell(text: str) -> None:
 def _compare(options: argparse.Namespace, output: Output) -> None:
     from keycluster.simulations.benchmarks.emulators import ServerFailed, measure_emulators
 
+    seconds = MEASURED_SECONDS if options.seconds is None else options.seconds
+    if options.rounds < 1 or not 0 < seconds <= ROUND_SECONDS_MAX:
+        raise CommandFailed(f"--rounds: one at least, of up to {ROUND_SECONDS_MAX:.0f} --seconds", status=2)
     try:
-        rows = measure_emulators(seconds=options.seconds or MEASURED_SECONDS, rounds=options.rounds, tell=_tell)
+        rows = measure_emulators(seconds=seconds, rounds=options.rounds, tell=_tell)
     except ServerFailed as failure:
         raise CommandFailed(str(failure)) from None
     output.table(
