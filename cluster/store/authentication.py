@@ -161,7 +161,7 @@ class StateAuthentication:
         return int.from_bytes(self._set_hash(head + key + value), "big")
 
     def verified_term(self, table: int, key: bytes, record: bytes) -> int:
-        """`set_term` of what `open_row` gives, in two thirds of their time: a start takes that for every row."""
+        """`set_term` of what `open_row` gives, in four fifths of their time: a start takes that for every row."""
         covered = _ROW_AFTER_USE.pack(self.generation, table, len(key)) + key + _record_value(record, self._prefix)
         mac, term = self._row_begun.copy(), self._term_begun.copy()
         mac.update(covered)
