@@ -24,6 +24,9 @@ from keycluster.node.identity.pki import public_key_of
 SOCKET_READ_BYTES = 65_536
 """The most that one read takes from a socket: four full TLS records, or about sixty small requests."""
 
+RECORD_BYTES_MAX = 16_384
+"""The most that a TLS record holds. `ssl` reads one at a time, but allocates as much as it is asked for."""
+
 
 class PlainStream:
     """A stream over a connected socket. It owns the socket: `aclose` or `close` closes it."""
@@ -218,14 +221,18 @@ class TlsStream:
 
         None if OpenSSL needs more bytes first; empty at the end of the stream.
         """
+        if not self._incoming.pending and not self._tls.pending():
+            return None  # To be told so by OpenSSL costs an exception for every message.
         try:
-            first = self._tls.read(count_max)
+            first = self._tls.read(min(count_max, RECORD_BYTES_MAX))
             if not self._incoming.pending or not first:
                 return first
             records = [first]
             count_left = count_max - len(first)
             with contextlib.suppress(ssl.SSLWantReadError):
-                while count_left > 0 and self._incoming.pending and (record := self._tls.read(count_left)):
+                while count_left > 0 and self._incoming.pending:
+                    if not (record := self._tls.read(min(count_left, RECORD_BYTES_MAX))):
+                        break
                     records.append(record)
                     count_left -= len(record)
             return b"".join(records)
