@@ -204,7 +204,7 @@ class _Timing(Struct, forbid_unknown_fields=True, kw_only=True):
     """How long a leader may be silent, at least, before another one is elected. At least three heartbeats, at most a
     lease and 1999."""
     heartbeat_ms: int = HEARTBEAT_MS_DEFAULT
-    """How often the leader is heard from. One without callers waits for 0.4 of `election_ms`."""
+    """How often the leader is heard from. One without callers waits for 0.48 of `election_ms`."""
 
 
 class _Audit(Struct, forbid_unknown_fields=True, kw_only=True):

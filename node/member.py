@@ -204,7 +204,7 @@ class Member:
             has_domain_keys=self._domain_keys.has_all,
         )
         self._rotator = Rotator(node=node, consensus=self.consensus, keyring=keyring, entropy=entropy)
-        for follower in (self._domain_keys, self._certificates.alarm, self._rotator.alarm):
+        for follower in (self._domain_keys, self._certificates.alarm, self._rotator.alarm, self._key_registrar.alarm):
             self.consensus.subscribe(follower)
 
     def _peers_with_domain_keys(self) -> list[NodeId]:
@@ -218,6 +218,7 @@ class Member:
         updater = AddressUpdater(
             self._config, consensus=self.consensus, connected=self.peers.connected, send=self.peers.send
         )
+        self.consensus.subscribe(updater.alarm)
         condition = ConditionLog(
             node=self._config.node,
             consensus=self.consensus,

@@ -3,7 +3,7 @@
 To wake up costs an idle process more than what it then does, because the processor's caches are cold. A late tick
 delays things but never makes them unsafe, so a node at rest ticks late:
 
-- A leader sends a heartbeat each 0.4 of the shortest election time-out. The next but one still comes in time.
+- A leader sends a heartbeat each 0.48 of the shortest election time-out. The next but one still comes in time.
 - A follower renews its lease together with its answer to the next heartbeat. Its election time-out stays exact.
 
 A node rests while no caller has asked it anything for a while, it may serve, and its whole log is settled.
@@ -16,7 +16,7 @@ from keycluster.cluster.replica import Replica
 from keycluster.cluster.types import SECOND, Instant
 
 RESTS_AFTER_NS: Final = 2 * SECOND
-BEAT_OF_ELECTION: Final = 0.4
+BEAT_OF_ELECTION: Final = 0.48
 
 
 class Rest:

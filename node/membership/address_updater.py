@@ -17,14 +17,16 @@ import trio
 
 from keycluster.cluster.peer_messages import Forward
 from keycluster.cluster.schema.commands import UpdateMemberAddresses, encode_command, region_caller
-from keycluster.cluster.schema.records import MemberRecord, MemberState, load_member
+from keycluster.cluster.schema.records import MemberRecord, MemberState, Table, load_member
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.actors import next_look
 from keycluster.node.config import NodeConfig
+from keycluster.node.consensus.alarm import Alarm
 from keycluster.node.consensus.interface import Consensus
 
-LOOK_EVERY_S = 1.0  # As long as the node runs. One look at the start isn't enough: the row may be out of date then.
+LOOK_EVERY_S = 1.0  # One look at the start isn't enough: the row may be out of date then.
+REST_S = 60.0  # The longest time between looks while the row is right and no member changes.
 PROPOSAL_S = 5.0
 NO_REPLY = 0  # The number of a forward whose reply is ignored. `Proposals` counts from a random number.
 
@@ -47,6 +49,7 @@ class AddressUpdater:
         self._consensus = consensus
         self._connected = connected
         self._send = send
+        self.alarm = Alarm(Table.MEMBERS)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Compares row and configuration until cancelled."""
@@ -54,7 +57,9 @@ class AddressUpdater:
         while True:
             await trio.sleep_until(next_look(LOOK_EVERY_S))
             body = self._needed()
-            if body is not None:
+            if body is None:
+                await self.alarm.wait(REST_S)
+            else:
                 log.info("this node's addresses have changed", peer=body.peer_address, native=body.native_address)
                 await self._announce(encode_command(body, region_caller(self._config.node)))
 

@@ -10,14 +10,16 @@ from typing import Final
 import trio
 
 from keycluster.cluster.schema.commands import RegisterHybridKey
-from keycluster.cluster.schema.records import MemberState, load_member, load_region, region_version
+from keycluster.cluster.schema.records import MemberState, Table, load_member, load_region, region_version
 from keycluster.cluster.types import NodeId
 from keycluster.node.actors import next_look
+from keycluster.node.consensus.alarm import Alarm
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
 from keycluster.node.consensus.store_work import StoreWork
 
 LOOK_EVERY_S: Final = 1.0
+REST_S: Final = 60.0  # The longest time between looks while the key is registered and no member changes.
 
 
 class KeyRegistrar:
@@ -40,6 +42,7 @@ class KeyRegistrar:
         self._has_domain_keys = has_domain_keys
         self._registered: bytes | None = None
         """The key that was last found in the node's row."""
+        self.alarm = Alarm(Table.MEMBERS)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Compares the node's row with its key until cancelled."""
@@ -47,6 +50,12 @@ class KeyRegistrar:
         while True:
             await trio.sleep_until(next_look(LOOK_EVERY_S))
             await self.look()
+            if self._is_registered():
+                await self.alarm.wait(REST_S)
+
+    def _is_registered(self) -> bool:
+        row = load_member(self._consensus.view, self._node)
+        return row is not None and self._registered is not None and row.hybrid_key == self._registered
 
     async def look(self) -> None:
         """Registers the key if the node's row doesn't have it."""
@@ -54,7 +63,7 @@ class KeyRegistrar:
         row = load_member(view, self._node)
         if region_version(view) < RegisterHybridKey.since or row is None or row.state is MemberState.REMOVED:
             return
-        if self._registered is not None and row.hybrid_key == self._registered:
+        if self._is_registered():
             return
         key = await self._work.run(self._hybrid_key)
         if row.hybrid_key == key:

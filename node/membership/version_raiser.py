@@ -49,8 +49,9 @@ class VersionRaiser:
         self._known = known
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Ends when the region is in the newest version that this release knows."""
         task_status.started()
-        while True:
+        while region_version(self._view) < self._known()[self._node].newest:
             await trio.sleep_until(next_look(LOOK_EVERY_S))
             core = self._replica.core
             if core.own_term_committed and self._view.applied_index >= (core.term_start or 0):

@@ -10,12 +10,14 @@ import pytest
 import trio
 
 from keycluster import KeyClient
+from keycluster.cli.dev import DELIVER_SECONDS, DIGEST_SECONDS
 from keycluster.node.monitoring.listener import KEPT_S
 from keycluster.simulations.benchmarks.processes import processor_seconds
 from tests.region.dev_region import DevRegion, NodeEndpoint
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
-SETTLE_S, IDLE_S = 15, 15
+SETTLE_S = DELIVER_SECONDS + DIGEST_SECONDS + 15  # For the first digest the leader makes an RSA key, once per region.
+IDLE_S = DIGEST_SECONDS
 SCRAPES = 11
 SCRAPE_EVERY_S = 15
 CALLERS = 32
@@ -33,6 +35,7 @@ def scrape(node: NodeEndpoint) -> float:
     return processor_seconds(node.pid) - before
 
 
+@pytest.mark.timeout(300)
 def test_an_idle_node_takes_under_2_percent_of_a_core(region: DevRegion) -> None:
     """Each of three, the leader too."""
     time.sleep(SETTLE_S)
