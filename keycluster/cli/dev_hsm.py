@@ -100,7 +100,7 @@ class DevHsms:
                 self._start_node(node)
         self.officer = Officer(tenant, self._members(), environment=self._environment)
         for node in missing:
-            await self._until_it_serves(self._settings.nodes[0])
+            await self._until_it_serves(self._settings.nodes[0], joining=node.id)
             await join_cluster(self._config(node), self.officer, environment=self._environment)
             self._start_node(node)
         for node in self._settings.nodes:
@@ -156,8 +156,8 @@ class DevHsms:
         write_private(path, write_hsm_config(self._config(node)))
         self._pids[node.id] = self._processes.start(self._name(node.id), "hsm", "node", config=path)
 
-    async def _until_it_serves(self, node: DevHsm) -> None:
-        """Forgets it if the officer has removed it."""
+    async def _until_it_serves(self, node: DevHsm, *, joining: str = "") -> None:
+        """Or until it only waits for `joining`, whose join was cut off. Forgets it if the officer has removed it."""
         name = NodeId(node.id)
         await self._processes.until_it_listens(self._name(name), node.link_port)
         while name in self._pids:
@@ -166,7 +166,7 @@ class DevHsms:
             answers = [answer for answer in statuses.values() if isinstance(answer, HsmStatus)]
             if any(member.is_removed and member.node == name for answer in answers for member in answer.members):
                 del self._pids[name]
-            elif any(answer.node == name and not answer.trouble for answer in answers):
+            elif any(answer.node == name and _is_ready(answer, joining) for answer in answers):
                 return
             else:
                 await trio.sleep(LOOK_AGAIN_S)
@@ -236,6 +236,11 @@ class DevHsms:
             if node.id in self._pids
         ]
         return [*lines, f"custom key store {store}" if store else "there is no custom key store for it"]
+
+
+def _is_ready(status: HsmStatus, joining: str) -> bool:
+    living = {member.node for member in status.members if not member.is_removed}
+    return not status.trouble or living == {status.node, joining}
 
 
 @contextmanager

@@ -58,7 +58,7 @@ from keycluster.node.hsm.users import Users
 Handler = Callable[[Client, Any, bytes], Awaitable[HsmMessage]]
 
 BEFORE_READY: Final = (
-    ReadStatus, SetPassword, DeleteUser, ChangeMember, ReadLog,
+    ReadStatus, SetPassword, DeleteUser, ChangeMember, WrapMaskingKey, ReadLog,
     ReadFacts, TakeFacts, WhoIsLoggedIn, ShareEncryptions,
 )  # fmt: skip
 """What a member answers that hasn't caught up with the others: they can't catch up otherwise, and the officer can help.

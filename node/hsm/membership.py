@@ -114,6 +114,12 @@ class MembershipCommands:
         return Spread(tuple(sorted({*others, *self._sharing.others()} - told - {fact.name.decode()})))
 
     async def wrap_masking_key(self, node: NodeId) -> HsmMessage:
+        """A member that hasn't caught up does it only for the one member that it waits for, whose join was cut off.
+
+        Any other new member would answer it, and it would serve without what the older ones know.
+        """
+        if not self._others.has_caught_up and self._sharing.others().keys() != {node}:
+            raise HsmRefusal(HsmCode.NOT_READY, self.trouble())
         known = self._sharing.members().get(node)
         if known is None or known[1].is_removed or not known[1].transport_key:
             raise HsmRefusal(HsmCode.INVALID, f"no new member {node!r} waits for the masking key")

@@ -23,12 +23,13 @@ from keycluster.cluster.wire.hsm import (
 from keycluster.cluster.wire.hsm_facts import FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import ChangeMember, Facts, HsmStatus, ReadFacts, ReadStatus, TakeFacts, Taken
 from keycluster.node.hsm.ceremony import found_cluster, join_cluster
+from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.fact_store import Change
 from keycluster.node.hsm.facts import Signer
 from keycluster.node.hsm.officer import OfficerFailed
 from keycluster.node.hsm_link import LinkLost, connected
 from keycluster.node.identity.pki import new_private_key
-from tests.node.hsm.cluster_in_process import free_address, hsm_cluster
+from tests.node.hsm.cluster_in_process import HsmCluster, free_address, hsm_cluster
 
 NAME = b"0123456789abcdef"
 
@@ -205,16 +206,44 @@ async def test_what_was_cut_off_while_a_member_was_made_goes_on(tmp_path: Path) 
         cluster.configs.append(config)
         await cluster.start(0)
         joining = cluster.config("b", "hsm-b")
-        with pytest.MonkeyPatch.context() as patched:
-            patched.setattr("keycluster.node.hsm.token.software.SoftwareToken.take_masking_key", _refuse)
-            with pytest.raises(OfficerFailed, match="full"):
-                await join_cluster(joining, cluster.officer, environment=environment)
+        await _cut_off(cluster, joining)
         cluster.members.append(await join_cluster(joining, cluster.officer, environment=environment))
         cluster.configs.append(joining)
         await cluster.start(1)
         await cluster.until_all_serve()
         async with cluster.link(1) as link:
             await link.ask(MakeKey(NAME), KeyMade)
+
+
+async def _cut_off(cluster: HsmCluster, joining: HsmConfig) -> None:
+    """The cluster has admitted it, but its token never got the masking key."""
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr("keycluster.node.hsm.token.software.SoftwareToken.take_masking_key", _refuse)
+        with pytest.raises(OfficerFailed, match="full"):
+            await join_cluster(joining, cluster.officer, environment=cluster.environment)
+
+
+async def test_a_join_goes_on_though_the_only_member_has_restarted(tmp_path: Path) -> None:
+    """That member waits to hear from the new one, which needs the masking key from it first."""
+    async with hsm_cluster(tmp_path, azs=("a",)) as cluster:
+        joining = cluster.config("b", "hsm-b")
+        await _cut_off(cluster, joining)
+        await cluster.stop(0)
+        await cluster.start(0)
+        cluster.members.append(await join_cluster(joining, cluster.officer, environment=cluster.environment))
+        cluster.configs.append(joining)
+        await cluster.start(1)
+        await cluster.until_all_serve()
+
+
+async def test_a_member_that_may_have_missed_something_makes_no_other(tmp_path: Path) -> None:
+    """It would hear from the new one, and take that for having caught up."""
+    async with hsm_cluster(tmp_path, azs=("a", "b")) as cluster:
+        await cluster.stop(0)
+        await cluster.stop(1)
+        await cluster.start(0)
+        with pytest.raises(OfficerFailed, match="no other member has answered"):
+            await join_cluster(cluster.config("c", "hsm-c"), cluster.officer, environment=cluster.environment)
 
 
 async def _refuse(_token: object, _wrapped: bytes) -> None:
