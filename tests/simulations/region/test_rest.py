@@ -6,7 +6,7 @@ from keycluster.simulations.region.region import SimRegion
 from tests.simulations.region.quiet_region import in_region
 
 
-def test_a_leader_at_rest_ticks_eight_times_a_second_and_all_go_on_serving() -> None:
+def test_a_leader_at_rest_ticks_seven_times_a_second_and_all_go_on_serving() -> None:
     async def body(region: SimRegion) -> None:
         member = region.leader().running.member
         ticks, tick = [], member.replica.tick
@@ -21,7 +21,7 @@ def test_a_leader_at_rest_ticks_eight_times_a_second_and_all_go_on_serving() -> 
             return len(ticks) / 10
 
         await trio.sleep(3)
-        assert 8 < await ticks_a_second(has_callers=False) < 9
+        assert 6.5 < await ticks_a_second(has_callers=False) < 7.5
         assert await ticks_a_second(has_callers=True) > 16
 
     in_region(body)
