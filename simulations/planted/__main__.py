@@ -26,14 +26,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
     chosen = parser.parse_args(arguments)
     try:
         bugs = _choose(chosen.only, chosen.simulator)
-        results = []
-        for found in _hunt_all(bugs, seeds_max=chosen.seeds_max, jobs=chosen.jobs):
-            print(json.dumps(found.to_json()) if chosen.json else as_text(found), flush=True)
-            results.append(found)
-    except (PatchMalformed, PatchFails, HuntFails) as error:
+    except PatchMalformed as error:
         print(error, file=sys.stderr)
         return 2
-    return 0 if all(found.as_expected for found in results) else 1
+    status = 0
+    for found in _hunt_all(bugs, seeds_max=chosen.seeds_max, jobs=chosen.jobs):
+        if isinstance(found, Found):
+            print(json.dumps(found.to_json()) if chosen.json else as_text(found), flush=True)
+            status = max(status, 0 if found.as_expected else 1)
+        else:
+            print(found, file=sys.stderr, flush=True)
+            status = 2
+    return status
 
 
 def _choose(names: Sequence[str] | None, simulator: str | None) -> list[PlantedBug]:
@@ -45,12 +49,16 @@ def _choose(names: Sequence[str] | None, simulator: str | None) -> list[PlantedB
     return [bug for bug in chosen if simulator in (None, bug.simulator)]
 
 
-def _hunt_all(bugs: Sequence[PlantedBug], *, seeds_max: int | None, jobs: int) -> Iterator[Found]:
+def _hunt_all(bugs: Sequence[PlantedBug], *, seeds_max: int | None, jobs: int) -> Iterator[Found | Exception]:
+    """A search that can't be done gives its error, and the others go on."""
     with package_copy() as original, ThreadPoolExecutor(jobs) as threads:
         controls = Controls(original)
         hunts = [threads.submit(hunt, bug, controls, seeds_max=seeds_max) for bug in bugs]
         for done in as_completed(hunts):
-            yield done.result()
+            try:
+                yield done.result()
+            except (PatchMalformed, PatchFails, HuntFails) as error:
+                yield error
 
 
 if __name__ == "__main__":
