@@ -538,9 +538,10 @@ def test_cancelled_body_closes_the_client(run: Run, region_of: RegionOf) -> None
 
     async def body() -> None:
         async with region_of(1) as region:
-            with anyio.move_on_after(0.05) as scope:
+            with anyio.CancelScope() as scope:
                 async with region.client() as client:
                     await client.encrypt(key_id="k", plaintext=b"x")
+                    scope.cancel()
                     await anyio.sleep_forever()
             assert scope.cancelled_caught
             with pytest.raises(errors.ClientClosed):
