@@ -24,7 +24,7 @@ PATCH = (Path(__file__).parent / "version_3.patch").read_text()
         pytest.param(None, 40, marks=pytest.mark.skipif(not FULL, reason="minutes: KEYCLUSTER_TESTS=full")),
     ],
 )
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(2_400)  # A seed with all faults takes over 20 s on a slow machine.
 def test_region_is_upgraded_to_a_version_with_new_forms(kinds: tuple[FaultKind, ...] | None, seeds: int) -> None:
     """All that clients and checkers see is as without an upgrade, and each region rises to version 3."""
     with package_copy() as before, package_copy(before) as after:
