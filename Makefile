@@ -18,8 +18,8 @@ demo: $(INSTALLED)
 test: $(INSTALLED)
 	$(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
 
-# Runs all tests with the numbers that the docs promise, and searches for every planted bug. Takes two hours on two
-# cores.
+# Runs all tests with the numbers that the docs promise, and searches for every planted bug. Takes three hours on two
+# slow cores.
 test-full: $(INSTALLED)
 	KEYCLUSTER_TESTS=full $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
 	$(BIN)/python -m keycluster.simulations.planted --jobs 2
