@@ -308,6 +308,6 @@ def _decode_heads(path: Path, content: bytes | None) -> _Heads:
         return _Heads()
     try:
         return msgspec.msgpack.decode(content, type=_Heads)
-    except msgspec.MsgspecError:
+    except (msgspec.MsgspecError, UnicodeDecodeError):
         log.warning("the chains of audit records begin anew: where they ended can't be read", file=str(path))
         return _Heads()

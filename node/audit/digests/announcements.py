@@ -78,7 +78,7 @@ class Announcements:
         content = await self._disk.run(partial(self._disk.read, path))
         try:
             files = _DECODER.decode(content or b"")
-        except msgspec.DecodeError:
+        except (msgspec.DecodeError, UnicodeDecodeError):
             # The files are in the store all the same, and whoever checks the trail sees that no digest names them.
             log.warning("an announcement of audit files is damaged", file=path.name)
             files = ()

@@ -138,7 +138,7 @@ def decode_events(content: bytes) -> list[Event]:
     """All records of an unpacked file. Raises `DamagedFile`."""
     try:
         return _EVENTS.decode(content).records
-    except (msgspec.MsgspecError, RecursionError) as error:
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         raise DamagedFile(f"it isn't a file of the trail: {error}") from None
 
 
@@ -146,7 +146,7 @@ def split_records(content: bytes) -> list[Raw]:
     """The texts of a file's records. They keep `content` in memory. Raises `DamagedFile`."""
     try:
         return _TEXTS.decode(content).records
-    except (msgspec.MsgspecError, RecursionError) as error:
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         raise DamagedFile(f"it isn't a file of the trail: {error}") from None
 
 
@@ -154,7 +154,7 @@ def decode_event(text: bytes) -> Event:
     """One record. Raises `DamagedFile`."""
     try:
         return _EVENT.decode(text)
-    except (msgspec.MsgspecError, RecursionError) as error:
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         raise DamagedFile(f"it isn't a file of the trail: {error}") from None
 
 

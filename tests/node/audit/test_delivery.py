@@ -368,14 +368,15 @@ async def test_every_wait_ends(
     assert len(spooled(disk)) == 1
 
 
-async def test_damaged_heads_cost_the_chain_alone(nursery: trio.Nursery, autojump_clock: Any) -> None:
+@pytest.mark.parametrize("rot", [b"rot", b"\x92\x01\x81\xa1\xb4\x90"], ids=["no heads", "no UTF-8"])
+async def test_damaged_heads_cost_the_chain_alone(nursery: trio.Nursery, autojump_clock: Any, rot: bytes) -> None:
     """Records still arrive. The break in the chain tells what happened."""
     disk, store = CrashDisk(1), SimObjectStore(1)
     life = Life(disk, "a", store=store)
     await nursery.start(life.spool.run)
     await life.write(1, 2)
     assert await life.delivery.deliver()
-    disk.replace(SPOOL / "a.heads", b"rot")
+    disk.replace(SPOOL / "a.heads", rot)
     await life.write(2, 3)
     assert await life.delivery.deliver()
     assert len(store.objects) == 2 * len(ACCOUNTS)

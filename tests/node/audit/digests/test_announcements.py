@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Any
 
+import pytest
 import trio
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
@@ -74,11 +75,12 @@ async def test_what_the_region_refuses_is_told_again() -> None:
     assert known(region) == 1
 
 
-async def test_damaged_announcement_holds_up_no_other() -> None:
+@pytest.mark.parametrize("rot", [b"\xff", b"\x91\x96\xa1\xb4"], ids=["no files", "no UTF-8"])
+async def test_damaged_announcement_holds_up_no_other(rot: bytes) -> None:
     """Whoever checks the trail sees that the files are signed by nobody."""
     region = SignedRegion()
     region.disk.make_folder(SPOOL)
-    region.disk.replace(SPOOL / "0.files", b"\xff")
+    region.disk.replace(SPOOL / "0.files", rot)
     told = announcements(region)
     await told.announce([packed(1)])
     assert await told.tell()
