@@ -55,6 +55,9 @@ class PassingTime:
         self._own_since = 0
         self._blobs: list[bytes] = []
         """What was encrypted under it, in each period."""
+        self._overdue: set[KeyId] = set()
+        """Keys that weren't enabled when their rotation was due. One call stays open for each: the region rotates the
+        key if somebody enables it later."""
         self._token: JoinToken | None = None
         self._token_expires = 0.0
 
@@ -138,7 +141,11 @@ class PassingTime:
             count, expected = _automatic(new) - _automatic(old), int(_is_rotation_due(old, now))
             if count != expected:
                 self._found(f"{key_id} was rotated {count} times while {expected} was due")
-            if key_id in rotations:
+            if key_id not in rotations:
+                continue
+            if new.rotation_next is not None and new.rotation_next <= now and key_id not in self._overdue:
+                self._overdue.add(key_id)
+            else:
                 self._history.end(rotations[key_id], self._region.wire.now_ns, ok() if count else failed())
 
     def _found(self, message: str) -> None:
