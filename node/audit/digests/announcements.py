@@ -45,6 +45,8 @@ class Announcements:
         self._node = node
         self._consensus = consensus
         self._comes = trio.Event()
+        self._told: Path | None = None
+        """An announcement that the region knows, until it is removed. Told again, it would name its files twice."""
 
     async def announce(self, files: Sequence[PackedFile]) -> None:
         """Returns once it is sure that the region will learn of these files."""
@@ -60,13 +62,18 @@ class Announcements:
         task_status.started()
         while True:
             self._comes = trio.Event()
-            if await self.tell():
+            try:
+                is_told = await self.tell()
+            except OSError as error:
+                log.warning("announcements of audit files wait for the disk", reason=error.strerror)
+                is_told = False
+            if is_told:
                 await self._comes.wait()
             else:
                 await trio.sleep(TRY_AGAIN_S)
 
     async def tell(self) -> bool:
-        """Returns whether the region knows all files by now."""
+        """Returns whether the region knows all files by now. Raises OSError."""
         if region_version(self._consensus.view) < AnnounceFiles.since:
             return False
         for name in await self._disk.run(partial(self._disk.list, self._folder)):
@@ -82,11 +89,15 @@ class Announcements:
             # The files are in the store all the same, and whoever checks the trail sees that no digest names them.
             log.warning("an announcement of audit files is damaged", file=path.name)
             files = ()
+        if path == self._told:
+            files = ()
         for begin in range(0, len(files), FILES_PER_COMMAND_MAX):
             command = AnnounceFiles(files[begin : begin + FILES_PER_COMMAND_MAX])
             if not await carry_out(self._consensus, self._node, command):
                 return False
+        self._told = path
         await self._disk.run(partial(self._disk.remove, path))
+        self._told = None
         return True
 
     def _announced(self, file: PackedFile) -> AnnouncedFile:

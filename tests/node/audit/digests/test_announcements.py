@@ -59,6 +59,20 @@ async def test_region_in_version_1_learns_of_them_after_its_rise(nursery: trio.N
     assert known(region) == 1
 
 
+async def test_disk_that_fails_is_waited_for(nursery: trio.Nursery, autojump_clock: Any) -> None:
+    """Digests are made beside announcements, and must not be begun anew for that. Nor is the region told twice."""
+    region = SignedRegion()
+    told = announcements(region)
+    await told.announce([packed(1)])
+    region.disk.fails = True
+    await nursery.start(told.run)
+    await trio.sleep(3 * TRY_AGAIN_S)
+    region.disk.fails = False
+    await trio.sleep(2 * TRY_AGAIN_S)
+    assert known(region) == 1
+    assert region.disk.list(SPOOL) == []
+
+
 async def test_what_the_region_refuses_is_told_again() -> None:
     """It may be busy, or have no leader."""
     region = SignedRegion()
