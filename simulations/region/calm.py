@@ -8,10 +8,11 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster.types import MILLISECOND
+from keycluster.cluster.types import MILLISECOND, SECOND
+from keycluster.node.api.sigv4 import SKEW_MINUTES_MAX
 from keycluster.simulations.checkers.history import Call, OutcomeKind
 from keycluster.simulations.region.region import SimRegion
-from keycluster.simulations.region.workload import SimWorkload
+from keycluster.simulations.region.workload import CALM_CLIENTS, SimWorkload
 
 CHECKER: Final = "success"
 CALM_S: Final = 2.0
@@ -44,10 +45,20 @@ async def demand_success(region: SimRegion, work: SimWorkload) -> None:
     for call in calls:
         if call.began < known.get(call.client, 0):
             continue  # Its client was still logging in, or learning the region's time.
-        if call.kind not in (OutcomeKind.OK, OutcomeKind.REFUSED):
-            region.checks.found(CHECKER, f"all is well, and this call fails: {call.describe()}")
-        elif (call.returned_ns or 0) - call.invoked_ns > SOON_NS:
-            region.checks.found(CHECKER, f"all is well, and this call takes long: {call.describe()}")
+        is_answered = call.kind in (OutcomeKind.OK, OutcomeKind.REFUSED)
+        if is_answered and (call.returned_ns or 0) - call.invoked_ns <= SOON_NS:
+            continue
+        if not (CALM_CLIENTS.get(call.client) and _times_differ(region)):
+            trouble = "takes long" if is_answered else "fails"
+            region.checks.found(CHECKER, f"all is well, and this call {trouble}: {call.describe()}")
+
+
+def _times_differ(region: SimRegion) -> bool:
+    """Whether a signature that one node takes is too old for another, so that a client of the AWS API has to learn the
+    time again and again. After all clocks were ahead, each node's time stands at the latest that it has known."""
+    running = [node.running for node in region.nodes.values() if node.running is not None]
+    times = [time for node in running if (time := node.member.consensus.cluster_time()) is not None]
+    return bool(times) and max(times) - min(times) > SKEW_MINUTES_MAX * 60 * SECOND
 
 
 def _first_answers(calls: Sequence[Call]) -> dict[str, int]:
