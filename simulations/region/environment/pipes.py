@@ -283,6 +283,8 @@ class Connection:
 
     def _give_up(self, end: SimStream, heard_ns: int) -> None:
         link = end.outgoing.link
-        if not end.gone and (link.blocked or link.back.blocked) and self._heard_ns(end) == heard_ns:
+        if not (link.blocked or link.back.blocked):
+            self._ask_for_life(end)  # This probe gets through, and may find that the other side has died.
+        elif not end.gone and self._heard_ns(end) == heard_ns:
             self._links.counts[Effect.TIMED_OUT] += 1
             end.break_off("the other side gives no sign of life")

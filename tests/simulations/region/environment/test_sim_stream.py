@@ -162,6 +162,19 @@ def test_cuts_of_both_directions_count_together() -> None:
     run(main)
 
 
+def test_machine_that_is_back_for_the_last_probe_resets_the_stream() -> None:
+    """An idle stream to its former self must not stay open for ever."""
+
+    async def main(machines: Machines) -> None:
+        dialled, _ = machines.connect("n1", "n2")
+        machines.links.down("n2", machine=True)
+        machines.wire.after(2_500_000_000, machines.links.up, "n2")
+        with trio.fail_after(4), pytest.raises(trio.BrokenResourceError, match="reset by the other side"):
+            await dialled.receive_some(1)
+
+    run(main)
+
+
 @pytest.mark.parametrize("idle", [True, False])
 def test_short_cut_delays_and_breaks_nothing(idle: bool) -> None:
     """What was sent into it arrives with the next retransmission."""
