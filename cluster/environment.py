@@ -184,6 +184,19 @@ class FolderInUse(Exception):
     """Another process has locked this folder."""
 
 
+class Receiver(Protocol):
+    """Takes what is read from a stream, maybe in another task than the one that waits for it."""
+
+    is_busy: bool
+    """While this is set, nothing is read."""
+
+    def take(self, content: bytes) -> None: ...
+
+
+SendRest = Callable[[], Awaitable[None]]
+"""Sends what the operating system hasn't taken at once."""
+
+
 class ByteStream(Protocol):
     """A connection's stream of bytes, above TLS: authenticated and encrypted, except from `serve_plain` without TLS."""
 
@@ -219,6 +232,17 @@ class ByteStream(Protocol):
         """Waits for at least one byte; empty at the end of the stream. Raises `trio.BrokenResourceError`.
 
         Returns up to `count_max` bytes of all that one read of the socket brought, which may be several TLS records.
+        """
+        ...
+
+    def send_now(self, content: bytes) -> SendRest | None:
+        """`send_all` in two parts. Returns None if all is sent. Otherwise the result must be awaited next."""
+        ...
+
+    async def receive_each(self, receiver: Receiver, count_max: int) -> bool:
+        """Hands `receiver` what `receive_some` would return, any number of times. Raises what either of them raises.
+
+        Returns False at the end of the stream. True: call it again once `receiver` isn't busy.
         """
         ...
 

@@ -2,8 +2,9 @@
 
 Which of AWS's services are served, and in which protocols, is in `aws_services.py`.
 
-One task serves a connection. It carries out all requests that one receive brought, in order, because HTTP/1.1 answers
-in order. Then it sends all their answers at once.
+All requests that one receive brought are carried out in order, because HTTP/1.1 answers in order. Then all their
+answers are sent at once. Usually it is one request that needn't wait, and no task takes a step for it
+(`conversation.py`).
 
 Each request is checked in this order: HTTP, method and path, signature, name of the operation, input. So the body of a
 request without a valid signature is never parsed. The one exception has rules of its own (`unsigned.py`).
@@ -21,8 +22,8 @@ import trio
 from msgspec.structs import replace
 
 from keycluster.cluster.environment import ByteStream
-from keycluster.cluster.schema.commands import REQUEST_ID_BYTES
-from keycluster.cluster.types import SECOND, ClusterTime
+from keycluster.cluster.schema.commands import REQUEST_ID_BYTES, Caller
+from keycluster.cluster.types import SECOND, RunningTime
 from keycluster.cluster.wire.errors import (
     InvalidSignatureException,
     KmsError,
@@ -31,7 +32,8 @@ from keycluster.cluster.wire.errors import (
 from keycluster.node.api.answer_counts import AnswerCounts
 from keycluster.node.api.aws_services import AwsService, AwsServices
 from keycluster.node.api.buffers import BufferBudget, ConnectionBuffer
-from keycluster.node.api.connections import ConnectionDeadlines, Connections, host_of, serve_connection
+from keycluster.node.api.connections import Connections, host_of, serve_connection
+from keycluster.node.api.conversation import Conversation
 from keycluster.node.api.dispatch import Dispatch, SessionVoid
 from keycluster.node.api.http import (
     CONTINUE,
@@ -56,7 +58,10 @@ from keycluster.node.system.suspension import WatchedClock
 INVOCATION_HEADER: Final = b"amz-sdk-invocation-id"
 IDS_AT_ONCE: Final = 64
 USER_AGENT_BYTES_MAX: Final = 1_024
-_VARIANT: Final = {digit: "89ab"[int(digit, 16) % 4] for digit in "0123456789abcdef"}
+_UUID: Final = b"xxxxxxxx-xxxx-4xxx-xxxx-xxxxxxxxxxxx "
+_DIGITS_AT: Final = [place for place, sign in enumerate(_UUID) if sign == ord("x")]
+_VARIANT_AT: Final = 19
+_VARIANTS: Final = bytes.maketrans(b"0123456789abcdef", 4 * b"89ab")
 READ_REST_SECONDS: Final = 5.0
 READ_REST_PAUSE_SECONDS: Final = 0.5
 _INVOCATION_LABEL: Final = b"keycluster/aws/request-id/1"
@@ -91,7 +96,7 @@ class AwsServer:
             dispatch, context.region, decoy=decoy, unsigned_bytes_max=limits.unsigned_body_bytes_max
         )
         self._date: tuple[int, bytes] = (0, b"")
-        self._ids = b""
+        self._ids: list[str] = []
 
     async def serve(self, stream: ByteStream) -> None:
         """Serves one connection until the client closes it, breaks the protocol or exceeds a limit."""
@@ -101,9 +106,8 @@ class AwsServer:
         """A new id for a response, for people and logs: a random UUID, version 4. A counter would tell every client how
         much the others use."""
         if not self._ids:
-            self._ids = self.context.entropy.random_bytes(16 * IDS_AT_ONCE)
-        digits, self._ids = self._ids[:16].hex(), self._ids[16:]
-        return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-{_VARIANT[digits[16]]}{digits[17:20]}-{digits[20:]}"
+            self._ids = _uuids(self.context.entropy.random_bytes(16 * IDS_AT_ONCE))
+        return self._ids.pop()
 
     def date_line(self) -> bytes:
         """The Date header by cluster time, formatted once a second. Empty if this node doesn't know cluster time."""
@@ -116,15 +120,13 @@ class AwsServer:
         return self._date[1]
 
 
-class _Connection:
+class _Connection(Conversation):
     """One client's connection."""
 
     def __init__(self, server: AwsServer, stream: ByteStream, nursery: trio.Nursery) -> None:
-        self.deadlines = ConnectionDeadlines()
+        super().__init__(stream, nursery, scheduler=server.dispatch.scheduler, limits=server.limits)
         self._server = server
-        self._limits = server.limits
         self._session = server.clock.session_without_handshake()
-        self._stream = stream
         self._scope = nursery.cancel_scope
         self._parser = HttpParser(server.limits)
         self._source = host_of(stream.peer_address)
@@ -138,39 +140,45 @@ class _Connection:
         """The access key id of the same request if it is an operator's."""
         self._waits_for = ""
         """Whose share of requests in flight the present request counts towards. Empty if it doesn't have to wait."""
-        self._line = ""
-        """Where its requests wait for their turn: with the account's, but an operator has a line of its own."""
+        self._proved: tuple[Credential, Caller] | None = None
+        """By the newest request with a valid signature."""
+        self._idle_seconds = server.limits.log_in_seconds
+        """SDKs connect when they have a request to send, so a connection without a valid one gets little time."""
 
     async def run(self) -> None:
         """Serves requests until the connection ends."""
+        self.deadlines.read_within(self._idle_seconds)
         try:
-            await self._converse()
+            await self.listen()
+            await self._read_rest()
         except SessionVoid:
             return
         finally:
             self._buffer.hold(0)
 
-    async def _converse(self) -> None:
-        parser, deadlines, limits = self._parser, self.deadlines, self._limits
-        deadlines.read_within(self._idle_seconds)
-        while True:
-            content = await self._stream.receive_some(READ_BYTES)
-            if not content:
-                return
-            was_within = parser.is_within_request
-            requests = parser.feed(content)
-            if was_within or parser.is_within_request:
-                self._hold()
-            if requests or parser.refusal is not None:
-                if not await self._answer(requests):
-                    await self._read_rest()
-                    return
-                deadlines.read_within(self._idle_seconds)
-            if parser.is_within_request and (requests or not was_within):
-                deadlines.read_within(limits.message_seconds)  # From its first byte. Later bytes don't extend it.
-            if parser.wants_continue:
-                parser.wants_continue = False
-                await self._send(CONTINUE)
+    def take(self, content: bytes) -> None:
+        parser = self._parser
+        was_within = parser.is_within_request
+        requests = parser.feed(content)
+        if was_within or parser.is_within_request:
+            self._hold()
+        if requests:
+            self._in_turn(self._answer, requests, self._server.dispatch.running_time, trio.current_time())
+            return
+        self.is_busy = True
+        if parser.refusal is not None:
+            self._pass_out([], [], trio.current_time())
+            return
+        if parser.is_within_request and not was_within:
+            self.deadlines.read_within(self._limits.message_seconds)  # From its first byte. Later ones don't extend it.
+        self._read_on()
+
+    def _read_on(self) -> None:
+        if self._parser.wants_continue:
+            self._parser.wants_continue = False
+            self._write(CONTINUE, self._free)
+        else:
+            self._free()
 
     async def _read_rest(self) -> None:
         """Reads on for a moment if a request was refused before its end. Closing a socket with unread bytes resets the
@@ -183,94 +191,100 @@ class _Connection:
                     if not await self._stream.receive_some(READ_BYTES):
                         return
 
-    @property
-    def _idle_seconds(self) -> float:
-        """SDKs connect when they have a request to send, so a connection without a valid one gets little time."""
-        return self._limits.idle_seconds if self._account else self._limits.log_in_seconds
-
     def _hold(self) -> None:
         try:
             self._buffer.hold(self._parser.pending)
         except KmsError as refusal:
             self._parser.refusal = self._parser.refusal or refusal
 
-    async def _answer(self, requests: list[HttpRequest]) -> bool:
-        """Carries out and answers all requests of one receive. Returns False if the connection must end then.
+    def _answer(self, requests: list[HttpRequest], asked: RunningTime, came: float) -> None:
+        """Carries out and answers all requests of one receive.
 
         All are dated by the time at which they were read, however long the ones before them take. They share one
         deadline. It bounds how long the connection's next requests lie unread, and so how much too late those are
         dated.
         """
-        server = self._server
-        asked = server.dispatch.running_time
-        came = trio.current_time()
+        service = self._server.services.of(requests[0].headers)
+        begun = self._begin(requests[0], service)
+        if isinstance(begun, Waiting) or len(requests) > 1:
+            self._nursery.start_soon(self._answer_in_task, requests, begun, asked, came)
+        else:
+            self._pass_out([on_record(begun)], [self._manner(requests[0], service)], came)
+
+    async def _answer_in_task(
+        self, requests: list[HttpRequest], begun: Answer | Waiting, asked: RunningTime, came: float
+    ) -> None:
+        """`begun`: what has come of the first request so far."""
         deadline = came + self._limits.http_deadline_seconds
         answers: list[Answer] = []
         manners: list[_Manner] = []
-        keeps_alive = True
         for request in requests:
-            self._number += 1
-            service = server.services.of(request.headers)
-            begun = await server.dispatch.scheduler.run(self._line, partial(self._begin, request, service))
+            service = self._server.services.of(request.headers)
+            if answers:
+                try:
+                    begun = await self._scheduler.run(self._line, partial(self._begin, request, service))
+                except SessionVoid:
+                    self._scope.cancel()
+                    return
             if isinstance(begun, Waiting):
                 begun = await self._wait(begun, Terms(deadline, asked, _request_id_of(request, begun.route.name)))
             answers.append(on_record(begun))
-            manners.append((service, request.keeps_alive, request.method == b"HEAD"))
-            keeps_alive &= request.keeps_alive
-        if self._parser.refusal is not None:
-            self._number += 1
-            answers.append(Answer(self._number, "", None, None, self._parser.refusal))
-            manners.append((server.services.of(self._parser.headers), False, False))
-            keeps_alive = False
-        request_ids = [answer.logged_as or server.next_request_id() for answer in answers]
-        released = await server.gate.pass_out(answers, self._origin_of(requests), request_ids)
-        server.counts.count(released, trio.current_time() - came)
-        await self._send(self._encode(released, manners, request_ids))
-        return keeps_alive
+            manners.append(self._manner(request, service))
+        self._pass_out(answers, manners, came)
 
-    def _origin_of(self, requests: list[HttpRequest]) -> Origin:
-        """SDKs name themselves in each request, always alike."""
-        user_agent = requests[-1].headers.get(b"user-agent", b"") if requests else self._user_agent
+    def _manner(self, request: HttpRequest, service: AwsService) -> _Manner:
+        """Notes the client's name on the way. SDKs give it in each request, always alike."""
+        user_agent = request.headers.get(b"user-agent", b"")
         if user_agent != self._user_agent:
             self._user_agent = user_agent
             self._origin = replace(
                 self._origin, user_agent=user_agent[:USER_AGENT_BYTES_MAX].decode("utf-8", "replace")
             )
-        return self._origin
+        return service, request.keeps_alive, request.method == b"HEAD"
+
+    def _pass_out(self, answers: list[Answer], manners: list[_Manner], came: float) -> None:
+        server, refusal = self._server, self._parser.refusal
+        if refusal is not None:
+            self._number += 1
+            answers.append(Answer(self._number, "", None, None, refusal))
+            manners.append((server.services.of(self._parser.headers), False, False))
+        request_ids = [answer.logged_as or server.next_request_id() for answer in answers]
+        server.gate.pass_out(answers, self._origin, self._later(self._send, manners, request_ids, came), request_ids)
 
     def _begin(self, request: HttpRequest, service: AwsService) -> Answer | Waiting:
         """Returns the answer, or what `_wait` has to carry out. Raises `SessionVoid`."""
         dispatch = self._server.dispatch
         serving = dispatch.enter(self._session)
-        caller, number = None, self._number
+        caller = None
+        self._number = number = self._number + 1
         try:
             signed = _signed_request(request)
             asked = service.read_unsigned(request)
-            is_secure = bool(self._origin.tls_version)
             if asked is None:
-                credential = self._authenticate(signed, service, serving=serving)
-                caller = credential.caller(self._source, secure=is_secure)
+                caller = self._authenticate(signed, service, serving=serving)
                 asked = service.read(request)
             else:
-                caller = anonymous_caller(self._source, secure=is_secure)
+                caller = anonymous_caller(self._source, secure=bool(self._origin.tls_version))
         except KmsError as error:
             return Answer(number, "", caller, None, without_trace(error))
         operation, content = asked
         return dispatch.begin(service.routes, operation, content, number=number, caller=caller, serving=serving)
 
-    def _authenticate(self, signed: SignedRequest, service: AwsService, *, serving: bool) -> Credential:
+    def _authenticate(self, signed: SignedRequest, service: AwsService, *, serving: bool) -> Caller:
         now = self._server.context.consensus.cluster_time()
         if now is None:
             raise service.unavailable(signed.headers)
         try:
-            credential = service.verifier.verify(signed, now=ClusterTime(now), find=self._server.dispatch.credential)
+            credential = service.verifier.verify(signed, now=now, find=self._server.dispatch.credential)
         except (UnrecognizedClientException, InvalidSignatureException):
             if not serving:  # What this node knows of access keys may be old.
                 raise service.unavailable(signed.headers) from None
             raise
-        if not self._account:
-            self._recognise(credential)
-        return credential
+        if self._proved is None or self._proved[0] is not credential:
+            if not self._account:
+                self._recognise(credential)
+            self._proved = credential, credential.caller(self._source, secure=bool(self._origin.tls_version))
+        return self._proved[1]
 
     def _recognise(self, credential: Credential) -> None:
         """Counts the connection and its buffer as the account's. Raises ThrottlingException if that is too much."""
@@ -283,6 +297,7 @@ class _Connection:
             withdrawn=self._withdrawn,
         )
         self._account = record.account
+        self._idle_seconds = self._limits.idle_seconds
         self._operator = credential.operator
         self._line = credential.operator or record.account
         self._buffer.recognise(record.account)
@@ -310,13 +325,10 @@ class _Connection:
             self._server.in_flight.leave(self._waits_for)
             self._waits_for = ""
 
-    async def _send(self, content: bytes) -> None:
-        self.deadlines.write_within(self._limits.write_seconds)
-        await self._stream.send_all(content)
-        self.deadlines.written()
-
-    def _encode(self, released: Released, manners: list[_Manner], request_ids: list[str]) -> bytes:
-        date, content = self._server.date_line(), []
+    def _send(self, manners: list[_Manner], request_ids: list[str], came: float, released: Released) -> None:
+        server = self._server
+        server.counts.count(released, trio.current_time() - came)
+        date, content, keeps_alive = server.date_line(), [], True
         for answer, (service, keeps, is_head), request_id in zip(released, manners, request_ids, strict=True):
             status, body = service.encode(answer, request_id)
             content.append(
@@ -330,7 +342,23 @@ class _Connection:
                     content_type=service.content_type,
                 )
             )
-        return b"".join(content)
+            keeps_alive &= keeps
+        self._write(b"".join(content), self._sent if keeps_alive else self._end)
+
+    def _sent(self) -> None:
+        is_within = self._parser.is_within_request
+        self.deadlines.read_within(self._limits.message_seconds if is_within else self._idle_seconds)
+        self._read_on()
+
+
+def _uuids(random: bytes) -> list[str]:
+    """One UUID of version 4 for every 16 bytes. Each digit's place is filled in all of them at once."""
+    digits, step = random.hex().encode(), len(_UUID)
+    texts = bytearray(_UUID * (len(random) // 16))
+    for number, place in enumerate(_DIGITS_AT):
+        texts[place::step] = digits[number::32]
+    texts[_VARIANT_AT::step] = texts[_VARIANT_AT::step].translate(_VARIANTS)
+    return texts.decode().split()
 
 
 _ABSOLUTE: Final = re.compile(rb"^https?://[^/?]*", re.IGNORECASE)

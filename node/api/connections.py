@@ -84,6 +84,10 @@ class ConnectionDeadlines:
     def read_within(self, seconds: float) -> None:
         self._reading = trio.current_time() + seconds
 
+    def read_by(self, deadline: float) -> None:
+        """For who has just read trio's clock."""
+        self._reading = deadline
+
     def write_within(self, seconds: float) -> None:
         self._writing = trio.current_time() + seconds
 

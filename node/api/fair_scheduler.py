@@ -7,7 +7,7 @@ take turns, one piece of work each, so an account with many requests mostly wait
 
 This needs no task of its own, which would have to be started and supervised. While work waits, one of the waiting tasks
 is the driver. When the loop resumes it, it does its own work, and then that of other tasks until the time is up. Then
-it makes the next task in line the driver of the next turn.
+it makes the next task in line the driver of the next turn. Work that no task waits for gets one only to drive.
 """
 
 from collections import OrderedDict
@@ -22,7 +22,8 @@ TURN_SECONDS: Final = 0.002
 
 T = TypeVar("T")
 _Work = Callable[[], Any]
-_Task = trio.lowlevel.Task
+_Asker = trio.lowlevel.Task | trio.Nursery
+"""The task that waits for a piece of work, or the nursery of the connection that it is for."""
 
 
 class FairScheduler:
@@ -41,7 +42,7 @@ class FairScheduler:
         # loop, and then a task waits for one turn without need.
         self._spent = 0.0
         self._is_driven = False
-        self._lines: OrderedDict[str, OrderedDict[_Task, _Work]] = OrderedDict()  # By account, in order of their turns.
+        self._lines: OrderedDict[str, OrderedDict[_Asker, _Work]] = OrderedDict()  # By account, in order of turns.
 
     @property
     def waiting(self) -> int:
@@ -62,6 +63,32 @@ class FairScheduler:
         else:
             self._is_driven = True
             await trio.lowlevel.cancel_shielded_checkpoint()  # Others would wait for a cancelled driver forever.
+        return self._drive_from(work)
+
+    def run_soon(self, account: str, work: Callable[[], None], nursery: trio.Nursery) -> None:
+        """The same without waiting, for work that raises nothing. If it has to drive, it gets a task in `nursery`.
+
+        There may be one piece of work at a time for each nursery. `withdraw` must come before the nursery closes.
+        """
+        if self._is_driven:
+            self._lines.setdefault(account, OrderedDict())[nursery] = work
+        elif self._spent < self._turn_seconds:
+            self._timed(work)
+        else:
+            self._is_driven = True
+            nursery.start_soon(self._drive_in_task, work)
+
+    def withdraw(self, account: str, asker: _Asker) -> None:
+        """Takes the asker's work out of the line, if it is there."""
+        line = self._lines.get(account)
+        if line is not None and line.pop(asker, None) is not None and not line:
+            del self._lines[account]
+
+    async def _drive_in_task(self, work: _Work) -> None:
+        """It never waits, so it drives even if it was cancelled."""
+        self._drive_from(work)
+
+    def _drive_from(self, work: Callable[[], T]) -> T:
         self._spent = 0.0
         try:
             return self._timed(work)
@@ -75,22 +102,24 @@ class FairScheduler:
         finally:
             self._spent += self._now() - began
 
-    @staticmethod
-    def _done(task: _Task, result: "outcome.Outcome[Any] | None") -> None:
-        trio.lowlevel.reschedule(task, outcome.Value(result))
-
     def _drive(self) -> None:
-        """Does the work of other tasks until the time is up. They get its results and its exceptions."""
+        """Does the work of others until the time is up. Tasks get its results and its exceptions."""
         while self._lines and self._spent < self._turn_seconds:
-            task, work = self._next()
-            self._done(task, outcome.capture(self._timed, work))
-        if self._lines:
-            task, _ = self._next()
-            self._done(task, None)  # This task drives next, and begins with its own work.
-        else:
+            asker, work = self._next()
+            if isinstance(asker, trio.Nursery):
+                self._timed(work)
+            else:
+                trio.lowlevel.reschedule(asker, outcome.Value(outcome.capture(self._timed, work)))
+        if not self._lines:
             self._is_driven = False
+            return
+        asker, work = self._next()  # It drives next, and begins with its own work.
+        if isinstance(asker, trio.Nursery):
+            asker.start_soon(self._drive_in_task, work)
+        else:
+            trio.lowlevel.reschedule(asker, outcome.Value(None))
 
-    def _next(self) -> tuple[_Task, _Work]:
+    def _next(self) -> tuple[_Asker, _Work]:
         account, line = self._lines.popitem(last=False)
         first = line.popitem(last=False)
         if line:
@@ -103,10 +132,7 @@ class FairScheduler:
         self._lines.setdefault(account, OrderedDict())[task] = work
 
         def leave(_: object) -> trio.lowlevel.Abort:
-            line = self._lines[account]
-            del line[task]
-            if not line:
-                del self._lines[account]
+            self.withdraw(account, task)
             return trio.lowlevel.Abort.SUCCEEDED
 
         return cast("outcome.Outcome[Any] | None", await trio.lowlevel.wait_task_rescheduled(leave))

@@ -1,9 +1,9 @@
 """The native API: pipelined frames on TLS (cluster/wire/frames.py has the formats, docs/formats.md every byte).
 
-One task reads a connection. It carries out all data-plane requests that one receive brought, and sends their answers
-together. Only requests that have to wait get tasks of their own. There is no lock around the stream: if a task has
-answers while another one is sending, it leaves them to that one. The API owes its speed to this structure
-(docs/decisions/one-task-a-connection.md).
+All data-plane requests that one receive brought are carried out together, and their answers are sent together
+(`conversation.py`). Only requests that have to wait get tasks of their own. There is no lock around the stream: answers
+that are ready while others are being sent wait in an outbox, and follow them. The API owes its speed to this structure
+(docs/decisions/no-task-for-a-request.md).
 
 `limits.py` bounds what a connection can take from others. A malformed frame closes the connection: before the log-in
 silently, after it with an error. After a suspension of this process (`node/system/suspension.py`) the connection is
@@ -46,7 +46,8 @@ from keycluster.cluster.wire.frames import (
 )
 from keycluster.node.api.answer_counts import AnswerCounts
 from keycluster.node.api.buffers import BufferBudget, ConnectionBuffer
-from keycluster.node.api.connections import ConnectionDeadlines, Connections, InFlight, host_of, serve_connection
+from keycluster.node.api.connections import Connections, InFlight, host_of, serve_connection
+from keycluster.node.api.conversation import Conversation
 from keycluster.node.api.dispatch import NOT_ACTIVE_TEXT, Dispatch, SessionVoid
 from keycluster.node.api.limits import DEFAULT_LIMITS, READ_BYTES, WITHDRAWN_SECONDS, ServerLimits
 from keycluster.node.api.login import LogIn
@@ -66,6 +67,10 @@ CONNECTION = 0
 SENT_AT_ONCE = 16
 """How many items of the outbox are encoded and sent together. An item is all immediate answers to one receive, or one
 task's answers. Encoding is a single step of the event loop, and 256 lists of 1,000 keys would take 40 ms."""
+
+_Ready = tuple[list[Answer], float, bool]
+"""Answers to send, and when their requests came. The flag says that they are a task's, whose requests are in flight
+until they are sent."""
 
 
 class JoinHandler(Protocol):
@@ -109,32 +114,25 @@ class NativeServer:
         await serve_connection(self.connections, partial(_Connection, self, stream))
 
 
-class _Connection:
+class _Connection(Conversation):
     """One client's connection."""
 
     def __init__(self, server: NativeServer, stream: ByteStream, nursery: trio.Nursery) -> None:
-        self.deadlines = ConnectionDeadlines()
+        super().__init__(stream, nursery, scheduler=server.dispatch.scheduler, limits=server.limits)
         self._server = server
-        self._limits = server.limits
         self._session = server.clock.suspensions  # TLS was just set up, so the client was there a moment ago.
         self._routes = server.dispatch.native_routes
-        self._scheduler = server.dispatch.scheduler
-        self._stream = stream
-        self._nursery = nursery
         self._source = host_of(stream.peer_address)
         self._origin = Origin(self._source, "", *stream.tls)
         self._splitter = FrameSplitter(self._limits.greeting_bytes_max)
         self._credential: Credential | None = None
         self._caller: Caller | None = None
-        self._line = ""
-        """Where its requests wait for their turn: with the account's, but an operator has a line of its own."""
         self._in_flight = InFlight(self._limits.connection_requests_max)
         self._buffer = ConnectionBuffer(server.buffer_budget, nursery.cancel_scope.cancel)
-        self._outbox: list[tuple[list[Answer], float, bool]] = []
-        """Answers to send, and when their requests came. The flag says that they are a task's, whose requests are in
-        flight while they are here."""
+        self._outbox: list[_Ready] = []
         self._is_sending = False
-        self._sent = trio.lowlevel.ParkingLot()
+        self._after_sending: Callable[[], None] | None = None
+        """What follows the answers to a receive, once the outbox is empty."""
 
     async def run(self) -> None:
         self.deadlines.read_within(self._limits.log_in_seconds)
@@ -145,15 +143,11 @@ class _Connection:
         if not logged_in:
             return
         self._splitter.frame_bytes_max = self._limits.frame_bytes_max
+        self.deadlines.read_within(self._limits.idle_seconds)
         try:
-            await self._converse()
+            await self.listen()
         except SessionVoid:
             return
-        except FrameMalformed as reason:
-            error = SerializationException(str(reason))
-            await self._send([Answer(CONNECTION, "", self._caller, None, error)], trio.current_time())
-        except ThrottlingException as refusal:
-            await self._send([Answer(CONNECTION, "", self._caller, None, refusal)], trio.current_time())
         finally:
             self._buffer.hold(0)
             self._in_flight.end()
@@ -255,28 +249,43 @@ class _Connection:
 
     # After log-in.
 
-    async def _converse(self) -> None:
-        splitter, limits = self._splitter, self._limits
-        while True:
-            if not splitter.pending:
-                self.deadlines.read_within(limits.idle_seconds)
-            content = await self._stream.receive_some(READ_BYTES)
-            if not content:
-                return
-            was_pending = splitter.pending
+    def take(self, content: bytes) -> None:
+        splitter, came = self._splitter, trio.current_time()
+        was_pending = splitter.pending
+        try:
             bodies = splitter.feed(content)
-            if splitter.pending or was_pending:
-                if bodies or not was_pending:
-                    self.deadlines.read_within(limits.message_seconds)  # From the incomplete frame's first byte.
-                self._buffer.hold(splitter.pending)
-            if bodies:
-                asked, came = self._server.dispatch.running_time, trio.current_time()
-                answers = await self._scheduler.run(self._line, partial(self._carry_out, bodies, asked, came))
-                if answers:
-                    await self._send(answers, came)
-                # Also waits while a task's answer is sent: a client that reads no answers gets no more requests read.
-                while self._is_sending:
-                    await self._sent.park()
+            pending = splitter.pending
+            if pending or was_pending:
+                self._buffer.hold(pending)
+        except (FrameMalformed, ThrottlingException) as reason:
+            self._break_off(reason)
+            return
+        if not pending:
+            self.deadlines.read_by(came + self._limits.idle_seconds)
+        elif bodies or not was_pending:
+            self.deadlines.read_by(came + self._limits.message_seconds)  # From the incomplete frame's first byte.
+        if bodies:
+            self._in_turn(self._answer, bodies, self._server.dispatch.running_time, came)
+
+    def _answer(self, bodies: list[bytes], asked: RunningTime, came: float) -> None:
+        try:
+            answers = self._carry_out(bodies, asked, came)
+        except FrameMalformed as reason:
+            self._break_off(reason)
+            return
+        if not answers and not self._is_sending:
+            self._free()
+            return
+        # Also waits while a task's answer is sent: a client that reads no answers gets no more requests read.
+        self._after_sending = self._free
+        if answers:
+            self._send(answers, came)
+
+    def _break_off(self, reason: FrameMalformed | ThrottlingException) -> None:
+        """Says why the connection ends, and ends it."""
+        error = SerializationException(str(reason)) if isinstance(reason, FrameMalformed) else without_trace(reason)
+        self.is_busy, self._after_sending = True, self._end
+        self._send([Answer(CONNECTION, "", self._caller, None, error)], trio.current_time())
 
     def _carry_out(self, bodies: list[bytes], asked: RunningTime, came: float) -> list[Answer]:
         """Carries out all requests that one receive brought. `asked` is the running time at which they were read, and
@@ -350,7 +359,7 @@ class _Connection:
         return None
 
     async def _perform(self, waiting: Waiting, terms: Terms, came: float) -> None:
-        await self._send([await self._server.dispatch.perform(waiting, terms)], came, in_flight=True)
+        self._send([await self._server.dispatch.perform(waiting, terms)], came, in_flight=True)
 
     def _ask_stores(self, calls: Sequence[StoreCall], came: float) -> None:
         for asked_together in together(calls):
@@ -362,37 +371,40 @@ class _Connection:
         self._ask_stores([call for call in calls if call.result is None], came)
         answers = [answer_of(call) for call in calls if call.result is not None]
         if answers:
-            await self._send(answers, came, in_flight=True)
+            self._send(answers, came, in_flight=True)
 
-    async def _send(self, answers: list[Answer], came: float, *, in_flight: bool = False) -> None:
-        """Sends answers to requests that came then, or leaves them to the task that is already sending. Then
-        `_is_sending` is still set on return.
+    def _send(self, answers: list[Answer], came: float, *, in_flight: bool = False) -> None:
+        """Has answers sent to requests that came then.
 
-        A task's requests (`in_flight`) count as in flight until their answers leave the outbox. So a client that
-        doesn't read its answers can't have any number of them made.
+        A task's requests (`in_flight`) count as in flight until their answers are encoded. So a client that doesn't
+        read its answers can't have any number of them made.
         """
         self._outbox.append((answers, came, in_flight))
-        if self._is_sending:
-            return
-        self._is_sending = True
-        try:
-            while self._outbox:
-                leaving, self._outbox = self._outbox[:SENT_AT_ONCE], self._outbox[SENT_AT_ONCE:]
-                released = await self._server.gate.pass_out(
-                    [answer for answers, _, _ in leaving for answer in answers], self._origin
-                )
-                self._count(released, leaving)
-                content = _encode(released, self._limits.frame_bytes_max)
-                self._in_flight.leave(sum(len(answers) for answers, _, in_flight in leaving if in_flight))
-                del leaving, released
-                self.deadlines.write_within(self._limits.write_seconds)
-                await self._stream.send_all(content)
-                self.deadlines.written()
-        finally:
-            self._is_sending = False
-            self._sent.unpark_all()
+        if not self._is_sending:
+            self._is_sending = True
+            self._send_next()
 
-    def _count(self, released: Released, leaving: list[tuple[list[Answer], float, bool]]) -> None:
+    def _send_next(self) -> None:
+        outbox = self._outbox
+        if not outbox:
+            self._is_sending = False
+            after, self._after_sending = self._after_sending, None
+            if after is not None:
+                after()
+            return
+        leaving, self._outbox = outbox[:SENT_AT_ONCE], outbox[SENT_AT_ONCE:]
+        answers = leaving[0][0] if len(leaving) == 1 else [answer for some, _, _ in leaving for answer in some]
+        self._server.gate.pass_out(answers, self._origin, self._later(self._leave, leaving))
+
+    def _leave(self, leaving: list[_Ready], released: Released) -> None:
+        self._count(released, leaving)
+        content = _encode(released, self._limits.frame_bytes_max)
+        for answers, _, in_flight in leaving:
+            if in_flight:
+                self._in_flight.leave(len(answers))
+        self._write(content, self._send_next)
+
+    def _count(self, released: Released, leaving: list[_Ready]) -> None:
         """For metrics. The gate has left the answers in their order, but may have made refusals of them."""
         now, counts = trio.current_time(), self._server.counts
         if len(leaving) == 1:  # The usual case.

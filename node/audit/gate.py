@@ -4,11 +4,12 @@ This is the place where answers wait until their audit records are on the disk. 
 together: one sync serves them all. If the records can't be kept, the answers are replaced by refusals, which say that
 another node should be asked.
 
-The servers encode only answers of the type `Released`, which only the gate returns, so mypy finds a way around it.
+The servers encode only answers of the type `Released`, which only the gate makes, so mypy finds a way around it.
 """
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, NewType
 
 from msgspec.structs import replace
@@ -29,6 +30,8 @@ from keycluster.node.audit.trail import Trail
 
 Released = NewType("Released", Sequence[Answer])
 """Answers that may leave the node now. Only `Gate.pass_out` makes them."""
+Leave = Callable[[Released], None]
+"""Sends answers. It neither waits nor raises."""
 
 STATUS: Final = "NodeStatus"
 """Operators must be able to ask a node what is wrong with it."""
@@ -78,8 +81,8 @@ class Gate:
         except NotKept as refusal:
             raise KMSInternalException(f"{refusal}") from None
 
-    async def pass_out(self, answers: Sequence[Answer], origin: Origin, request_ids: Sequence[str] = ()) -> Released:
-        """Returns once all of `answers` may leave.
+    def pass_out(self, answers: Sequence[Answer], origin: Origin, then: Leave, request_ids: Sequence[str] = ()) -> None:
+        """Calls `then` once all of `answers` may leave: at once, or in the task that has synced their records.
 
         `origin`: where their requests came from. `request_ids`: by which the caller will know them, if the API has any.
         """
@@ -101,17 +104,23 @@ class Gate:
             if event:
                 events.append(event)
         if waits:
-            try:
-                await self._trail.kept()
-            except NotKept as refusal:
-                return Released([_held_back(answer, f"{refusal}") for answer in answers])
-            for event in events:
-                self._recorded(event)
-        for store in dict.fromkeys(stores):
+            self._trail.when_kept(partial(self._release, answers, events, stores, then))
+        else:
+            then(Released(answers))
+
+    def _release(
+        self, answers: Sequence[Answer], events: list[bytes], stores: tuple[str, ...], then: Leave, refusal: str
+    ) -> None:
+        if refusal:
+            then(Released([_held_back(answer, refusal) for answer in answers]))
+            return
+        for event in events:
+            self._recorded(event)
+        for store in dict.fromkeys(stores) if stores else ():
             disconnected = self._store_refusal(store)
             if disconnected is not None:
                 answers = [_without(store, answer, disconnected) for answer in answers]
-        return Released(answers)
+        then(Released(answers))
 
 
 def _without(store: str, answer: Answer, refusal: KmsError) -> Answer:

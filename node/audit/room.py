@@ -39,7 +39,7 @@ class SpoolRoom:
         return self._data_max
 
     def take(self, segment: str, account: str, size: int) -> None:
-        """A record goes to this segment of the spool."""
+        """Records go to this segment of the spool."""
         held = self._segments.get(segment)
         if held is None:
             held = self._segments[segment] = Counter()

@@ -9,7 +9,7 @@ never waits for the disk.
 What couldn't be written is written again, into a new segment, until the disk takes it. Until then no answer leaves.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
@@ -39,6 +39,9 @@ HUNG_TEXT: Final = "The disk for this node's audit records doesn't answer. Try a
 FAILED_TEXT: Final = "This node's audit records can't be written at the moment. Try another node of the region."
 DISK_FULL_TEXT: Final = "The disk for this node's audit records is full. Try another node of the region."
 
+Judged = Callable[[str], None]
+"""Is told why answers mustn't leave. Empty: their records are on the disk."""
+
 
 class NotKept(Exception):
     """A record isn't on the disk yet, so its answer mustn't leave. The text is for the caller."""
@@ -48,8 +51,10 @@ class NotKept(Exception):
 class _Batch:
     """What the next write brings to the disk."""
 
-    records: list[tuple[str, bytes]] = field(default_factory=list)
-    """Each with its account."""
+    records: list[bytes] = field(default_factory=list)
+    sizes: dict[str, int] = field(default_factory=dict)
+    """The bytes of each account's records."""
+    waiting: list[Judged] = field(default_factory=list)
     judged: trio.Event = field(default_factory=trio.Event)
     refusal: str = ""
     """Why the answers mustn't leave. Empty if the records are on the disk."""
@@ -58,6 +63,9 @@ class _Batch:
         if not self.judged.is_set():
             self.refusal = refusal
             self.judged.set()
+            self.waiting.reverse()
+            while self.waiting:
+                self.waiting.pop()(refusal)  # Nothing keeps an answer once it is written.
 
 
 class Spool:
@@ -98,8 +106,20 @@ class Spool:
         return self._segment
 
     def put(self, account: str, record: bytes) -> None:
-        """`kept` must follow before the record's answer leaves."""
-        self._batch.records.append((account, record))
+        """`kept` or `when_kept` must follow before the record's answer leaves."""
+        batch = self._batch
+        batch.records.append(record)
+        batch.sizes[account] = batch.sizes.get(account, 0) + len(record)
+
+    def when_kept(self, then: Judged) -> None:
+        """As `kept`, right after `put`, without a task that waits. The writer calls `then`, and ends if that raises."""
+        batch = self._batch
+        if not batch.waiting:
+            self._comes.set()
+        if batch.judged.is_set():
+            then(batch.refusal)
+        else:
+            batch.waiting.append(then)
 
     async def kept(self) -> None:
         """Returns once all records that were put before are on the disk. Raises `NotKept` if they can't be soon."""
@@ -161,12 +181,12 @@ class Spool:
         """Writes a batch, however often that takes."""
         self._under_way = batch, trio.current_time()
         self._begins.set()
-        while not await self._write([record for _, record in batch.records]):
+        while not await self._write(batch.records):
             batch.judge(self.room.trouble)
             await trio.sleep(AGAIN_S)
         self._under_way = None
-        for account, record in batch.records:
-            self.room.take(self._name, account, len(record))
+        for account, size in batch.sizes.items():
+            self.room.take(self._name, account, size)
         batch.judge()
 
     async def _write(self, records: Sequence[bytes]) -> bool:

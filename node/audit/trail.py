@@ -25,7 +25,7 @@ from keycluster.node.audit.record import (
     RecordedCaller,
     RoleSession,
 )
-from keycluster.node.audit.spool import Spool
+from keycluster.node.audit.spool import Judged, Spool
 
 OPERATION_CHARS_MAX: Final = 64
 """Of a name that nobody knows. Those that are known are shorter."""
@@ -178,6 +178,10 @@ class Trail:
     async def kept(self) -> None:
         """Returns once all records that were noted before are on the disk. Raises `NotKept`."""
         await self._spool.kept()
+
+    def when_kept(self, then: Judged) -> None:
+        """The same without waiting: see `Spool.when_kept`."""
+        self._spool.when_kept(then)
 
 
 def _account_of(arn: str) -> str:

@@ -16,6 +16,7 @@ import os
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from dataclasses import dataclass
 
 import trio
@@ -43,6 +44,7 @@ from keycluster.cluster.environment import (
 )
 from keycluster.node.addresses import join_address, split_address
 from keycluster.node.identity.pki import CertificateRefused
+from keycluster.node.system.ready_sockets import ReadySockets
 from keycluster.node.system.streams import PlainStream, TlsStream
 
 DIAL_SECONDS_MAX = 5.0
@@ -220,12 +222,14 @@ class _Port:
         self._half_open: dict[PlainStream, trio.CancelScope] = {}  # In order of arrival: the oldest is first.
 
     async def run(self, listeners: list[socket.socket], listening: Callable[[], None]) -> None:
-        async with trio.open_nursery() as nursery:
-            for listener in listeners:
-                nursery.start_soon(self._accept, listener, nursery)
-            listening()
+        with closing(ReadySockets()) as ready:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(ready.run)
+                for listener in listeners:
+                    nursery.start_soon(self._accept, listener, ready, nursery)
+                listening()
 
-    async def _accept(self, listener: socket.socket, nursery: trio.Nursery) -> None:
+    async def _accept(self, listener: socket.socket, ready: ReadySockets, nursery: trio.Nursery) -> None:
         while True:
             await trio.lowlevel.wait_readable(listener)
             try:
@@ -241,12 +245,12 @@ class _Port:
                 continue
             self.statistics.accepted += 1
             self.statistics.connections += 1
-            nursery.start_soon(self._connection, accepted)
+            nursery.start_soon(self._connection, accepted, ready)
 
-    async def _connection(self, accepted: socket.socket) -> None:
+    async def _connection(self, accepted: socket.socket, ready: ReadySockets) -> None:
         plain: PlainStream | None = None
         try:
-            plain = PlainStream(accepted)
+            plain = PlainStream(accepted, ready)
             stream = await self._shake_in_time(plain)
             if stream is not None:
                 try:

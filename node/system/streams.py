@@ -8,6 +8,8 @@ The rules here:
 - One task may receive while another one sends. A second receiver or sender gets `trio.BusyResourceError`.
 - `receive_some` lets other tasks run each time before it reads from the socket, and reads at most 64 KiB. So a client
   that floods the node can't keep the event loop busy. What one read brought is returned without waiting again.
+- `receive_each` does the same, but in the port's task (`ready_sockets.py`). Its caller is woken only if bytes come
+  while the receiver is busy.
 - `send_all` waits only if the socket's buffer is full. If it is cancelled, the stream is broken, because half a record
   may have been sent.
 """
@@ -15,11 +17,17 @@ The rules here:
 import contextlib
 import socket
 import ssl
+from collections.abc import Callable
+from functools import partial
+from typing import cast
 
+import outcome
 import trio
 
+from keycluster.cluster.environment import Receiver, SendRest
 from keycluster.node.addresses import join_address
 from keycluster.node.identity.pki import public_key_of
+from keycluster.node.system.ready_sockets import ReadySockets
 
 SOCKET_READ_BYTES = 65_536
 """The most that one read takes from a socket: four full TLS records, or about sixty small requests."""
@@ -27,22 +35,29 @@ SOCKET_READ_BYTES = 65_536
 RECORD_BYTES_MAX = 16_384
 """The most that a TLS record holds. `ssl` reads one at a time, but allocates as much as it is asked for."""
 
+_Take = Callable[[bytes], bool | None]
+"""Takes what was read. Returns what `receive_each` shall return, or None if that shall go on."""
+
 
 class PlainStream:
     """A stream over a connected socket. It owns the socket: `aclose` or `close` closes it."""
 
-    __slots__ = ("_broken", "_closed", "_sending", "_socket", "peer_address")
+    __slots__ = ("_broken", "_closed", "_port", "_reader", "_sending", "_socket", "peer_address")
 
     peer_public_key: bytes | None = None
     peer_certificate: bytes | None = None
     tls = "", ""
 
-    def __init__(self, connected: socket.socket) -> None:
+    def __init__(self, connected: socket.socket, port: ReadySockets | None = None) -> None:
+        """`port`: of the listener that has accepted it."""
         connected.setblocking(False)
         if connected.family in (socket.AF_INET, socket.AF_INET6):
             # Without it the last small answer of a batch waits for the other side's delayed ACK: 40 ms.
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket = connected
+        self._port = port
+        self._reader: trio.lowlevel.Task | None = None
+        """The task for which the port reads."""
         self._sending = False
         self._broken = False
         self._closed = False
@@ -61,20 +76,71 @@ class PlainStream:
                     raise trio.BrokenResourceError(f"receiving failed: {error.strerror}") from error
         raise trio.ClosedResourceError
 
+    async def receive_each(self, receiver: Receiver, count_max: int) -> bool:
+        return await self.read_each(receiver, receiver.take, count_max)
+
+    async def read_each(self, receiver: Receiver, take: _Take, count_max: int) -> bool:
+        """`receive_each` for bytes that go through `take` on their way to `receiver`."""
+        if self._port is None or self._closed:
+            content = await self.receive_some(count_max)
+            return bool(content) and take(content) is not False
+        if self._reader is not None:
+            raise trio.BusyResourceError("another task is receiving on this stream")
+        try:
+            read = partial(self._read, receiver, take, min(count_max, SOCKET_READ_BYTES))
+            self._port.watch(self._socket.fileno(), read)
+        except OSError as error:
+            raise trio.BrokenResourceError(f"receiving failed: {error.strerror}") from error
+        self._reader = trio.lowlevel.current_task()
+        return cast(bool, await trio.lowlevel.wait_task_rescheduled(self._stop_reading))
+
+    def _read(self, receiver: Receiver, take: _Take, count_max: int) -> None:
+        """Runs in the port's task."""
+        try:
+            result = True if receiver.is_busy else self._read_into(take, count_max)
+        except Exception as error:  # noqa: BLE001  # It is the reader's.
+            self._wake_reader(outcome.Error(error))
+        else:
+            if result is not None:
+                self._wake_reader(outcome.Value(result))
+
+    def _read_into(self, take: _Take, count_max: int) -> bool | None:
+        try:
+            content = self._socket.recv(count_max)
+        except BlockingIOError:
+            return None
+        except OSError as error:
+            raise trio.BrokenResourceError(f"receiving failed: {error.strerror}") from error
+        return take(content) if content else False
+
+    def _wake_reader(self, result: "outcome.Outcome[bool]") -> None:
+        reader = self._reader
+        if reader is not None:  # What was read may have made somebody cancel it.
+            self._stop_reading(None)
+            trio.lowlevel.reschedule(reader, result)
+
+    def _stop_reading(self, _raise_cancel: object) -> trio.lowlevel.Abort:
+        self._reader = None
+        cast(ReadySockets, self._port).forget(self._socket.fileno())
+        return trio.lowlevel.Abort.SUCCEEDED
+
     async def send_all(self, content: bytes | bytearray | memoryview) -> None:
+        rest = self.send_now(content)
+        if rest is not None:
+            await rest()
+
+    def send_now(self, content: bytes | bytearray | memoryview) -> SendRest | None:
         if self._sending:
             raise trio.BusyResourceError("another task is sending on this stream")
         if self._closed or self._broken:
             raise trio.ClosedResourceError if self._closed else trio.BrokenResourceError
-        self._sending = True
         self._broken = True  # Until everything is sent: a cancelled call leaves half a message behind.
-        try:
-            sent = self._send_nowait(content)
-            if sent < len(content):
-                await self._send_rest(memoryview(content)[sent:])
+        sent = self._send_nowait(content)
+        if sent == len(content):
             self._broken = False
-        finally:
-            self._sending = False
+            return None
+        self._sending = True
+        return partial(self._send_rest, memoryview(content)[sent:])
 
     @property
     def is_closed(self) -> bool:
@@ -100,6 +166,8 @@ class PlainStream:
         """Closes the socket; tasks that wait on it get `trio.ClosedResourceError`."""
         if not self._closed:
             self._closed = True
+            if self._reader is not None:
+                self._wake_reader(outcome.Error(trio.ClosedResourceError()))
             trio.lowlevel.notify_closing(self._socket)
             self._socket.close()
 
@@ -110,9 +178,15 @@ class PlainStream:
                 self._send_nowait(content)
 
     async def _send_rest(self, left: memoryview) -> None:
-        while left:
-            await trio.lowlevel.wait_writable(self._socket)
-            left = left[self._send_nowait(left) :]
+        try:
+            while left:
+                if self._closed:
+                    raise trio.ClosedResourceError
+                await trio.lowlevel.wait_writable(self._socket)
+                left = left[self._send_nowait(left) :]
+            self._broken = False
+        finally:
+            self._sending = False
 
     def _send_nowait(self, content: bytes | bytearray | memoryview) -> int:
         try:
@@ -187,19 +261,55 @@ class TlsStream:
             if not await self._fetch():
                 return b""
 
+    async def receive_each(self, receiver: Receiver, count_max: int) -> bool:
+        content = self._read_nowait(count_max)
+        if content is not None:
+            if content:
+                receiver.take(content)
+            return bool(content)
+        if self._outgoing.pending:
+            await self._flush()
+        return await self._plain.read_each(receiver, partial(self._decrypt, receiver, count_max), SOCKET_READ_BYTES)
+
+    def _decrypt(self, receiver: Receiver, count_max: int, encrypted: bytes) -> bool | None:
+        self._incoming.write(encrypted)
+        content = self._read_nowait(count_max)
+        if content:
+            receiver.take(content)
+        elif content is not None:
+            return False
+        # The socket says nothing of what OpenSSL has left to read or wants to send.
+        return True if self._incoming.pending or self._outgoing.pending or self._tls.pending() else None
+
     async def send_all(self, content: bytes | bytearray | memoryview) -> None:
+        rest = self.send_now(content)
+        if rest is not None:
+            await rest()
+
+    def send_now(self, content: bytes | bytearray | memoryview) -> SendRest | None:
         if self._sending:
             raise trio.BusyResourceError("another task is sending on this stream")
         if not content:
-            return
-        self._sending = True
+            return None
         try:
             self._tls.write(content)  # Writes to a memory buffer, which takes all of it.
-            await self._flush()
         except ssl.SSLError as error:
             if self._plain.is_closed:
                 raise trio.ClosedResourceError from None
             raise trio.BrokenResourceError(f"TLS failed: {error.reason}") from error
+        rest = None
+        if not self._flushing:
+            rest = self._plain.send_now(self._outgoing.read())
+            if rest is None:
+                return None
+            self._flushing = True
+        self._sending = True
+        return partial(self._send_rest, rest)
+
+    async def _send_rest(self, begun: SendRest | None) -> None:
+        """`begun`: None if the receiver was flushing, and nothing could be sent."""
+        try:
+            await (self._flush() if begun is None else self._flush_behind(begun))
         finally:
             self._sending = False
 
@@ -253,7 +363,13 @@ class TlsStream:
         while self._flushing:
             await self._flush_waiters.park()
         self._flushing = True
+        await self._flush_behind(None)
+
+    async def _flush_behind(self, begun: SendRest | None) -> None:
+        """Flushes in the caller's turn, and ends that."""
         try:
+            if begun is not None:
+                await begun()
             while encrypted := self._outgoing.read():
                 await self._plain.send_all(encrypted)
         finally:

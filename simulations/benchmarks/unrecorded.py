@@ -5,13 +5,13 @@ python -m keycluster.simulations.benchmarks.unrecorded dev --dir DIR --nodes 1
 
 import runpy
 
-from keycluster.node.audit.gate import Gate, Released
+from keycluster.node.audit.gate import Gate, Leave, Released
 from keycluster.node.audit.record import Origin
 
 
-async def _pass_out(self: Gate, answers: list[object], _origin: Origin, _request_ids: object = ()) -> Released:
+def _pass_out(self: Gate, answers: list[object], _origin: Origin, then: Leave, _request_ids: object = ()) -> None:
     self.passed += len(answers)
-    return Released(answers)  # type: ignore[arg-type]
+    then(Released(answers))  # type: ignore[arg-type]
 
 
 if __name__ == "__main__":

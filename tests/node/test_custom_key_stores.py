@@ -16,6 +16,7 @@ from keycluster.node.hsm import passwords
 from keycluster.node.hsm.tenant import certify
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.membership import version_raiser
+from tests.node.api.region import pass_out
 from tests.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 from tests.node.region_in_process import ACCESS_KEY, RegionInProcess, region_in_process
 
@@ -46,7 +47,7 @@ async def ask(region: RegionInProcess, name: str, operation: str, request: Any) 
     )
     if isinstance(answer, Waiting):
         answer = await dispatch.perform(answer, Terms(trio.current_time() + 20, dispatch.running_time, None))
-    [released] = await native.gate.pass_out([answer], Origin())
+    [released] = await pass_out(native.gate, [answer], Origin())
     return released.response if released.error is None else released.error.code
 
 

@@ -10,7 +10,6 @@ from math import inf
 from typing import Any, Final
 
 import msgspec
-import trio
 
 from keycluster.cluster.environment import StoredObject
 from keycluster.cluster.raft.messages import Entry, EntryKind
@@ -20,9 +19,9 @@ from keycluster.cluster.state_machine.journal import REGIONS_CHANGES, SINCE, eve
 from keycluster.node.audit.answer import Answer
 from keycluster.node.audit.cloudtrail import Writer, event_id
 from keycluster.node.audit.frames import Damage, parse_segment_name, read_segment
-from keycluster.node.audit.gate import Released
+from keycluster.node.audit.gate import Leave, Released
 from keycluster.node.audit.record import Origin
-from keycluster.node.audit.spool import NotKept
+from keycluster.node.audit.spool import Judged
 from keycluster.simulations.region.node import Excuse, SimNode
 
 CHECKER: Final = "audit"
@@ -51,36 +50,36 @@ class AuditWatch:
             return
         server = running.request_server
         gate, trail = server.gate, server.gate._trail
-        pass_out, record, note, kept = gate.pass_out, gate.record, trail.note, trail.kept
+        pass_out, record, note, when_kept = gate.pass_out, gate.record, trail.note, trail.when_kept
         place = node.name, server._spool.incarnation
         noted: list[tuple[str, int]] = []
-        in_vain = set[trio.lowlevel.Task]()
+        refusals = [""]  # The last is what the spool says of the answers that leave now.
 
-        async def watched_kept() -> None:
-            try:
-                await kept()
-            except NotKept:
-                in_vain.add(trio.lowlevel.current_task())
-                raise
+        def watched_when_kept(then: Judged) -> None:
+            def judged(refusal: str) -> None:
+                refusals.append(refusal)
+                then(refusal)
+                refusals.pop()
+
+            when_kept(judged)
 
         def watched_note(answer: Answer, caller: Caller, origin: Origin, request_id: str) -> bytes:
             event = note(answer, caller, origin, request_id)
             noted.append((caller.account, trail._numbers[caller.account]))
             return event
 
-        async def watched_pass_out(
-            answers: Sequence[Answer], origin: Origin, request_ids: Sequence[str] = ()
-        ) -> Released:
+        def watched_pass_out(
+            answers: Sequence[Answer], origin: Origin, then: Leave, request_ids: Sequence[str] = ()
+        ) -> None:
             nonlocal noted
-            mine = noted = []  # The gate notes all answers before it waits for anything.
-            task = trio.lowlevel.current_task()
-            in_vain.discard(task)
-            released = await pass_out(answers, origin, request_ids)
-            if task in in_vain:  # Refusals leave all the same, and are on record if the node lives on.
-                in_vain.remove(task)
-            else:
-                self._leave(place, mine)
-            return released
+            mine = noted = []  # The gate notes all answers before any leaves.
+
+            def leave(released: Released) -> None:
+                if not refusals[-1]:  # Refusals leave all the same, and are on record if the node lives on.
+                    self._leave(place, mine)
+                then(released)
+
+            pass_out(answers, origin, leave, request_ids)
 
         async def watched_record(event: str, caller: Caller, origin: Origin) -> None:
             nonlocal noted
@@ -88,7 +87,7 @@ class AuditWatch:
             await record(event, caller, origin)
             self._leave(place, mine)
 
-        trail.note, trail.kept = watched_note, watched_kept  # type: ignore[method-assign]
+        trail.note, trail.when_kept = watched_note, watched_when_kept  # type: ignore[method-assign]
         gate.pass_out, gate.record = watched_pass_out, watched_record  # type: ignore[method-assign]
 
     def _leave(self, place: tuple[str, str], noted: Iterable[tuple[str, int]]) -> None:

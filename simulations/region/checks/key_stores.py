@@ -10,7 +10,7 @@ from keycluster.cluster.schema.key_store_commands import DisconnectCustomKeyStor
 from keycluster.cluster.schema.key_stores import AZS_MIN, ConnectionState, load_key_store
 from keycluster.cluster.types import LogIndex
 from keycluster.node.audit.answer import Answer
-from keycluster.node.audit.gate import Released
+from keycluster.node.audit.gate import Leave, Released
 from keycluster.node.audit.record import Origin
 from keycluster.simulations.checkers.history import History
 from keycluster.simulations.region.node import SimNode
@@ -51,12 +51,14 @@ class KeyStoreWatch:
         gate = node.running.request_server.gate
         pass_out = gate.pass_out
 
-        async def watched(answers: Sequence[Answer], origin: Origin, request_ids: Sequence[str] = ()) -> Released:
-            released = await pass_out(answers, origin, request_ids)
-            for answer in released:
-                if answer.stores and answer.error is None:
-                    self._look(node, answer)
-            return released
+        def watched(answers: Sequence[Answer], origin: Origin, then: Leave, request_ids: Sequence[str] = ()) -> None:
+            def leave(released: Released) -> None:
+                for answer in released:
+                    if answer.stores and answer.error is None:
+                        self._look(node, answer)
+                then(released)
+
+            pass_out(answers, origin, leave, request_ids)
 
         gate.pass_out = watched  # type: ignore[method-assign]
 

@@ -11,9 +11,12 @@ wait for ever. An end that was closed, died or broke answers segments with a res
 """
 
 from collections import deque
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
+
+from keycluster.cluster.environment import Receiver, SendRest
 
 if TYPE_CHECKING:
     from keycluster.simulations.region.environment.pipes import Connection, Pipe
@@ -72,7 +75,18 @@ class SimStream:
             raise trio.BrokenResourceError(f"receiving failed: {self.broken}")
         return b""
 
+    async def receive_each(self, receiver: Receiver, count_max: int) -> bool:
+        content = await self.receive_some(count_max)
+        if content:
+            receiver.take(content)
+        return bool(content)
+
     async def send_all(self, content: bytes | bytearray | memoryview) -> None:
+        rest = self.send_now(content)
+        if rest is not None:
+            await rest()
+
+    def send_now(self, content: bytes | bytearray | memoryview) -> SendRest | None:
         if self._sending:
             raise trio.BusyResourceError("another task is sending on this stream")
         if self.closed:
@@ -80,11 +94,14 @@ class SimStream:
         if self.broken is not None or self._torn:
             raise trio.BrokenResourceError(f"sending failed: {self.broken or 'a send was cancelled'}")
         if not content:
-            return
-        if len(content) <= UNREAD_BYTES_MAX - self.outgoing.unread:
-            self.outgoing.send(bytes(content))
-        else:
-            await self._send_in_parts(memoryview(content))
+            return None
+        room = max(0, UNREAD_BYTES_MAX - self.outgoing.unread)
+        if room:
+            self.outgoing.send(bytes(content[:room]))
+        if len(content) <= room:
+            return None
+        self._sending = self._torn = True
+        return partial(self._send_rest, memoryview(content)[room:])
 
     async def aclose(self) -> None:
         self.close()
@@ -178,10 +195,13 @@ class SimStream:
         self.incoming.was_read(len(joined))
         return joined
 
-    async def _send_in_parts(self, left: memoryview) -> None:
-        self._sending = self._torn = True
+    async def _send_rest(self, left: memoryview) -> None:
         try:
             while left:
+                if self.closed:
+                    raise trio.ClosedResourceError
+                if self.broken is not None:
+                    raise trio.BrokenResourceError(f"sending failed: {self.broken}")
                 room = UNREAD_BYTES_MAX - self.outgoing.unread
                 if room > 0:
                     self.outgoing.send(bytes(left[:room]))
@@ -200,7 +220,3 @@ class SimStream:
             return trio.lowlevel.Abort.SUCCEEDED
 
         await trio.lowlevel.wait_task_rescheduled(stop)
-        if self.closed:
-            raise trio.ClosedResourceError
-        if self.broken is not None:
-            raise trio.BrokenResourceError(f"sending failed: {self.broken}")

@@ -7,8 +7,9 @@
 Streams are trio's own in-memory ones, so time can be virtual; `serve_http` opens a real socket for boto3.
 """
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -16,6 +17,7 @@ import msgspec
 import trio
 from trio.testing import memory_stream_pair
 
+from keycluster.cluster.environment import Receiver, SendRest
 from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.schema.commands import Outcome, stamp
 from keycluster.cluster.schema.records import Table, access_key_row
@@ -48,8 +50,9 @@ from keycluster.node.api.limits import DEFAULT_LIMITS, ServerLimits
 from keycluster.node.api.native import NativeServer
 from keycluster.node.api.route import Terms, Waiting
 from keycluster.node.audit.answer import Answer
-from keycluster.node.audit.gate import Gate
-from keycluster.node.audit.record import AuditRecord
+from keycluster.node.audit.gate import Gate, Released
+from keycluster.node.audit.record import AuditRecord, Origin
+from keycluster.node.audit.spool import Judged
 from keycluster.node.audit.trail import Trail
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.system.environment import RealHelpers, real_environment
@@ -125,11 +128,37 @@ class KeptAtOnce:
     async def kept(self) -> None:
         await trio.lowlevel.checkpoint()
 
+    def when_kept(self, then: Judged) -> None:
+        then("")
+
+
+class KeptByHand(KeptAtOnce):
+    """Holds answers at the gate until `sync`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.waiting: list[Judged] = []
+
+    def when_kept(self, then: Judged) -> None:
+        self.waiting.append(then)
+
+    def sync(self) -> None:
+        waiting, self.waiting = self.waiting, []
+        for then in waiting:
+            then("")
+
+
+async def pass_out(gate: Gate, answers: Sequence[Answer], origin: Origin) -> Released:
+    """What the gate lets go of the answers, once it does."""
+    send, receive = trio.open_memory_channel[Released](1)
+    gate.pass_out(answers, origin, send.send_nowait)
+    return await receive.receive()
+
 
 class Region(ContextOnMemory):
     """A node context with a server for each API."""
 
-    def __init__(self, *, limits: ServerLimits = DEFAULT_LIMITS, **native: Any) -> None:
+    def __init__(self, *, limits: ServerLimits = DEFAULT_LIMITS, spool: Any = None, **native: Any) -> None:
         super().__init__()
         self.applied = AppliedAtOnce(self.state, self)
         self.consensus = self.applied
@@ -149,7 +178,7 @@ class Region(ContextOnMemory):
         self.dispatch = Dispatch(
             self.context, clock=self.watched, helpers=RealHelpers(), sessions=self.key_stores, operators=operators
         )
-        self.spool = KeptAtOnce()
+        self.spool = spool or KeptAtOnce()
         trail = Trail(self.spool, cluster_time=self.applied.cluster_time, uses=self.context.uses)  # type: ignore[arg-type]
         self.gate = Gate(trail, store_refusal=self.context.store_refusal)
         self.native_server = NativeServer(
@@ -234,6 +263,15 @@ class MemoryStream:
 
     async def receive_some(self, count_max: int) -> bytes:
         return bytes(await self._stream.receive_some(count_max))
+
+    def send_now(self, content: bytes) -> SendRest:
+        return partial(self.send_all, content)
+
+    async def receive_each(self, receiver: Receiver, count_max: int) -> bool:
+        content = await self.receive_some(count_max)
+        if content:
+            receiver.take(content)
+        return bool(content)
 
     async def aclose(self) -> None:
         await self._stream.aclose()

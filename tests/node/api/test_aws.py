@@ -113,12 +113,10 @@ class CutOnce:
 
 class Mute:
     def __init__(self, stream: Any) -> None:
-        self._stream = stream
         self.peer_address, self.tls = stream.peer_address, stream.tls
-        self.receive_some = stream.receive_some
+        self.receive_each = stream.receive_each
 
-    async def send_all(self, content: bytes) -> None:
-        await self._stream.aclose()
+    def send_now(self, content: bytes) -> None:
         raise trio.BrokenResourceError
 
 

@@ -30,9 +30,16 @@ class LongLine(FairScheduler):
     region: Region
 
     async def run(self, account: str, work: Callable[[], T]) -> T:
+        self._wait()
+        return await super().run(account, work)
+
+    def run_soon(self, account: str, work: Callable[[], None], nursery: trio.Nursery) -> None:
+        self._wait()
+        super().run_soon(account, work, nursery)
+
+    def _wait(self) -> None:
         clock = ClockRecord(NOW, RunningTime(self.region.applied.running_time + 60 * SECOND))
         self.region.put(Table.CLOCK, ONLY_ROW, clock)
-        return await super().run(account, work)
 
 
 @pytest.fixture

@@ -50,7 +50,7 @@ from keycluster.node.operations.hot_key import HotKey
 from keycluster.node.operations.identities import IDENTITY_HANDLERS
 from keycluster.node.operations.invocation import Invocation, NotCleared, carry_out
 from tests.context_on_memory import OTHER_ACCOUNT
-from tests.node.api.region import ACCESS_KEY, Region
+from tests.node.api.region import ACCESS_KEY, KeptByHand, Region, pass_out
 
 
 @pytest.fixture
@@ -299,22 +299,15 @@ async def test_gate_counts_what_passes(region: Region) -> None:
         Answer(1, "GenerateRandom", region.caller(), msgspec.Struct(), None),
         Answer(2, "Encrypt", region.caller(), None, DisabledException("off")),
     ]
-    assert list(await gate.pass_out(answers, Origin())) == answers
+    assert list(await pass_out(gate, answers, Origin())) == answers
     assert (gate.passed, gate.refusals) == (2, {"DisabledException": 1})
     assert [(record.number, record.error) for record in region.spool.records] == [(1, ""), (2, "DisabledException")]
 
 
-async def test_answers_wait_at_the_gate(region: Region, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Contract 6: no answer leaves either server before the gate lets it through."""
-    opened = trio.Event()
-    pass_out = region.gate.pass_out
-
-    async def closed(answers: Any, origin: Any) -> Any:
-        await opened.wait()
-        return await pass_out(answers, origin)
-
-    async with region.native() as client:
-        monkeypatch.setattr(region.gate, "pass_out", closed)
+async def test_answers_wait_at_the_gate() -> None:
+    """Contract 6: no answer leaves before its record is kept."""
+    spool = KeptByHand()
+    async with Region(spool=spool).native() as client:
         asked: list[Any] = []
 
         async def ask() -> None:
@@ -324,7 +317,7 @@ async def test_answers_wait_at_the_gate(region: Region, monkeypatch: pytest.Monk
             nursery.start_soon(ask)
             await wait_all_tasks_blocked()
             assert asked == []
-            opened.set()
+            spool.sync()
         assert len(asked) == 1
 
 

@@ -125,20 +125,29 @@ async def test_work_that_fails_fails_for_its_asker_alone(bench: Bench) -> None:
     assert sorted(map(int, bench.done)) == list(range(20))
 
 
-@given(st.lists(st.tuples(st.sampled_from("abc"), st.floats(0, 0.004), st.integers(0, 3), st.booleans()), max_size=60))
-def test_all_work_is_done_once_whoever_leaves(askers: list[tuple[str, float, int, bool]]) -> None:
-    """With any callers at any time: the work of each caller that stays is done once, and no turn takes longer than
-    allowed."""
+Asker = tuple[str, float, int, bool, bool]
+
+
+@given(
+    st.lists(
+        st.tuples(st.sampled_from("abc"), st.floats(0, 0.004), st.integers(0, 3), st.booleans(), st.booleans()),
+        max_size=60,
+    )
+)
+def test_all_work_is_done_once_whoever_leaves(askers: list[Asker]) -> None:
+    """With any callers at any time, whether they wait or not: the work of each caller that stays is done once, and no
+    turn takes longer than allowed."""
     trio.run(_walk, askers)
 
 
-async def _walk(askers: list[tuple[str, float, int, bool]]) -> None:
+async def _walk(askers: list[Asker]) -> None:
     bench = Bench()
     scopes = [trio.CancelScope() for _ in askers]
     with bench.meter.running():
         async with trio.open_nursery() as nursery:
-            for number, (account, seconds, pauses, leaves) in enumerate(askers):
-                nursery.start_soon(_ask_within, scopes[number], bench, f"{number}", account, seconds)
+            for number, (account, seconds, pauses, waits, leaves) in enumerate(askers):
+                ask = _ask_within if waits else _ask_without_waiting
+                nursery.start_soon(ask, scopes[number], bench, f"{number}", account, seconds)
                 for _ in range(pauses):
                     await trio.lowlevel.checkpoint()
                 if leaves:
@@ -164,3 +173,20 @@ async def _ask_within(
 ) -> None:
     with scope:
         await bench.ask(account, name, seconds)
+
+
+async def _ask_without_waiting(scope: trio.CancelScope, bench: Bench, name: str, account: str, seconds: float) -> None:
+    """As a connection does."""
+    done = trio.Event()
+
+    def work() -> None:
+        bench.work(name, seconds)
+        done.set()
+
+    with scope:
+        async with trio.open_nursery() as nursery:
+            try:
+                bench.scheduler.run_soon(account, work, nursery)
+                await done.wait()
+            finally:
+                bench.scheduler.withdraw(account, nursery)

@@ -1,7 +1,8 @@
 """No client can delay other clients, or the node's heartbeats, by more than a little."""
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -15,10 +16,7 @@ from keycluster.cluster.wire.operations import CreateKeyRequest, DescribeKeyRequ
 from keycluster.node.api.fair_scheduler import TURN_SECONDS, FairScheduler
 from keycluster.node.api.limits import DEFAULT_LIMITS, ServerLimits
 from keycluster.node.api.native import SENT_AT_ONCE
-from keycluster.node.audit.answer import Answer
-from keycluster.node.audit.gate import Released
-from keycluster.node.audit.record import Origin
-from tests.node.api.region import ACCESS_KEY, SECRET, Client, Region
+from tests.node.api.region import ACCESS_KEY, SECRET, Client, KeptByHand, Region
 from tests.node.api.turn_meter import TurnMeter
 
 OTHER_ACCESS_KEY = "AKIAOTHEREXAMPLE0001"
@@ -101,41 +99,34 @@ async def test_other_account_is_served_while_one_floods() -> None:
             await flood.replies(256)
 
 
-async def test_answers_that_piled_up_are_encoded_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_answers_that_piled_up_are_encoded_a_few_at_a_time() -> None:
     """While the client read nothing, or before a lease of another node ran out: then all lists leave at once."""
-    region = Region()
-    sent: list[int] = []
-
-    async def counted(answers: Sequence[Answer], origin: Origin) -> Released:
-        sent.append(len(answers))
-        await trio.testing.wait_all_tasks_blocked()  # Meanwhile all others are ready.
-        return Released(answers)
-
-    monkeypatch.setattr(region.gate, "pass_out", counted)
+    spool = KeptByHand()
+    region = Region(spool=spool)
+    passed = [0]
     async with logged_in(region, ACCESS_KEY) as client:
         await client.send(encode_requests([client.request("ListKeys", {}) for _ in range(100)]))
+        while passed[-1] < 100:
+            await trio.testing.wait_all_tasks_blocked()  # Meanwhile all others are ready.
+            passed.append(region.gate.passed)
+            spool.sync()
         await client.replies(100)
-    assert sum(sent) == 100
-    assert max(sent) <= SENT_AT_ONCE
+    assert max(after - before for before, after in pairwise(passed)) == SENT_AT_ONCE
 
 
 async def test_answers_that_nobody_reads_count_as_in_flight() -> None:
     """Over all connections: what an account has waiting here is bounded, however many answers it asks for."""
-    region = Region(limits=ServerLimits(requests_in_flight_max=200, connection_requests_max=100))
-    let_go = trio.Event()
-
-    async def stuck(answers: Sequence[Answer], origin: Origin) -> Released:
-        await let_go.wait()
-        return Released(answers)
-
-    region.gate.pass_out = stuck  # type: ignore[method-assign]  # Of this one only.
+    spool = KeptByHand()
+    region = Region(limits=ServerLimits(requests_in_flight_max=200, connection_requests_max=100), spool=spool)
     async with logged_in(region, ACCESS_KEY) as client, logged_in(region, ACCESS_KEY) as other:
         for asking in (client, other):
             await asking.send(encode_requests([asking.request("ListKeys", {}) for _ in range(40)]))
             await trio.testing.wait_all_tasks_blocked()
         assert region.native_server.in_flight.count == 50
-        let_go.set()
-    assert region.native_server.in_flight.count == 0
+        while spool.waiting:
+            spool.sync()
+            await trio.testing.wait_all_tasks_blocked()
+        assert region.native_server.in_flight.count == 0
 
 
 async def test_read_whose_turn_comes_after_the_lease_ended_reads_nothing() -> None:

@@ -19,6 +19,7 @@ from keycluster.cluster.wire.operations import (
     ReEncryptRequest,
     ReEncryptResponse,
 )
+from keycluster.node.audit.spool import Judged
 from keycluster.node.hsm.log_files import read_frames
 from keycluster.node.hsm.secrets import LOG_FOLDER
 from keycluster.node.key_stores.refusals import UNREACHABLE_TEXT
@@ -147,13 +148,13 @@ async def test_nothing_leaves_once_the_store_is_disconnected(tmp_path: Path) -> 
     """Not what HSMs are doing, and not what they have done if its record isn't on the disk yet."""
     async with region_with_store(tmp_path) as region, region.native() as client:
         load = Load(region, client)
-        kept, is_kept, records = region.spool.kept, trio.Event(), len(region.spool.records)
-        region.spool.kept = is_kept.wait  # type: ignore[method-assign]
+        waiting: list[Judged] = []
+        region.spool.when_kept = waiting.append  # type: ignore[method-assign]
         await client.send(encode_requests([client.request("Encrypt", load.request)]))
-        await region.cluster.until(lambda: len(region.spool.records) > records)
+        await region.cluster.until(lambda: bool(waiting))
         region.disconnect()
-        is_kept.set()
-        region.spool.kept = kept  # type: ignore[method-assign]
+        del region.spool.when_kept
+        waiting.pop()("")
         assert errors_of(await client.replies(1)) == {f"Custom key store {STORE} is not connected."}
         assert region.spool.records[-1].error == ""  # The key was used, and that stays on record.
 

@@ -13,9 +13,9 @@ from keycluster.node.audit.answer import Answer
 from keycluster.node.audit.gate import Gate
 from keycluster.node.audit.record import REFUSALS, Origin
 from keycluster.node.audit.refusals import EVERY_S, KINDS_MAX
-from keycluster.node.audit.spool import NotKept
+from keycluster.node.audit.spool import Judged, NotKept
 from keycluster.node.audit.trail import Trail
-from tests.node.api.region import KeptAtOnce
+from tests.node.api.region import KeptAtOnce, pass_out
 
 CALLER = Caller(AccountId("111122223333"), "arn:aws:iam::111122223333:root", "AKIA", 1, "192.0.2.1")
 RESPONSE = msgspec.Struct()
@@ -24,6 +24,9 @@ RESPONSE = msgspec.Struct()
 class Refusing(KeptAtOnce):
     async def kept(self) -> None:
         raise NotKept("the disk is full")
+
+    def when_kept(self, then: Judged) -> None:
+        then("the disk is full")
 
 
 def gate_of(spool: KeptAtOnce) -> Gate:
@@ -37,7 +40,7 @@ async def test_answer_is_held_back_if_its_record_is() -> None:
         Answer(2, "NodeStatus", CALLER, RESPONSE, None),
         Answer(3, "Decrypt", CALLER, None, KeyUnavailableException("gone")),
     ]
-    held, status, refused = await gate_of(Refusing()).pass_out(answers, Origin())
+    held, status, refused = await pass_out(gate_of(Refusing()), answers, Origin())
     assert held.response is None
     assert held.error is not None
     assert (held.error.message, held.error.retryable) == ("the disk is full", True)
@@ -52,7 +55,7 @@ async def test_floods_of_refusals_are_one_record_a_minute(caller: Caller | None,
     spool = Refusing()
     gate = gate_of(spool)
     for host in range(100):
-        [left] = await gate.pass_out([Answer(1, "Decrypt", caller, None, refusal)], Origin(f"192.0.2.{host}"))
+        [left] = await pass_out(gate, [Answer(1, "Decrypt", caller, None, refusal)], Origin(f"192.0.2.{host}"))
         assert left.error is refusal
     assert spool.records == []
     await gate.small.record()

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from keycluster.node.audit.frames import Damage, encode_frame, parse_segment_name, read_segment, segment_name
 from keycluster.node.audit.record import AuditRecord, Origin
-from keycluster.node.audit.spool import AGAIN_S, FREE_BYTES_MIN, KEPT_S_MAX, NotKept, Spool
+from keycluster.node.audit.spool import AGAIN_S, FREE_BYTES_MIN, HUNG_TEXT, KEPT_S_MAX, NotKept, Spool
 from keycluster.simulations.disk import CrashDisk
 
 FOLDER = Path("/audit")
@@ -58,6 +58,56 @@ async def test_answers_that_wait_share_a_write(nursery: trio.Nursery, autojump_c
     assert disk.counts.works - works <= 2
     disk.crash()
     assert set(on_disk(disk)) >= set(kept) == set(range(1, 65))
+
+
+async def test_who_does_not_wait_is_told_after_the_sync(nursery: trio.Nursery, autojump_clock: Any) -> None:
+    """In order. Whoever puts another record then is told after the next one."""
+    disk = CrashDisk(1)
+    disk.delay_s = 0.01
+    spool = Spool(FOLDER, incarnation="a", disk=disk)
+    await nursery.start(spool.run)
+    told: list[tuple[int, str, bool]] = []
+
+    def answer(number: int) -> None:
+        def leave(refusal: str) -> None:
+            told.append((number, refusal, number in on_disk(disk)))
+            if number == 1:
+                answer(3)
+
+        put(spool, number)
+        spool.when_kept(leave)
+
+    answer(1)
+    answer(2)
+    assert told == []
+    await trio.sleep(1)
+    assert told == [(1, "", True), (2, "", True), (3, "", True)]
+
+
+@pytest.mark.parametrize("pauses", [(1, 3, 0), (3, 0), (3,)], ids=["behind it", "later", "alone"])
+async def test_who_does_not_wait_is_told_of_a_hung_disk(
+    nursery: trio.Nursery, autojump_clock: Any, pauses: tuple[int, ...]
+) -> None:
+    """Once each. When the disk is back, all records get there, and answers leave again."""
+    disk = CrashDisk(1)
+    spool = Spool(FOLDER, incarnation="a", disk=disk)
+    await nursery.start(spool.run)
+    told: list[str] = []
+
+    async def answer_each_after(*seconds: int) -> None:
+        for pause in seconds:
+            put(spool, 1)
+            spool.when_kept(told.append)
+            await trio.sleep(pause)
+
+    disk.delay_s = 100
+    await answer_each_after(*pauses)
+    assert told == [HUNG_TEXT] * len(pauses)
+    disk.delay_s = 0
+    await trio.sleep(200)
+    await answer_each_after(1, 1)
+    assert (len(told), told[-1]) == (len(pauses) + 2, "")
+    assert len(on_disk(disk)) == len(told)
 
 
 async def test_zeros_that_an_earlier_life_left_are_no_records(nursery: trio.Nursery, autojump_clock: Any) -> None:

@@ -17,6 +17,7 @@ from keycluster.node.audit.reading.sources import folders_in
 from keycluster.node.audit.record import Origin
 from keycluster.node.system.environment import real_environment
 from keycluster.simulations.region.environment.helpers import SimHelpers
+from tests.node.api.region import pass_out
 from tests.node.audit.checking.aws_cli import assert_valid, serving
 from tests.node.region_in_process import ACCESS_KEY, ACCOUNT, RegionInProcess, region_in_process
 
@@ -27,7 +28,7 @@ async def answer_and_deliver(region: RegionInProcess, count: int) -> None:
     for name in region.running:
         server = region.node(name).request_server
         for number in range(count):
-            await server.gate.pass_out([Answer(number, "GenerateRandom", caller, None, None)], Origin())
+            await pass_out(server.gate, [Answer(number, "GenerateRandom", caller, None, None)], Origin())
         await server.delivery.deliver()
         assert await server.signer.announcements.tell()
 
