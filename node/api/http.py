@@ -91,18 +91,22 @@ class HttpParser:
         self.wants_continue = False
         """The client waits for `CONTINUE` before it sends the body. The server resets this when it sends `CONTINUE`."""
         self._limits = limits
-        self._head_bytes_max = limits.head_bytes_max
-        self._headers_max = limits.headers_max
+        self._fields_max = 2 * limits.headers_max
         self._parser = httptools.HttpRequestParser(self)
         self._whole: list[HttpRequest] = []
         self._in_head = False
         self._head_received = 0
-        self._begin()
+        self._target = b""
+        self._fields: list[bytes] = []
+        """Names and values by turns, as they came. Those of trailers too: they count towards the limits."""
+        self._fields_checked = 0
+        self._headers: dict[bytes, bytes] = {}
+        self._body = bytearray()
 
     @property
     def headers(self) -> dict[bytes, bytes]:
         """Of the newest request, as far as they were received."""
-        return self._headers
+        return _by_name(self._fields) if self._in_head else self._headers
 
     @property
     def pending(self) -> int:
@@ -121,6 +125,8 @@ class HttpParser:
         except httptools.HttpParserError as error:
             # If a callback refused the request, httptools wraps its exception, and `refusal` is set already.
             self.refusal = self.refusal or Malformed(f"The HTTP request can't be read: {type(error).__name__}")
+        if self.is_within_request and self._is_too_long():
+            self.refusal = self.refusal or HeadTooLarge("The headers are too long")
         if self._in_head:
             # llhttp reports a header only once it is complete. One that never ends is limited by the bytes received.
             self._head_received += len(content)
@@ -143,12 +149,17 @@ class HttpParser:
         lines = [b"%b: %b\r\n" % header for header in request.headers.items() if header[0] != b"upgrade"]
         return b"%b %b HTTP/1.1\r\n%b\r\n%b" % (request.method, request.target, b"".join(lines), rest)
 
-    def _begin(self) -> None:
-        self._target = b""
-        self._headers: dict[bytes, bytes] = {}
-        self._head_bytes = 0
-        self._header_count = 0
-        self._body = bytearray()
+    def _is_too_long(self) -> bool:
+        return sum(map(len, self._fields), len(self._target)) > self._limits.head_bytes_max
+
+    def _merged(self) -> dict[bytes, bytes]:
+        """The headers, where some have the same name."""
+        headers: dict[bytes, bytes] = {}
+        for name, value in zip(map(bytes.lower, self._fields[::2]), self._fields[1::2], strict=True):
+            if name in headers and (name in _ONCE or name.startswith(b"x-amz-")):
+                self._refuse(Malformed(f"Header {name.decode('ascii', 'replace')} occurs twice"))
+            headers[name] = headers[name] + b"," + value.strip() if name in headers else value.strip()
+        return headers
 
     def _refuse(self, refusal: KmsError) -> None:
         self.refusal = refusal
@@ -157,7 +168,7 @@ class HttpParser:
     # llhttp's callbacks.
 
     def on_message_begin(self) -> None:
-        self._begin()
+        self._target, self._fields, self._body = b"", [], bytearray()
         self._head_received = 0
         self._in_head = self.is_within_request = True
         if len(self._whole) >= self._limits.pipelined_max:
@@ -165,30 +176,21 @@ class HttpParser:
 
     def on_url(self, part: bytes) -> None:
         self._target += part
-        self._head_bytes += len(part)
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        self._header_count += 1
-        self._head_bytes += len(name) + len(value)
-        if self._head_bytes > self._head_bytes_max:
-            self._refuse(HeadTooLarge("The headers are too long"))
-        if self._header_count > self._headers_max:
+        fields = self._fields
+        fields += name, value
+        if len(fields) > self._fields_max:
             self._refuse(HeadTooLarge("There are too many headers"))
-        if not self._in_head:
-            return  # A trailer. The AWS API uses none.
-        name = name.lower()
-        value = value.strip()
-        if name in self._headers:
-            if name in _ONCE or name.startswith(b"x-amz-"):
-                self._refuse(Malformed(f"Header {name.decode('ascii', 'replace')} occurs twice"))
-            value = self._headers[name] + b"," + value
-        self._headers[name] = value
 
     def on_headers_complete(self) -> None:
         self._in_head = False
-        headers = self._headers
-        if self._head_bytes > self._head_bytes_max:
+        self._fields_checked = count = len(self._fields)
+        self._headers = headers = _by_name(self._fields)
+        if self._is_too_long():
             self._refuse(HeadTooLarge("The headers are too long"))
+        if 2 * len(headers) < count:
+            self._headers = headers = self._merged()
         if b"transfer-encoding" in headers and headers[b"transfer-encoding"].lower() != b"chunked":
             self._refuse(CodingUnknown("Of transfer codings only chunked is understood"))
         if int(headers.get(b"content-length", b"0")) > self._limits.body_bytes_max:
@@ -206,11 +208,18 @@ class HttpParser:
         self._body += part
 
     def on_message_complete(self) -> None:
+        if len(self._fields) > self._fields_checked and self._is_too_long():
+            self._refuse(HeadTooLarge("The headers are too long"))
         self.is_within_request = self.wants_continue = False
         parser = self._parser
         self._whole.append(
             HttpRequest(parser.get_method(), self._target, self._headers, bytes(self._body), parser.should_keep_alive())
         )
+
+
+def _by_name(fields: list[bytes]) -> dict[bytes, bytes]:
+    """Of equal names the last one counts. `map` and `zip` take no step of Python's for each header."""
+    return dict(zip(map(bytes.lower, fields[::2]), map(bytes.strip, fields[1::2]), strict=True))
 
 
 _encode_json = msgspec.json.Encoder().encode

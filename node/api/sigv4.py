@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 from hashlib import sha256
+from operator import itemgetter
 from typing import Final, Generic, NamedTuple, NoReturn, Protocol, TypeVar
 
 import msgspec
@@ -97,6 +98,9 @@ class _Form(msgspec.Struct, frozen=True, gc=False):
     scope: bytes
     signed_headers: bytes
     signed_names: tuple[bytes, ...]
+    lines: bytes
+    """The signed headers in their canonical form, with `%b` for each value."""
+    values_of: Callable[[Mapping[bytes, bytes]], bytes | tuple[bytes, ...]]
 
 
 class _Derived(NamedTuple, Generic[C]):
@@ -177,7 +181,10 @@ class Verifier(Generic[C]):
             self._refuse_scope(scope, date)
         names = tuple(signed_headers.split(b";"))
         _check_signed_headers(headers, names)
-        return _Form(access_key_id.decode("latin-1"), day, b"/".join(scope), signed_headers, names)
+        lines = b"\n".join(name.replace(b"%", b"%%") + b":%b" for name in names)
+        return _Form(
+            access_key_id.decode("latin-1"), day, b"/".join(scope), signed_headers, names, lines, itemgetter(*names)
+        )
 
     def _refuse_scope(self, scope: tuple[bytes, bytes, bytes, bytes], date: bytes) -> NoReturn:
         day, region, service, terminator = scope
@@ -266,18 +273,18 @@ def _string_to_sign(request: SignedRequest, form: _Form, date: bytes) -> bytes:
         request.method,
         request.path,
         _canonical_query(request.query),
-        _canonical_headers(request.headers, form.signed_names),
+        _canonical_headers(request.headers, form),
         form.signed_headers,
         sha256(request.body).hexdigest().encode(),
     )
     return b"%b\n%b\n%b\n%b" % (ALGORITHM, date, form.scope, sha256(canonical).hexdigest().encode())
 
 
-def _canonical_headers(headers: Mapping[bytes, bytes], names: tuple[bytes, ...]) -> bytes:
+def _canonical_headers(headers: Mapping[bytes, bytes], form: _Form) -> bytes:
     """One line for each header. Runs of white space become one blank."""
-    lines = b"\n".join([name + b":" + headers[name] for name in names])
+    lines = form.lines % form.values_of(headers)
     if b"  " in lines or b"\t" in lines:
-        lines = b"\n".join([name + b":" + b" ".join(headers[name].split()) for name in names])
+        lines = form.lines % tuple(b" ".join(headers[name].split()) for name in form.signed_names)
     return lines
 
 
