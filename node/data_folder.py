@@ -23,6 +23,7 @@ from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.store.recovery import apply_decided, join_up
+from keycluster.cluster.store.rows import SumElsewhere
 from keycluster.cluster.store.state import StateStore
 from keycluster.node.config import NodeConfig
 from keycluster.node.identity.domain_keys import follow_state
@@ -103,7 +104,12 @@ class Stores:
 
 
 def open_stores(
-    config: NodeConfig, secrets: NodeSecrets, *, environment: Environment, wal_pages_large: int | None = None
+    config: NodeConfig,
+    secrets: NodeSecrets,
+    *,
+    environment: Environment,
+    wal_pages_large: int | None = None,
+    sum_elsewhere: SumElsewhere | None = None,
 ) -> Stores:
     """Opens and verifies both databases. Blocking. Raises StoreError, and then the node must not start."""
     keyring = secrets.keyring()
@@ -114,7 +120,9 @@ def open_stores(
         opened.callback(state_log.close)
         if state_log.node not in (None, config.node):
             raise StoreDamaged(config.data / LOG_FOLDER, f"this is the log of node {state_log.node}")
-        state = StateStore.open(disk, config.data / STATE_FOLDER, keys, wal_pages_large=pages)
+        state = StateStore.open(
+            disk, config.data / STATE_FOLDER, keys, wal_pages_large=pages, sum_elsewhere=sum_elsewhere
+        )
         opened.callback(state.close)
         join_up(state_log, state, folder=config.data)
         apply_decided(state_log, state, apply_entry)

@@ -126,14 +126,14 @@ class StateAuthentication:
         self._row_begun = self._row_mac.begun(Use.ROW)
         self._term_begun = self._set_hash.begun(Use.SET_TERM)
         self._seal = AESGCMSIV(keys.sum_seal)
-        self._keys = keys
+        self.keys = keys
         self._others: dict[int, StateAuthentication] = {}
 
     def under(self, generation: int) -> "StateAuthentication":
         """The same for any generation. Raises `NotAuthentic` if the node doesn't hold it, or no longer does."""
         if generation == self.generation:
             return self
-        keys = self._keys.other(generation)
+        keys = self.keys.other(generation)
         if generation not in self._others:
             self._others[generation] = StateAuthentication(keys)
         return self._others[generation]
@@ -202,7 +202,7 @@ class StateAuthentication:
 
         Python's own lets other threads run while it takes long inputs.
         """
-        return hmac.new(self._keys.row_mac, _USE.pack(Use.SNAPSHOT, self.generation), "sha256")
+        return hmac.new(self.keys.row_mac, _USE.pack(Use.SNAPSHOT, self.generation), "sha256")
 
 
 class LogAuthentication:

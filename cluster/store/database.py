@@ -231,6 +231,15 @@ class Database:
             self.writer.execute("ROLLBACK")
 
 
+def connect_read_only(path: Path) -> apsw.Connection:
+    """For another process than the one that has opened and checked the database. The caller closes it."""
+    connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)
+    connection.set_busy_timeout(BUSY_MS)
+    connection.pragma("trusted_schema", False)
+    connection.pragma("cell_size_check", True)
+    return connection
+
+
 def close_quietly(connection: apsw.Connection) -> None:
     """Closes the connection and ignores SQLite's errors.
 

@@ -8,7 +8,7 @@ that when the whole database is checked: at every start, and for a snapshot befo
 """
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -16,7 +16,7 @@ import apsw
 import msgspec
 
 from keycluster.cluster.raft.messages import Membership, SnapshotMeta
-from keycluster.cluster.store.authentication import SET_MODULUS_MASK, NotAuthentic, StateAuthentication
+from keycluster.cluster.store.authentication import SET_MODULUS_MASK, NotAuthentic, StateAuthentication, StateKeys
 from keycluster.cluster.store.database import Schema, check_schema
 from keycluster.cluster.store.errors import READ_ERRORS, StoreDamaged, translated
 from keycluster.cluster.types import LogIndex, NodeId, Term
@@ -29,6 +29,11 @@ SCHEMA = Schema(
         " WITHOUT ROWID",
     )
 )
+
+ALL_ROWS = -1
+
+SumElsewhere = Callable[[Path, StateKeys, int], int | None]
+"""`sum_terms` by other means, for a database with so many rows under these keys. None: it wasn't done."""
 
 # Errors for a row that this code didn't write. The last two come from values of another type or out of range.
 _NOT_OURS = (NotAuthentic, TypeError, struct.error)
@@ -127,21 +132,20 @@ class RowReader:
             raise StoreDamaged(self._path, f"a row of table {table} is not authentic ({error})") from None
 
 
-def verify_state(connection: apsw.Connection, path: Path, authentication: StateAuthentication) -> tuple[StateMeta, int]:
+def verify_state(
+    connection: apsw.Connection, path: Path, authentication: StateAuthentication, elsewhere: SumElsewhere | None = None
+) -> tuple[StateMeta, int]:
     """Checks the schema, the meta record, every row and the set hash.
 
     Returns the meta record's content and the sum behind the set hash. Raises `StoreDamaged`.
     """
     check_schema(connection, path, SCHEMA)
     meta, authentication = read_meta(connection, path, authentication)
-    total = 0
-    for table, key, record in connection.execute("SELECT tab, key, record FROM rows"):
-        try:
-            of_row = authentication if meta.unmoved is None else authentication.of(record)
-            total += of_row.verified_term(table, key, record)
-        except _NOT_OURS as error:
-            raise StoreDamaged(path, f"a row of table {table} is not authentic ({error})") from None
-    total &= SET_MODULUS_MASK
+    total = None
+    if elsewhere is not None and meta.unmoved is None:
+        total = elsewhere(path, authentication.keys, connection.execute("SELECT count(*) FROM rows").get)
+    if total is None:
+        total = sum_terms(connection, path, authentication, is_moving=meta.unmoved is not None)
     try:
         expected = authentication.open_sum(meta.sealed_sum, meta.applied_index)
     except NotAuthentic as error:
@@ -151,6 +155,25 @@ def verify_state(connection: apsw.Connection, path: Path, authentication: StateA
             path, f"its rows are not those of index {meta.applied_index}: some are missing, old or too many"
         )
     return meta, total
+
+
+def sum_terms(
+    connection: apsw.Connection,
+    path: Path,
+    authentication: StateAuthentication,
+    *,
+    is_moving: bool = False,
+    skip: int = 0,
+    count: int = ALL_ROWS,
+) -> int:
+    """Verifies rows, and adds up their terms. `is_moving`: some may be of another generation. Raises `StoreDamaged`."""
+    total = 0
+    for table, key, record in connection.execute("SELECT tab, key, record FROM rows LIMIT ? OFFSET ?", (count, skip)):
+        try:
+            total += (authentication.of(record) if is_moving else authentication).verified_term(table, key, record)
+        except _NOT_OURS as error:
+            raise StoreDamaged(path, f"a row of table {table} is not authentic ({error})") from None
+    return total & SET_MODULUS_MASK
 
 
 def read_meta(

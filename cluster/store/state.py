@@ -33,7 +33,15 @@ from keycluster.cluster.store.authentication import (
 )
 from keycluster.cluster.store.database import Database, close_quietly
 from keycluster.cluster.store.errors import StoreDamaged, store_errors, translated
-from keycluster.cluster.store.rows import SCHEMA, RowReader, StateMeta, encode_meta, read_meta, verify_state
+from keycluster.cluster.store.rows import (
+    SCHEMA,
+    RowReader,
+    StateMeta,
+    SumElsewhere,
+    encode_meta,
+    read_meta,
+    verify_state,
+)
 from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import LogIndex, NodeId, Term
 
@@ -179,7 +187,15 @@ class StateStore:
         return disk.size(folder / FILE_NAME) > 0
 
     @classmethod
-    def open(cls, disk: Disk, folder: Path, keys: StateKeys, *, wal_pages_large: int | None = None) -> "StateStore":
+    def open(
+        cls,
+        disk: Disk,
+        folder: Path,
+        keys: StateKeys,
+        *,
+        wal_pages_large: int | None = None,
+        sum_elsewhere: SumElsewhere | None = None,
+    ) -> "StateStore":
         """Opens the state and verifies every row and the set hash. Blocking.
 
         Raises `StoreDamaged`, `StoreFailed` or `StoreLocked`.
@@ -188,7 +204,7 @@ class StateStore:
         try:
             authentication = StateAuthentication(keys)
             with store_errors(database.path):
-                meta, total = verify_state(database.writer, database.path, authentication)
+                meta, total = verify_state(database.writer, database.path, authentication, sum_elsewhere)
                 _, authentication = read_meta(database.writer, database.path, authentication)
                 return cls(disk, database, authentication, meta, total)
         except BaseException:

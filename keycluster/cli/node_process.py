@@ -8,6 +8,7 @@ without it.
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 import trio
@@ -28,6 +29,7 @@ from keycluster.node.identity.seal_source import open_seal, seal_warning
 from keycluster.node.identity.sealing import NodeSecrets, Seal, SealError, open_secrets
 from keycluster.node.run import Node
 from keycluster.node.system.hardening import Hardening
+from keycluster.node.system.row_sums import sum_on_all_cores
 
 SWITCH_S: Final = 0.0001
 """How long a thread that comes back from the disk waits for a busy event loop. Python's 5 ms are many times what the
@@ -85,7 +87,8 @@ def open_folder(config: NodeConfig, *, environment: Environment) -> OpenFolder:
     try:
         seal = open_seal(config, disk=environment.disk)
         secrets = open_secrets(seal, region=config.region, node=config.node, data=config.data, disk=environment.disk)
-        stores = open_stores(config, secrets, environment=environment)
+        on_all_cores = partial(sum_on_all_cores, environment.helpers)
+        stores = open_stores(config, secrets, environment=environment, sum_elsewhere=on_all_cores)
     except (SealError, StoreError) as error:
         unlock()
         raise CommandFailed(str(error)) from None

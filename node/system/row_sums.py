@@ -1,0 +1,60 @@
+"""Verifies the rows of a large state on all cores, when a node starts (security.md, 5).
+
+The set hash is a sum, so each process can add up a part of the rows. Threads couldn't: the time goes into Python, not
+into the hashes. Keys and sums are secret, and go through pipes.
+
+Parts are counted off in one scan of the whole table. Ranges of keys would trust the order in the file, and could miss a
+row that was planted out of order.
+"""
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from keycluster.cluster.environment import HelperFailed, Helpers
+from keycluster.cluster.store.authentication import SET_MODULUS_MASK, StateKeys
+from keycluster.cluster.store.rows import ALL_ROWS
+from keycluster.node.system import row_sum_process
+
+PART_ROWS_MIN: Final = 75_000
+"""A process takes as long to start as half of so many rows take."""
+PARTS_MAX: Final = 8
+START_S_MAX: Final = 30.0
+ROW_S_MAX: Final = 0.001
+
+
+def sum_on_all_cores(helpers: Helpers, path: Path, keys: StateKeys, rows: int) -> int | None:
+    """As `sum_terms`, for so many rows. Blocking.
+
+    None if there are too few, or if a process has failed. The caller then goes through them itself, and so finds what
+    is wrong with them, if anything is.
+    """
+    parts = min(helpers.cores, PARTS_MAX, rows // PART_ROWS_MIN)
+    if parts < 2:
+        return None
+    size = rows // parts
+    counts = [size] * (parts - 1) + [ALL_ROWS]
+    questions = [
+        row_sum_process.question(path, keys, skip=part * size, count=count) for part, count in enumerate(counts)
+    ]
+    sums = trio.run(_ask, helpers, questions, START_S_MAX + size * ROW_S_MAX)
+    if [len(one) for one in sums] != [row_sum_process.SUM_BYTES] * parts:
+        return None
+    return sum(map(int.from_bytes, sums)) & SET_MODULUS_MASK
+
+
+async def _ask(helpers: Helpers, questions: list[bytes], seconds: float) -> list[bytes]:
+    """The answers of those that gave one in time."""
+    sums = []
+
+    async def ask(question: bytes) -> None:
+        with suppress(HelperFailed):
+            sums.append(await helpers.run_apart(row_sum_process.__name__, question))
+
+    with trio.move_on_after(seconds):
+        async with trio.open_nursery() as nursery:
+            for question in questions:
+                nursery.start_soon(ask, question)
+    return sums
