@@ -52,6 +52,9 @@ METRICS_CONNECTIONS_MAX = 16
 CONNECTIONS_LIMIT = 100_000
 """The largest `connections_max` that the file may set. File descriptors run out before that."""
 
+CACHE_BYTES_MIN = 1 << 20
+CACHE_BYTES_LIMIT = 1 << 36
+
 DIGEST_SECONDS_DEFAULT = 3_600
 DIGEST_SECONDS_MAX = 86_400
 
@@ -165,6 +168,8 @@ class NodeConfig:
     audit: AuditConfig = AuditConfig()
     metrics: MetricsConfig | None = None
     """None: there is no such listener."""
+    cache_bytes: int | None = None
+    """For keys and other rows that are in use. None: the file doesn't say."""
 
 
 class SealTable(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -238,6 +243,14 @@ class _Metrics(Struct, forbid_unknown_fields=True, kw_only=True):
     """Connections at a time."""
 
 
+class _Serve(Struct, forbid_unknown_fields=True, kw_only=True):
+    """What the node may take for its callers ([performance.md](performance.md))."""
+
+    cache_bytes: int | UnsetType = UNSET
+    """Memory for keys and policies that are in use, 1048576 to 68719476736. A symmetric key counts about 3,500 bytes.
+    Without it, an eighth of the machine's or the container's memory, but 40 MiB at least and 1 GiB at most."""
+
+
 class _File(Struct, forbid_unknown_fields=True, kw_only=True):
     region: str
     """The region's name, as in ARNs: a-z, 0-9 and `-`, at most 32 characters."""
@@ -258,11 +271,12 @@ class _File(Struct, forbid_unknown_fields=True, kw_only=True):
     timing: _Timing = msgspec.field(default_factory=_Timing)
     audit: _Audit = msgspec.field(default_factory=_Audit)
     metrics: _Metrics | UnsetType = UNSET
+    serve: _Serve = msgspec.field(default_factory=_Serve)
 
 
 NODE_TABLES: dict[str, type[Struct]] = {
     "": _File, "seal": SealTable, "peer": ListenerTable, "native": ListenerTable, "aws": _AwsListener,
-    "timing": _Timing, "audit": _Audit, "metrics": _Metrics,
+    "timing": _Timing, "audit": _Audit, "metrics": _Metrics, "serve": _Serve,
 }  # fmt: skip
 
 
@@ -343,7 +357,10 @@ def write_config(config: NodeConfig) -> str:
     lines.append("\n[timing]\n")
     for name in ("lease", "election", "heartbeat"):
         lines.append(toml_line(f"{name}_ms", getattr(config.timing, f"{name}_ns") // MILLISECOND))
-    return "".join([*lines, *_audit_lines(config.audit), *_metrics_lines(config.metrics)])
+    lines += [*_audit_lines(config.audit), *_metrics_lines(config.metrics)]
+    if config.cache_bytes is not None:
+        lines += ["\n[serve]\n", toml_line("cache_bytes", config.cache_bytes)]
+    return "".join(lines)
 
 
 def _audit_lines(audit: AuditConfig) -> Iterator[str]:
@@ -416,6 +433,7 @@ def _checked(file: _File, folder: Path) -> NodeConfig:
         timing=_timing(file.timing),
         audit=_audit(file.audit, folder),
         metrics=_metrics(file.metrics),
+        cache_bytes=_cache_bytes(file.serve.cache_bytes),
     )
 
 
@@ -539,6 +557,14 @@ def _audit(audit: _Audit, folder: Path) -> AuditConfig:
         deliver_seconds=audit.deliver_seconds,
         digest_seconds=audit.digest_seconds,
     )
+
+
+def _cache_bytes(said: int | UnsetType) -> int | None:
+    if isinstance(said, UnsetType):
+        return None
+    if not CACHE_BYTES_MIN <= said <= CACHE_BYTES_LIMIT:
+        raise ConfigError(f"serve.cache_bytes: {CACHE_BYTES_MIN} to {CACHE_BYTES_LIMIT}, not {said}")
+    return said
 
 
 def parse_objects(place: str, value: str, folder: Path) -> Path | Bucket:

@@ -40,7 +40,7 @@ from keycluster.node.key_stores.deletions import HsmDeletions
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.membership.admission import Admitter
 from keycluster.node.operations.admin import AdminHandlers, AuditStatus
-from keycluster.node.operations.node_context import NodeContext
+from keycluster.node.operations.node_context import CACHE_BYTES_MAX, NodeContext
 from keycluster.node.system.suspension import WatchedClock
 
 AUDIT_FOLDER = "audit"
@@ -74,6 +74,7 @@ class RequestServer:
             entropy=environment.entropy,
             consensus=consensus,
             uses=uses,
+            cache_bytes_max=config.cache_bytes or CACHE_BYTES_MAX,
         )
         consensus.subscribe(self.context)
         self.key_stores = KeyStoreSessions(

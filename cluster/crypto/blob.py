@@ -27,8 +27,9 @@ docs/formats.md, "Blob", has the layout byte by byte and the test vectors.
 import struct
 from hashlib import sha256
 from hmac import compare_digest
-from typing import NamedTuple, NoReturn
+from typing import NamedTuple, NoReturn, cast
 
+import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -56,6 +57,7 @@ _CIPHERTEXT_START = _ADDITIONAL_END + _LENGTH.size
 BLOB_OVERHEAD = _CIPHERTEXT_START + _TAG_BYTES
 BLOB_BYTES_MAX = BLOB_OVERHEAD + PLAINTEXT_BYTES_MAX  # 4,209, below the 6,144 that Decrypt accepts.
 
+_START = bytes((FORMAT_VERSION, SUITE_HMAC_SHA256_AES256_GCM))
 _STORE_START = bytes((FORMAT_VERSION, SUITE_HSM_AES256_GCM))
 _STORE_HEADER_BYTES = 2 + _KEY_REFERENCE_BYTES + BACKING_KEY_ID_BYTES
 _SEALED_START = _STORE_HEADER_BYTES + _LENGTH.size
@@ -69,6 +71,7 @@ _LENGTH_IN_BITS = b"\x00\x00\x02\x00"
 _KEY_ID_UUID, _KEY_ID_MULTI_REGION = 0, 1
 _MULTI_REGION_PREFIX = "mrk-"
 _SHA256 = SHA256()
+_NOT_KEYED = cast(HMAC, None)
 
 
 class BlobMalformed(Exception):
@@ -103,20 +106,25 @@ class StoreBlob(NamedTuple):
     """As the HSM made it: nonce, ciphertext and tag."""
 
 
-class BlobKey:
+class BlobKey(msgspec.Struct, eq=False, gc=False):
     """A backing key ready for use: its part of the header, and an HMAC that is keyed with it.
 
-    Each blob needs two HMACs. Copying the keyed one takes a third of the time of keying a new one.
+    Each blob needs two HMACs. Copying the keyed one takes a third of the time of keying a new one. A node may hold very
+    many of these objects, so the garbage collector is spared them.
     """
 
-    __slots__ = ("_header", "_mac", "backing_key_id")
+    key_id: KeyId
+    backing_key_id: bytes
+    backing: bytes
+    """The key itself: the 32 bytes sealed in its key token. Only the HMAC keeps it."""
+    _header: bytes = b""
+    _mac: HMAC = _NOT_KEYED
 
-    def __init__(self, key_id: KeyId, backing_key_id: bytes, backing: bytes) -> None:
-        """`backing` is the key itself: the 32 bytes sealed in its key token."""
-        if len(backing) != BACKING_KEY_BYTES or len(backing_key_id) != BACKING_KEY_ID_BYTES:
+    def __post_init__(self) -> None:
+        backing, self.backing = self.backing, b""
+        if len(backing) != BACKING_KEY_BYTES or len(self.backing_key_id) != BACKING_KEY_ID_BYTES:
             raise ValueError("a backing key has 32 bytes and its id 16")
-        self.backing_key_id = backing_key_id
-        self._header = bytes((FORMAT_VERSION, SUITE_HMAC_SHA256_AES256_GCM)) + key_reference(key_id) + backing_key_id
+        self._header = _START + key_reference(self.key_id) + self.backing_key_id
         self._mac = HMAC(backing, _SHA256)
 
     def encrypt(self, plaintext: bytes, context: bytes, random28: bytes) -> bytes:
@@ -161,6 +169,8 @@ class BlobKey:
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a BlobKey is neither pickled nor copied")
+
+    __copy__ = __reduce__
 
 
 def store_blob_header(key_id: KeyId, backing_key_id: bytes) -> bytes:

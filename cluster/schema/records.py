@@ -122,8 +122,8 @@ class GenerationState(StrEnum):
     RETIRING = "retiring"  # Only opens what was sealed under it. Its row is deleted when it is retired.
 
 
-class Record(Struct, frozen=True, array_like=True):
-    """The base class of all rows, and of their parts."""
+class Record(Struct, frozen=True, array_like=True, gc=False):
+    """The base class of all rows, and of their parts. They are values, and never part of a cycle."""
 
 
 AWS_KMS: Final = "AWS_KMS"

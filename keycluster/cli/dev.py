@@ -36,7 +36,7 @@ from keycluster.cli.dev_key_store import provide_store
 from keycluster.cli.dev_processes import STOP_S_MAX, Processes
 from keycluster.cli.dev_settings import HOST, DevNode, DevSettings, is_free, remember, settle
 from keycluster.cli.endpoints import EndpointNode, Endpoints, write_endpoints, write_private
-from keycluster.cli.node_process import failure_of, open_node
+from keycluster.cli.node_process import failure_of, freeze_objects, open_node
 from keycluster.cli.output import CommandFailed, Output
 from keycluster.cli.server_process import set_up_logging, stop_on_signal
 from keycluster.cluster.environment import Bucket, FolderInUse, ObjectStoreUnfit
@@ -286,6 +286,7 @@ class Dev:
             lambda: open_node(config, environment=self._environment, hardening=self._hardening)
         )
         try:
+            freeze_objects()
             await node.run(self._stop, task_status)
         except BaseExceptionGroup as group:
             raise failure_of(node, group) from None

@@ -5,6 +5,7 @@ The node is opened first, with blocking calls that need the seal; then the event
 without it.
 """
 
+import gc
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -27,13 +28,18 @@ from keycluster.node.consensus.peers import TurnedAway
 from keycluster.node.data_folder import Stores, holds_node, lock_data, open_stores
 from keycluster.node.identity.seal_source import open_seal, seal_warning
 from keycluster.node.identity.sealing import NodeSecrets, Seal, SealError, open_secrets
+from keycluster.node.operations.node_context import CACHE_BYTES_MAX
 from keycluster.node.run import Node
 from keycluster.node.system.hardening import Hardening
+from keycluster.node.system.memory import usable_memory
 from keycluster.node.system.row_sums import sum_on_all_cores
 
 SWITCH_S: Final = 0.0001
 """How long a thread that comes back from the disk waits for a busy event loop. Python's 5 ms are many times what the
 disk takes."""
+
+CACHE_PART: Final = 8
+CACHE_BYTES_DEFAULT_MAX: Final = 1 << 30
 
 STOPPED_BY = (StoreError, RolledBack, StateDiverged, TurnedAway, InvariantBroken, OSError)
 """The errors that may end a node and whose text helps an operator. Any other one is a bug and shows its traceback."""
@@ -55,7 +61,7 @@ def open_node(config: NodeConfig, *, environment: Environment, hardening: Harden
     folder = open_folder(config, environment=environment)
     try:
         node = Node(
-            config,
+            replace(config, cache_bytes=config.cache_bytes or default_cache_bytes(usable_memory())),
             environment=environment,
             secrets=folder.secrets,
             seal=folder.seal,
@@ -69,6 +75,18 @@ def open_node(config: NodeConfig, *, environment: Environment, hardening: Harden
         folder.close()
         raise
     return node, folder.close
+
+
+def default_cache_bytes(memory: int) -> int:
+    """For a process that may take so much memory. The cache grows only as keys are used."""
+    return max(CACHE_BYTES_MAX, min(memory // CACHE_PART, CACHE_BYTES_DEFAULT_MAX))
+
+
+def freeze_objects() -> None:
+    """Spares the garbage collector all that is there by now: modules, types and tables stay to the end. To visit them
+    would stop the node for some tens of milliseconds at each full collection."""
+    gc.collect()
+    gc.freeze()
 
 
 def open_folder(config: NodeConfig, *, environment: Environment) -> OpenFolder:
@@ -124,6 +142,7 @@ def run_node_process(config: NodeConfig, *, environment: Environment, hardening:
     """Opens, runs and closes the node. Blocks until it ends. Raises CommandFailed."""
     node, close = open_node(config, environment=environment, hardening=hardening)
     try:
+        freeze_objects()
         trio.run(run_node, node)
     finally:
         close()

@@ -74,7 +74,7 @@ class UseReports:
 
     async def _report(self, tell: Callable[[dict[str, Use]], Awaitable[bool]], *, older_than_s: int) -> None:
         """Tells of all keys whose rows are older than that, until `tell` returns False."""
-        noted = list(self._uses.noted.items())
+        noted = self._uses.noted.copy()
         if not noted:
             return
         await self._spool.finish()  # The region must not name an event that no trail has.
@@ -82,7 +82,7 @@ class UseReports:
         if now is None or self._spool.room.trouble or region_version(self._consensus.view) < NoteKeyUses.since:
             return
         due: dict[str, Use] = {}
-        for place, (arn, use) in enumerate(noted, start=1):
+        for place, (arn, use) in enumerate(noted.items(), start=1):
             if self._is_due(arn, use, until=now - older_than_s * SECOND):
                 due[arn] = use
             if len(due) == USES_PER_COMMAND_MAX:

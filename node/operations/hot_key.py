@@ -3,6 +3,8 @@
 from itertools import count
 from typing import Final, NoReturn
 
+import msgspec
+
 from keycluster.cluster.authorisation.policy import policy_of
 from keycluster.cluster.authorisation.request_context import Values, values_of_key
 from keycluster.cluster.crypto.blob import BlobKey, store_blob_header
@@ -19,46 +21,32 @@ from keycluster.node.consensus.interface import Consensus, NotSettledYet
 _numbers: Final = count(1)
 
 
-class HotKey:
+class HotKey(msgspec.Struct, eq=False, gc=False):
     """A key's record and ARN, and its backing keys, each unwrapped when it is first needed.
 
     The material of a key in a custom key store is in HSMs, so it has no backing key here (`store_keys.py`).
+    The garbage collector doesn't know these objects: `row_cache.py` says why, and what follows.
     """
 
-    __slots__ = (
-        "_blob_keys",
-        "_consensus",
-        "_current",
-        "_keyring",
-        "_policy",
-        "_private",
-        "_public",
-        "_secret",
-        "_store_header",
-        "_values",
-        "arn",
-        "number",
-        "record",
-        "store",
-    )
+    record: KeyRecord
+    arn: str
+    _keyring: Keyring
+    _consensus: Consensus
+    number: int = msgspec.field(default_factory=_numbers.__next__)
+    """Of this object alone: what is kept under it is out of date as soon as another one stands for the key."""
+    store: str = ""
+    """Empty for a key whose material is in the region."""
+    _current: BlobKey | None = None  # Set once every node has it.
+    _blob_keys: dict[bytes, BlobKey] = {}
+    _store_header: bytes = b""
+    _secret: bytes = b""
+    _private: PrivateKey | None = None
+    _public: PublicKey | None = None
+    _policy: Policy | None = None
+    _values: Values | None = None
 
-    def __init__(self, record: KeyRecord, arn: str, keyring: Keyring, consensus: Consensus) -> None:
-        self.record = record
-        self.arn = arn
-        self.store = record.custom_key_store_id
-        """Empty for a key whose material is in the region."""
-        self._keyring = keyring
-        self._consensus = consensus
-        self._current: BlobKey | None = None  # Set once every node has it.
-        self._blob_keys: dict[bytes, BlobKey] = {}
-        self._store_header = b""
-        self._secret = b""
-        self._private: PrivateKey | None = None
-        self._public: PublicKey | None = None
-        self._policy: Policy | None = None
-        self._values: Values | None = None
-        self.number = next(_numbers)
-        """Of this object alone: what is kept under it is out of date as soon as another one stands for the key."""
+    def __post_init__(self) -> None:
+        self.store = self.record.custom_key_store_id
 
     @property
     def policy(self) -> Policy:
@@ -148,6 +136,10 @@ class HotKey:
 
     def __repr__(self) -> str:
         return f"HotKey({self.arn})"
+
+    def __rich_repr__(self) -> list[tuple[str, object]]:
+        """msgspec's has every field."""
+        return [("arn", self.arn)]
 
 
 def raise_unavailable(error: GenerationUnknown | TokenInvalid, what: str) -> NoReturn:

@@ -7,7 +7,7 @@ cached is ever older than the view: that is what "caches invalidated" means in r
 Used by the event loop's thread alone. Nothing here waits.
 """
 
-from collections import OrderedDict
+import weakref
 from collections.abc import Iterable
 from typing import Any, cast
 
@@ -47,10 +47,10 @@ from keycluster.node.consensus.interface import Consensus
 from keycluster.node.operations.credential import Credential
 from keycluster.node.operations.hot_key import HotKey, raise_unavailable
 from keycluster.node.operations.rights import HotIdentity, Rights
-from keycluster.node.operations.row_cache import Row, RowCache
+from keycluster.node.operations.row_cache import Row, RowCache, oldest_of
 
-CACHE_BYTES_MAX = 40 * 1024 * 1024  # 10,000 keys in use at once. A region may have any number more.
-RESOLUTIONS_MAX = 16_384  # More than the keys that are cached: their names must not have to be looked up again.
+CACHE_BYTES_MAX = 40 * 1024 * 1024  # Unless told otherwise: 10,000 keys in use at once.
+CACHE_BYTES_A_RESOLUTION = 2_560  # Less than a key's: the names of cached keys must not have to be looked up again.
 RESOLUTION_CHARS_MAX = 400  # Longer than any ARN of ours, so a longer text names nothing that exists.
 
 # What a cached row takes in memory, measured and rounded up: objects, their table entry, and OpenSSL's context of an
@@ -95,7 +95,8 @@ class NodeContext:
         self.cache = RowCache(cache_bytes_max)
         self.rights = Rights(self)
         # Key ids by account and by the text that named the key. Only an alias ever names another key later.
-        self._resolutions: OrderedDict[tuple[AccountId, str], KeyId] = OrderedDict()
+        self._resolutions: dict[str, KeyId] = {}
+        self._resolutions_max = cache_bytes_max // CACHE_BYTES_A_RESOLUTION
         # Does a real key's work for blobs that name no key of the caller's (`data.py`).
         self.decoy = BlobKey(NO_KEY, bytes(16), entropy.random_bytes(32))
 
@@ -129,7 +130,7 @@ class NodeContext:
         `request`: what is asked for, as a wire type. Conditions may ask what it says.
         Raises NotFoundException, InvalidArnException or AccessDeniedException.
         """
-        key_id = self._resolutions.get((caller.account, text))
+        key_id = self._resolutions.get(f"{caller.account} {text}")
         key = None if key_id is None else self.hot_key(key_id)
         if key is None:
             key = self._find(text, caller, action)
@@ -139,7 +140,7 @@ class NodeContext:
 
     def key_id_of(self, text: str, caller: Caller, *, action: str) -> KeyId | None:
         """The id of the key that the text names, for comparisons: whether the caller may use it isn't asked."""
-        known = self._resolutions.get((caller.account, text))
+        known = self._resolutions.get(f"{caller.account} {text}")
         if known is not None:
             return known
         try:
@@ -150,9 +151,10 @@ class NodeContext:
     def _find(self, text: str, caller: Caller, action: str) -> HotKey:
         record = resolve(self.view, text, caller, self.region_record, action=action, aliases=True, own_key=self.key)
         if len(text) <= RESOLUTION_CHARS_MAX:
-            if len(self._resolutions) >= RESOLUTIONS_MAX:
-                self._resolutions.popitem(last=False)
-            self._resolutions[caller.account, text] = record.key_id
+            if len(self._resolutions) >= self._resolutions_max:
+                for old in oldest_of(self._resolutions):
+                    del self._resolutions[old]
+            self._resolutions[f"{caller.account} {text}"] = record.key_id
         key = self.hot_key(record.key_id)
         require(key is not None, f"key {record.key_id} was resolved and isn't there")
         return cast(HotKey, key)
@@ -194,7 +196,8 @@ class NodeContext:
         if stored is None:
             return None
         record = decode_record(stored, KeyRecord)
-        key = HotKey(record, key_arn(self.region_record, record.account, key_id), self.keyring, self.consensus)
+        arn = key_arn(self.region_record, record.account, key_id)
+        key = HotKey(record, arn, self.keyring, weakref.proxy(self.consensus))  # Which refers to this cache.
         weight = _ENTRY_BYTES + _BYTES_PER_ROW_BYTE * len(stored) + _BACKING_KEY_BYTES * len(record.backing_keys)
         weight += _BYTES_PER_PUBLIC_KEY_BYTE * len(record.public_key)
         if record.policy is not None:

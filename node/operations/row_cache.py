@@ -1,13 +1,30 @@
-"""An LRU cache of decoded rows, bounded in bytes because rows differ in size, with a share for each account."""
+"""An LRU cache of decoded rows, bounded in bytes because rows differ in size, with a share for each account.
 
-from collections import OrderedDict
+Python's garbage collector stops the node while it visits every object that could be part of a cycle. With 100,000 keys
+that would take longer than an election. So the cache consists of what it doesn't visit: plain dictionaries, whose keys
+are bytes and whose values are structures with `gc=False`. In return, nothing that is cached may refer back to the
+cache: that cycle would never be freed.
+"""
+
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from itertools import islice
+from typing import Any, Final, TypeVar
+
+import msgspec
 
 from keycluster.cluster.types import AccountId
 
+K = TypeVar("K")
+
 Row = tuple[int, bytes]
 """Table and key."""
+
+_NAME: Final = b"%c%b"
+"""Makes one string of bytes of a row's table and key."""
+_NEWEST_PART: Final = 8
+"""A row among the newest eighth stays where it is when it is used. So nothing moves while nothing is loaded."""
+_OLDEST_PART: Final = 2_048
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,14 +35,22 @@ class CacheStatistics:
     bytes_kept: int
 
 
+class _Kept(msgspec.Struct, gc=False):
+    value: Any
+    weight: int
+    account: AccountId
+    moves_at: int
+    """From this count of loads on, its next use takes it to the end of the order."""
+
+
 class _Share:
     """One account's rows in the cache, in order of use, and their weight."""
 
-    __slots__ = ("bytes_kept", "rows")
+    __slots__ = ("bytes_kept", "names")
 
     def __init__(self) -> None:
         self.bytes_kept = 0
-        self.rows: OrderedDict[Row, None] = OrderedDict()
+        self.names: dict[bytes, None] = {}
 
 
 class RowCache:
@@ -42,54 +67,64 @@ class RowCache:
         self.loads = 0
         """How often something was cached, because it wasn't there."""
         self._bytes_kept = 0
-        self._kept: OrderedDict[Row, tuple[Any, int, AccountId]] = OrderedDict()
+        self._kept: dict[bytes, _Kept] = {}
         self._shares: dict[AccountId, _Share] = {}
         self._largest: AccountId | None = None  # The last account that held more than half. It may hold less by now.
 
     def get(self, row: Row) -> Any:
         """Returns None if nothing is kept for the row."""
-        kept = self._kept.get(row)
+        name = _NAME % row
+        kept = self._kept.get(name)
         if kept is None:
             return None
-        self._kept.move_to_end(row)
-        self._shares[kept[2]].rows.move_to_end(row)
-        return kept[0]
+        if self.loads >= kept.moves_at:
+            kept.moves_at = self._moves_next_at()
+            names = self._shares[kept.account].names
+            self._kept[name], names[name] = self._kept.pop(name), names.pop(name)
+        return kept.value
 
     def keep(self, row: Row, value: object, weight: int, *, account: AccountId) -> None:
         """Caches `value`, of `weight` bytes, for `account`, unless it exceeds a sixteenth of the cache."""
         if weight > self._bytes_max // 16:
             return
-        self.drop(row)
+        name = _NAME % row
+        self._drop(name)
         self.loads += 1
-        self._kept[row] = (value, weight, account)
+        self._kept[name] = _Kept(value, weight, account, self._moves_next_at())
         self._bytes_kept += weight
         share = self._shares.get(account)
         if share is None:
             share = self._shares[account] = _Share()
-        share.rows[row] = None
+        share.names[name] = None
         share.bytes_kept += weight
         if share.bytes_kept > self._bytes_max // 2:
             self._largest = account
         while self._bytes_kept > self._bytes_max:
-            self.drop(self._next_to_go())
+            for old in self._next_to_go():
+                self._drop(old)
 
-    def _next_to_go(self) -> Row:
+    def _moves_next_at(self) -> int:
+        return self.loads + len(self._kept) // _NEWEST_PART
+
+    def _next_to_go(self) -> list[bytes]:
         largest = None if self._largest is None else self._shares.get(self._largest)
         if largest is not None and largest.bytes_kept > self._bytes_max // 2:
-            return next(iter(largest.rows))
-        return next(iter(self._kept))
+            return oldest_of(largest.names)
+        return oldest_of(self._kept)
 
     def drop(self, row: Row) -> None:
-        kept = self._kept.pop(row, None)
+        self._drop(_NAME % row)
+
+    def _drop(self, name: bytes) -> None:
+        kept = self._kept.pop(name, None)
         if kept is None:
             return
-        _, weight, account = kept
-        self._bytes_kept -= weight
-        share = self._shares[account]
-        share.bytes_kept -= weight
-        del share.rows[row]
-        if not share.rows:
-            del self._shares[account]
+        self._bytes_kept -= kept.weight
+        share = self._shares[kept.account]
+        share.bytes_kept -= kept.weight
+        del share.names[name]
+        if not share.names:
+            del self._shares[kept.account]
 
     def clear(self) -> None:
         self._kept.clear()
@@ -103,3 +138,8 @@ class RowCache:
 
     def statistics(self) -> CacheStatistics:
         return CacheStatistics(len(self._kept), self._bytes_kept)
+
+
+def oldest_of(entries: Mapping[K, object]) -> list[K]:
+    """The first key, and of a large dictionary some more: to find its first, Python passes all that were deleted."""
+    return list(islice(entries, 1 + len(entries) // _OLDEST_PART))

@@ -1,9 +1,9 @@
 """The real implementations of `cluster/environment.py`: this machine's clocks, random bytes and files.
 
 `network.py` has the network's. Invariant: code that also runs in a simulation uses clocks, random bytes, files and
-sockets only through these. Three modules that do their work before a node runs are exceptions: `config.py` reads the
-configuration, `seal_source.py` a passphrase from a pipe or terminal, and `hardening.py` what the kernel says about the
-process.
+sockets only through these. Four modules that do their work before a node runs are exceptions: `config.py` reads the
+configuration, `seal_source.py` a passphrase from a pipe or terminal, and `hardening.py` and `memory.py` what the kernel
+says about the process.
 """
 
 import errno

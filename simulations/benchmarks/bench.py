@@ -7,7 +7,7 @@ machine is noisy for both. Only ratios within one run mean anything.
 
 import statistics
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass
 from itertools import cycle
 from pathlib import Path
@@ -203,11 +203,12 @@ async def _rate(call: Callable[[], Any], tasks: int, seconds: float) -> float:
 async def _with_keys(three: Region, wanted: int, options: BenchOptions, tell: Tell) -> dict[str, Any]:
     """Memory, restart time and rates with that many keys."""
     async with KeyClient.from_endpoints(three.endpoints_file) as client:
-        keys = await _grow_to(client, wanted, tell)
+        keys = await grow_to(client, wanted, tell)
     tell(f"restart with {len(keys):,} keys")
     await trio.to_thread.run_sync(three.stop)
     restart_s = await trio.to_thread.run_sync(three.start)
     async with KeyClient.from_endpoints(three.endpoints_file) as client:
+        await use_each(client, keys)
         chosen = cycle(keys)
         describe = await _rate(lambda: client.describe_key(key_id=next(chosen)), 64, options.seconds)
         encrypt = await _rate(lambda: client.encrypt(key_id=next(chosen), plaintext=b"x" * 1024), 64, options.seconds)
@@ -220,7 +221,7 @@ async def _with_keys(three: Region, wanted: int, options: BenchOptions, tell: Te
     }
 
 
-async def _grow_to(client: KeyClient, wanted: int, tell: Tell) -> list[str]:
+async def grow_to(client: KeyClient, wanted: int, tell: Tell) -> list[str]:
     keys = await _list(client)
     tell(f"{max(0, wanted - len(keys)):,} more keys")
     missing = iter(range(wanted - len(keys)))
@@ -233,6 +234,19 @@ async def _grow_to(client: KeyClient, wanted: int, tell: Tell) -> list[str]:
         for _ in range(64):
             nursery.start_soon(create)
     return await _list(client)
+
+
+async def use_each(client: KeyClient, keys: Iterable[str]) -> None:
+    """Encrypts once with each key, so that the client's node has those in its cache that fit."""
+    left = iter(keys)
+
+    async def use() -> None:
+        for key in left:
+            await client.encrypt(key_id=key, plaintext=b"x")
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(64):
+            nursery.start_soon(use)
 
 
 async def _list(client: KeyClient) -> list[str]:

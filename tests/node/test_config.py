@@ -110,6 +110,7 @@ def test_loaded_file_is_named_in_errors(tmp_path: Path) -> None:
         ("[aws]", "[timing]\nheartbeat_ms = 200\n[aws]", "timing.election_ms: at least 3 times"),
         ("[aws]", "[timing]\nlease_ms = 2000\nelection_ms = 2000\n[aws]", "timing.election_ms: at most 1999"),
         ("[aws]", "[audit]\ndigest_seconds = 0\n[aws]", "audit.digest_seconds: 1 to 86400, not 0"),
+        ("[aws]", "[serve]\ncache_bytes = 512\n[aws]", "serve.cache_bytes: 1048576 to 68719476736, not 512"),
         ("[aws]", "role = 1\n[aws]", "unknown name 'role' in \\[native\\]"),
         ("[aws]", "[audit]\nobject = 'x'\n[aws]", r"unknown name 'object' in \[audit\]; did you mean 'objects'\?"),
         ("[aws]", "[audit]\nobjects = ''\n[aws]", "audit.objects: a path is needed"),

@@ -1,5 +1,9 @@
 """The node context: its caches are bounded, and never older than the state."""
 
+import gc
+import sys
+import weakref
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -25,6 +29,7 @@ from keycluster.cluster.wire.errors import (
     NotFoundException,
 )
 from keycluster.node.operations.hot_key import HotKey
+from keycluster.node.operations.node_context import CACHE_BYTES_A_RESOLUTION
 from keycluster.node.operations.row_cache import CacheStatistics, RowCache
 from tests.applying_context import ApplyingContext
 from tests.context_on_memory import ACCOUNT, NOW, OTHER_ACCOUNT, REGION, ContextOnMemory, key_arn
@@ -56,6 +61,45 @@ def test_cache_drops_the_least_recently_used_first() -> None:
     assert cache.get((1, b"a")) == b"a"
     assert cache.get((1, b"b")) is None
     assert cache.statistics() == CacheStatistics(entries=16, bytes_kept=160)
+
+
+def test_large_cache_keeps_what_is_in_use() -> None:
+    """It moves a row only now and then, and drops several at a time."""
+    cache = RowCache(bytes_max=5_000)
+    for number in range(20_000):
+        cache.keep((1, b"%d" % number), number, 1, account=ACCOUNT)
+        if number % 3_000 == 0:
+            assert cache.get((1, b"0")) == 0
+    assert 4_990 < cache.statistics().entries <= 5_000
+    assert cache.get((1, b"1")) is None
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="its collector visits all dictionaries")
+def test_garbage_collector_does_not_visit_cached_keys(region: ContextOnMemory) -> None:
+    """It would stop the node for longer than an election with 100,000 of them."""
+
+    def visited() -> int:
+        gc.collect()
+        return sum(len(gc.get_referents(tracked)) for tracked in gc.get_objects())
+
+    records = [region.add_key() for _ in range(2_000)]
+    before = visited()
+    for record in records:
+        assert region.context.resolve(record.key_id, region.caller(), action="kms:Encrypt").current
+    region.state.reads.clear()
+    assert region.context.cache.statistics().entries > len(records)
+    assert visited() - before < len(records) // 2
+
+
+def test_cached_keys_do_not_keep_their_node_alive() -> None:
+    """The collector can't see through them, so it would never free a cycle that they are part of."""
+    region = ContextOnMemory()
+    region.context.consensus.caches = [region.context]  # As a member has them.
+    assert hot_key(region, region.add_key().key_id).current
+    context = weakref.ref(region.context)
+    del region
+    gc.collect()
+    assert context() is None
 
 
 def test_cache_does_not_keep_what_would_push_out_much() -> None:
@@ -256,9 +300,9 @@ def test_resolution_is_the_account_s_own(region: ContextOnMemory) -> None:
             region.context.resolve(key_arn(mine), region.caller(OTHER_ACCOUNT), action="kms:Encrypt")
 
 
-def test_resolutions_are_bounded(region: ContextOnMemory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resolutions_are_bounded() -> None:
     """However many names are in use; those used last stay known."""
-    monkeypatch.setattr("keycluster.node.operations.node_context.RESOLUTIONS_MAX", 10)
+    region = ContextOnMemory(cache_bytes_max=10 * CACHE_BYTES_A_RESOLUTION)
     record = region.add_key()
     for number in range(100):
         region.add_alias(f"alias/{number}", record.key_id)

@@ -1,0 +1,61 @@
+"""What it costs a node to have very many keys in use at once. KEYCLUSTER_TURNS_KEYS says how many."""
+
+import os
+import time
+from collections.abc import Iterator
+from itertools import cycle
+from pathlib import Path
+from statistics import median
+
+import pytest
+import trio
+
+from keycluster import KeyClient
+from keycluster.simulations.benchmarks.bench import grow_to, use_each
+from keycluster.simulations.benchmarks.processes import processor_seconds, region, resident_mib
+from keycluster.simulations.benchmarks.ready_made import PLAINTEXT
+
+pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
+MANY = int(os.environ.get("KEYCLUSTER_TURNS_KEYS", "100000"))
+FEW = 1_000
+CALLERS = 64
+ROUNDS = 10
+CALLS_A_ROUND = 10_000
+
+
+async def a_round(client: KeyClient, keys: Iterator[str], pid: int) -> tuple[float, float]:
+    """Calls a second, and the node's processor time for each."""
+    left = iter(range(CALLS_A_ROUND))
+
+    async def call() -> None:
+        for _ in left:
+            await client.encrypt(key_id=next(keys), plaintext=PLAINTEXT)
+
+    used, began = processor_seconds(pid), time.monotonic()
+    async with trio.open_nursery() as nursery:
+        for _ in range(CALLERS):
+            nursery.start_soon(call)
+    return CALLS_A_ROUND / (time.monotonic() - began), (processor_seconds(pid) - used) / CALLS_A_ROUND
+
+
+@pytest.mark.timeout(1800)
+async def test_many_keys_in_turns_cost_little_more_than_few(tmp_path: Path) -> None:
+    """The client has a core of its own, and may be what limits the rate. So the node's processor time counts too."""
+    with region(tmp_path / "region", nodes=1) as one:
+        async with KeyClient.from_endpoints(one.endpoints_file) as client:
+            keys = await grow_to(client, MANY, print)
+        one.stop()
+        start_s = one.start()
+        pid = one.first_node()["pid"]
+        print(f"start: {start_s:.1f} s, {resident_mib(pid):.0f} MiB")
+        async with KeyClient.from_endpoints(one.endpoints_file) as client:
+            await use_each(client, keys)
+            few, many = cycle(keys[:FEW]), cycle(keys)
+            rounds = [(await a_round(client, few, pid), await a_round(client, many, pid)) for _ in range(ROUNDS)]
+        by_rate = median(of_many[0] / of_few[0] for of_few, of_many in rounds)
+        by_processor = median(of_few[1] / of_many[1] for of_few, of_many in rounds)
+        print(
+            f"{len(keys):,} keys against {FEW:,}: {by_rate:.2f} of the rate, {by_processor:.2f} by processor time; "
+            f"{median(of_many[0] for _, of_many in rounds):,.0f} calls a second, {resident_mib(pid):.0f} MiB"
+        )
+    assert min(by_rate, by_processor) >= 0.7
