@@ -70,7 +70,7 @@ task's answers. Encoding is a single step of the event loop, and 256 lists of 1,
 
 _Ready = tuple[list[Answer], float, bool]
 """Answers to send, and when their requests came. The flag says that they are a task's, whose requests are in flight
-until they are sent."""
+until they are encoded."""
 
 
 class JoinHandler(Protocol):
