@@ -417,3 +417,5 @@ def _decode(operation: Operation[R], reply: Reply[Raw]) -> R:
         return operation.decoder.decode(reply.body)
     except msgspec.MsgspecError as error:
         raise KeyClientError(f"the answer to {operation.name} isn't understood: {error}") from None
+    except UnicodeDecodeError:  # Its text would show a byte of the answer.
+        raise KeyClientError(f"the answer to {operation.name} isn't understood: a text isn't UTF-8") from None

@@ -130,7 +130,7 @@ def _begun(path: Path, ca_file: Path, wanted: Endpoints) -> AccessKeySecret | No
                 f"{ca_file} exists: another endpoints file needs it", hint="choose another name for --endpoints"
             ) from None
         return None
-    except msgspec.MsgspecError:
+    except (msgspec.MsgspecError, UnicodeDecodeError):
         found = None
     nodes = {region: {"nodes": [node.as_json() for node in nodes]} for region, nodes in wanted.regions.items()}
     is_ours = (

@@ -83,7 +83,7 @@ def _refuse(path: Path) -> None:
 def _has_access_key(endpoints: Path, settings: DevSettings) -> bool:
     try:
         found = msgspec.json.decode(endpoints.read_bytes(), type=_Credentials)
-    except (OSError, msgspec.MsgspecError):
+    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
         return False
     return found.access_key_id == settings.access_key_id
 

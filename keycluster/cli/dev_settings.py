@@ -160,7 +160,7 @@ def _remembered(path: Path) -> DevSettings | None:
         return msgspec.json.decode(path.read_bytes(), type=DevSettings)
     except FileNotFoundError:
         return None
-    except msgspec.MsgspecError:
+    except (msgspec.MsgspecError, UnicodeDecodeError):
         raise CommandFailed(f"{path} is not what `keycluster dev` wrote: choose another folder") from None
 
 

@@ -476,12 +476,13 @@ def test_garbage_from_a_node_ends_that_connection_only(run: Run, region_of: Regi
     run(body)
 
 
-def test_answer_of_another_shape_is_an_error(run: Run, region_of: RegionOf) -> None:
+@pytest.mark.parametrize("answer", [{"CiphertextBlob": 5}, {"KeyId": msgspec.Raw(b"\xa1\xb4")}], ids=["type", "UTF-8"])
+def test_answer_of_another_shape_is_an_error(run: Run, region_of: RegionOf, answer: dict) -> None:
     """A reply that isn't the operation's response is told, not passed on."""
 
     async def body() -> None:
         async with region_of(1) as region, region.client() as client:
-            region.nodes[0].handler = lambda request: {"CiphertextBlob": 5}
+            region.nodes[0].handler = lambda request: answer
             with pytest.raises(errors.KeyClientError, match="isn't understood"):
                 await client.encrypt(key_id="k", plaintext=b"x")
 

@@ -264,9 +264,10 @@ def test_a_folder_that_cannot_be_is_named(tmp_path: Path) -> None:
     assert done.returncode == 1
     assert "Traceback" not in done.stderr
     (tmp_path / "other").mkdir()
-    (tmp_path / "other" / "dev.json").write_text("{}")
-    done = run_dev(tmp_path / "other")
-    assert "is not what `keycluster dev` wrote" in done.stderr
+    for content in (b"{}", b'{"account": "\xb4"}'):
+        (tmp_path / "other" / "dev.json").write_bytes(content)
+        done = run_dev(tmp_path / "other")
+        assert "is not what `keycluster dev` wrote" in done.stderr
 
 
 @pytest.mark.parametrize("after_s", [0.6, 1.1, 1.7, 2.4] if FULL else [1.1])
