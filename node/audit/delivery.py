@@ -13,6 +13,7 @@ Whatever fails is tried again, with longer and longer pauses. Meanwhile the spoo
 segment at most. Answers wait for the spool alone.
 """
 
+import zlib
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -49,6 +50,7 @@ NAMES_MAX: Final = 4
 """How many names a file is given if others have them. A store that says so of each is broken."""
 
 HEADS_SUFFIX: Final = ".heads"
+_CHECKSUM_BYTES: Final = 4
 _FRAME_HEAD_BYTES: Final = 12
 _FRAME_LENGTH: Final = slice(4, 8)
 
@@ -229,8 +231,7 @@ class Delivery:
                 del content, question
             packed = self._packed[1]
             await self._tell(await self._store_files(packed.files))
-            after = msgspec.msgpack.encode(_Heads(number, packed.heads))
-            await run(partial(disk.replace, place, after))
+            await run(partial(disk.replace, place, _encode_heads(_Heads(number, packed.heads))))
             self._packed = None
         await run(partial(disk.remove, segment))
         self._spool.room.give_back(segment.name)
@@ -303,11 +304,22 @@ class Delivery:
         raise _Held(f"the region takes no note of them within {ANNOUNCE_S_MAX:.0f} s")
 
 
+def _encode_heads(heads: _Heads) -> bytes:
+    """With a checksum: damage that raised the segment's number would have segments removed that were never packed."""
+    body = msgspec.msgpack.encode(heads)
+    return _checksum(body) + body
+
+
 def _decode_heads(path: Path, content: bytes | None) -> _Heads:
     if content is None:
         return _Heads()
-    try:
-        return msgspec.msgpack.decode(content, type=_Heads)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
-        log.warning("the chains of audit records begin anew: where they ended can't be read", file=str(path))
-        return _Heads()
+    checksum, body = content[:_CHECKSUM_BYTES], content[_CHECKSUM_BYTES:]
+    if checksum == _checksum(body):
+        with suppress(msgspec.MsgspecError, UnicodeDecodeError):
+            return msgspec.msgpack.decode(body, type=_Heads)
+    log.warning("the chains of audit records begin anew: where they ended can't be read", file=str(path))
+    return _Heads()
+
+
+def _checksum(body: bytes) -> bytes:
+    return zlib.crc32(body).to_bytes(_CHECKSUM_BYTES)

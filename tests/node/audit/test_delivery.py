@@ -368,15 +368,23 @@ async def test_every_wait_ends(
     assert len(spooled(disk)) == 1
 
 
-@pytest.mark.parametrize("rot", [b"rot", b"\x92\x01\x81\xa1\xb4\x90"], ids=["no heads", "no UTF-8"])
-async def test_damaged_heads_cost_the_chain_alone(nursery: trio.Nursery, autojump_clock: Any, rot: bytes) -> None:
+ROT_OF_HEADS = {
+    "no heads": lambda _: b"rot",
+    "zeros": lambda _: bytes(4),
+    "no UTF-8": lambda heads: heads.replace(ACCOUNTS[0].encode(), b"\xb4" * 12),
+    "a later segment": lambda heads: heads.replace(b"\x92\x01", b"\x92\x41", 1),
+}
+
+
+@pytest.mark.parametrize("rot", ROT_OF_HEADS.values(), ids=ROT_OF_HEADS)
+async def test_damaged_heads_cost_the_chain_alone(nursery: trio.Nursery, autojump_clock: Any, rot: Any) -> None:
     """Records still arrive. The break in the chain tells what happened."""
     disk, store = CrashDisk(1), SimObjectStore(1)
     life = Life(disk, "a", store=store)
     await nursery.start(life.spool.run)
     await life.write(1, 2)
     assert await life.delivery.deliver()
-    disk.replace(SPOOL / "a.heads", rot)
+    disk.replace(SPOOL / "a.heads", rot(disk.read(SPOOL / "a.heads")))
     await life.write(2, 3)
     assert await life.delivery.deliver()
     assert len(store.objects) == 2 * len(ACCOUNTS)
