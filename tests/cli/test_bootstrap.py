@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from keycluster.cli.bootstrap import init_region
+from keycluster.cli.output import CommandFailed
 from keycluster.node.system.environment import real_environment
 from tests.node.region_on_disk import ACCOUNT, node_config
 
@@ -19,3 +20,12 @@ def test_init_called_again_makes_the_node_durable(tmp_path: Path, monkeypatch: p
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.readlink(f"/proc/self/fd/{descriptor}")))
     init_region(config, account=ACCOUNT, endpoints=endpoints, environment=real_environment())
     assert str(config.data) in synced
+
+
+@pytest.mark.parametrize("content", [b"mine", b'{"account": "no UTF-8: \xb4"}'], ids=["JSON", "UTF-8"])
+def test_an_endpoints_file_that_cannot_be_read_is_kept(content: bytes, tmp_path: Path) -> None:
+    config, endpoints = node_config(tmp_path, "n1"), tmp_path / "region.json"
+    endpoints.write_bytes(content)
+    with pytest.raises(CommandFailed, match=r"region\.json exists"):
+        init_region(config, account=ACCOUNT, endpoints=endpoints, environment=real_environment())
+    assert endpoints.read_bytes() == content

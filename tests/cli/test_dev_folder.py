@@ -39,10 +39,15 @@ def test_files_that_took_the_place_of_its_own_are_kept(tmp_path: Path) -> None:
     check_own(tmp_path, SETTINGS)
     remove_endpoints(tmp_path, SETTINGS)
     assert not endpoints.exists()
-    for path, content in ((ca_file, own + other), (ca_file, "mine"), (endpoints, '{"access_key_id": "AKIA"}')):
-        path.write_text(content)
+    for path, content in (
+        (ca_file, (own + other).encode()),
+        (ca_file, b"mine"),
+        (endpoints, b'{"access_key_id": "AKIA"}'),
+        (endpoints, b'{"access_key_id": "no UTF-8: \xb4"}'),
+    ):
+        path.write_bytes(content)
         with pytest.raises(CommandFailed, match=f"{path.name} is not from"):
             check_own(tmp_path, SETTINGS)
         remove_endpoints(tmp_path, SETTINGS)
-        assert path.read_text() == content
+        assert path.read_bytes() == content
         path.unlink()
