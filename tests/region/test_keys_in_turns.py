@@ -1,41 +1,21 @@
 """What it costs a node to have very many keys in use at once. KEYCLUSTER_TURNS_KEYS says how many."""
 
 import os
-import time
-from collections.abc import Iterator
 from itertools import cycle
 from pathlib import Path
 from statistics import median
 
 import pytest
-import trio
 
 from keycluster import KeyClient
 from keycluster.simulations.benchmarks.bench import grow_to, use_each
-from keycluster.simulations.benchmarks.processes import processor_seconds, region, resident_mib
-from keycluster.simulations.benchmarks.ready_made import PLAINTEXT
+from keycluster.simulations.benchmarks.processes import region, resident_mib
+from tests.region.closed_loop import a_round
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
 MANY = int(os.environ.get("KEYCLUSTER_TURNS_KEYS", "100000"))
 FEW = 1_000
-CALLERS = 64
 ROUNDS = 10
-CALLS_A_ROUND = 10_000
-
-
-async def a_round(client: KeyClient, keys: Iterator[str], pid: int) -> tuple[float, float]:
-    """Calls a second, and the node's processor time for each."""
-    left = iter(range(CALLS_A_ROUND))
-
-    async def call() -> None:
-        for _ in left:
-            await client.encrypt(key_id=next(keys), plaintext=PLAINTEXT)
-
-    used, began = processor_seconds(pid), time.monotonic()
-    async with trio.open_nursery() as nursery:
-        for _ in range(CALLERS):
-            nursery.start_soon(call)
-    return CALLS_A_ROUND / (time.monotonic() - began), (processor_seconds(pid) - used) / CALLS_A_ROUND
 
 
 @pytest.mark.timeout(1800)

@@ -1,0 +1,34 @@
+"""A load for measurements: callers that each make their next call as soon as the last one is answered."""
+
+import time
+from collections.abc import Awaitable, Callable, Iterator
+
+import trio
+
+from keycluster import KeyClient
+from keycluster.simulations.benchmarks.processes import processor_seconds
+from keycluster.simulations.benchmarks.ready_made import PLAINTEXT
+
+CALLERS = 64
+CALLS_A_ROUND = 10_000
+
+
+async def calls_a_second(call: Callable[[], Awaitable[object]], count: int) -> float:
+    left = iter(range(count))
+
+    async def caller() -> None:
+        for _ in left:
+            await call()
+
+    began = time.monotonic()
+    async with trio.open_nursery() as nursery:
+        for _ in range(CALLERS):
+            nursery.start_soon(caller)
+    return count / (time.monotonic() - began)
+
+
+async def a_round(client: KeyClient, keys: Iterator[str], pid: int) -> tuple[float, float]:
+    """Encrypts a second, and the node's processor time for each."""
+    used = processor_seconds(pid)
+    rate = await calls_a_second(lambda: client.encrypt(key_id=next(keys), plaintext=PLAINTEXT), CALLS_A_ROUND)
+    return rate, (processor_seconds(pid) - used) / CALLS_A_ROUND
