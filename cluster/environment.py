@@ -420,6 +420,52 @@ class HelperFailed(Exception):
     """The other process ended without an answer. The text says how."""
 
 
+class Child(Protocol):
+    """A request server's process, as the member's process has started it. It is killed when that one ends."""
+
+    @property
+    def pid(self) -> int: ...
+
+    @property
+    def stream(self) -> ByteStream:
+        """To the child's `Parent.stream`. Nobody else can reach it, so it may carry secrets."""
+        ...
+
+    def kill(self) -> None:
+        """Does nothing if it has ended."""
+        ...
+
+    async def ended(self) -> str:
+        """Returns once the process is gone, and says how it ended."""
+        ...
+
+
+class Children(Protocol):
+    """Starts the processes of one node's request servers."""
+
+    @property
+    def own_pid(self) -> int: ...
+
+    def share_memory(self, size: int) -> memoryview:
+        """So many zero bytes, which every child gets as `Parent.memory`. Called once, before `start`."""
+        ...
+
+    def start(self, *, addresses: Sequence[str], takes: Callable[[], bool]) -> Child:
+        """Raises OSError. While `takes` says so, the child gets its part of the connections that come to `addresses`.
+
+        This process listens there. The child's network doesn't: its `serve_…` functions serve what is handed over.
+        """
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Parent:
+    """What a request server's process has of the member's."""
+
+    stream: ByteStream
+    memory: memoryview
+
+
 class ObjectStore(Protocol):
     """Keeps the audit trail's files: a folder or a bucket. Objects are created and read, and never changed.
 
@@ -522,3 +568,5 @@ class Environment:
     """To deliver to it. Raises `ObjectStoreUnfit`. Doesn't connect yet."""
     read_bucket: Callable[[Bucket], ObjectReader] = no_buckets
     """The same, to read it."""
+    children: Children | None = None
+    """None: the node is one process, whatever its configuration says."""

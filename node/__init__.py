@@ -1,9 +1,10 @@
-"""What one process of a region runs. `run.py` wires it.
+"""What one node of a region runs. `run.py` wires it.
 
 What builds on what, highest first:
 
     run                            joins the two halves and runs them
     monitoring                     what monitoring systems see of both
+    processes · duties             more request servers, in processes of their own · what is done once for all of them
     member · request_server        what takes part in the region · what answers callers
     api · maintenance              both APIs, up to dispatch · deletions and rotations that are due
     operations                     a handler for each operation, and the keys that it takes

@@ -55,6 +55,9 @@ CONNECTIONS_LIMIT = 100_000
 CACHE_BYTES_MIN = 1 << 20
 CACHE_BYTES_LIMIT = 1 << 36
 
+PROCESSES_MAX = 16
+"""Each change waits for all of them. Beyond that, another node serves better."""
+
 DIGEST_SECONDS_DEFAULT = 3_600
 DIGEST_SECONDS_MAX = 86_400
 
@@ -170,6 +173,8 @@ class NodeConfig:
     """None: there is no such listener."""
     cache_bytes: int | None = None
     """For keys and other rows that are in use. None: the file doesn't say."""
+    processes: int | None = None
+    """How many answer callers, the member's included. None: the file doesn't say."""
 
 
 class SealTable(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -247,8 +252,12 @@ class _Serve(Struct, forbid_unknown_fields=True, kw_only=True):
     """What the node may take for its callers ([performance.md](performance.md))."""
 
     cache_bytes: int | UnsetType = UNSET
-    """Memory for keys and policies that are in use, 1048576 to 68719476736. A symmetric key counts about 3,500 bytes.
-    Without it, an eighth of the machine's or the container's memory, but 40 MiB at least and 1 GiB at most."""
+    """Memory for keys and policies that are in use, 1048576 to 68719476736, divided among the processes. A symmetric
+    key counts about 3,500 bytes in each that uses it. Without it, an eighth of the machine's or the container's memory,
+    but for each process 40 MiB at least and 1 GiB at most."""
+    processes: int | UnsetType = UNSET
+    """How many processes answer callers, 1 to 16. Without it, one for each core and for each 512 MiB of the machine or
+    the container, up to 4."""
 
 
 class _File(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -358,8 +367,9 @@ def write_config(config: NodeConfig) -> str:
     for name in ("lease", "election", "heartbeat"):
         lines.append(toml_line(f"{name}_ms", getattr(config.timing, f"{name}_ns") // MILLISECOND))
     lines += [*_audit_lines(config.audit), *_metrics_lines(config.metrics)]
-    if config.cache_bytes is not None:
-        lines += ["\n[serve]\n", toml_line("cache_bytes", config.cache_bytes)]
+    serve = {"cache_bytes": config.cache_bytes, "processes": config.processes}
+    if said := [toml_line(name, value) for name, value in serve.items() if value is not None]:
+        lines += ["\n[serve]\n", *said]
     return "".join(lines)
 
 
@@ -433,7 +443,8 @@ def _checked(file: _File, folder: Path) -> NodeConfig:
         timing=_timing(file.timing),
         audit=_audit(file.audit, folder),
         metrics=_metrics(file.metrics),
-        cache_bytes=_cache_bytes(file.serve.cache_bytes),
+        cache_bytes=_optional("serve.cache_bytes", file.serve.cache_bytes, CACHE_BYTES_MIN, CACHE_BYTES_LIMIT),
+        processes=_optional("serve.processes", file.serve.processes, 1, PROCESSES_MAX),
     )
 
 
@@ -559,11 +570,11 @@ def _audit(audit: _Audit, folder: Path) -> AuditConfig:
     )
 
 
-def _cache_bytes(said: int | UnsetType) -> int | None:
+def _optional(place: str, said: int | UnsetType, least: int, most: int) -> int | None:
     if isinstance(said, UnsetType):
         return None
-    if not CACHE_BYTES_MIN <= said <= CACHE_BYTES_LIMIT:
-        raise ConfigError(f"serve.cache_bytes: {CACHE_BYTES_MIN} to {CACHE_BYTES_LIMIT}, not {said}")
+    if not least <= said <= most:
+        raise ConfigError(f"{place}: {least} to {most}, not {said}")
     return said
 
 

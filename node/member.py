@@ -43,6 +43,7 @@ from keycluster.node.consensus.peers import Peer, Peers
 from keycluster.node.consensus.proposals import Proposals
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention, RaftDriver, newest_stamp
 from keycluster.node.consensus.region_room import RegionRoom
+from keycluster.node.consensus.state_work import Borrowers
 from keycluster.node.consensus.store_work import StoreWork
 from keycluster.node.data_folder import Stores
 from keycluster.node.identity.sealing import SealedFile
@@ -82,8 +83,11 @@ class Member:
         hardening: Hardening,
         release: Release = THIS_RELEASE,
         retention: LogRetention = DEFAULT_RETENTION,
+        borrowers: Borrowers | None = None,
     ) -> None:
+        """`borrowers`: None if the node is one process."""
         self._config = config
+        self._borrowers = borrowers
         self._clock = environment.clock
         self._disk = environment.disk
         self._hardening = hardening
@@ -127,7 +131,8 @@ class Member:
             listener=self,
             need_version=sealed_file.rise_to,
             retention=retention,
-            asked_at=lambda: self.consensus.asked_at,
+            asked_at=self._callers_asked_at,
+            borrowers=borrowers,
         )
         self._room = RegionRoom(
             node=config.node,
@@ -192,6 +197,7 @@ class Member:
             sealed_file=sealed_file,
             environment=environment,
             work=self._work,
+            state=self.driver.state,
             exchange=self._exchange,
             peers=self._peers_with_domain_keys,
             purge=self.driver.purge,
@@ -206,6 +212,10 @@ class Member:
         self._rotator = Rotator(node=node, consensus=self.consensus, keyring=keyring, entropy=entropy)
         for follower in (self._domain_keys, self._certificates.alarm, self._rotator.alarm, self._key_registrar.alarm):
             self.consensus.subscribe(follower)
+
+    def _callers_asked_at(self) -> Instant:
+        here = self.consensus.asked_at
+        return here if self._borrowers is None else max(here, self._borrowers.asked_at)
 
     def _peers_with_domain_keys(self) -> list[NodeId]:
         """Those that can be asked for them, the leader first."""
@@ -225,6 +235,7 @@ class Member:
             connected=self.peers.connected,
             warnings=self.warnings,
         )
+        certify = partial(self._certificates.run, self.consensus, self.driver.state)
         return [
             ActorSpec("raft", self.driver.run, OnFailure.STOP_NODE),
             ActorSpec("proposals", self.consensus.run, OnFailure.STOP_NODE),
@@ -236,7 +247,7 @@ class Member:
             ActorSpec("address updater", updater.run, OnFailure.RESTART),
             ActorSpec("hybrid key", self._key_registrar.run, OnFailure.STOP_NODE),
             ActorSpec("domain keys", self._domain_keys.run, OnFailure.STOP_NODE),
-            ActorSpec("certificates", partial(self._certificates.run, self.consensus), OnFailure.STOP_NODE),
+            ActorSpec("certificates", certify, OnFailure.STOP_NODE),
             ActorSpec("rotation", self._rotator.run, OnFailure.RESTART),
             ActorSpec("maintenance", self._maintenance.run, OnFailure.RESTART),
             ActorSpec("room on the disk", self._room.run, OnFailure.STOP_NODE),
@@ -269,6 +280,8 @@ class Member:
         """
         self._stops = True
         await self._hand_over()
+        if self._borrowers is not None:
+            self._borrowers.retire()
         with trio.CancelScope(shield=True):
             with trio.move_on_after(RETIRE_S_MAX):
                 await self.consensus.retire()
@@ -321,6 +334,7 @@ class Member:
             "version": self._versions.warning(),
             "recovery": self._forgotten.warning(),
             "rotation": self._domain_keys.warning() or self._rotator.warning(),
+            "servers": None if self._borrowers is None else self._borrowers.warning(),
         }
         return {subject: warning for subject, warning in warnings.items() if warning is not None}
 

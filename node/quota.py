@@ -5,11 +5,14 @@ have to be taken back from requests under way, just when the node is busy.
 
 Operators have a reserve beyond the limit. So whoever uses up an account's share with a stolen access key can't keep an
 operator of that account from withdrawing the key.
+
+All processes of a node count towards the same limit (`tally.py`).
 """
 
 from typing import Final
 
 from keycluster.cluster.wire.errors import ThrottlingException
+from keycluster.node.tally import ALONE, Tally
 
 ACCOUNT_PART: Final = 4
 """An account may hold a quarter of the limit, however many access keys it has. Three quarters are left for others."""
@@ -19,13 +22,17 @@ RESERVE_PART: Final = 16
 
 THROTTLED_TEXT: Final = "Rate exceeded"
 
+_ACCOUNTS: Final = "all accounts"
+_OPERATORS: Final = "all operators"
+
 
 class AccountQuota:
     """Counts what accounts hold of one limited resource: connections, requests or bytes, for example."""
 
-    __slots__ = ("_held", "_limit", "_reserve", "_reserved", "_reserved_count", "_share", "count")
+    __slots__ = ("_held", "_limit", "_reserve", "_reserved", "_reserved_count", "_share", "_tally", "count")
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int, tally: Tally = ALONE) -> None:
+        self._tally = tally
         self._limit = limit
         self._share = max(1, limit // ACCOUNT_PART)
         self._held: dict[str, int] = {}  # By account, without those that hold nothing.
@@ -33,7 +40,12 @@ class AccountQuota:
         self._reserved: dict[str, int] = {}  # By the operator's access key.
         self._reserved_count = 0
         self.count = 0
-        """Includes what the reserve is used for."""
+        """Of this process. Includes what the reserve is used for."""
+
+    @property
+    def elsewhere(self) -> int:
+        """The same for the node's other processes."""
+        return self._tally.elsewhere(_ACCOUNTS) + self._tally.elsewhere(_OPERATORS)
 
     def held_by(self, holder: str) -> int:
         return self._held.get(holder, 0) + self._reserved.get(holder, 0)
@@ -45,20 +57,24 @@ class AccountQuota:
         Returns what `leave` must be called with later. Raises ThrottlingException beyond the limits, and then counts
         nothing.
         """
+        elsewhere = self._tally.elsewhere
         held = self._held.get(account, 0) + amount
-        if held <= self._share and self.count - self._reserved_count + amount <= self._limit:
+        if (
+            held + elsewhere(account) <= self._share
+            and self.count - self._reserved_count + amount + elsewhere(_ACCOUNTS) <= self._limit
+        ):
             self._held[account] = held
-            self.count += amount
+            self._add(account, _ACCOUNTS, amount)
             return account
         held = self._reserved.get(operator, 0) + amount
         if (
             operator
-            and held <= max(1, self._reserve // ACCOUNT_PART)
-            and self._reserved_count + amount <= self._reserve
+            and held + elsewhere(operator) <= max(1, self._reserve // ACCOUNT_PART)
+            and self._reserved_count + amount + elsewhere(_OPERATORS) <= self._reserve
         ):
             self._reserved[operator] = held
             self._reserved_count += amount
-            self.count += amount
+            self._add(operator, _OPERATORS, amount)
             return operator
         raise ThrottlingException(THROTTLED_TEXT)
 
@@ -72,4 +88,10 @@ class AccountQuota:
         else:
             del by_holder[holder]
         self._reserved_count -= amount if is_reserved else 0
-        self.count -= amount
+        self._add(holder, _OPERATORS if is_reserved else _ACCOUNTS, -amount)
+
+    def _add(self, holder: str, among: str, amount: int) -> None:
+        self.count += amount
+        if self._tally is not ALONE:
+            self._tally.add(holder, amount)
+            self._tally.add(among, amount)

@@ -1,71 +1,129 @@
 """The half of a node that answers callers: listeners, dispatch, operations, caches and the gate.
 
-It knows the other half, the member, through `Consensus` alone.
+A node has one in the member's process, and may have more in processes of their own (`processes/`). Each knows the
+member through `ServerConsensus` and `MemberDuties` alone.
 """
 
 import hashlib
+import os
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Protocol
 
 import trio
+from msgspec import Struct
 
 from keycluster.cluster.crypto.hierarchy import Keyring
-from keycluster.cluster.environment import AddressReport, Environment
-from keycluster.cluster.types import SECOND
+from keycluster.cluster.environment import AddressReport, Environment, TlsIdentity
+from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.types import SECOND, NodeId
 from keycluster.node.actors import ActorSpec, OnFailure
 from keycluster.node.api.aws import AwsServer
 from keycluster.node.api.dispatch import SETTLES_SECONDS, Dispatch
 from keycluster.node.api.limits import port_limits, server_limits
 from keycluster.node.api.native import NativeServer
 from keycluster.node.api.withdrawals import Withdrawals
-from keycluster.node.audit.changes import Changes
-from keycluster.node.audit.delivery import Delivery
-from keycluster.node.audit.digests.newest import NewestDigest
-from keycluster.node.audit.digests.signer import TrailSigner
 from keycluster.node.audit.gate import Gate
-from keycluster.node.audit.guard import Guard
 from keycluster.node.audit.key_uses import KeyUses
 from keycluster.node.audit.room import SpoolRoom
 from keycluster.node.audit.spool import Spool
-from keycluster.node.audit.stores import object_store, place_of
 from keycluster.node.audit.trail import Trail
 from keycluster.node.audit.use_reports import UseReports
-from keycluster.node.backup.maker import BackupMaker
-from keycluster.node.config import NodeConfig
-from keycluster.node.consensus.interface import Consensus
-from keycluster.node.consensus.peer_link import lease_timing
-from keycluster.node.data_folder import BACKUP_NAME
-from keycluster.node.identity.sealing import NodeSecrets
-from keycluster.node.key_stores.connector import KeyStoreConnector
-from keycluster.node.key_stores.deletions import HsmDeletions
+from keycluster.node.config import ListenerConfig, NodeConfig
+from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.key_stores.sessions import KeyStoreSessions
-from keycluster.node.membership.admission import Admitter
-from keycluster.node.operations.admin import AdminHandlers, AuditStatus
+from keycluster.node.operations.admin import OperatorCall
 from keycluster.node.operations.node_context import CACHE_BYTES_MAX, NodeContext
 from keycluster.node.system.suspension import WatchedClock
+from keycluster.node.tally import ALONE, Tally
 
 AUDIT_FOLDER = "audit"
+FIRST_SERVER = 1
+"""The number of the one in the member's process."""
+INCARNATION_BYTES = 8
 LAST_RECORDS_S = 2.0
 LAST_ANSWERS_S = 0.02
 LEASES_TO_SETTLE = 2  # A dead member's lease has to run out, and a leader may have to be elected.
 
 
+class ServerConfig(Struct, frozen=True, array_like=True):
+    """What each request server of a node needs of its configuration."""
+
+    region: str
+    node: NodeId
+    az: str
+    data_path: bytes
+    native: ListenerConfig
+    aws: ListenerConfig
+    lease_ns: int
+    syncs_records: bool
+    deliver_seconds: int
+    digest_seconds: int
+    processes: int
+    cache_bytes: int
+    """Of one process."""
+
+    @classmethod
+    def of(cls, config: NodeConfig, *, processes: int) -> "ServerConfig":
+        return cls(
+            region=config.region,
+            node=config.node,
+            az=config.az,
+            data_path=os.fsencode(config.data),
+            native=config.native,
+            aws=config.aws,
+            lease_ns=config.timing.lease_ns,
+            syncs_records=config.audit.sync,
+            deliver_seconds=config.audit.deliver_seconds,
+            digest_seconds=config.audit.digest_seconds,
+            processes=processes,
+            cache_bytes=config.cache_bytes // processes if config.cache_bytes else CACHE_BYTES_MAX,
+        )
+
+    @property
+    def data(self) -> Path:
+        return Path(os.fsdecode(self.data_path))
+
+
+class MemberDuties(Protocol):
+    """What only the member's process can do for callers (`duties.py`)."""
+
+    async def administer(self, operation: str, call: OperatorCall) -> Struct:
+        """Carries out what an operator asks of the region, once dispatch has authorised it. Raises KmsError."""
+        ...
+
+    async def admit(self, question: bytes, *, source: str) -> bytes:
+        """Answers a new node that asks to join. Raises KmsError."""
+        ...
+
+    def recorded(self, event: bytes) -> None:
+        """The record of a change is on this node's disk."""
+        ...
+
+
 class RequestServer:
-    """Both APIs of one node, wired. `actors` run them."""
+    """Both APIs of one process, wired. `actors` and `listeners` run them."""
 
     def __init__(
         self,
-        config: NodeConfig,
+        config: ServerConfig,
         *,
         environment: Environment,
         clock: WatchedClock,
-        secrets: Callable[[], NodeSecrets],
+        identity: Callable[[], TlsIdentity],
         keyring: Keyring,
-        consensus: Consensus,
+        consensus: ServerConsensus,
+        duties: Callable[[], MemberDuties],
+        incarnation: str,
+        number: int = FIRST_SERVER,
+        tally: Tally = ALONE,
     ) -> None:
+        """`duties` isn't called before the server runs: the member's are built on its first request server."""
         self._config = config
         self._network = environment.network
-        self._identity = lambda: secrets().native_identity
-        incarnation = environment.entropy.random_bytes(8).hex()
+        self._identity = identity
+        self._duties = duties
         uses = KeyUses(incarnation)
         self.context = NodeContext(
             region=config.region,
@@ -74,7 +132,7 @@ class RequestServer:
             entropy=environment.entropy,
             consensus=consensus,
             uses=uses,
-            cache_bytes_max=config.cache_bytes or CACHE_BYTES_MAX,
+            cache_bytes_max=config.cache_bytes,
         )
         consensus.subscribe(self.context)
         self.key_stores = KeyStoreSessions(
@@ -85,129 +143,87 @@ class RequestServer:
             entropy=environment.entropy,
         )
         consensus.subscribe(self.key_stores)
-        self._connector = KeyStoreConnector(
-            node=config.node,
-            consensus=consensus,
-            keyring=self.context.keyring,
-            entropy=environment.entropy,
-            network=environment.network,
-        )
-        consensus.subscribe(self._connector)
-        self._hsm_deletions = HsmDeletions(node=config.node, consensus=consensus, sessions=self.key_stores)
-        audit = config.data / AUDIT_FOLDER
         self.room = room = SpoolRoom()
-        self._spool = Spool(
-            audit,
+        self.spool = Spool(
+            config.data / AUDIT_FOLDER,
             incarnation=incarnation,
             disk=environment.audit_disk,
             room=room,
-            synced=config.audit.sync,
-        )
-        store, self._store_actors = object_store(config, environment)
-        self.signer = TrailSigner(
-            folder=audit,
-            store=store,
-            place=place_of(config.audit.objects),
-            node=config.node,
-            consensus=consensus,
-            keyring=self.context.keyring,
-            environment=environment,
-            every_s=config.audit.digest_seconds,
-        )
-        self._newest_digest = NewestDigest(consensus.view)
-        consensus.subscribe(self._newest_digest)
-        self.delivery = Delivery(
-            self._spool,
-            region=config.region,
-            node=config.node,
-            folder=audit,
-            store=store,
-            disk=environment.audit_disk,
-            helpers=environment.helpers,
-            every_s=config.audit.deliver_seconds,
-            announce=self.signer.announcements.announce,
+            synced=config.syncs_records,
+            is_first=number == FIRST_SERVER,
         )
         self.use_reports = UseReports(
-            uses, node=config.node, consensus=consensus, spool=self._spool, period_s=config.audit.digest_seconds
+            uses, node=config.node, consensus=consensus, spool=self.spool, period_s=config.digest_seconds
         )
         session_of = self.context.rights.session
-        trail = Trail(self._spool, cluster_time=consensus.cluster_time, uses=uses, session_of=session_of)
-        self._changes = Changes(node=config.node, consensus=consensus, trail=trail)
-        consensus.subscribe(self._changes)
-        self._guard = Guard(node=config.node, consensus=consensus, room=room)
-        self.gate = Gate(trail, recorded=self._changes.recorded, store_refusal=self.context.store_refusal)
-        self._backups = BackupMaker(
-            region=config.region,
-            path=config.data / BACKUP_NAME,
-            consensus=consensus,
-            keyring=self.context.keyring,
-            entropy=environment.entropy,
-            disk=environment.disk,
-        )
-        dispatch = Dispatch(
+        self.trail = Trail(self.spool, cluster_time=consensus.cluster_time, uses=uses, session_of=session_of)
+        self.gate = Gate(self.trail, recorded=self._recorded, store_refusal=self.context.store_refusal)
+        self.dispatch = Dispatch(
             self.context,
             clock=clock,
             sessions=self.key_stores,
             helpers=environment.helpers,
-            operators=AdminHandlers(
-                self.context, az=config.az, backups=self._backups, audit=self.audit_status
-            ).by_name(),
+            operators={
+                name: partial(self._administer, name)
+                for name, operation in OPERATIONS.items()
+                if operation.plane is Plane.OPERATOR
+            },
             room=room,
-            settles_seconds=max(SETTLES_SECONDS, LEASES_TO_SETTLE * config.timing.lease_ns / SECOND),
-        )
-        admitter = Admitter(
-            secrets=secrets, consensus=consensus, entropy=environment.entropy, timing=lease_timing(config)
+            settles_seconds=max(SETTLES_SECONDS, LEASES_TO_SETTLE * config.lease_ns / SECOND),
+            tally=tally,
         )
         self.native = NativeServer(
             context=self.context,
-            dispatch=dispatch,
+            dispatch=self.dispatch,
             gate=self.gate,
             clock=clock,
-            certificate_sha256=lambda: hashlib.sha256(secrets().native_certificate).digest(),
-            join=admitter.admit,
-            limits=server_limits(config.native.connections_max),
+            certificate_sha256=lambda: hashlib.sha256(identity().certificate).digest(),
+            join=self._admit,
+            limits=server_limits(config.native.connections_max, config.processes),
+            tally=tally.of("native"),
         )
         self.aws = AwsServer(
             context=self.context,
-            dispatch=dispatch,
+            dispatch=self.dispatch,
             gate=self.gate,
             clock=clock,
-            limits=server_limits(config.aws.connections_max),
+            limits=server_limits(config.aws.connections_max, config.processes),
+            tally=tally.of("aws"),
         )
+        self.apis: dict[str, NativeServer | AwsServer] = {"native": self.native, "aws": self.aws}
+        """By the names that configurations have for them."""
         consensus.subscribe(Withdrawals(consensus, (self.native.connections, self.aws.connections)))
 
     async def finish(self) -> None:
         """Lets the last answers leave, whose records are on their way to the disk."""
         with trio.CancelScope(shield=True), trio.move_on_after(LAST_RECORDS_S):
-            await self._spool.finish()
+            await self.spool.finish()
             await trio.sleep(LAST_ANSWERS_S)
-
-    def audit_status(self) -> AuditStatus:
-        delivery = self.delivery.status()
-        warnings = [self.room.trouble, delivery.trouble]
-        if not self._config.audit.sync:
-            warnings.append("audit records aren't synced ([audit] sync = false): a power cut may lose the newest")
-        signed = self._newest_digest.end()
-        return AuditStatus(delivery.spooled_bytes, delivery.oldest, signed, tuple(filter(None, warnings)))
 
     def actors(self) -> list[ActorSpec]:
         """In the order in which they start."""
         return [
-            ActorSpec("audit spool", self._spool.run, OnFailure.STOP_NODE),
-            ActorSpec("audit guard", self._guard.run, OnFailure.RESTART),
-            ActorSpec("audit delivery", self.delivery.run, OnFailure.RESTART),
-            *self._store_actors,
-            ActorSpec("audit signer", self.signer.run, OnFailure.RESTART),
-            ActorSpec("audit of changes", self._changes.run, OnFailure.RESTART),
+            ActorSpec("audit spool", self.spool.run, OnFailure.STOP_NODE),
             ActorSpec("audit of refusals", self.gate.small.run, OnFailure.RESTART),
             ActorSpec("use of keys", self.use_reports.run, OnFailure.RESTART),
             ActorSpec("key stores", self.key_stores.run, OnFailure.RESTART),
-            ActorSpec("key store connector", self._connector.run, OnFailure.RESTART),
-            ActorSpec("deletions in HSMs", self._hsm_deletions.run, OnFailure.RESTART),
-            ActorSpec("backups", self._backups.run, OnFailure.RESTART),
+        ]
+
+    def listeners(self) -> list[ActorSpec]:
+        """They start last, when there is something behind them."""
+        return [
             ActorSpec("native API", self._serve_native, OnFailure.STOP_NODE),
             ActorSpec("AWS API", self._serve_aws, OnFailure.STOP_NODE),
         ]
+
+    async def _administer(self, operation: str, call: OperatorCall) -> Struct:
+        return await self._duties().administer(operation, call)
+
+    async def _admit(self, question: bytes, *, source: str) -> bytes:
+        return await self._duties().admit(question, source=source)
+
+    def _recorded(self, event: bytes) -> None:
+        self._duties().recorded(event)
 
     async def _serve_native(self, task_status: AddressReport) -> None:
         await self._network.serve_native(

@@ -1,33 +1,41 @@
 """Wires one node and runs it.
 
-A node has two halves, the member and the request server, joined by `Consensus`. Actors start in the order in which they
-build on each other, so a server listens only when there is something behind it, and stop in reverse.
+A node has two halves, the member and the request server, joined by `Consensus`. It may have more request servers, in
+processes of their own. Actors start in the order in which they build on each other, so a server listens only when there
+is something behind it, and stop in reverse.
 """
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from importlib.metadata import version
 
 import structlog
 import trio
 
-from keycluster.cluster.environment import Environment
+from keycluster.cluster.environment import Environment, TlsIdentity
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.replica import StateDiverged
 from keycluster.cluster.store.errors import StoreError
+from keycluster.cluster.wire.admin import RequestServerStatus
 from keycluster.cluster.witness import RolledBack
 from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention
 from keycluster.node.data_folder import Stores
+from keycluster.node.duties import Duties
 from keycluster.node.identity.sealing import NodeSecrets, Seal, SealedFile
 from keycluster.node.member import Member
 from keycluster.node.monitoring.listener import MonitoringListener
 from keycluster.node.monitoring.seen import Seen
+from keycluster.node.processes.asked import Host
+from keycluster.node.processes.pool import ServerPool
+from keycluster.node.processes.supervised import ServerState
 from keycluster.node.release import THIS_RELEASE, Release
-from keycluster.node.request_server import RequestServer
+from keycluster.node.request_server import FIRST_SERVER, INCARNATION_BYTES, RequestServer, ServerConfig
 from keycluster.node.system.hardening import Hardening
 from keycluster.node.system.suspension import WatchedClock
+from keycluster.node.tally import ALONE
 
 FATAL = (StoreError, StateDiverged, RolledBack, InvariantBroken)
 """Ends the node, whichever actor meets it: nothing is tried again on a store or a state that isn't what it must be."""
@@ -58,6 +66,14 @@ class Node:
         clock = WatchedClock(environment.clock)
         environment = replace(environment, clock=clock)
         sealed_file = SealedFile(secrets, seal, data=config.data, disk=environment.disk, entropy=environment.entropy)
+        self._children = children = environment.children
+        serve = ServerConfig.of(config, processes=1 if children is None else config.processes or 1)
+        self.pool: ServerPool | None = None
+        """None if the node is one process."""
+        if children is not None and serve.processes > 1:
+            self.pool = ServerPool(
+                serve, children=children, clock=clock, entropy=environment.entropy, secrets=self._secrets
+            )
         self.member = self.member_type(
             config,
             environment=environment,
@@ -66,33 +82,72 @@ class Node:
             hardening=hardening,
             release=release,
             retention=retention,
-        )
-        self.request_server = RequestServer(
-            config,
-            environment=environment,
-            clock=clock,
-            secrets=self.member.secrets,
-            keyring=stores.keyring,
-            consensus=self.member.consensus,
+            borrowers=self.pool,
         )
         self._clock = clock
-        self._identity = lambda: self.member.secrets().native_identity
+        self.request_server = RequestServer(
+            serve,
+            environment=environment,
+            clock=clock,
+            identity=self._identity,
+            keyring=stores.keyring,
+            consensus=self.member.consensus,
+            duties=lambda: self.duties,
+            incarnation=environment.entropy.random_bytes(INCARNATION_BYTES).hex(),
+            tally=ALONE if self.pool is None else self.pool.tally,
+        )
+        self.duties: Duties = Duties(
+            config,
+            environment=environment,
+            secrets=self._secrets,
+            consensus=self.member.consensus,
+            server=self.request_server,
+            other_spools=dict if self.pool is None else self.pool.open_segments,
+            servers=self._servers,
+        )
 
     async def run(self, stop: trio.Event, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serves until `stop` is set, then hands over and ends. Raises what a part raises that must not fail."""
         async with trio.open_nursery() as nursery:
             supervisor = Supervisor(nursery, fatal=FATAL)
-            monitoring = self._monitoring(lambda: supervisor.restarts)
-            for actor in (*self.member.actors(), *self.request_server.actors(), *monitoring):
+            for actor in (*self._actors(), *self._monitoring(lambda: supervisor.restarts)):
                 await supervisor.start(actor)
             log.info("node is up", node=self.config.node, region=self.config.region, az=self.config.az)
             task_status.started()
             await stop.wait()
             await self.request_server.use_reports.finish()  # While there is a leader: all nodes may be stopping.
+            if self.pool is not None:
+                await self.pool.report_uses()
             await self.member.retire()
+            if self.pool is not None:
+                await self.pool.finish()
             await self.request_server.finish()
             await supervisor.stop()
         log.info("node has stopped", node=self.config.node)
+
+    def _actors(self) -> list[ActorSpec]:
+        actors = [*self.member.actors(), *self.request_server.actors(), *self.duties.actors()]
+        if self.pool is not None:
+            host = Host(self.member.consensus, self.duties, self.request_server)
+            run = partial(self.pool.run, host, self.member.driver.state.renew)
+            actors.append(ActorSpec("request servers", run, OnFailure.STOP_NODE))
+        return [*actors, *self.request_server.listeners()]
+
+    def _secrets(self) -> NodeSecrets:
+        return self.member.secrets()
+
+    def _identity(self) -> TlsIdentity:
+        return self._secrets().native_identity
+
+    def _servers(self) -> tuple[RequestServerStatus, ...]:
+        first = RequestServerStatus(
+            number=FIRST_SERVER,
+            pid=None if self._children is None else self._children.own_pid,
+            state=ServerState.READY.value,
+            connections=sum(api.connections.count for api in self.request_server.apis.values()),
+            restarts=0,
+        )
+        return (first,) if self.pool is None else (first, *self.pool.status())
 
     def _monitoring(self, restarts: Callable[[], int]) -> list[ActorSpec]:
         if self.config.metrics is None:
@@ -105,6 +160,8 @@ class Node:
                 release=release,
                 member=self.member,
                 server=self.request_server,
+                duties=self.duties,
+                others=() if self.pool is None else self.pool.servers,
                 clock=self._clock,
                 restarts=restarts,
             )

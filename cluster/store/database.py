@@ -231,12 +231,13 @@ class Database:
             self.writer.execute("ROLLBACK")
 
 
-def connect_read_only(path: Path) -> apsw.Connection:
+def connect_read_only(path: Path, vfs: str | None = None) -> apsw.Connection:
     """For another process than the one that has opened and checked the database. The caller closes it."""
-    connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)
+    connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY, vfs=vfs)
     connection.set_busy_timeout(BUSY_MS)
     connection.pragma("trusted_schema", False)
     connection.pragma("cell_size_check", True)
+    connection.pragma("cache_size", -CACHE_KIB)
     return connection
 
 

@@ -48,6 +48,7 @@ class StoreDamaged(StoreError):
     def __init__(self, path: Path, what: str) -> None:
         super().__init__(f"{path} is damaged: {what}; {REBUILD_HINT}")
         self.path = path
+        self.what = what
 
 
 class StoreFailed(StoreError):

@@ -284,6 +284,11 @@ class StateStore:
         """HMAC(sum, index) at a recent index. None if the index is too old or not applied yet."""
         return self._digests.get(index)
 
+    @property
+    def wal_is_large(self) -> bool:
+        """Whether `checkpoint_if_large` has something to do."""
+        return self._database.wal_is_large
+
     def checkpoint_if_large(self) -> bool:
         """Checkpoints a large WAL so that the next batch can restart it. Blocking.
 

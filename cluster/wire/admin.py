@@ -36,6 +36,19 @@ class MemberStatus(Shape, frozen=True, kw_only=True):
     """The newest version that its release knows. Absent if the node that answers isn't connected to it."""
 
 
+class RequestServerStatus(Shape, frozen=True, kw_only=True):
+    """One of the processes that answer a node's callers."""
+
+    number: int
+    """From 1, which is in the member's process."""
+    pid: int | None = None
+    state: str
+    """`ready`; `late` while it hasn't followed a change in time, and so may not serve; `starting`; `down`."""
+    connections: int
+    """At both APIs, as of a second ago at most."""
+    restarts: int
+
+
 class NodeStatusResponse(Shape, frozen=True, kw_only=True):
     region: str
     node_id: str
@@ -63,6 +76,9 @@ class NodeStatusResponse(Shape, frozen=True, kw_only=True):
     """When the oldest of them was made. Absent if there are none."""
     audit_signed: UnixSeconds | None = None
     """The end of the newest digest of any account's audit trail. Absent until there is one."""
+    request_servers: tuple[RequestServerStatus, ...] = ()
+    answered_by: int | None = None
+    """The number of the request server that has this connection."""
 
 
 class IssueJoinTokenRequest(Shape, frozen=True, kw_only=True):

@@ -36,9 +36,9 @@ from keycluster.cli.dev_key_store import provide_store
 from keycluster.cli.dev_processes import STOP_S_MAX, Processes
 from keycluster.cli.dev_settings import HOST, DevNode, DevSettings, is_free, remember, settle
 from keycluster.cli.endpoints import EndpointNode, Endpoints, write_endpoints, write_private
-from keycluster.cli.node_process import failure_of, freeze_objects, open_node
+from keycluster.cli.node_process import failure_of, open_node
 from keycluster.cli.output import CommandFailed, Output
-from keycluster.cli.server_process import set_up_logging, stop_on_signal
+from keycluster.cli.server_process import Logging, freeze_objects, set_up_logging, stop_on_signal
 from keycluster.cluster.environment import Bucket, FolderInUse, ObjectStoreUnfit
 from keycluster.cluster.schema.records import MemberRole
 from keycluster.cluster.types import AccountId, NodeId
@@ -91,7 +91,7 @@ def run_dev(options: argparse.Namespace, output: Output, hardening: Hardening) -
         dev.check_place()
         try:
             with (folder / LOG).open("a") as log:
-                set_up_logging("info", log)
+                dev.logging = set_up_logging("info", log)
                 trio.run(dev.run)
         finally:
             remove_endpoints(folder, settings)
@@ -105,6 +105,8 @@ class Dev:
         self._settings = settings
         self._output = output
         self._hardening = hardening
+        self.logging: Logging | None = None
+        """For the request servers of nodes inside this process."""
         self._environment = real_environment()
         self._objects = parse_objects("objects", settings.objects or str(folder / OBJECTS), folder)
         self._authorities: dict[str, str] = {}  # By region: its client CA, PEM.
@@ -283,7 +285,7 @@ class Dev:
         self, config: NodeConfig, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         node, close = await trio.to_thread.run_sync(
-            lambda: open_node(config, environment=self._environment, hardening=self._hardening)
+            lambda: open_node(config, environment=self._environment, hardening=self._hardening, logging=self.logging)
         )
         try:
             freeze_objects()
@@ -365,6 +367,7 @@ class Dev:
             aws=ListenerConfig(aws, aws, tls=self._settings.tls, connections_max=AWS_CONNECTIONS_MAX),
             audit=AuditConfig(objects=self._objects, deliver_seconds=DELIVER_SECONDS, digest_seconds=DIGEST_SECONDS),
             metrics=MetricsConfig(f"{HOST}:{node.metrics_port}"),
+            processes=self._settings.processes,
         )
 
     def _name(self, region: str, node: str) -> str:

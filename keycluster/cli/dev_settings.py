@@ -17,7 +17,7 @@ from keycluster.cli.endpoints import write_private
 from keycluster.cli.output import CommandFailed
 from keycluster.cluster.schema.records import MemberRole
 from keycluster.cluster.types import AccountId
-from keycluster.node.config import REGION, ConfigError, parse_objects
+from keycluster.node.config import PROCESSES_MAX, REGION, ConfigError, parse_objects
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm.token.pkcs11 import softhsm
 from keycluster.node.identity.access_keys import AccessKeySecret, AccessKeyUnfit, check_access_key, generate_access_key
@@ -91,6 +91,8 @@ class DevSettings(Struct):
     hsm: DevHsmCluster | None = None
     tls: bool = False
     """Whether the AWS API speaks TLS."""
+    processes: int = 1
+    """Of each node. Several nodes share this machine's cores already."""
 
     @property
     def access_key(self) -> AccessKeySecret:
@@ -122,6 +124,10 @@ def settle(options: argparse.Namespace, folder: Path) -> DevSettings:
         settings.objects = _objects(options.objects)
     if options.tls is not None:
         settings.tls = options.tls
+    if options.processes is not None:
+        if not 1 <= options.processes <= PROCESSES_MAX:
+            raise CommandFailed(f"--processes: 1 to {PROCESSES_MAX}, not {options.processes}")
+        settings.processes = options.processes
     ports = _Ports(options.port_base, settings.ports)
     for name in _region_names(options.regions, settings, folder):
         _add_nodes(options, settings.regions.setdefault(name, []), name, ports)

@@ -5,17 +5,19 @@ The node is opened first, with blocking calls that need the seal; then the event
 without it.
 """
 
-import gc
 import sys
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final
+from importlib.metadata import version
+from typing import Final, cast
 
 import trio
 
+from keycluster.cli import request_server_process
 from keycluster.cli.output import CommandFailed, reason
-from keycluster.cli.server_process import run_until_signal
+from keycluster.cli.server_process import SWITCH_S, Logging, freeze_objects, run_until_signal
 from keycluster.cluster.environment import Environment, FolderInUse, ObjectStoreUnfit
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.replica import StateDiverged
@@ -30,16 +32,17 @@ from keycluster.node.identity.seal_source import open_seal, seal_warning
 from keycluster.node.identity.sealing import NodeSecrets, Seal, SealError, open_secrets
 from keycluster.node.operations.node_context import CACHE_BYTES_MAX
 from keycluster.node.run import Node
+from keycluster.node.system.children import RealChildren, outlive_children
 from keycluster.node.system.hardening import Hardening
-from keycluster.node.system.memory import usable_memory
+from keycluster.node.system.network import RealNetwork
+from keycluster.node.system.resources import usable_cores, usable_memory
 from keycluster.node.system.row_sums import sum_on_all_cores
-
-SWITCH_S: Final = 0.0001
-"""How long a thread that comes back from the disk waits for a busy event loop. Python's 5 ms are many times what the
-disk takes."""
 
 CACHE_PART: Final = 8
 CACHE_BYTES_DEFAULT_MAX: Final = 1 << 30
+PROCESSES_DEFAULT_MAX: Final = 4
+PROCESS_MEMORY: Final = 512 << 20
+"""By default a node has no more processes than its memory has of these. Each takes 80 MiB, and its cache."""
 
 STOPPED_BY = (StoreError, RolledBack, StateDiverged, TurnedAway, InvariantBroken, OSError)
 """The errors that may end a node and whose text helps an operator. Any other one is a bug and shows its traceback."""
@@ -55,38 +58,52 @@ class OpenFolder:
     close: Callable[[], None]
 
 
-def open_node(config: NodeConfig, *, environment: Environment, hardening: Hardening) -> tuple[Node, Callable[[], None]]:
-    """A node that isn't running yet, and the function that closes it. Blocking. Raises CommandFailed."""
+def open_node(
+    config: NodeConfig, *, environment: Environment, hardening: Hardening, logging: Logging | None = None
+) -> tuple[Node, Callable[[], None]]:
+    """A node that isn't running yet, and the function that closes it. Blocking. Raises CommandFailed.
+
+    `logging`: for its request servers. Without it the node is one process.
+    """
     sys.setswitchinterval(SWITCH_S)
-    folder = open_folder(config, environment=environment)
-    try:
-        node = Node(
-            replace(config, cache_bytes=config.cache_bytes or default_cache_bytes(usable_memory())),
-            environment=environment,
-            secrets=folder.secrets,
-            seal=folder.seal,
-            stores=folder.stores,
-            hardening=replace(hardening, seal_warning=seal_warning(config)),
-        )
-    except (SealError, StoreError, ObjectStoreUnfit) as error:
-        folder.close()
-        raise CommandFailed(str(error)) from None
-    except BaseException:
-        folder.close()
-        raise
-    return node, folder.close
+    with ExitStack() as opened:
+        folder = open_folder(config, environment=environment)
+        opened.callback(folder.close)
+        memory, processes = usable_memory(), 1
+        if logging is not None and sys.maxsize > 1 << 32:  # The words that they share must be written in one piece.
+            processes = config.processes or default_processes(usable_cores(), memory)
+            children = _children(config, environment, logging)
+            opened.callback(children.close)
+            environment = replace(environment, children=children)
+        cache_bytes = config.cache_bytes or processes * default_cache_bytes(memory // processes)
+        try:
+            node = Node(
+                replace(config, cache_bytes=cache_bytes, processes=processes),
+                environment=environment,
+                secrets=folder.secrets,
+                seal=folder.seal,
+                stores=folder.stores,
+                hardening=replace(hardening, seal_warning=seal_warning(config)),
+            )
+        except (SealError, StoreError, ObjectStoreUnfit) as error:
+            raise CommandFailed(str(error)) from None
+        return node, opened.pop_all().close
+
+
+def _children(config: NodeConfig, environment: Environment, logging: Logging) -> RealChildren:
+    python = [sys.executable, "-P", "-m", request_server_process.__name__]  # -P: nothing from the working folder.
+    command = [*python, version("keycluster"), logging.level, "json" if logging.json else "text"]
+    return RealChildren(command, data=config.data, network=cast(RealNetwork, environment.network), log=logging.file)
+
+
+def default_processes(cores: int, memory: int) -> int:
+    """For a node that may take so many cores and so much memory."""
+    return max(1, min(cores, memory // PROCESS_MEMORY, PROCESSES_DEFAULT_MAX))
 
 
 def default_cache_bytes(memory: int) -> int:
     """For a process that may take so much memory. The cache grows only as keys are used."""
     return max(CACHE_BYTES_MAX, min(memory // CACHE_PART, CACHE_BYTES_DEFAULT_MAX))
-
-
-def freeze_objects() -> None:
-    """Spares the garbage collector all that is there by now: modules, types and tables stay to the end. To visit them
-    would stop the node for some tens of milliseconds at each full collection."""
-    gc.collect()
-    gc.freeze()
 
 
 def open_folder(config: NodeConfig, *, environment: Environment) -> OpenFolder:
@@ -103,11 +120,12 @@ def open_folder(config: NodeConfig, *, environment: Environment) -> OpenFolder:
     except FolderInUse as error:
         raise CommandFailed(str(error)) from None
     try:
+        outlive_children(config.data)
         seal = open_seal(config, disk=environment.disk)
         secrets = open_secrets(seal, region=config.region, node=config.node, data=config.data, disk=environment.disk)
         on_all_cores = partial(sum_on_all_cores, environment.helpers)
         stores = open_stores(config, secrets, environment=environment, sum_elsewhere=on_all_cores)
-    except (SealError, StoreError) as error:
+    except (SealError, StoreError, FolderInUse) as error:
         unlock()
         raise CommandFailed(str(error)) from None
     except BaseException:
@@ -138,9 +156,9 @@ def failure_of(node: Node, group: BaseExceptionGroup[BaseException]) -> CommandF
     return CommandFailed(f"node {node.config.node} stops: {describe(expected)}")
 
 
-def run_node_process(config: NodeConfig, *, environment: Environment, hardening: Hardening) -> None:
+def run_node_process(config: NodeConfig, *, environment: Environment, hardening: Hardening, logging: Logging) -> None:
     """Opens, runs and closes the node. Blocks until it ends. Raises CommandFailed."""
-    node, close = open_node(config, environment=environment, hardening=hardening)
+    node, close = open_node(config, environment=environment, hardening=hardening, logging=logging)
     try:
         freeze_objects()
         trio.run(run_node, node)

@@ -103,6 +103,12 @@ def _add_dev(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") ->
     dev.add_argument("--dir", type=Path, required=True, metavar="DIR", help="the folder for everything")
     dev.add_argument("--nodes", type=int, metavar="N", help="nodes a region, 1 to 9 (default: 3, or as before)")
     dev.add_argument("--learners", type=int, default=0, metavar="N", help="how many new ones are learners (default: 0)")
+    dev.add_argument(
+        "--processes",
+        type=int,
+        metavar="N",
+        help="how many processes of each node answer callers, 1 to 16 (default: 1, or as before)",
+    )
     dev.add_argument("--regions", metavar="NAME[,NAME]", help="(default: us-east-1, or as before)")
     dev.add_argument(
         "--hsm",
@@ -166,9 +172,9 @@ def _node(options: argparse.Namespace, output: Output) -> None:
     if options.parent is not None:
         # SIGKILL works on a paused node too. After SIGTERM that would outlive its parent and keep its ports.
         die_with_parent(options.parent, signal_number=signal.SIGKILL)
-    set_up_logging(options.log_level, json=output.json)
+    logging = set_up_logging(options.log_level, json=output.json)
     config, environment = config_and_environment(options)
-    run_node_process(config, environment=environment, hardening=hardening)
+    run_node_process(config, environment=environment, hardening=hardening, logging=logging)
 
 
 def _init(options: argparse.Namespace, output: Output) -> None:

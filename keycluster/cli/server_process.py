@@ -3,11 +3,13 @@
 It imports no node, so that an HSM node starts without the code of the other kind.
 """
 
+import gc
 import logging
 import signal
 import sys
 from collections.abc import Callable
-from typing import Protocol, TextIO
+from dataclasses import dataclass
+from typing import Final, Protocol, TextIO
 
 import structlog
 import trio
@@ -15,11 +17,32 @@ from structlog.typing import EventDict, Processor, WrappedLogger
 
 from keycluster.cli import service_manager
 
+SWITCH_S: Final = 0.0001
+"""How long a thread that comes back from the disk waits for a busy event loop. Python's 5 ms are many times what the
+disk takes."""
 
-def set_up_logging(level: str, file: TextIO | None = None, *, json: bool = False) -> None:
+
+@dataclass(frozen=True, slots=True)
+class Logging:
+    """How this process logs, for its children to do the same."""
+
+    level: str
+    file: TextIO | None
+    """None: stderr."""
+    json: bool
+
+
+def freeze_objects() -> None:
+    """Spares the garbage collector all that is there by now: modules, types and tables stay to the end. To visit them
+    would stop the node for some tens of milliseconds at each full collection."""
+    gc.collect()
+    gc.freeze()
+
+
+def set_up_logging(level: str, file: TextIO | None = None, *, json: bool = False) -> Logging:
     """Logs one line for each event, with its time, to stderr or `file`: `name=value` pairs, or JSON. Never logs local
     variables or the content of bytes."""
-    file = file or sys.stderr
+    settings, file = Logging(level, file, json), file or sys.stderr
     renderer: Processor = structlog.processors.LogfmtRenderer(
         key_order=["timestamp", "level", "event"], bool_as_flag=False
     )
@@ -39,6 +62,7 @@ def set_up_logging(level: str, file: TextIO | None = None, *, json: bool = False
         logger_factory=structlog.PrintLoggerFactory(file=file),
         cache_logger_on_first_use=True,
     )
+    return settings
 
 
 def _plain_values(logger: WrappedLogger, method: str, event: EventDict) -> EventDict:

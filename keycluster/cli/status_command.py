@@ -109,6 +109,10 @@ class RegionView:
             "in_endpoints_file": is_listed,
             "audit_bytes": status.audit_bytes if status is not None else None,
             "audit_oldest": status.audit_oldest if status is not None else None,
+            "request_servers": [
+                {name: getattr(server, name) for name in ("number", "pid", "state", "connections", "restarts")}
+                for server in (status.request_servers if status is not None else ())
+            ],
         }
 
 
@@ -127,7 +131,7 @@ def status(options: argparse.Namespace, output: Output) -> int:
             if view.newest is not None and view.newest.audit_signed is not None:
                 print(f"its audit trail is signed up to {_minute(view.newest.audit_signed)}")
     output.table(
-        ["REGION", "NODE", "AZ", "ROLE", "APPLIED", "LEASE", "VERSION", "UNDELIVERED AUDIT"],
+        ["REGION", "NODE", "AZ", "ROLE", "APPLIED", "LEASE", "VERSION", "UNDELIVERED AUDIT", "PROCESSES"],
         [_row(name, region, node) for name, region in summary.items() for node in region["nodes"]],
         value={"regions": summary},
     )
@@ -160,7 +164,14 @@ def _row(name: str, region: Mapping[str, Any], node: Mapping[str, Any]) -> list[
         condition,
         version,
         _audit(node),
+        _processes(node["request_servers"]),
     ]
+
+
+def _processes(servers: Sequence[Mapping[str, Any]]) -> str:
+    """How many request servers are ready. An older release doesn't say."""
+    ready = sum(server["state"] == "ready" for server in servers)
+    return "-" if not servers else str(ready) if ready == len(servers) else f"{ready} of {len(servers)}"
 
 
 def _audit(node: Mapping[str, Any]) -> str:

@@ -7,7 +7,11 @@ whoever asks.
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable
+from itertools import repeat
+from operator import add
 from typing import Final
+
+from msgspec import Struct
 
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.audit.answer import Answer
@@ -22,6 +26,13 @@ UNKNOWN: Final = "unknown"
 """Stands for the operation if a request was refused before its name was read, or if there is none of that name."""
 
 _KNOWN: Final = frozenset({*OPERATIONS, LOG_IN, JOIN, *(operation.name for operation, _, _ in TRAIL_HANDLERS)})
+
+
+class Counted(Struct, frozen=True, array_like=True):
+    """Counts on their way to the member's process, as in `AnswerCounts`."""
+
+    times: dict[str, list[float]]
+    refused: list[tuple[str, str, int]]
 
 
 class AnswerCounts:
@@ -57,6 +68,19 @@ class AnswerCounts:
             histogram = self.times[operation] = [0.0] * (len(BOUNDS_S) + 2)
         histogram[bisect_left(BOUNDS_S, seconds)] += count
         histogram[-1] += count * seconds
+
+    def hand_over(self) -> Counted:
+        """All that was counted. It is forgotten here."""
+        counted = Counted(self.times, [(*kind, count) for kind, count in self.refused.items()])
+        self.times, self.refused = {}, Counter()
+        return counted
+
+    def add(self, counted: Counted) -> None:
+        """Takes what another process of the node has handed over."""
+        for operation, more in counted.times.items():
+            self.times[operation] = list(map(add, self.times.get(operation, repeat(0.0)), more))
+        for operation, code, count in counted.refused:
+            self.refused[operation, code] += count
 
     def refuse(self, operation: str, code: str) -> None:
         """Counts a refusal. `operation` may be anything that a client wrote."""

@@ -54,6 +54,7 @@ from keycluster.node.operations.credential import Credential
 from keycluster.node.operations.node_context import NodeContext
 from keycluster.node.quota import AccountQuota
 from keycluster.node.system.suspension import WatchedClock
+from keycluster.node.tally import ALONE, Tally
 
 INVOCATION_HEADER: Final = b"amz-sdk-invocation-id"
 IDS_AT_ONCE: Final = 64
@@ -81,16 +82,17 @@ class AwsServer:
         gate: Gate,
         clock: WatchedClock,
         limits: ServerLimits = DEFAULT_LIMITS,
+        tally: Tally = ALONE,
     ) -> None:
         self.context = context
         self.dispatch = dispatch
         self.gate = gate
         self.clock = clock
         self.limits = limits
-        self.connections = Connections(limits)
+        self.connections = Connections(limits, tally.of("connections"))
         self.counts = AnswerCounts()
-        self.in_flight = AccountQuota(limits.requests_in_flight_max)
-        self.buffer_budget = BufferBudget(limits)
+        self.in_flight = AccountQuota(limits.requests_in_flight_max, tally.of("requests"))
+        self.buffer_budget = BufferBudget(limits, tally.of("buffers"))
         decoy = context.entropy.random_bytes(32)
         self.services = AwsServices(
             dispatch, context.region, decoy=decoy, unsigned_bytes_max=limits.unsigned_body_bytes_max

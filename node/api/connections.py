@@ -9,12 +9,15 @@ import trio
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.api.limits import ServerLimits
 from keycluster.node.quota import RESERVE_PART, THROTTLED_TEXT, AccountQuota
+from keycluster.node.tally import ALONE, Tally
 
 GLANCE_SECONDS: Final = 2.5
 """How often a connection's deadlines are checked, and so how late they may be."""
 
 NEWCOMERS_MAX: Final = 64
 """How many connections may come beyond a server's limit, to authenticate as an operator's."""
+
+_OPEN: Final = "all connections"
 
 
 class InFlight:
@@ -122,12 +125,13 @@ class Connections:
     however many connections are idle. A few may come beyond the limit, where only operators can stay.
     """
 
-    def __init__(self, limits: ServerLimits) -> None:
+    def __init__(self, limits: ServerLimits, tally: Tally = ALONE) -> None:
         self._limits = limits
+        self._tally = tally
         self._unauthenticated: dict[trio.CancelScope, None] = {}  # In order of arrival.
         self._known: dict[trio.CancelScope, _Known] = {}
         self._by_access_key: dict[str, set[trio.CancelScope]] = {}
-        self._quota = AccountQuota(limits.connections_max)
+        self._quota = AccountQuota(limits.connections_max, tally)
         self._full = limits.connections_max + min(NEWCOMERS_MAX, max(1, limits.connections_max // RESERVE_PART))
         self.count = 0
         self.evicted = 0
@@ -142,19 +146,25 @@ class Connections:
         """How many count as some account's."""
         return self._quota.count
 
+    def hand_over_turned_away(self) -> int:
+        """How many were refused or evicted, for the member's process to count. They are forgotten here."""
+        count, self.refused, self.evicted = self.refused + self.evicted, 0, 0
+        return count
+
     def arrive(self, scope: trio.CancelScope) -> bool:
         """Counts a new connection. Returns False if the server is full; otherwise `depart` must follow."""
         if len(self._unauthenticated) >= self._limits.unauthenticated_max or (
-            self.count >= self._full and self._unauthenticated
+            self.count + self._tally.elsewhere(_OPEN) >= self._full and self._unauthenticated
         ):
             oldest = next(iter(self._unauthenticated))
             del self._unauthenticated[oldest]
             oldest.cancel()
             self.evicted += 1
-        elif self.count >= self._full:
+        elif self.count + self._quota.elsewhere >= self._full:  # Idle ones in other processes keep nobody out either.
             self.refused += 1
             return False
         self.count += 1
+        self._tally.add(_OPEN, 1)
         self._unauthenticated[scope] = None
         return True
 
@@ -195,6 +205,7 @@ class Connections:
         self._unauthenticated.pop(scope, None)
         self._forget(scope)
         self.count -= 1
+        self._tally.add(_OPEN, -1)
 
     def _forget(self, scope: trio.CancelScope) -> None:
         known = self._known.pop(scope, None)

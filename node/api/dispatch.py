@@ -71,6 +71,7 @@ from keycluster.node.operations.node_context import NodeContext
 from keycluster.node.operations.slow import NotComputedYet
 from keycluster.node.operations.trails import TRAIL_HANDLERS
 from keycluster.node.system.suspension import WatchedClock
+from keycluster.node.tally import ALONE, Tally
 
 T = TypeVar("T")
 
@@ -116,6 +117,7 @@ class Dispatch:
         operators: Mapping[str, OperatorHandler] | None = None,
         room: SpoolRoom | None = None,
         settles_seconds: float = SETTLES_SECONDS,
+        tally: Tally = ALONE,
     ) -> None:
         """`operators`: the handlers of what only operators may ask for, by the operation's name.
         `room`: for audit records, without which nothing is answered.
@@ -124,13 +126,13 @@ class Dispatch:
         self._context = context
         self._clock = clock
         self._refusals = RefusalLog()
-        self._slow = SlowWork(helpers)
+        self._slow = SlowWork(helpers, tally.of("slow work"))
         self._room = room or SpoolRoom()
         self._settles_seconds = settles_seconds
         self.scheduler = FairScheduler()
         """For all work that callers ask for: `begin`, and the handlers behind `perform` except operators'."""
         self.stores = StoreCalls(
-            context, scheduler=self.scheduler, sessions=sessions, again=self._again, refused=self._refusal
+            context, scheduler=self.scheduler, sessions=sessions, again=self._again, refused=self.refusal
         )
         self.aws_routes: dict[str, Route] = {}
         """KMS's at the AWS API."""
@@ -220,9 +222,9 @@ class Dispatch:
         except (NotSettledYet, NotComputedYet):
             pass
         except Unseen as error:
-            unseen = HeldBack(self._refusal(operation, error), self._clock.read_at)
+            unseen = HeldBack(self.refusal(operation, error), self._clock.read_at)
         except Exception as error:  # noqa: BLE001  # Becomes an answer, or ends the node.
-            return Answer(number, operation, caller, None, self._refusal(operation, error), request)
+            return Answer(number, operation, caller, None, self.refusal(operation, error), request)
         return Waiting(route, caller, request, number, ask, unseen)
 
     async def perform(self, waiting: Waiting, terms: Terms) -> Answer:
@@ -243,9 +245,9 @@ class Dispatch:
             try:
                 response, error = await self._work(waiting, terms), None
             except Unseen as refusal:
-                return await self._hold_back(waiting, HeldBack(self._refusal(route.name, refusal), since))
+                return await self._hold_back(waiting, HeldBack(self.refusal(route.name, refusal), since))
             except Exception as refusal:  # noqa: BLE001  # As above.
-                error = self._refusal(route.name, refusal)
+                error = self.refusal(route.name, refusal)
             if route.operation.hides_its_time:
                 await self._reach(since)
         if isinstance(response, AskStore):  # The handler had to wait for something else first.
@@ -441,7 +443,7 @@ class Dispatch:
             return
         raise waiting.route.unavailable(NOT_SERVING_TEXT)
 
-    def _refusal(self, operation: str, error: Exception) -> KmsError:
+    def refusal(self, operation: str, error: Exception) -> KmsError:
         """What the caller is told. A fault of ours is answered too: it must not take the node down."""
         if isinstance(error, NODE_STOPS_ON):
             raise error

@@ -69,10 +69,18 @@ NEWCOMERS: Final = 128
 evicted ones, which take a moment to close."""
 
 
-def server_limits(connections_max: int) -> ServerLimits:
-    """The default limits, but for `connections_max` connections, of which at most half may be unauthenticated."""
-    unauthenticated = min(DEFAULT_LIMITS.unauthenticated_max, max(1, connections_max // 2))
-    return replace(DEFAULT_LIMITS, connections_max=connections_max, unauthenticated_max=unauthenticated)
+def server_limits(connections_max: int, processes: int = 1) -> ServerLimits:
+    """The default limits, but for `connections_max` connections, of which at most half may be unauthenticated.
+
+    A process can close only its own connections to make room. So each gets its part of what strangers may hold.
+    """
+    unauthenticated = min(DEFAULT_LIMITS.unauthenticated_max, connections_max // 2)
+    return replace(
+        DEFAULT_LIMITS,
+        connections_max=connections_max,
+        unauthenticated_max=max(1, unauthenticated // processes),
+        unauthenticated_buffer_bytes_max=DEFAULT_LIMITS.unauthenticated_buffer_bytes_max // processes,
+    )
 
 
 def port_limits(server: ServerLimits) -> ServeLimits:

@@ -60,6 +60,7 @@ from keycluster.node.operations.credential import Credential
 from keycluster.node.operations.node_context import NodeContext
 from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
 from keycluster.node.system.suspension import WatchedClock
+from keycluster.node.tally import ALONE, Tally
 
 CONNECTION = 0
 """The number of a reply that is about the connection and not about one request."""
@@ -95,6 +96,7 @@ class NativeServer:
         certificate_sha256: Callable[[], bytes],
         join: JoinHandler | None = None,
         limits: ServerLimits = DEFAULT_LIMITS,
+        tally: Tally = ALONE,
     ) -> None:
         self.context = context
         self.dispatch = dispatch
@@ -103,11 +105,11 @@ class NativeServer:
         self.certificate_sha256 = certificate_sha256
         self.join = join
         self.limits = limits
-        self.connections = Connections(limits)
+        self.connections = Connections(limits, tally.of("connections"))
         self.counts = AnswerCounts()
-        self.in_flight = AccountQuota(limits.requests_in_flight_max)
+        self.in_flight = AccountQuota(limits.requests_in_flight_max, tally.of("requests"))
         self.joins = InFlight(limits.joins_max)
-        self.buffer_budget = BufferBudget(limits)
+        self.buffer_budget = BufferBudget(limits, tally.of("buffers"))
 
     async def serve(self, stream: ByteStream) -> None:
         """Serves one connection until the client closes it, breaks the protocol or exceeds a limit."""

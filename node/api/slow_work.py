@@ -2,6 +2,8 @@
 
 There are as many threads for each cost as the machine has cores. An account gets all but one, so another account's work
 begins at once, and a core is left for the loop. Several busy accounts take turns.
+
+An account with work in several processes of the node has its threads divided among them, but gets one in each.
 """
 
 from collections.abc import AsyncIterator
@@ -15,6 +17,7 @@ from keycluster.cluster.environment import Helpers
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.operations.slow import Cost, NotComputedYet
 from keycluster.node.quota import THROTTLED_TEXT
+from keycluster.node.tally import ALONE, Tally
 
 THREADS_MIN: Final = 2
 THREADS_MAX: Final = 16
@@ -27,19 +30,20 @@ longer would be done when its caller has given up."""
 class _Line:
     """One account's work of one cost."""
 
-    threads: trio.Semaphore
+    threads: trio.CapacityLimiter
     length: int = 0
 
 
 class SlowWork:
     """One node's."""
 
-    def __init__(self, helpers: Helpers) -> None:
+    def __init__(self, helpers: Helpers, tally: Tally = ALONE) -> None:
+        self._tally = tally
         threads = min(max(helpers.cores, THREADS_MIN), THREADS_MAX)
         self._helpers = helpers
         self._share = threads - 1
         self._threads = {cost: trio.Semaphore(threads) for cost in Cost}
-        self._lines: dict[tuple[str, Cost], _Line] = {}
+        self._lines: dict[str, _Line] = {}
 
     async def run(self, account: str, needed: NotComputedYet) -> Any:
         """The work's result. Raises ThrottlingException if the account's line is full."""
@@ -48,16 +52,23 @@ class SlowWork:
 
     @asynccontextmanager
     async def _turn(self, account: str, cost: Cost) -> AsyncIterator[None]:
-        line = self._lines.get((account, cost))
-        if line is None:
-            line = self._lines[account, cost] = _Line(trio.Semaphore(self._share))
-        if line.length >= LINE_MAX[cost] * self._share:
+        holder = f"{account} {cost.name}"
+        line = self._lines.get(holder) or _Line(trio.CapacityLimiter(self._share))
+        if line.length + self._tally.elsewhere(holder) >= LINE_MAX[cost] * self._share:
             raise ThrottlingException(THROTTLED_TEXT)
-        line.length += 1
+        self._lines[holder] = line
+        self._count(holder, line, 1)
         try:
             async with line.threads:
                 yield
         finally:
-            line.length -= 1
-            if not line.length:
-                del self._lines[account, cost]
+            self._count(holder, line, -1)
+
+    def _count(self, holder: str, line: _Line, more: int) -> None:
+        line.length += more
+        self._tally.add(holder, more)
+        if line.length:
+            everywhere = line.length + self._tally.elsewhere(holder)
+            line.threads.total_tokens = max(1, self._share * line.length // everywhere)
+        else:
+            del self._lines[holder]

@@ -10,14 +10,14 @@ from collections.abc import Iterable, Sequence
 from keycluster.cluster.schema.identities import load_identity, still_stands
 from keycluster.cluster.schema.records import Table, load_access_key
 from keycluster.node.api.connections import Connections
-from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.interface import ServerConsensus
 
 
 class Withdrawals:
     """Is told of each change of the state, in the step that makes it visible. So it has happened at every node before
     the operator who withdraws a key gets an answer (rule L5)."""
 
-    def __init__(self, consensus: Consensus, connections: Sequence[Connections]) -> None:
+    def __init__(self, consensus: ServerConsensus, connections: Sequence[Connections]) -> None:
         self._consensus = consensus
         self._connections = connections
 

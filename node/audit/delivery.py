@@ -14,10 +14,11 @@ segment at most. Answers wait for the spool alone.
 """
 
 import zlib
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from operator import attrgetter
 from pathlib import Path
 from typing import Final
@@ -104,8 +105,18 @@ class Delivery:
         helpers: Helpers,
         announce: Announce = _tell_nobody,
         every_s: float = EVERY_S,
+        others: Callable[[], Mapping[str, int]] = dict,
     ) -> None:
-        """`folder` and `disk` are the spool's. `every_s`: the longest time that a segment stays open."""
+        """`folder` and `disk` are the spool's. `every_s`: the longest time that a segment stays open.
+
+        `others`: `Spool.opened` of the node's other processes that live, by incarnation. They cut their spools
+        themselves.
+        """
+        self._others = others
+        self._others_delivered = others()
+        """What it said when the last round began."""
+        self._cut_at = 0, inf
+        """The spool's open segment, and when it is to be closed."""
         self._spool = spool
         self._region, self._node = region, node
         self._folder = folder
@@ -145,11 +156,14 @@ class Delivery:
 
     async def _until_due(self) -> None:
         """Returns once a segment is closed: because it is full, or here because of its age."""
-        opened, until = self._spool.opened, trio.current_time() + self._every_s
-        while self._spool.opened == opened:
+        if self._cut_at[0] != self._spool.opened:
+            self._cut_at = self._spool.opened, trio.current_time() + self._every_s
+        opened, until = self._cut_at
+        while self._spool.opened == opened and self._others() == self._others_delivered:
             left = until - trio.current_time()
             if left <= 0:
                 self._spool.cut()
+                self._cut_at = 0, inf
                 return
             await self._look_for(min(left, LOOK_S))
 
@@ -162,11 +176,12 @@ class Delivery:
                 await self._look()
 
     async def _deliver_before(self, opened: int) -> bool:
-        """Delivers earlier lives' segments, and this one's before `opened`. Returns whether it delivered them all."""
+        """Delivers this spool's segments before `opened`, and all others that are closed. Returns whether it could."""
         async with self._turn:
+            self._others_delivered = self._others()
             try:
                 trouble = await self._try_all(opened)
-                await self._disk.run(self._forget_ended)
+                await self._disk.run(partial(self._forget_ended, {self._spool.incarnation, *self._others()}))
                 await self._look()
             except OSError as error:
                 trouble = f"the audit spool can't be read: {error}"
@@ -178,7 +193,8 @@ class Delivery:
         trouble = None
         held: set[str] = set()
         for incarnation, number in await self._look():
-            if incarnation in held or (incarnation == self._spool.incarnation and number >= opened):
+            first_open = opened if incarnation == self._spool.incarnation else self._others().get(incarnation, inf)
+            if incarnation in held or number >= first_open:
                 continue
             try:
                 await self._deliver_one(incarnation, number)
@@ -236,10 +252,10 @@ class Delivery:
         await run(partial(disk.remove, segment))
         self._spool.room.give_back(segment.name)
 
-    def _forget_ended(self) -> None:
+    def _forget_ended(self, living: set[str]) -> None:
         """An earlier life's chains end with its last segment."""
         names = self._disk.list(self._folder)
-        go_on = {self._spool.incarnation, *(place[0] for place in map(parse_segment_name, names) if place is not None)}
+        go_on = living | {place[0] for place in map(parse_segment_name, names) if place is not None}
         for name in names:
             if name.endswith(HEADS_SUFFIX) and name.removesuffix(HEADS_SUFFIX) not in go_on:
                 self._disk.remove(self._folder / name)

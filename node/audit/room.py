@@ -2,9 +2,13 @@
 
 An answer leaves only once its record is on the disk, so a node without room for records can't answer. No account fills
 more than its share, and the last tenth is for changes and for what happens to the region itself.
+
+Each process of a node has a spool, and the member's process delivers them all. So it counts for the whole node: the
+others hand over what they have written, and are told the sums.
 """
 
 from collections import Counter
+from collections.abc import Mapping
 from typing import Final
 
 SPOOL_BYTES_MAX: Final = 1 << 30
@@ -15,9 +19,12 @@ CONTROL_PART: Final = 10
 FULL_TEXT: Final = "This node has no room for more audit records at the moment. Try another node of the region."
 ACCOUNT_TEXT: Final = "Too many of the account's audit records wait to be delivered. Try another node of the region."
 
+_TOLD: Final = "all spools"
+_SMALL: Final = "accounts within their shares"
+
 
 class SpoolRoom:
-    """One node's."""
+    """One process's."""
 
     __slots__ = ("_account_max", "_bytes_max", "_data_max", "_held", "_segments", "is_tight", "total", "trouble")
 
@@ -62,6 +69,25 @@ class SpoolRoom:
             if not self._held[account]:
                 del self._held[account]
         self._look()
+
+    def hand_over(self) -> dict[str, dict[str, int]]:
+        """What this process has taken, by segment and account. It is forgotten here."""
+        taken = {segment: dict(held) for segment, held in self._segments.items() if segment != _TOLD}
+        for segment in taken:
+            self.give_back(segment)
+        return taken
+
+    def sums(self) -> dict[str, int]:
+        """What another process needs to refuse as this one does, for `be_told`. Empty while there is much room."""
+        if self.total <= self._account_max:
+            return {}
+        large = {account: size for account, size in self._held.items() if size > self._account_max}
+        return {**large, _SMALL: self.total - sum(large.values())}
+
+    def be_told(self, sums: Mapping[str, int]) -> None:
+        self.give_back(_TOLD)
+        for account, size in sums.items():
+            self.take(_TOLD, account, size)
 
     def report(self, trouble: str) -> None:
         """Sets `trouble`."""

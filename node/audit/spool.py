@@ -80,8 +80,11 @@ class Spool:
         room: SpoolRoom | None = None,
         synced: bool = True,
         segment_bytes_max: int = SEGMENT_BYTES_MAX,
+        is_first: bool = True,
     ) -> None:
-        """Without `synced`, records survive the process but not the machine."""
+        """Without `synced`, records survive the process but not the machine. The first spool of a node's processes
+        makes the folder, and counts what is there."""
+        self._is_first = is_first
         self.incarnation = incarnation
         self.room = room or SpoolRoom()
         self._folder = folder
@@ -142,7 +145,8 @@ class Spool:
         """Writes until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch)
-            await self._disk.run(self._begin)
+            if self._is_first:
+                await self._disk.run(self._begin)
             task_status.started()
             before = 0
             while True:

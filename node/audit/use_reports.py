@@ -19,7 +19,7 @@ from keycluster.cluster.state_machine.apply_uses import USES_PER_COMMAND_MAX
 from keycluster.cluster.types import SECOND, KeyId, NodeId
 from keycluster.node.audit.key_uses import KeyUses, Use
 from keycluster.node.audit.spool import Spool
-from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.consensus.proposing import carry_out
 
 LOOKS_PER_PERIOD: Final = 60
@@ -38,7 +38,7 @@ KEYS_A_STEP: Final = 64
 class UseReports:
     """One node's. Restarting it loses nothing."""
 
-    def __init__(self, uses: KeyUses, *, node: NodeId, consensus: Consensus, spool: Spool, period_s: int) -> None:
+    def __init__(self, uses: KeyUses, *, node: NodeId, consensus: ServerConsensus, spool: Spool, period_s: int) -> None:
         self._uses = uses
         self._node = node
         self._consensus = consensus

@@ -2,7 +2,7 @@
 
 Through it callers propose a command, read the applied state, ask whether this node may serve, and wait until what they
 read is applied at every node that may serve. `node/consensus/proposals.py` implements it on top of
-`node/consensus/raft_driver.py`.
+`node/consensus/raft_driver.py`, and `node/processes/lent_consensus.py` for request servers in other processes.
 """
 
 from collections.abc import Iterable, Mapping
@@ -70,8 +70,8 @@ class MemberStatus:
     """How often this node's lease has ended before it got the next one, since it started."""
 
 
-class Consensus(Protocol):
-    """Consensus as the rest of a node sees it.
+class ServerConsensus(Protocol):
+    """Consensus as a request server sees it, in whichever process of the node.
 
     Methods that wait have no deadline of their own: the caller sets one (`trio.move_on_after`).
     """
@@ -79,11 +79,6 @@ class Consensus(Protocol):
     @property
     def view(self) -> StateView:
         """The applied state at one index. It and the caches move together, only between two steps of the event loop."""
-        ...
-
-    @property
-    def leader(self) -> NodeId | None:
-        """The leader as far as this node knows; None if it knows none."""
         ...
 
     def may_serve(self) -> bool:
@@ -126,12 +121,21 @@ class Consensus(Protocol):
         """Returns when every node that may serve has applied up to `index` (rule L10)."""
         ...
 
-    async def copy_state(self, path: Path) -> SnapshotMeta:
-        """Writes a snapshot of the newest applied state to `path`, and checks it. Raises `NoRoomForCopy`."""
-        ...
-
     def subscribe(self, cache: StateCache) -> None:
         """Tells `cache` of every change from now on."""
+        ...
+
+
+class Consensus(ServerConsensus, Protocol):
+    """Consensus as the rest of the member's process sees it."""
+
+    @property
+    def leader(self) -> NodeId | None:
+        """The leader as far as this node knows; None if it knows none."""
+        ...
+
+    async def copy_state(self, path: Path) -> SnapshotMeta:
+        """Writes a snapshot of the newest applied state to `path`, and checks it. Raises `NoRoomForCopy`."""
         ...
 
     def status(self) -> MemberStatus: ...

@@ -43,8 +43,8 @@ from keycluster.node.actors import Ask, Mailbox
 from keycluster.node.consensus.account_lines import WAIT_S_MAX, AccountLines
 from keycluster.node.consensus.command_cost import cost_of
 from keycluster.node.consensus.interface import MemberStatus, NobodyLeads, NoRoomForCopy, StateCache
-from keycluster.node.consensus.raft_driver import Touched
 from keycluster.node.consensus.region_room import NO_ROOM_TEXT
+from keycluster.node.consensus.state_work import Touched
 from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
 
 _FOR_FORMER = Mark("a reply to a forwarded command comes for the node's former process", within=("region",))

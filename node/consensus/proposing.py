@@ -8,14 +8,14 @@ import trio
 from keycluster.cluster.schema.commands import CommandBody, encode_command, region_caller
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.interface import ServerConsensus
 
 PROPOSAL_S: Final = 10.0
 
 log = structlog.get_logger(__name__)
 
 
-async def carry_out(consensus: Consensus, node: NodeId, body: CommandBody) -> bool:
+async def carry_out(consensus: ServerConsensus, node: NodeId, body: CommandBody) -> bool:
     """Returns whether the command was carried out. If not, its caller tries again later."""
     refusal: KmsError | None = None
     with trio.move_on_after(PROPOSAL_S):

@@ -8,11 +8,12 @@ loops wait for the disk, so that new entries can be written while others are app
 - The snapshot loop makes snapshots, and reads and writes their chunks (`snapshot_files.py`).
 - The tidy loop compacts the log, and has snapshots erased that are no longer needed.
 
-A batch of entries is applied in this order (rule L5): it is committed on disk; then, in one step of the event loop, the
-view moves, caches are invalidated and the replica is told. So *applied* means visible to every reader.
+A batch of entries is applied in this order (rule L5): it is committed on disk; the node's other processes move to it
+(`state_work.py`); then, in one step of the event loop, the view moves, caches are invalidated and the replica is told.
+So *applied* means visible to every reader.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
@@ -35,6 +36,7 @@ from keycluster.cluster.versions import FIRST
 from keycluster.node.actors import Mailbox
 from keycluster.node.consensus.rest import Rest
 from keycluster.node.consensus.snapshot_files import SnapshotFiles
+from keycluster.node.consensus.state_work import Borrowers, StateWork, Touched
 from keycluster.node.consensus.store_work import StoreWork
 from keycluster.node.data_folder import Stores
 
@@ -47,10 +49,6 @@ WRITES_WAITING_MAX = 100_000
 APPLIES_WAITING_MAX = 1_000_000
 
 log = structlog.get_logger(__name__)
-
-
-Touched = Collection[tuple[int, bytes]]
-"""The rows that were written or deleted, by table and key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +111,7 @@ class RaftDriver:
         need_version: Callable[[int], None],
         retention: LogRetention = DEFAULT_RETENTION,
         asked_at: Callable[[], Instant] | None = None,
+        borrowers: Borrowers | None = None,
     ) -> None:
         """`need_version` is called in a worker thread, before this node stores anything that raises the region's
         version. `asked_at`: as for `Rest`. Without it the node never rests."""
@@ -122,6 +121,8 @@ class RaftDriver:
         self._stores = stores
         self._clock = clock
         self._work = work
+        self._borrowers = borrowers
+        self.state = StateWork(stores.state, work, borrowers)
         self._apply_entry = apply_entry
         self._send = send
         self._listener = listener
@@ -156,6 +157,8 @@ class RaftDriver:
     def pump(self) -> None:
         """Passes on all outputs of the replica. To be called after every input to it."""
         ready = self.replica.ready()
+        if self._borrowers is not None:
+            self._lend(self._borrowers)
         for peer, message in ready.messages:
             self._send(peer, message)
         if ready.persist is not None:
@@ -171,6 +174,13 @@ class RaftDriver:
         next_tick_at = self._next_tick_at()
         if next_tick_at < self._until_tick.deadline:  # noqa: PLR1730  # To set a deadline costs more than all this.
             self._until_tick.deadline = next_tick_at
+
+    def _lend(self, borrowers: Borrowers) -> None:
+        """Comes before any message leaves. So a lease that this member has dropped (rule L4) or given away (L8) is
+        recalled before another node can rely on that."""
+        replica, now = self.replica, self._clock.now()
+        until = replica.serve_until if replica.may_serve(now) else None
+        borrowers.lend(until, settled=replica.settled_index, time=replica.cluster_time(now))
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Runs until cancelled. Any failure of a store, or a broken invariant, propagates: it stops the node."""
@@ -238,9 +248,7 @@ class RaftDriver:
                 await self._apply(entries)
 
     async def _apply(self, entries: list[Entry]) -> None:
-        state = self._stores.state
-        applied = await self._work.run(lambda: state.apply(entries, self._apply_entry))
-        state.refresh()
+        applied = await self.state.apply(entries, self._apply_entry)
         self._listener.state_moved(entries, applied.results, applied.touched)
         self._report_applied()
         self._applied_some.set()
@@ -265,17 +273,20 @@ class RaftDriver:
         stores, meta = self._stores, job.meta
         while self._ticket_done < job.after_ticket:
             await self._writes_moved.wait()  # After the reset, these earlier entries would no longer fit the log.
-        try:
+
+        async def install() -> None:
             await self._work.run(lambda: stores.state.install_snapshot(stores.incoming, meta, accept=self._accept))
+            async with self._log_lock:
+                await self._work.run(lambda: stores.log.reset_to(meta))
+
+        try:
+            await self.state.replace(meta.index, install)
         except SnapshotRefused as error:
             log.warning("a snapshot was refused", index=meta.index, reason=str(error))
             self._snapshots.erase_incoming()
             self.replica.snapshot_refused(meta, self._clock.now())
             self.pump()
             return
-        async with self._log_lock:
-            await self._work.run(lambda: stores.log.reset_to(meta))
-        stores.state.refresh()
         log.info("snapshot installed", index=meta.index)
         self._listener.state_replaced()
         time_floor, running_floor = newest_stamp(stores.state.view)
@@ -309,7 +320,7 @@ class RaftDriver:
                     await self._work.run(lambda upto=upto: self._stores.log.compact(upto))  # type: ignore[misc]
             if self._scrub_due and not self._unwanted():
                 self._scrub_due = False  # Before the work, during which it may become due again.
-                if not await self._work.run(self._scrub):
+                if not await self._scrub():
                     self._scrub_due = True
             self._snapshots.tidy()
 
@@ -334,9 +345,9 @@ class RaftDriver:
         log = self._stores.log
         return max(log.risen_at, self._purge_upto if self._purge_upto >= log.first_index else LogIndex(0))
 
-    def _scrub(self) -> bool:
+    async def _scrub(self) -> bool:
         """What was compacted and deleted is still in the stores' WALs."""
-        return self._stores.log.scrub() and self._stores.state.scrub()
+        return await self._work.run(self._stores.log.scrub) and await self.state.scrub()
 
 
 def newest_stamp(view: StateView) -> tuple[ClusterTime, int]:

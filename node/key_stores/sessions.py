@@ -20,7 +20,7 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.cluster.wire.hsm import HsmMessage, HsmRefusal, HsmRequest
-from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.hsm_link import LinkLost
 from keycluster.node.key_stores.connected_stores import accesses, all_stores
 from keycluster.node.key_stores.member_link import HOPEFUL, HsmAccess, LinkState, MemberLink
@@ -117,7 +117,9 @@ class StoreSession:
 class KeyStoreSessions:
     """One node's. `run` is an actor; a restart begins all sessions anew."""
 
-    def __init__(self, *, az: str, consensus: Consensus, keyring: Keyring, network: Network, entropy: Entropy) -> None:
+    def __init__(
+        self, *, az: str, consensus: ServerConsensus, keyring: Keyring, network: Network, entropy: Entropy
+    ) -> None:
         self._az = az
         self._consensus = consensus
         self._keyring = keyring

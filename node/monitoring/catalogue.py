@@ -116,22 +116,31 @@ METRICS: Final = (
         "requests_waiting",
         "Requests that wait for the region's agreement, for an HSM, or for their client to read",
         ("api",),
-        lambda seen: {(api,): counted.in_flight.count for api, counted in seen.apis.items()},
+        lambda seen: {(api,): counted.waiting for api, counted in seen.apis.items()},
     ),
     _each(
         "connections",
         "Open connections of clients",
         ("api",),
-        lambda seen: {(api,): counted.connections.count for api, counted in seen.apis.items()},
+        lambda seen: {(api,): counted.connections for api, counted in seen.apis.items()},
     ),
     _each(
         "connections_refused_total",
         "Connections that were closed because there were too many",
         ("api",),
-        lambda seen: {
-            (api,): counted.connections.refused + counted.connections.evicted for api, counted in seen.apis.items()
-        },
+        lambda seen: {(api,): counted.turned_away for api, counted in seen.apis.items()},
         kind=Kind.COUNTER,
+    ),
+    _each(
+        "request_servers",
+        "Processes that answer callers, by their state: `ready`, `late`, `starting` or `down`",
+        ("state",),
+        lambda seen: {(state.value,): count for state, count in seen.servers_by_state.items()},
+    ),
+    _count(
+        "request_server_restarts_total",
+        "Those that ended or hung, and were started again",
+        lambda seen: sum(other.restarts for other in seen.others),
     ),
     # Leases and leader.
     _one("lease", "1 while the node holds a lease, without which it answers nothing", lambda seen: seen.status.serving),
@@ -179,13 +188,17 @@ METRICS: Final = (
     _one(
         "cache_bytes",
         "Memory that cached keys and rows take",
-        lambda seen: seen.server.context.cache.statistics().bytes_kept,
+        lambda seen: seen.cache_bytes,
     ),
-    _one("cache_max_bytes", "What they may take", lambda seen: seen.server.context.cache.bytes_max),
+    _one(
+        "cache_max_bytes",
+        "What they may take",
+        lambda seen: seen.server.context.cache.bytes_max * (1 + len(seen.others)),
+    ),
     _count(
         "cache_loads_total",
         "Keys and rows that were not in the cache and had to be read",
-        lambda seen: seen.server.context.cache.loads,
+        lambda seen: seen.server.context.cache.loads + sum(other.cache_loads for other in seen.others),
     ),
     # The audit trail.
     _one(
@@ -216,7 +229,7 @@ METRICS: Final = (
     _one(
         "audit_signed_seconds",
         "How long ago the region last signed its audit trail",
-        lambda seen: seen.seconds_since(seen.server.audit_status().signed),
+        lambda seen: seen.seconds_since(seen.duties.audit_status().signed),
     ),
     # Custom key stores.
     _each(

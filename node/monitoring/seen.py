@@ -1,6 +1,6 @@
 """A node at one moment, for its metrics. Reading it waits for nothing and changes nothing."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -8,12 +8,13 @@ from keycluster.cluster.environment import Clock
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.node.api.answer_counts import AnswerCounts
-from keycluster.node.api.connections import Connections
 from keycluster.node.audit.delivery import DeliveryStatus
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.interface import MemberStatus
+from keycluster.node.duties import Duties
 from keycluster.node.member import Member
-from keycluster.node.quota import AccountQuota
+from keycluster.node.processes.messages import ApiLoad
+from keycluster.node.processes.supervised import ServerState, SupervisedServer
 from keycluster.node.request_server import RequestServer
 
 NO_LEASE = "it has no lease"
@@ -23,11 +24,12 @@ NO_RECORDS = "its audit records can't be kept"
 
 @dataclass(frozen=True, slots=True)
 class Api:
-    """What one of the two APIs counts."""
+    """What one of the two APIs counts, in all processes of the node."""
 
     answers: AnswerCounts
-    connections: Connections
-    in_flight: AccountQuota
+    connections: int
+    turned_away: int
+    waiting: int
 
 
 class Seen:
@@ -40,10 +42,15 @@ class Seen:
         release: str,
         member: Member,
         server: RequestServer,
+        duties: Duties,
+        others: Sequence[SupervisedServer] = (),
         clock: Clock,
         restarts: Callable[[], int],
     ) -> None:
+        """`others`: the request servers beside `server`. What they have done is known up to half a second late."""
         self.config = config
+        self.duties = duties
+        self.others = others
         self.release = release
         self.member = member
         self.server = server
@@ -70,15 +77,30 @@ class Seen:
     @property
     def apis(self) -> dict[str, Api]:
         """By the names that configurations have for them."""
-        native, aws = self.server.native, self.server.aws
-        return {
-            "native": Api(native.counts, native.connections, native.in_flight),
-            "aws": Api(aws.counts, aws.connections, aws.in_flight),
-        }
+        apis = {}
+        for name, api in self.server.apis.items():
+            loads = [other.condition.apis.get(name, ApiLoad()) for other in self.others]
+            apis[name] = Api(
+                api.counts,
+                connections=api.connections.count + sum(load.connections for load in loads),
+                turned_away=api.connections.refused + api.connections.evicted,
+                waiting=api.in_flight.count + sum(load.waiting for load in loads),
+            )
+        return apis
+
+    @property
+    def servers_by_state(self) -> dict[ServerState, int]:
+        states = [ServerState.READY, *(other.state for other in self.others)]
+        return {state: states.count(state) for state in ServerState}
+
+    @property
+    def cache_bytes(self) -> int:
+        own = self.server.context.cache.statistics().bytes_kept
+        return own + sum(other.condition.cache_bytes for other in self.others)
 
     @cached_property
     def delivery(self) -> DeliveryStatus:
-        return self.server.delivery.status()
+        return self.duties.delivery.status()
 
     def seconds_since(self, time: ClusterTime | None) -> float | None:
         """None if it isn't known."""

@@ -46,6 +46,7 @@ from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ConflictException, KMSInternalException
 from keycluster.node.audit.digests.content import digest_name
 from keycluster.node.backup.maker import BackupMaker
+from keycluster.node.consensus.interface import Consensus
 from keycluster.node.identity.access_keys import generate_access_key, new_account, seal_access_key
 from keycluster.node.identity.issuer_keys import read_issuer_keys
 from keycluster.node.identity.recovery_key import RecoveryKey
@@ -63,13 +64,16 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class OperatorCall:
-    """One call of an operation on the region. The last three fields are for the command that the handler proposes."""
+    """One call of an operation on the region. Request id, hash and time are for the command that the handler
+    proposes."""
 
     request: Any
     caller: Caller
     request_id: bytes
     params_hash: bytes
     asked: RunningTime
+    server: int = 1
+    """The number of the request server that took the call."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,9 +94,11 @@ class AdminHandlers:
 
     context: NodeContext
     az: str
+    consensus: Consensus
     audit: Callable[[], AuditStatus] = AuditStatus
     backups: BackupMaker | None = None
     """None: this node makes none."""
+    servers: Callable[[], tuple[admin.RequestServerStatus, ...]] = tuple
 
     def by_name(self) -> dict[str, Callable[[OperatorCall], Awaitable[msgspec.Struct]]]:
         """The handlers, by the names of their operations."""
@@ -104,7 +110,7 @@ class AdminHandlers:
 
     async def node_status(self, call: OperatorCall) -> msgspec.Struct:
         """This node's own view of the region. A node without a lease answers too."""
-        context, status = self.context, self.context.consensus.status()
+        context, status = self.context, self.consensus.status()
         members = list(load_members(context.view))
         own = next((member for member in members if member.node == context.node), None)
         audit = self.audit()
@@ -130,6 +136,8 @@ class AdminHandlers:
             audit_bytes=audit.bytes,
             audit_oldest=None if audit.oldest is None else audit.oldest / SECOND,
             audit_signed=None if audit.signed is None else audit.signed / SECOND,
+            request_servers=self.servers(),
+            answered_by=call.server,
         )
 
     async def issue_join_token(self, call: OperatorCall) -> msgspec.Struct:
@@ -146,7 +154,7 @@ class AdminHandlers:
         return admin.RemoveNodeResponse()
 
     async def transfer_leadership(self, call: OperatorCall) -> msgspec.Struct:
-        self.context.consensus.transfer_leadership(NodeId(call.request.node_id) if call.request.node_id else None)
+        self.consensus.transfer_leadership(NodeId(call.request.node_id) if call.request.node_id else None)
         return admin.TransferLeadershipResponse()
 
     async def create_access_key(self, call: OperatorCall) -> msgspec.Struct:

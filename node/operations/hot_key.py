@@ -16,7 +16,7 @@ from keycluster.cluster.policies import Policy
 from keycluster.cluster.schema.records import KeyRecord
 from keycluster.cluster.state_machine.sealed_rows import token_meta
 from keycluster.cluster.wire.errors import KeyUnavailableException, KMSInternalException
-from keycluster.node.consensus.interface import Consensus, NotSettledYet
+from keycluster.node.consensus.interface import NotSettledYet, ServerConsensus
 
 _numbers: Final = count(1)
 
@@ -31,7 +31,7 @@ class HotKey(msgspec.Struct, eq=False, gc=False):
     record: KeyRecord
     arn: str
     _keyring: Keyring
-    _consensus: Consensus
+    _consensus: ServerConsensus
     number: int = msgspec.field(default_factory=_numbers.__next__)
     """Of this object alone: what is kept under it is out of date as soon as another one stands for the key."""
     store: str = ""

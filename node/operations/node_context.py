@@ -43,7 +43,7 @@ from keycluster.cluster.wire.errors import (
     KMSInvalidStateException,
 )
 from keycluster.node.audit.key_uses import KeyUses
-from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.operations.credential import Credential
 from keycluster.node.operations.hot_key import HotKey, raise_unavailable
 from keycluster.node.operations.rights import HotIdentity, Rights
@@ -81,7 +81,7 @@ class NodeContext:
         node: NodeId,
         keyring: Keyring,
         entropy: Entropy,
-        consensus: Consensus,
+        consensus: ServerConsensus,
         uses: KeyUses | None = None,
         cache_bytes_max: int = CACHE_BYTES_MAX,
     ) -> None:

@@ -16,6 +16,7 @@ from keycluster.node.consensus.alarm import Alarm
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
 from keycluster.node.consensus.raft_driver import newest_stamp
+from keycluster.node.consensus.state_work import StateWork
 from keycluster.node.consensus.store_work import StoreWork
 from keycluster.node.data_folder import Stores
 from keycluster.node.identity.certificates import certified_for, replacements_missed
@@ -48,11 +49,14 @@ class CertificateKeeper:
         """The node's keys, with its present certificates and domain keys."""
         return replace(self._certified, generations=self._keyring.export())
 
-    async def run(self, consensus: Consensus, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    async def run(
+        self, consensus: Consensus, state: StateWork, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
         task_status.started()
         while True:
             self._renew()
             if self._certified.certificates() != self._sealed_file.secrets.certificates():
+                await state.renew()
                 await self._work.run(partial(self._sealed_file.keep_certificates, self._certified))
             await self.alarm.wait(LOOK_EVERY_S if await self._report(consensus) else TRY_AGAIN_S)
 

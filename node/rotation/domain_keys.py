@@ -24,6 +24,7 @@ from keycluster.cluster.schema.rotation import load_generations, load_rotation
 from keycluster.cluster.store.snapshot import snapshot_generation
 from keycluster.cluster.types import FIRST_GENERATION, LogIndex, NodeId
 from keycluster.node.consensus.alarm import Alarm
+from keycluster.node.consensus.state_work import StateWork
 from keycluster.node.consensus.store_work import StoreWork
 from keycluster.node.data_folder import Stores
 from keycluster.node.identity.domain_keys import follow_state, lacking
@@ -48,6 +49,7 @@ class DomainKeyKeeper:
         sealed_file: SealedFile,
         environment: Environment,
         work: StoreWork,
+        state: StateWork,
         exchange: DomainKeyExchange,
         peers: Callable[[], Sequence[NodeId]],
         purge: Callable[[LogIndex], None],
@@ -59,6 +61,7 @@ class DomainKeyKeeper:
         self._sealed_file = sealed_file
         self._environment = environment
         self._work = work
+        self._state = state
         self._exchange = exchange
         self._peers = peers
         self._purge = purge
@@ -100,6 +103,7 @@ class DomainKeyKeeper:
         if not in_use:
             return True
         await self._obtain(in_use)
+        await self._state.renew()
         if in_use[-1] in dict(self._sealed_file.secrets.generations):
             await self._move_stores(in_use[-1])
         has_retired = self._keyring.generations[0] < in_use[0]
@@ -108,6 +112,7 @@ class DomainKeyKeeper:
             async with self._turn:
                 self._keyring.drop_below(min(in_use[0], self._view.generation, self._stores.log.generations[0]))
                 await self._seal({})
+            await self._state.renew()
         return self._keyring.generations[0] >= in_use[0] and self.has_all()
 
     async def _obtain(self, numbers: Collection[int]) -> None:
@@ -134,7 +139,7 @@ class DomainKeyKeeper:
             await self._work.run(partial(self._stores.log.move_to, generation))
         while self._view.generation < generation:
             began = trio.current_time()
-            await self._work.run(partial(self._stores.state.move_to, generation))
+            await self._state.move_to(generation)
             await trio.sleep(min(trio.current_time() - began, TRY_AGAIN_S))  # Leaves half of the time to `apply`.
 
     def _purge_if_due(self, *, at_once: bool) -> None:

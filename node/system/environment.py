@@ -2,8 +2,8 @@
 
 `network.py` has the network's. Invariant: code that also runs in a simulation uses clocks, random bytes, files and
 sockets only through these. Four modules that do their work before a node runs are exceptions: `config.py` reads the
-configuration, `seal_source.py` a passphrase from a pipe or terminal, and `hardening.py` and `memory.py` what the kernel
-says about the process.
+configuration, `seal_source.py` a passphrase from a pipe or terminal, and `hardening.py` and `resources.py` what the
+kernel says about the process.
 """
 
 import errno

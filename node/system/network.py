@@ -15,7 +15,7 @@ import ipaddress
 import os
 import socket
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 
@@ -44,6 +44,7 @@ from keycluster.cluster.environment import (
 )
 from keycluster.node.addresses import join_address, split_address
 from keycluster.node.identity.pki import CertificateRefused
+from keycluster.node.system.hand_over import Inlet, Outlet, hand_to_idlest
 from keycluster.node.system.ready_sockets import ReadySockets
 from keycluster.node.system.streams import PlainStream, TlsStream
 
@@ -82,8 +83,12 @@ Shake = Callable[[PlainStream], Awaitable[PlainStream | TlsStream]]
 class RealNetwork:
     """TCP and TLS of this machine."""
 
-    def __init__(self) -> None:
+    def __init__(self, inlets: Mapping[str, Inlet] | None = None) -> None:
+        """`inlets`: by address, if another process listens there for this one."""
         self._ports: dict[str, PortStatistics] = {}
+        self._inlets = inlets or {}
+        self.outlets: dict[str, list[Outlet]] = {}
+        """By address: the other processes that get a part of its connections. They may come and go."""
 
     def statistics(self) -> dict[str, PortStatistics]:
         """Per listening address."""
@@ -159,6 +164,11 @@ class RealNetwork:
     async def _serve(
         self, address: str, port: "_Port", task_status: AddressReport, *, loopback_only: bool = False
     ) -> None:
+        if address in self._inlets:
+            port.ended = self._inlets[address].ended
+            await port.run([self._inlets[address]], lambda: task_status.started(address))
+            return
+        port.outlets = self.outlets.setdefault(address, [])
         listeners = await _listen(address)
         try:
             if loopback_only and not all(_is_loopback(listener) for listener in listeners):
@@ -216,12 +226,15 @@ class _Port:
 
     def __init__(self, handler: StreamHandler, limits: ServeLimits, shake: Shake) -> None:
         self.statistics = PortStatistics()
+        self.outlets: Sequence[Outlet] = ()
+        self.ended: Callable[[], None] = lambda: None
+        """Is called for each accepted connection when it is closed."""
         self._handler = handler
         self._limits = limits
         self._shake = shake
         self._half_open: dict[PlainStream, trio.CancelScope] = {}  # In order of arrival: the oldest is first.
 
-    async def run(self, listeners: list[socket.socket], listening: Callable[[], None]) -> None:
+    async def run(self, listeners: Sequence[socket.socket | Inlet], listening: Callable[[], None]) -> None:
         with closing(ReadySockets()) as ready:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(ready.run)
@@ -229,19 +242,25 @@ class _Port:
                     nursery.start_soon(self._accept, listener, ready, nursery)
                 listening()
 
-    async def _accept(self, listener: socket.socket, ready: ReadySockets, nursery: trio.Nursery) -> None:
+    async def _accept(self, listener: socket.socket | Inlet, ready: ReadySockets, nursery: trio.Nursery) -> None:
         while True:
             await trio.lowlevel.wait_readable(listener)
             try:
                 accepted, _ = listener.accept()
+            except EOFError:
+                return
             except OSError as error:
                 if error.errno in ACCEPT_OUT_OF_RESOURCES:
                     await trio.sleep(ACCEPT_RETRY_SECONDS)
                 # Any other error means that the connection ended before it was accepted: accept(2) reports that here.
                 continue
+            if self.outlets and hand_to_idlest(self.outlets, accepted, here=self.statistics.connections):
+                accepted.close()
+                continue
             if self.statistics.connections >= self._limits.connections_max:
                 self.statistics.over_limit += 1
                 accepted.close()
+                self.ended()
                 continue
             self.statistics.accepted += 1
             self.statistics.connections += 1
@@ -261,6 +280,7 @@ class _Port:
             pass
         finally:
             self.statistics.connections -= 1
+            self.ended()
             if plain is None:
                 accepted.close()
             else:

@@ -4,9 +4,11 @@ A *life* is one process of it, from its start to its end: by a crash, by being t
 itself is judged here: after bit rot a node should refuse its disk, without a fault it should never end.
 
 A crash takes these steps: first the network, so that nothing later is heard; then the disk, which loses or tears what
-wasn't synced; then the process. Its tasks still unwind, but reach neither.
+wasn't synced; then the process. Its tasks still unwind, but reach neither. The processes of its request servers end
+with it.
 """
 
+import random
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -27,15 +29,18 @@ from keycluster.cluster.witness import RolledBack
 from keycluster.node.actors import describe
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.peers import TurnedAway
-from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, Touched
+from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION
+from keycluster.node.consensus.state_work import Touched
 from keycluster.node.data_folder import lock_data, open_stores
 from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.identity.sealing import SEALED_NAME, NodeSecrets, SealError, open_secrets
 from keycluster.node.member import Member
 from keycluster.node.release import THIS_RELEASE
+from keycluster.node.request_server import RequestServer
 from keycluster.node.run import Node
 from keycluster.node.system.hardening import Hardening
 from keycluster.simulations.disk import CrashDisk
+from keycluster.simulations.region.environment.children import Machine, SimChild, SimChildren
 from keycluster.simulations.region.environment.clock import SimClock
 from keycluster.simulations.region.environment.entropy import SimEntropy
 from keycluster.simulations.region.environment.helpers import SimHelpers
@@ -46,6 +51,7 @@ from keycluster.simulations.region.environment.wire import Wire
 from keycluster.simulations.region.releases import admit_as_before
 
 DISK_S = 0.0003  # A synced write on a data centre's SSD.
+MACHINE_PAUSED_CHANCE = 0.5  # Otherwise a pause is of the member's process alone, and its request servers go on.
 
 
 class NodeState(StrEnum):
@@ -92,6 +98,14 @@ class NodeWatch(Protocol):
     """Gets notices of what happens in a node, within the same step of the event loop."""
 
     def started(self, node: "SimNode") -> None: ...
+
+    def wired(self, node: "SimNode", server: RequestServer) -> None:
+        """A request server in another process is about to run."""
+        ...
+
+    def server_failed(self, node: "SimNode", ending: Ending) -> None:
+        """The process of a request server ended by an error."""
+        ...
 
     def disk_failed(self, node: "SimNode", path: Path | None) -> None:
         """The disk has just refused to write or sync this file."""
@@ -158,6 +172,7 @@ class Life:
 
     number: int
     process: Process
+    children: SimChildren
     stop: trio.Event = field(default_factory=trio.Event)
     gone: trio.Event = field(default_factory=trio.Event)
     node: WatchedNode | None = None
@@ -206,6 +221,8 @@ class SimNode:
         self._nursery = nursery
         self._watch = watch
         self._seed = seed
+        self._pauses = random.Random(f"{seed}/pauses/{self.name}")
+        self._paused_too: list[SimChild] = []
         self._remains: list[trio.Event] = []  # An event for each life whose tasks haven't all ended.
 
     @property
@@ -218,6 +235,14 @@ class SimNode:
         """Whether the node might answer a request now from its state."""
         running = self.running
         return running is not None and running.member.replica.may_serve(self.clock.now())
+
+    @property
+    def servers(self) -> list[RequestServer]:
+        """Its request servers that run, the one in the member's process first."""
+        if self.life is None or self.life.node is None:
+            return []
+        others = (child.server for child in self.life.children.living)
+        return [self.life.node.request_server, *filter(None, others)]
 
     @property
     def is_paused(self) -> bool:
@@ -244,10 +269,22 @@ class SimNode:
             self.excuses.discard(Excuse.DISK_FAILS)
         self._network.up(self.name)
         self.lives += 1
-        life = Life(self.lives, Process(f"{self.name}/{self.lives}"))
+        name = f"{self.name}/{self.lives}"
+        life = Life(self.lives, Process(name), self._children(name))
         self.life, self.state = life, NodeState.UP
         self._remains.append(life.gone)
         self._nursery.start_soon(self._live, life)
+
+    def _children(self, life: str) -> SimChildren:
+        machine = Machine(
+            self._wire,
+            self._nursery,
+            self.environment,
+            wired=partial(self._watch.wired, self),
+            failed=lambda failure: self._watch.server_failed(self, self._judge(failure)),
+        )
+        rng = random.Random(f"{self._seed}/children/{life}")
+        return SimChildren(life, machine, network=self._network.of(self.name), rng=rng)
 
     def has_served(self, *, may_be_told: bool = False) -> None:
         """The node serves, so earlier faults no longer excuse its end, if its start would have found them.
@@ -322,11 +359,17 @@ class SimNode:
     def pause(self) -> None:
         if self.life is not None and not self.is_paused:
             self.life.process.pause()
+            is_machine = self._pauses.random() < MACHINE_PAUSED_CHANCE
+            self._paused_too = self.life.children.living.copy() if is_machine else []
+            for child in self._paused_too:
+                child.process.pause()
             self._watch.paused(self)
 
     def resume(self) -> None:
         if self.life is not None and self.is_paused:
             self.life.process.resume()
+            for child in self._paused_too:
+                child.process.resume()
             self._watch.resumed(self)
 
     async def is_gone(self) -> None:
@@ -339,6 +382,7 @@ class SimNode:
             life, self.life, self.state = self.life, None, NodeState.DOWN
             life.killed = True
             life.process.kill()
+            life.children.kill()
             self._watch.stopped(self, why)
 
     async def _live(self, life: Life) -> None:
@@ -348,6 +392,9 @@ class SimNode:
         except Exception as error:  # noqa: BLE001  # What a node ends by is what is looked at.
             failure = error
         finally:
+            life.children.kill()
+            with trio.CancelScope(shield=True):
+                await life.children.are_gone()
             self._remains.remove(life.gone)
             life.gone.set()
         if life.killed:
@@ -366,7 +413,7 @@ class SimNode:
         self._watch.ended(self, ending)
 
     async def _run(self, life: Life) -> None:
-        environment = self.environment(f"life {life.number}")
+        environment = replace(self.environment(f"life {life.number}"), children=life.children)
         node, close = await environment.disk.run(partial(self._open, environment))
         try:
             life.node = node

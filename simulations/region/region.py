@@ -11,7 +11,7 @@ of its own for each purpose, so that the draws of one part don't change another'
 import random
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -138,6 +138,8 @@ class SimRegion:
         self.wal_pages_large: int | None = None
         """For nodes that start from now on: how much of the log is kept, and at which size of the write-ahead log
         checkpoints begin."""
+        self.processes = 1
+        """Of each machine that comes from now on."""
         self.release = THIS_RELEASE
         """What is installed on machines that come from now on."""
         self.older = THIS_RELEASE
@@ -179,7 +181,7 @@ class SimRegion:
         )
         self.network.links.place(name, az)
         node = SimNode(
-            _config(name, az=az, role=role),
+            replace(_config(name, az=az, role=role), processes=self.processes),
             disk=CrashDisk(rng.getrandbits(48)),
             clock=clock,
             wire=self.wire,

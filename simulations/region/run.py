@@ -45,6 +45,7 @@ from keycluster.simulations.region.faults.member_faults import MEMBER_STRIKES
 from keycluster.simulations.region.faults.nemesis import Nemesis, Strike
 from keycluster.simulations.region.faults.network_faults import NETWORK_STRIKES
 from keycluster.simulations.region.faults.node_faults import NODE_STRIKES
+from keycluster.simulations.region.faults.server_faults import trouble_servers
 from keycluster.simulations.region.finish import LIVENESS, demand_liveness, quiesce
 from keycluster.simulations.region.hsms.cluster import TenantCluster
 from keycluster.simulations.region.hsms.key_store import demand_keys_in_hsms, make_tenant
@@ -104,6 +105,8 @@ KEY_KINDS_CHANCE: Final = 0.3
 HSMS_CHANCE: Final = 0.3
 HSMS: Final = (2, 2, 3)
 """How many HSM nodes a tenant has, each in an AZ of its own."""
+PROCESSES: Final = (1, 1, 1, 1, 2, 3)
+"""How many each node has."""
 DAYS_LATER: Final = ((), (), (8,), (8,), (15, 31), (95, 95, 95), (370, 95, 370))
 """Clocks leap by one of these rows before the last look, one leap after the other. A leap may end the waiting time of
 keys, or one or more periods of rotation."""
@@ -120,6 +123,7 @@ class _Drawn:
     plan: Plan
     hsm_azs: tuple[str, ...]
     """Where the first account has HSM nodes, with a custom key store. Empty if it has none."""
+    processes: int
 
 
 def run(spec: RunSpec, *, trace: Trace | None = None) -> SeedReport:
@@ -176,6 +180,7 @@ def _draw(spec: RunSpec) -> _Drawn:
             has_key_kinds=has_key_kinds,
         ),
         hsm_azs=hsm_azs,
+        processes=1 if _is_upgraded(faults) else random.Random(f"processes/{spec.seed}").choice(PROCESSES),
     )
 
 
@@ -255,7 +260,7 @@ class _Run:
         region.checks.on_applied, region.checks.on_settled = self._unanswered.moved, self._unanswered.settled
         nemesis = Nemesis(region, strikes=STRIKES, trace=self._trace)
         region.retention, region.wal_pages_large = drawn.retention, drawn.wal_pages_large
-        region.release = template.release
+        region.release, region.processes = template.release, drawn.processes
         region.objects.objects.update(template.objects)
         region.put_up(template.shape, template.files, template.client_ca, template.access_keys)
         with trio.move_on_after(BEGIN_S_MAX) as beginning:
@@ -315,6 +320,8 @@ class _Run:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(region.objects.have_outages)
             nursery.start_soon(keep_rotating, region, random.Random(f"rotation/{self._spec.seed}"))
+            if region.processes > 1:
+                nursery.start_soon(trouble_servers, region, random.Random(f"servers/{self._spec.seed}"))
             if tenant is not None:
                 nursery.start_soon(have_troubles, tenant, random.Random(f"hsm-troubles/{self._spec.seed}"))
 

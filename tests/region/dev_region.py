@@ -36,6 +36,8 @@ COMMAND_S_MAX = 90.0
 PORTS_FROM, WORKER_PORTS, WORKERS = 10_000, 1_000, 8  # Below those of `keycluster dev` and of outgoing connections.
 REGION_PORTS = 32
 CONNECTIONS_MAX = 1_024
+PROCESSES = 2 if FULL else 1
+"""Of a node that is configured by hand. Each takes a second to start."""
 
 
 def rounds(full: int, few: int) -> int:
@@ -351,6 +353,7 @@ def _joining_config(name: str, az: str, role: str, folder: Path, ports: Ports) -
         peer=listener(ports.peer, ports.peer_told),
         native=listener(ports.native, ports.native_told),
         aws=listener(ports.aws, None, tls=False),
+        processes=PROCESSES,
     )
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.region.dev_region import free_port
+from tests.region.dev_region import PROCESSES, free_port
 
 WAIT_S_MAX = 40.0
 Started = subprocess.Popen[bytes]
@@ -26,7 +26,14 @@ class Machines:
         self._nodes: dict[str, Started] = {}
 
     def configure(
-        self, name: str, *, az: str, role: str = "voter", seal: str = "key-file", connections_max: int | None = None
+        self,
+        name: str,
+        *,
+        az: str,
+        role: str = "voter",
+        seal: str = "key-file",
+        connections_max: int | None = None,
+        processes: int | None = PROCESSES,
     ) -> None:
         """Writes the configuration that the runbook shows, with loopback addresses."""
         limit = "" if connections_max is None else f"\nconnections_max = {connections_max}"
@@ -38,6 +45,7 @@ class Machines:
             f'region = "on-prem-1"\nnode = "{name}"\naz = "{az}"\nrole = "{role}"\ndata = "data"\n'
             f"[seal]\n{seal_lines}\n"
             f'[peer]\nlisten = "{peer}"\n[native]\nlisten = "{native}"{limit}\n[aws]\nlisten = "{aws}"{limit}\n'
+            + ("" if processes is None else f"[serve]\nprocesses = {processes}\n")
         )
 
     def run(self, *words: str, given: bytes = b"", status: int = 0, seconds_max: float = WAIT_S_MAX) -> str:

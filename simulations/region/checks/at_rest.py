@@ -8,6 +8,7 @@ from typing import Final
 import trio
 
 from keycluster.node.audit.delivery import FILES_AT_ONCE
+from keycluster.node.processes.supervised import ServerState
 from keycluster.simulations.region.environment.process import process_of
 from keycluster.simulations.region.node import SimNode
 
@@ -21,6 +22,8 @@ ONE_A_PEER: Final = ("Peers._keep_dialling", "Peers._watch_for_end", "SimNetwork
 """Tasks of which an idle node has one for each other member."""
 ONE_AN_HSM: Final = ("MemberLink.run", "HsmLink.read", "Others._keep")
 """Tasks of which a node has one for each HSM, if a custom key store is connected."""
+ONE_A_SERVER: Final = ("SupervisedServer.run", "link.Link.run", "SimChildren._live", "Process._kill_when_cancelled")
+"""Tasks of which a node has one for each request server in another process."""
 ONE_AN_ACTOR: Final = "Supervisor._supervise"
 DELIVERING: Final = "Delivery._store_files.<locals>.store_some"
 """A few tasks that store audit files side by side. A store that hangs holds them for longer than `REST_S_MAX`."""
@@ -37,7 +40,8 @@ async def demand_rest(nodes: Collection[SimNode], found: Callable[[str, str], No
 
 
 def _left(nodes: Collection[SimNode], hsms: int) -> dict[str, dict[str, int]]:
-    return {**{node.name: what for node in nodes if (what := held(node))}, **tasks_left(len(nodes), hsms)}
+    processes = sum(node.config.processes or 1 for node in nodes)
+    return {**{node.name: what for node in nodes if (what := held(node))}, **tasks_left(processes, hsms)}
 
 
 def held(node: SimNode) -> dict[str, int]:
@@ -45,39 +49,44 @@ def held(node: SimNode) -> dict[str, int]:
     running = node.running
     if running is None:
         return {}
-    server, commands = running.request_server, running.member.consensus
-    counts: dict[str, int] = {
-        **{f"commands: {name}": count for name, count in asdict(commands.statistics()).items()},
-        "work that waits for its turn": server.native.dispatch.scheduler.waiting,
-        "joins": server.native.joins.count,
-    }
-    for api, of in (("native", server.native), ("AWS", server.aws)):
-        counts[f"connections to the {api} API"] = of.connections.count
-        counts[f"accounts' connections to the {api} API"] = of.connections.recognised
-        counts[f"requests to the {api} API"] = of.in_flight.count
-        counts[f"buffered bytes at the {api} API"] = of.buffer_budget.count
+    counts = Counter({f"commands: {name}": n for name, n in asdict(running.member.consensus.statistics()).items()})
+    others = [] if running.pool is None else running.pool.servers
+    counts["request servers that aren't ready"] = sum(other.state is not ServerState.READY for other in others)
+    for server in node.servers:
+        counts["work that waits for its turn"] += server.dispatch.scheduler.waiting
+        counts["joins"] += server.native.joins.count
+        for api, of in (("native", server.native), ("AWS", server.aws)):
+            counts[f"connections to the {api} API"] += of.connections.count
+            counts[f"accounts' connections to the {api} API"] += of.connections.recognised
+            counts[f"requests to the {api} API"] += of.in_flight.count
+            counts[f"buffered bytes at the {api} API"] += of.buffer_budget.count
+            counts[f"other processes' part of the {api} API's quotas"] += sum(
+                quota.elsewhere for quota in (of.connections._quota, of.in_flight, of.buffer_budget.known)
+            )
     return {name: count for name, count in counts.items() if count}
 
 
-def tasks_left(nodes: int, hsms: int) -> dict[str, dict[str, int]]:
-    """By process: tasks that an idle node wouldn't have."""
+def tasks_left(processes: int, hsms: int) -> dict[str, dict[str, int]]:
+    """By process: tasks that an idle node wouldn't have. `processes`: of all KMS nodes."""
     found: dict[str, Counter[str]] = {}
     for task in _all_tasks():
         process = process_of(task)
         if process is not None:
             found.setdefault(process.name, Counter())[task.name] += 1
-    return {process: left for process, tasks in found.items() if (left := _beyond_idle(tasks, nodes, hsms))}
+    return {process: left for process, tasks in found.items() if (left := _beyond_idle(tasks, processes, hsms))}
 
 
-def _beyond_idle(tasks: Mapping[str, int], nodes: int, hsms: int) -> dict[str, int]:
+def _beyond_idle(tasks: Mapping[str, int], processes: int, hsms: int) -> dict[str, int]:
     peers = min((tasks.get(name, 0) for name in tasks if name.endswith(ONE_A_PEER[0])), default=0)
     if any(name.endswith(ONE_AN_HSM[-1]) for name in tasks):  # An HSM node, which all others connect to.
-        peers = nodes + hsms
+        peers = processes + hsms
     left = {}
     for name, count in tasks.items():
         usual = count if name.endswith(ONE_AN_ACTOR) else peers if name.endswith(ONE_A_PEER) else 1
         if name.endswith(ONE_AN_HSM):
             usual = hsms
+        if name.endswith(ONE_A_SERVER):
+            usual = max(1, sum(n for other, n in tasks.items() if other.endswith(ONE_A_SERVER[0])))
         if name.endswith(DELIVERING):
             usual = FILES_AT_ONCE
         if count > usual:

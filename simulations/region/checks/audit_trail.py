@@ -22,6 +22,7 @@ from keycluster.node.audit.frames import Damage, parse_segment_name, read_segmen
 from keycluster.node.audit.gate import Leave, Released
 from keycluster.node.audit.record import Origin
 from keycluster.node.audit.spool import Judged
+from keycluster.node.request_server import RequestServer
 from keycluster.simulations.region.node import Excuse, SimNode
 
 CHECKER: Final = "audit"
@@ -41,17 +42,13 @@ class AuditWatch:
         self._before: set[str] = set()
         """Event ids of changes that were made before the region kept a journal."""
 
-    def started(self, node: SimNode) -> None:
-        """Watches what leaves a node that has just started."""
+    def started(self, node: SimNode, server: RequestServer) -> None:
+        """Watches what leaves a request server that has just started."""
         if node.rotten or Excuse.OLD_DISK in node.excuses:
             self._lossy.add(node.name)
-        running = node.running
-        if running is None:
-            return
-        server = running.request_server
-        gate, trail = server.gate, server.gate._trail
+        gate, trail = server.gate, server.trail
         pass_out, record, note, when_kept = gate.pass_out, gate.record, trail.note, trail.when_kept
-        place = node.name, server._spool.incarnation
+        place = node.name, server.spool.incarnation
         noted: list[tuple[str, int]] = []
         refusals = [""]  # The last is what the spool says of the answers that leave now.
 

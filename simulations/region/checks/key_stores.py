@@ -12,6 +12,7 @@ from keycluster.cluster.types import LogIndex
 from keycluster.node.audit.answer import Answer
 from keycluster.node.audit.gate import Leave, Released
 from keycluster.node.audit.record import Origin
+from keycluster.node.request_server import RequestServer
 from keycluster.simulations.checkers.history import History
 from keycluster.simulations.region.node import SimNode
 
@@ -44,30 +45,28 @@ class KeyStoreWatch:
                 store = body.custom_key_store_id
                 self._disconnected[store] = max(entry.index, self._disconnected.get(store, entry.index))
 
-    def started(self, node: SimNode) -> None:
-        """Watches what leaves a node that has just started."""
-        if node.running is None:
-            return
-        gate = node.running.request_server.gate
+    def started(self, node: SimNode, server: RequestServer) -> None:
+        """Watches what leaves a request server that has just started."""
+        gate = server.gate
         pass_out = gate.pass_out
 
         def watched(answers: Sequence[Answer], origin: Origin, then: Leave, request_ids: Sequence[str] = ()) -> None:
             def leave(released: Released) -> None:
                 for answer in released:
                     if answer.stores and answer.error is None:
-                        self._look(node, answer)
+                        self._look(node, server, answer)
                 then(released)
 
             pass_out(answers, origin, leave, request_ids)
 
         gate.pass_out = watched  # type: ignore[method-assign]
 
-    def _look(self, node: SimNode, answer: Answer) -> None:
+    def _look(self, node: SimNode, server: RequestServer, answer: Answer) -> None:
         for store in answer.stores:
             disconnected = self._disconnected.get(store)
             if disconnected is None or disconnected > self.settled or node.running is None:
                 continue
-            view = node.running.member.stores.state.view
+            view = server.context.view
             record = load_key_store(view, store)
             is_connected = record is not None and record.state is ConnectionState.CONNECTED
             if view.applied_index < disconnected or not is_connected:

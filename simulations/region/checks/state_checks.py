@@ -4,7 +4,8 @@
 - Nodes apply the same entries at the same index, in all of their lives, and have the same digest there (state machine
   safety; security.md, 5).
 - Contract 2 from the inside: every node that may serve has applied all that is settled (rules L3 to L6). It can only
-  break when the settled index rises, or in a step of a node that serves too early, so it is checked then.
+  break when the settled index rises, or in a step of a node that serves too early, so it is checked then. The
+  same holds for each request server in a process of its own, which also may serve only while its member may.
 - A node on an old copy of its disk doesn't go on once it was told (`old_disks.py`).
 - A leader changes voters only if the new ones can carry on (`voter_steps.py`).
 - No answer leaves without its audit record, and no change is without one (`audit_trail.py`).
@@ -16,7 +17,7 @@
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from keycluster.cluster.environment import StoredObject
 from keycluster.cluster.leases.messages import DIGEST_MAC_BYTES
@@ -25,8 +26,11 @@ from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.schema.records import MemberRole, Table, generation_row, load_members, region_version
 from keycluster.cluster.state_machine.apply_region import WITHOUT_WRAPS
 from keycluster.cluster.types import FIRST_GENERATION, LogIndex, NodeId, Term
-from keycluster.node.consensus.raft_driver import Touched
+from keycluster.node.consensus.state_work import Touched
 from keycluster.node.identity.sealing import NodeSecrets
+from keycluster.node.processes.board import SERVE_UNTIL
+from keycluster.node.processes.lent_consensus import LentConsensus
+from keycluster.node.request_server import RequestServer
 from keycluster.simulations import moments
 from keycluster.simulations.region.checks.accounts import look_at_accounts
 from keycluster.simulations.region.checks.audit_trail import AuditWatch
@@ -123,7 +127,7 @@ class StateChecks:
         """Called at the end: no server may have refused a request as malformed, since our clients send only correct
         ones and the network changes no byte."""
         for node in self.nodes.values():
-            malformed = node.running.request_server.gate.refusals[_MALFORMED] if node.running is not None else 0
+            malformed = sum(server.gate.refusals[_MALFORMED] for server in node.servers)
             if malformed:
                 self.found(_PROTOCOL, f"{node.name} refused {malformed} times what its clients sent as malformed")
 
@@ -144,9 +148,18 @@ class StateChecks:
     def started(self, node: SimNode) -> None:
         self.note(node, What.STARTS, node.lives)
         self.old_disks.started(node, self.nodes)
-        self.audit.started(node)
-        self.key_stores.started(node)
+        for server in node.servers:
+            self.wired(node, server)
         self._look_at_state(node)
+
+    def wired(self, node: SimNode, server: RequestServer) -> None:
+        self.audit.started(node, server)
+        self.key_stores.started(node, server)
+
+    def server_failed(self, node: SimNode, ending: Ending) -> None:
+        self.note(node, "server ends", ending.text)
+        if not ending.excused and node.life is not None and not node.life.killed:
+            self.found(_ENDINGS, f"a request server of {node.name} ended by itself: {ending.text}")
 
     def disk_failed(self, node: SimNode, path: Path | None) -> None:
         self.note(node, "disk fails", path.name if path is not None else None)
@@ -169,8 +182,9 @@ class StateChecks:
             if known != fact:
                 self.found(_ENTRIES, f"{node.name} applied {fact[:2]} at {entry.index}, another node {known[:2]}")
             self._look_at_digest(node, entry.index)
-        if node.running is not None and any(table == Table.ACCESS_KEYS for table, _ in touched):
-            look_at_connections(node.running.request_server, node.running.member.stores.state.view, self.found)
+        if any(table == Table.ACCESS_KEYS for table, _ in touched):
+            for server in node.servers:
+                look_at_connections(server, server.context.view, self.found)
         if entries:
             last = entries[-1]
             self.note(node, What.APPLIES, last.index, last.term, self._entries[last.index][2])
@@ -202,6 +216,8 @@ class StateChecks:
             self.on_settled(self.settled)
         else:
             self._look_at_serving(node)
+        if not replica.may_serve(node.clock.now()) and _borrowers(node):
+            self.found(_SETTLED, f"a request server of {node.name} may serve, and its member may not")
         self.old_disks.stepped(node)
         self.failed_disks.stepped(node)
         self.on_move()
@@ -282,6 +298,9 @@ class StateChecks:
         applied = running.member.stores.state.view.applied_index
         if serves and applied < self.settled:
             self.found(_SETTLED, f"{node.name} serves at {applied}, and {self.settled} is settled")
+        for borrower in _borrowers(node):
+            if (applied := borrower.view.applied_index) < self.settled:
+                self.found(_SETTLED, f"a request server of {node.name} serves at {applied}; {self.settled} is settled")
 
     def _look_at_state(self, node: SimNode) -> None:
         running = node.running
@@ -303,6 +322,12 @@ class StateChecks:
     def note(self, node: Machine, what: str, *detail: int | str | bytes | None) -> None:
         """Notes something in the node's lane of the trace."""
         self._trace.note(self._now_ns(), node.name, what, *detail)
+
+
+def _borrowers(node: SimNode) -> list[LentConsensus]:
+    """Those that may serve now, by the board. To ask them would keep their node from resting."""
+    lent = [cast(LentConsensus, server.context.consensus) for server in node.servers[1:]]
+    return [consensus for consensus in lent if node.clock.now() < consensus._words[SERVE_UNTIL]]
 
 
 def _fact_of(entry: Entry) -> tuple[Term, int, bytes]:

@@ -12,7 +12,7 @@ even when n1 is down. A plain port without an identity needs a loopback host, as
 import errno
 import ipaddress
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from itertools import count
@@ -65,6 +65,8 @@ class _Listener:
     nursery: trio.Nursery | None = None
     context: Context | None = None
     """The serving task's context, so that connections belong to its process."""
+    takes: Callable[[], bool] | None = None
+    """For a child's: whether the process that listens hands it connections now."""
 
 
 @dataclass(eq=False, slots=True)
@@ -100,6 +102,9 @@ class SimNetwork:
         self._hosts: dict[str, HostNetwork] = {}
         self._ports = count(FIRST_FREE_PORT)
         self._diallers = count()
+        self._rng = rng
+        self.handed: dict[str, list[_Listener]] = {}
+        """By address: the listeners of children, which get some of its connections."""
 
     @property
     def tap(self) -> Callable[[str, str, bytes], object] | None:
@@ -130,6 +135,7 @@ class SimNetwork:
             host.is_dead = True
         for address in [address for address, listener in self._listeners.items() if listener.owner == name]:
             del self._listeners[address]
+            self.handed.pop(address, None)
         self.links.down(name, machine=machine)
 
     def up(self, name: str) -> None:
@@ -203,9 +209,22 @@ class SimNetwork:
         if dial.abandoned:
             connection.dialler.close()
         dial.connection = connection
-        listener.context.copy().run(listener.nursery.start_soon, self._connection, connection.listener, dial, listener)
+        children = self.handed.get(dial.address, []).copy()
+        listener.context.copy().run(
+            listener.nursery.start_soon, self._connection, connection.listener, dial, listener, children
+        )
 
-    async def _connection(self, stream: SimStream, dial: _Dial, listener: _Listener) -> None:
+    async def _connection(self, stream: SimStream, dial: _Dial, listener: _Listener, children: list[_Listener]) -> None:
+        """In the process that listens. It may hand the connection to one of `children`."""
+        takers = [
+            child for child in children if child.nursery is not None and child.takes is not None and child.takes()
+        ]
+        taker = self._rng.choice([listener, *takers]) if takers else listener
+        if taker is not listener and taker.nursery is not None and taker.context is not None:
+            listener.statistics.connections -= 1
+            taker.statistics.connections += 1
+            taker.context.copy().run(taker.nursery.start_soon, self._connection, stream, dial, taker, [])
+            return
         try:
             if listener.identity is not None:
                 dial.server = present(listener.identity)
@@ -233,6 +252,13 @@ class HostNetwork:
         self.name = name
         self.is_dead = False
         self._network = network
+        self._handed: dict[str, Callable[[], bool]] = {}
+
+    def for_child(self, addresses: Collection[str], takes: Callable[[], bool]) -> "HostNetwork":
+        """For a child of this process, as `Children.start` says."""
+        child = HostNetwork(self._network, self.name)
+        child._handed = dict.fromkeys(addresses, takes)
+        return child
 
     async def dial_peer(
         self, address: str, *, identity: TlsIdentity, peer_ca: Trusted, expected_public_key: bytes
@@ -295,7 +321,12 @@ class HostNetwork:
             await trio.sleep_forever()
         if listener.identity is not None:
             trust.require_own_key(present(listener.identity))
-        bound = self._network.listen(address, listener)
+        listener.takes = self._handed.get(address)
+        if listener.takes is None:
+            bound = self._network.listen(address, listener)
+        else:
+            bound, serving = address, self._network.handed.get(address, [])
+            self._network.handed[address] = [*(other for other in serving if other.nursery is not None), listener]
         async with trio.open_nursery() as nursery:
             listener.nursery, listener.context = nursery, copy_context()
             try:

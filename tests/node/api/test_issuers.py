@@ -23,7 +23,7 @@ def region_in(version: int) -> Region:
 
     def handler(name: str) -> Any:
         async def answer(call: OperatorCall) -> msgspec.Struct:
-            return await AdminHandlers(region.context, "a").by_name()[name](call)
+            return await AdminHandlers(region.context, "a", region.context.consensus).by_name()[name](call)
 
         return answer
 

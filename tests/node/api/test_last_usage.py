@@ -89,7 +89,7 @@ async def test_all_nodes_know_what_a_stopped_one_did(tmp_path: Path, monkeypatch
         assert await last("n0") == {}
         await trio.to_thread.run_sync(lambda: kms_at(region, "n1").encrypt(KeyId=key, Plaintext=b"x"))
         used = await last("n1")
-        await region.node("n1").request_server.delivery.deliver()
+        await region.node("n1").duties.delivery.deliver()
         await region.stop("n1")
         assert await last("n0") == used
         await region.start("n1")

@@ -66,6 +66,7 @@ async def monitored(folder: Path, *, looks: Callable[[], None] = lambda: None) -
                 release="1.2.3",
                 member=node.member,
                 server=node.request_server,
+                duties=node.duties,
                 clock=node.member._clock,
                 restarts=lambda: 0,
             )

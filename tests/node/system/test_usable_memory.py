@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from keycluster.cli.node_process import default_cache_bytes
-from keycluster.node.system.memory import usable_memory
+from keycluster.node.system.resources import usable_memory
 
 MACHINE = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 MIB = 1 << 20

@@ -208,7 +208,7 @@ async def until_delivered(region: SimRegion) -> None:
         await until(is_recorded)
         for node in region.up():
             assert node.running is not None
-            assert await node.running.request_server.delivery.deliver()
+            assert await node.running.duties.delivery.deliver()
 
 
 def save(objects: Mapping[str, StoredObject], folders: tuple[Path, Path]) -> None:

@@ -23,7 +23,7 @@ from tests.node.audit.digests.signed_region import HOUR_S, SignedRegion
 async def heads(region: SignedRegion, **members: Any) -> admin.ListAuditHeadsResponse:
     request = admin.ListAuditHeadsRequest(**members)
     call = OperatorCall(request, region.machine.caller, bytes(16), bytes(32), RunningTime(0))
-    answer = await AdminHandlers(region.context, "a").list_audit_heads(call)
+    answer = await AdminHandlers(region.context, "a", region.context.consensus).list_audit_heads(call)
     assert isinstance(answer, admin.ListAuditHeadsResponse)
     return answer
 

@@ -1,0 +1,58 @@
+"""The process of one request server, as a node starts it. It is no command for people.
+
+    python -m keycluster.cli.request_server_process RELEASE LOG_LEVEL LOG_FORMAT INHERITANCE
+
+Another release may have been installed since the node started. So every release has this module, with the release as
+its first argument.
+"""
+
+import signal
+import sys
+
+
+def main(release: str, *words: str) -> int:
+    """Returns the exit status."""
+    # A service manager may send these to all processes of the node at once. The member's process ends this one in
+    # order.
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN)
+    from keycluster.node.system.hardening import harden
+
+    harden()
+    from importlib.metadata import version
+
+    if version("keycluster") != release:
+        print(f"keycluster: the node runs {release}, and another release is installed: restart it", file=sys.stderr)
+        return 1
+    return _serve(*words)
+
+
+def _serve(log_level: str, log_format: str, inheritance: str) -> int:
+    from keycluster.node.system.children import inherit
+
+    parent, network = inherit(inheritance)  # Before the slow imports: from here on this process ends with its parent.
+    from dataclasses import replace
+
+    import trio
+
+    from keycluster.cli.server_process import SWITCH_S, freeze_objects, set_up_logging
+    from keycluster.cluster.store.errors import StoreError
+    from keycluster.cluster.wire.struct_types import learn_struct_types
+    from keycluster.node.actors import describe
+    from keycluster.node.processes.run import serve_for
+    from keycluster.node.system.environment import real_environment
+
+    set_up_logging(log_level, json=log_format == "json")
+    sys.setswitchinterval(SWITCH_S)
+    learn_struct_types()
+    status = 0
+    try:
+        trio.run(serve_for, parent, replace(real_environment(), network=network), lambda _: freeze_objects())
+    except* (StoreError, OSError) as group:
+        print(f"keycluster: a request server stops: {describe(group)}", file=sys.stderr)
+        status = 1
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

@@ -1,0 +1,132 @@
+"""What a node does once, however many request servers it has: in the member's process, beside the first of them.
+
+That is the audit trail from the spools onwards, backups, what the leader does about custom key stores, and the calls of
+operators and of new nodes.
+"""
+
+from collections.abc import Callable, Mapping
+
+from msgspec import Struct
+
+from keycluster.cluster.environment import Environment
+from keycluster.cluster.wire.admin import RequestServerStatus
+from keycluster.node.actors import ActorSpec, OnFailure
+from keycluster.node.audit.changes import Changes
+from keycluster.node.audit.delivery import Delivery
+from keycluster.node.audit.digests.newest import NewestDigest
+from keycluster.node.audit.digests.signer import TrailSigner
+from keycluster.node.audit.guard import Guard
+from keycluster.node.audit.stores import object_store, place_of
+from keycluster.node.backup.maker import BackupMaker
+from keycluster.node.config import NodeConfig
+from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.peer_link import lease_timing
+from keycluster.node.data_folder import BACKUP_NAME
+from keycluster.node.identity.sealing import NodeSecrets
+from keycluster.node.key_stores.connector import KeyStoreConnector
+from keycluster.node.key_stores.deletions import HsmDeletions
+from keycluster.node.membership.admission import Admitter
+from keycluster.node.operations.admin import AdminHandlers, AuditStatus, OperatorCall
+from keycluster.node.request_server import AUDIT_FOLDER, RequestServer
+
+
+class Duties:
+    """One node's, wired: its `MemberDuties`. `actors` run them."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        *,
+        environment: Environment,
+        secrets: Callable[[], NodeSecrets],
+        consensus: Consensus,
+        server: RequestServer,
+        other_spools: Callable[[], Mapping[str, int]],
+        servers: Callable[[], tuple[RequestServerStatus, ...]],
+    ) -> None:
+        """`other_spools`: as `others` of `Delivery`. `servers`: for `NodeStatus`."""
+        self._config = config
+        self._room = server.room
+        keyring = server.context.keyring
+        self._connector = KeyStoreConnector(
+            node=config.node,
+            consensus=consensus,
+            keyring=keyring,
+            entropy=environment.entropy,
+            network=environment.network,
+        )
+        consensus.subscribe(self._connector)
+        self._hsm_deletions = HsmDeletions(node=config.node, consensus=consensus, sessions=server.key_stores)
+        audit = config.data / AUDIT_FOLDER
+        store, self._store_actors = object_store(config, environment)
+        self.signer = TrailSigner(
+            folder=audit,
+            store=store,
+            place=place_of(config.audit.objects),
+            node=config.node,
+            consensus=consensus,
+            keyring=keyring,
+            environment=environment,
+            every_s=config.audit.digest_seconds,
+        )
+        self._newest_digest = NewestDigest(consensus.view)
+        consensus.subscribe(self._newest_digest)
+        self.delivery = Delivery(
+            server.spool,
+            region=config.region,
+            node=config.node,
+            folder=audit,
+            store=store,
+            disk=environment.audit_disk,
+            helpers=environment.helpers,
+            every_s=config.audit.deliver_seconds,
+            announce=self.signer.announcements.announce,
+            others=other_spools,
+        )
+        self._changes = Changes(node=config.node, consensus=consensus, trail=server.trail)
+        consensus.subscribe(self._changes)
+        self._guard = Guard(node=config.node, consensus=consensus, room=server.room)
+        self._backups = BackupMaker(
+            region=config.region,
+            path=config.data / BACKUP_NAME,
+            consensus=consensus,
+            keyring=keyring,
+            entropy=environment.entropy,
+            disk=environment.disk,
+        )
+        self._handlers = AdminHandlers(
+            server.context, config.az, consensus, backups=self._backups, audit=self.audit_status, servers=servers
+        ).by_name()
+        self._admitter = Admitter(
+            secrets=secrets, consensus=consensus, entropy=environment.entropy, timing=lease_timing(config)
+        )
+
+    async def administer(self, operation: str, call: OperatorCall) -> Struct:
+        return await self._handlers[operation](call)
+
+    async def admit(self, question: bytes, *, source: str) -> bytes:
+        return await self._admitter.admit(question, source=source)
+
+    def recorded(self, event: bytes) -> None:
+        self._changes.recorded(event)
+
+    def audit_status(self) -> AuditStatus:
+        delivery = self.delivery.status()
+        warnings = [self._room.trouble, delivery.trouble]
+        if not self._config.audit.sync:
+            warnings.append("audit records aren't synced ([audit] sync = false): a power cut may lose the newest")
+        signed = self._newest_digest.end()
+        return AuditStatus(delivery.spooled_bytes, delivery.oldest, signed, tuple(filter(None, warnings)))
+
+    def actors(self) -> list[ActorSpec]:
+        """In the order in which they start, after those of the request server."""
+        return [
+            ActorSpec("audit guard", self._guard.run, OnFailure.RESTART),
+            ActorSpec("audit delivery", self.delivery.run, OnFailure.RESTART),
+            *self._store_actors,
+            ActorSpec("audit signer", self.signer.run, OnFailure.RESTART),
+            ActorSpec("audit of changes", self._changes.run, OnFailure.RESTART),
+            ActorSpec("key store connector", self._connector.run, OnFailure.RESTART),
+            ActorSpec("deletions in HSMs", self._hsm_deletions.run, OnFailure.RESTART),
+            ActorSpec("backups", self._backups.run, OnFailure.RESTART),
+        ]

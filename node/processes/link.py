@@ -1,0 +1,74 @@
+"""Messages in both directions between two processes of a node, in order, as frames of msgpack."""
+
+from contextlib import suppress
+from typing import Final, Generic, TypeVar
+
+import msgspec
+import trio
+
+from keycluster.cluster.environment import ByteStream, SendRest
+from keycluster.cluster.wire.frames import FrameSplitter, frame
+
+In = TypeVar("In")
+Out = TypeVar("Out")
+
+FRAME_BYTES_MAX: Final = 64 << 20
+READ_BYTES: Final = 65_536
+
+_ENDED: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+class Link(Generic[In, Out]):
+    """One end. `run` must run beside whoever sends.
+
+    The link doesn't bound what waits to be sent, its users do: each question has one answer, one `Follow` is under way
+    at a time, and a server looks at `backlog` before it asks or reports.
+    """
+
+    def __init__(self, stream: ByteStream, decoder: msgspec.msgpack.Decoder[In]) -> None:
+        self._stream = stream
+        self._decoder = decoder
+        self._splitter = FrameSplitter(FRAME_BYTES_MAX)
+        self._rest: SendRest | None = None
+        self._behind_rest = bytearray()
+        self._is_stuck = trio.Event()
+
+    @property
+    def backlog(self) -> int:
+        """Bytes that wait for the other side to read."""
+        return len(self._behind_rest)
+
+    def send(self, message: Out) -> None:
+        """Never waits. If the other side is gone the message is dropped, and `receive` tells."""
+        content = frame(_encode(message))
+        if self._rest is None:
+            self._send_now(content)
+        else:
+            self._behind_rest += content
+
+    async def receive(self) -> list[In]:
+        """Waits for at least one message. Empty once the other side is gone."""
+        with suppress(*_ENDED):
+            while content := await self._stream.receive_some(READ_BYTES):
+                if bodies := self._splitter.feed(content):
+                    return [self._decoder.decode(body) for body in bodies]
+        return []
+
+    async def run(self) -> None:
+        """Sends what the system hasn't taken at once, until cancelled."""
+        while True:
+            await self._is_stuck.wait()
+            while self._rest is not None:
+                with suppress(*_ENDED):
+                    await self._rest()
+                content, self._rest = bytes(self._behind_rest), None
+                self._behind_rest.clear()
+                self._send_now(content)
+            self._is_stuck = trio.Event()
+
+    def _send_now(self, content: bytes) -> None:
+        with suppress(*_ENDED):
+            self._rest = self._stream.send_now(content)
+        if self._rest is not None:
+            self._is_stuck.set()

@@ -1,0 +1,168 @@
+"""All request servers of a node that have processes of their own, as the member's process sees them.
+
+Invariant: a server may serve only while the member may, and only if it has applied all that the member has reported as
+applied. The member doesn't wait long for one that is late, but recalls its lease, which takes no time (`board.py`).
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import trio
+from msgspec.structs import replace
+
+from keycluster.cluster.environment import Children, Entropy
+from keycluster.cluster.types import SECOND, ClusterTime, Instant, LogIndex
+from keycluster.cluster.wire.admin import RequestServerStatus
+from keycluster.node.actors import next_look
+from keycluster.node.consensus.state_work import Touched
+from keycluster.node.identity.sealing import NodeSecrets
+from keycluster.node.processes.asked import Host
+from keycluster.node.processes.board import ASKED_AT, SERVE_UNTIL, SETTLED, TIME_OFFSET, Board
+from keycluster.node.processes.messages import Finish, ReportUses
+from keycluster.node.processes.supervised import Life, ServerState, Shared, SupervisedServer
+from keycluster.node.request_server import FIRST_SERVER, LAST_RECORDS_S, ServerConfig
+from keycluster.node.system.suspension import WatchedClock
+
+LATE_PART: Final = 4
+"""A commit waits a quarter of a lease for a server. A node that lagged by a whole one would lose its own."""
+LOOK_EVERY_S: Final = 1.0
+REPORT_USES_S: Final = 1.0
+
+
+class ServerPool:
+    """One node's `Borrowers`. `run` is an actor."""
+
+    def __init__(
+        self,
+        config: ServerConfig,
+        *,
+        children: Children,
+        clock: WatchedClock,
+        entropy: Entropy,
+        secrets: Callable[[], NodeSecrets],
+    ) -> None:
+        board = Board(children.share_memory(Board.size(config.processes)))
+        self.tally = board.tally(FIRST_SERVER)
+        """For the request server in this process."""
+        self._clock = clock
+        self._node_secrets = secrets
+        self._late_s = config.lease_ns / LATE_PART / SECOND
+        self._until = 0
+        self._retires = False
+        self._renewal_wanted = trio.Event()
+        shared = Shared(config, children, board, clock, entropy, self._secrets, self._want_renewal)
+        self.servers = [SupervisedServer(number, shared) for number in range(FIRST_SERVER + 1, config.processes + 1)]
+
+    async def run(
+        self,
+        host: Host,
+        renew: Callable[[], Awaitable[None]],
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """`renew`: `StateWork.renew`. Until the processes are ready, the member's serves alone."""
+        async with trio.open_nursery() as nursery:
+            for server in self.servers:
+                nursery.start_soon(server.run, host)
+            nursery.start_soon(self._watch, host)
+            task_status.started()
+            while True:
+                await self._renewal_wanted.wait()
+                self._renewal_wanted = trio.Event()
+                await renew()
+
+    async def _watch(self, host: Host) -> None:
+        while True:
+            await trio.sleep_until(next_look(LOOK_EVERY_S))
+            sums = host.server.room.sums()
+            for server in self.servers:
+                server.look(sums)
+
+    def _want_renewal(self) -> None:
+        self._renewal_wanted.set()
+
+    def _secrets(self) -> NodeSecrets:
+        """Without what only a member needs."""
+        return replace(self._node_secrets(), peer_key=b"", wrap_private=b"")
+
+    # As `Borrowers`.
+
+    def lend(self, until: Instant | None, *, settled: LogIndex, time: ClusterTime | None) -> None:
+        self._until = 0 if until is None or self._retires else until
+        offset = 0 if time is None else time - self._clock.read_at
+        for server in self.servers:
+            server.words[SETTLED], server.words[TIME_OFFSET] = settled, offset
+        self._lend_to_ready()
+
+    def _lend_to_ready(self) -> None:
+        for server in self.servers:
+            if server.state is ServerState.READY:
+                server.words[SERVE_UNTIL] = self._until
+
+    async def follow(self, index: LogIndex, touched: Touched | None) -> None:
+        secrets = self._secrets()
+        for server in self.servers:
+            server.tell(index, touched, secrets)
+        with trio.move_on_after(self._late_s):
+            for server in self.servers:
+                await server.answer()
+        for server in self.servers:
+            server.conclude(secrets)
+        self._lend_to_ready()
+
+    def retire(self) -> None:
+        self._retires, self._until = True, 0
+        self._lend_to_ready()
+
+    @property
+    def asked_at(self) -> Instant:
+        return Instant(max(server.words[ASKED_AT] for server in self.servers))
+
+    def warning(self) -> str | None:
+        for server in self.servers:
+            if server.condition.trouble:
+                return f"request server {server.number} answers nothing: {server.condition.trouble}"
+            if server.last_end and not server.stops:
+                return f"request server {server.number} has ended, and isn't back yet: {server.last_end}"
+        return None
+
+    # For the rest of the member's process.
+
+    def open_segments(self) -> dict[str, int]:
+        """As `others` of `Delivery`."""
+        return {life.incarnation: life.condition.segment for server in self.servers if (life := server.life)}
+
+    def status(self) -> list[RequestServerStatus]:
+        return [
+            RequestServerStatus(
+                number=server.number,
+                pid=None if server.life is None else server.life.child.pid,
+                state=server.state.value,
+                connections=sum(api.connections for api in server.condition.apis.values()),
+                restarts=server.restarts,
+            )
+            for server in self.servers
+        ]
+
+    async def report_uses(self) -> None:
+        """As `UseReports.finish`, in all processes."""
+        lives = self._running()
+        for life in lives:
+            life.link.send(ReportUses())
+        with trio.move_on_after(REPORT_USES_S):
+            for life in lives:
+                await life.uses_reported.wait()
+
+    async def finish(self) -> None:
+        """As `RequestServer.finish`. The processes end then; those that haven't are killed when `run` is cancelled."""
+        for server in self.servers:
+            server.stops = True
+        lives = self._running()
+        for life in lives:
+            life.link.send(Finish())
+        with trio.move_on_after(2 * LAST_RECORDS_S, shield=True):
+            for life in lives:
+                await life.gone.wait()
+
+    def _running(self) -> list[Life]:
+        running = (ServerState.READY, ServerState.LATE)
+        return [server.life for server in self.servers if server.life is not None and server.state in running]

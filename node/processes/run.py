@@ -1,0 +1,162 @@
+"""Wires a request server in a process of its own, and runs it until the member's process ends it or is gone."""
+
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import replace
+from typing import Final
+
+import msgspec
+import structlog
+import trio
+
+from keycluster.cluster.environment import Environment, Parent
+from keycluster.cluster.invariant import InvariantBroken
+from keycluster.cluster.store.errors import StoreDamaged, StoreError
+from keycluster.node.actors import Supervisor, next_look
+from keycluster.node.processes.asking import Asking
+from keycluster.node.processes.board import ALIVE_AT, Board
+from keycluster.node.processes.lent_consensus import LentConsensus
+from keycluster.node.processes.link import Link
+from keycluster.node.processes.messages import (
+    Answered,
+    ApiLoad,
+    Begin,
+    Condition,
+    Damaged,
+    Finish,
+    Follow,
+    Followed,
+    Hello,
+    Ready,
+    Report,
+    ReportUses,
+    RoomTaken,
+    ToMember,
+    ToServer,
+    UsesReported,
+)
+from keycluster.node.request_server import RequestServer
+from keycluster.node.system.suspension import WatchedClock
+
+LOOK_EVERY_S: Final = 0.5
+"""How often a server shows that it lives, and reports if there is something new."""
+
+_DECODER: Final = msgspec.msgpack.Decoder[ToServer](ToServer)
+
+log = structlog.get_logger(__name__)
+
+
+async def serve_for(parent: Parent, environment: Environment, wired: Callable[[RequestServer], None]) -> None:
+    """The whole life of the process. `wired` is called before the server runs. Raises what ends it before its time."""
+    link = Link[ToServer, ToMember](parent.stream, _DECODER)
+    link.send(Hello())
+    begin = next(iter(await link.receive()), None)
+    if not isinstance(begin, Begin):
+        return
+    try:
+        process = _Process(begin, link, Board(parent.memory), environment)
+    except StoreDamaged:  # Or it has moved to a new domain key just now. The member's own view tells which.
+        log.info("a request server can't open the state yet", server=begin.number)
+        return
+    with closing(process.consensus.view):
+        wired(process.server)
+        try:
+            await process.run()
+        except* StoreDamaged as group:
+            link.send(Damaged(_first_of(group).what))
+
+
+class _Process:
+    def __init__(self, begin: Begin, link: Link[ToServer, ToMember], board: Board, environment: Environment) -> None:
+        self._clock = WatchedClock(environment.clock)
+        environment = replace(environment, clock=self._clock)
+        self._link = link
+        self._words = board.words(begin.number)
+        self._cut_every_s = begin.config.deliver_seconds
+        self._asking = asking = Asking(link)
+        self.consensus = consensus = LentConsensus(begin, environment=environment, words=self._words, asking=asking)
+        self.server = RequestServer(
+            begin.config,
+            environment=environment,
+            clock=self._clock,
+            identity=lambda: consensus.secrets.native_identity,
+            keyring=consensus.keyring,
+            consensus=consensus,
+            duties=lambda: asking,
+            incarnation=begin.incarnation,
+            number=begin.number,
+            tally=board.tally(begin.number),
+        )
+        self._finishes = trio.Event()
+        self._reported = Condition()
+        self._cache_loads = 0
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._link.run)
+            nursery.start_soon(self._listen, nursery)
+            supervisor = Supervisor(nursery, fatal=(StoreError, InvariantBroken))
+            for actor in (*self.server.actors(), *self.server.listeners()):
+                await supervisor.start(actor)
+            nursery.start_soon(self._look)
+            self._words[ALIVE_AT] = self._clock.now()
+            self._link.send(Ready())
+            await self._finishes.wait()
+            await self.server.finish()
+            await supervisor.stop()
+            nursery.cancel_scope.cancel()
+
+    async def _listen(self, nursery: trio.Nursery) -> None:
+        while messages := await self._link.receive():
+            for message in messages:
+                match message:
+                    case Follow():
+                        self._link.send(Followed(self.consensus.follow(message)))
+                    case Answered():
+                        self._asking.take(message)
+                    case RoomTaken():
+                        self.server.room.be_told(message.sums)
+                    case ReportUses():
+                        nursery.start_soon(self._report_uses)
+                    case Finish():
+                        self._finishes.set()
+        nursery.cancel_scope.cancel()
+
+    async def _report_uses(self) -> None:
+        await self.server.use_reports.finish()
+        self._link.send(UsesReported())
+
+    async def _look(self) -> None:
+        cut_at = trio.current_time() + self._cut_every_s
+        while True:
+            await trio.sleep_until(next_look(LOOK_EVERY_S))
+            self._words[ALIVE_AT] = self._clock.now()
+            if trio.current_time() >= cut_at:
+                cut_at = trio.current_time() + self._cut_every_s
+                self.server.spool.cut()
+            if not self._link.backlog:
+                self._report()
+
+    def _report(self) -> None:
+        server, apis, cache = self.server, self.server.apis.items(), self.server.context.cache
+        report = Report(
+            Condition(
+                server.spool.opened,
+                server.room.trouble,
+                {name: ApiLoad(api.connections.count, api.in_flight.count) for name, api in apis},
+                cache.statistics().bytes_kept,
+            ),
+            spooled=server.room.hand_over(),
+            recorded=self._asking.hand_over_recorded(),
+            answers={name: api.counts.hand_over() for name, api in apis if api.counts.times or api.counts.refused},
+            turned_away={name: count for name, api in apis if (count := api.connections.hand_over_turned_away())},
+            cache_loads=cache.loads - self._cache_loads,
+        )
+        if report != Report(self._reported, {}, [], {}, {}, 0):
+            self._reported, self._cache_loads = report.condition, cache.loads
+            self._link.send(report)
+
+
+def _first_of(group: BaseExceptionGroup[StoreDamaged]) -> StoreDamaged:
+    first = group.exceptions[0]
+    return _first_of(first) if isinstance(first, BaseExceptionGroup) else first

@@ -1,0 +1,306 @@
+"""One request server in another process, as the member's process keeps it.
+
+    down → starting → late ⇄ ready          and from each of them to down, and started again
+
+Only a ready one has the lease and gets connections. It is ready as long as it has followed every commit in time.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Final
+
+import msgspec
+import structlog
+import trio
+
+from keycluster.cluster.environment import Child, Children, Entropy
+from keycluster.cluster.marks import Mark
+from keycluster.cluster.store.errors import StoreDamaged
+from keycluster.cluster.store.state import FILE_NAME
+from keycluster.cluster.types import SECOND, LogIndex
+from keycluster.node.actors import HEALTHY_AFTER_S
+from keycluster.node.consensus.state_work import Touched
+from keycluster.node.data_folder import STATE_FOLDER
+from keycluster.node.identity.sealing import NodeSecrets
+from keycluster.node.processes.asked import Host, Questions
+from keycluster.node.processes.board import ALIVE_AT, SERVE_UNTIL, Board
+from keycluster.node.processes.link import Link
+from keycluster.node.processes.messages import (
+    Asked,
+    Begin,
+    Condition,
+    Damaged,
+    Follow,
+    Followed,
+    GivenUp,
+    Hello,
+    Ready,
+    Report,
+    RoomTaken,
+    ToMember,
+    ToServer,
+    UsesReported,
+)
+from keycluster.node.request_server import INCARNATION_BYTES, ServerConfig
+from keycluster.node.system.suspension import VOID, WatchedClock
+
+LOOKS_TO_START: Final = 120
+LOOKS_SILENT_MAX: Final = 3
+"""The pool looks once a second. Looks are counted and not seconds, because the whole machine may have been paused."""
+SILENT_NS_MAX: Final = 3 * SECOND // 2
+"""A server that hasn't shown for so long that it lives gets no new connections."""
+LATE_IN_A_ROW_MAX: Final = 8
+"""Each time it holds up the node's changes."""
+MISSED_ROWS_MAX: Final = 50_000
+"""A server that has missed more drops all that it has cached."""
+LAST_WORDS_S: Final = 1.0
+"""How long a process that has closed its link may take to end by itself, and a killed one to be gone."""
+RESTART_FIRST_S: Final = 0.1
+RESTART_LONGEST_S: Final = 60.0
+"""Each start takes a core for a second."""
+
+_DECODER: Final = msgspec.msgpack.Decoder[ToMember](ToMember)
+
+_RECALLED = Mark("the lease of a request server that is late is recalled", within=("region",))
+_OVERTAKEN = Mark("a late request server finds a newer commit than it was told of", within=("region",))
+_HANGS = Mark("a request server that hangs is killed", within=("region",))
+
+log = structlog.get_logger(__name__)
+
+
+class ServerState(StrEnum):
+    DOWN = "down"
+    STARTING = "starting"
+    LATE = "late"
+    READY = "ready"
+
+
+@dataclass(frozen=True, slots=True)
+class Shared:
+    """What all supervised servers of a node have alike."""
+
+    config: ServerConfig
+    children: Children
+    board: Board
+    clock: WatchedClock
+    entropy: Entropy
+    secrets: Callable[[], NodeSecrets]
+    wants_renewal: Callable[[], None]
+    """Asks for `StateWork.renew`."""
+
+
+@dataclass(slots=True, eq=False)
+class Life:
+    """One process."""
+
+    child: Child
+    link: Link[ToMember, ToServer]
+    incarnation: str
+    state: ServerState = ServerState.STARTING
+    condition: Condition = field(default_factory=Condition)
+    missed: set[tuple[int, bytes]] | None = None
+    """The rows that were touched since it last followed in time. None: any may have been."""
+    secrets: NodeSecrets | None = None
+    """What it had then."""
+    room_sums: dict[str, int] = field(default_factory=dict)
+    owes_answer: bool = False
+    answered: trio.Event | None = None
+    """While a `Follow` is awaited."""
+    has_moved: bool = False
+    late_in_a_row: int = 0
+    alive_at: int = 0
+    silent_looks: int = 0
+    uses_reported: trio.Event = field(default_factory=trio.Event)
+    gone: trio.Event = field(default_factory=trio.Event)
+
+
+class SupervisedServer:
+    """`run` keeps a process running."""
+
+    def __init__(self, number: int, shared: Shared) -> None:
+        self.number = number
+        self.words = shared.board.words(number)
+        self.restarts = 0
+        self.cache_loads = 0
+        self.stops = False
+        """No further process is started."""
+        self.last_end = ""
+        """How the last process ended, until another one is ready."""
+        self.life: Life | None = None
+        self._shared = shared
+
+    @property
+    def state(self) -> ServerState:
+        return ServerState.DOWN if self.life is None else self.life.state
+
+    @property
+    def condition(self) -> Condition:
+        return Condition() if self.life is None else self.life.condition
+
+    async def run(self, host: Host) -> None:
+        """Runs until cancelled, or until a process has ended while `stops` is set. Raises `StoreDamaged`."""
+        pause = RESTART_FIRST_S
+        while not self.stops:
+            began = trio.current_time()
+            self.last_end = await self._live(host)
+            if self.stops:
+                return  # type: ignore[unreachable]  # It is set by another task.
+            log.warning("a request server has ended, and is started again", server=self.number, reason=self.last_end)
+            if trio.current_time() - began > HEALTHY_AFTER_S:
+                pause = RESTART_FIRST_S
+            await trio.sleep(pause)
+            pause = min(2 * pause, RESTART_LONGEST_S)
+            self.restarts += 1
+
+    async def _live(self, host: Host) -> str:
+        """Starts a process and serves it until it is gone. Returns how it ended."""
+        config = self._shared.config
+        try:
+            child = self._shared.children.start(addresses=(config.native.listen, config.aws.listen), takes=self._takes)
+        except OSError as error:
+            return f"it can't be started: {error.strerror}"
+        incarnation = self._shared.entropy.random_bytes(INCARNATION_BYTES).hex()
+        life = self.life = Life(child, Link(child.stream, _DECODER), incarnation)
+        try:
+            await self._listen(life, host)
+            with trio.move_on_after(LAST_WORDS_S):
+                await child.ended()
+            child.kill()
+            return await child.ended()  # Until then it may still write to its spool.
+        finally:
+            child.kill()
+            with trio.move_on_after(LAST_WORDS_S, shield=True):
+                await child.ended()
+            self._shared.board.wipe(self.number)
+            self.life = None
+            life.gone.set()
+
+    async def _listen(self, life: Life, host: Host) -> None:
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(life.link.run)
+                questions = Questions(host, server=self.number, nursery=nursery, send=life.link.send)
+                while messages := await life.link.receive():
+                    for message in messages:
+                        self._take(life, message, questions, host)
+                nursery.cancel_scope.cancel()
+        finally:
+            self._recall(life, ServerState.DOWN)
+            life.uses_reported.set()
+            if life.answered is not None:
+                life.answered.set()
+
+    def _take(self, life: Life, message: ToMember, questions: Questions, host: Host) -> None:
+        shared = self._shared
+        match message:
+            case Followed():
+                life.owes_answer, life.has_moved = False, message.has_moved
+                if not message.has_moved:
+                    _OVERTAKEN.hit()
+                if life.answered is None:
+                    shared.wants_renewal()
+                else:
+                    life.answered.set()
+            case Asked():
+                questions.take(message)
+            case GivenUp():
+                questions.give_up(message.number)
+            case Report():
+                self._count(life, message, host)
+            case Hello():
+                life.link.send(Begin(shared.config, self.number, life.incarnation, shared.secrets()))
+            case Ready():
+                life.state, life.silent_looks = ServerState.LATE, 0
+                shared.wants_renewal()
+            case UsesReported():
+                life.uses_reported.set()
+            case Damaged():
+                raise StoreDamaged(shared.config.data / STATE_FOLDER / FILE_NAME, message.what)
+
+    def _count(self, life: Life, report: Report, host: Host) -> None:
+        life.condition = report.condition
+        for segment, sizes in report.spooled.items():
+            for account, size in sizes.items():
+                host.server.room.take(segment, account, size)
+        for event in report.recorded:
+            host.duties.recorded(event)
+        for name, counted in report.answers.items():
+            host.server.apis[name].counts.add(counted)
+        for name, count in report.turned_away.items():
+            host.server.apis[name].connections.refused += count
+        self.cache_loads += report.cache_loads
+
+    # Following the state. `tell`, `answer` and `conclude` come in this order, between two commits.
+
+    def tell(self, index: LogIndex, touched: Touched | None, secrets: NodeSecrets) -> None:
+        life = self.life
+        if life is None or life.state not in (ServerState.READY, ServerState.LATE):
+            return
+        if life.missed is None or touched is None or len(life.missed) + len(touched) > MISSED_ROWS_MAX:
+            life.missed = None
+        else:
+            life.missed.update(touched)
+        if not life.owes_answer:  # Otherwise it is late already, and nobody waits for it again.
+            life.owes_answer, life.has_moved, life.answered = True, False, trio.Event()
+            rows = None if life.missed is None else sorted(life.missed)
+            life.link.send(Follow(index, rows, None if secrets == life.secrets else secrets))
+
+    async def answer(self) -> None:
+        if self.life is not None and self.life.answered is not None:
+            await self.life.answered.wait()
+
+    def conclude(self, secrets: NodeSecrets) -> None:
+        """The server is ready if it has moved, and else loses the lease."""
+        life = self.life
+        if life is None or life.answered is None:
+            return
+        life.answered = None
+        if life.state is ServerState.DOWN:
+            return
+        if life.has_moved:
+            life.state, life.missed, life.secrets, life.late_in_a_row = ServerState.READY, set(), secrets, 0
+            self.last_end = ""
+            return
+        if life.state is ServerState.READY:
+            _RECALLED.hit()
+            log.warning("a request server is late, and may not serve until it has caught up", server=self.number)
+        self._recall(life, ServerState.LATE)
+        life.late_in_a_row += 1
+        if life.late_in_a_row >= LATE_IN_A_ROW_MAX:
+            self._kill(life)
+        elif not life.owes_answer:
+            self._shared.wants_renewal()
+
+    def _recall(self, life: Life, state: ServerState) -> None:
+        life.state, self.words[SERVE_UNTIL] = state, 0
+
+    # Watching it.
+
+    def look(self, room_sums: dict[str, int]) -> None:
+        """Kills a process that hangs: its callers wait in vain, and its view keeps the WAL from starting anew."""
+        life = self.life
+        if life is None or life.state is ServerState.DOWN:
+            return
+        is_starting = life.state is ServerState.STARTING
+        life.silent_looks = life.silent_looks + 1 if self.words[ALIVE_AT] == life.alive_at else 0
+        life.alive_at = self.words[ALIVE_AT]
+        if life.silent_looks >= (LOOKS_TO_START if is_starting else LOOKS_SILENT_MAX):
+            self._kill(life)
+        elif room_sums != life.room_sums and not is_starting:
+            life.room_sums = room_sums
+            life.link.send(RoomTaken(room_sums))
+
+    def _kill(self, life: Life) -> None:
+        _HANGS.hit()
+        log.warning("a request server hangs, and is killed", server=self.number)
+        self._recall(life, ServerState.DOWN)
+        life.child.kill()
+
+    def _takes(self) -> bool:
+        """Whether it shall get a new connection. One that may have waited through a suspension stays in this process,
+        which alone knows of that."""
+        life, clock = self.life, self._shared.clock
+        if life is None or life.state is not ServerState.READY or life.condition.trouble:
+            return False
+        return clock.session_without_handshake() != VOID and clock.read_at - self.words[ALIVE_AT] < SILENT_NS_MAX

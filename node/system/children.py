@@ -1,0 +1,137 @@
+"""The real `Children` of cluster/environment.py: processes of this machine, and what they inherit.
+
+A child gets its descriptors by their numbers, in one argument. Secrets come later, through its stream.
+
+The kernel kills the children when their parent ends. All of them hold a lock in the data folder, for which the node's
+next process waits: it must not report a change as applied while one of them could still serve.
+"""
+
+import mmap
+import os
+import signal
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from fcntl import LOCK_EX, LOCK_NB, flock
+from pathlib import Path
+from typing import Final, TextIO
+
+import msgspec
+import trio
+
+from keycluster.cluster.environment import FolderInUse, Parent
+from keycluster.node.system.environment import FILE_MODE
+from keycluster.node.system.hand_over import Inlet, Outlet
+from keycluster.node.system.hardening import child_environment, die_with_parent
+from keycluster.node.system.network import RealNetwork
+from keycluster.node.system.streams import PlainStream
+
+LOCK_NAME: Final = "servers.lock"
+GONE_S_MAX: Final = 10.0
+LOOK_AGAIN_S: Final = 0.01
+
+
+class _Inheritance(msgspec.Struct, frozen=True):
+    parent: int
+    """Its pid. All other numbers are descriptors."""
+    stream: int
+    memory: int
+    inlets: dict[str, tuple[int, int]]
+
+
+class RealChild:
+    """The `Child` interface."""
+
+    def __init__(self, process: "subprocess.Popen[bytes]", stream: PlainStream, opened: ExitStack) -> None:
+        """`opened` is closed once the process is gone."""
+        self.pid = process.pid
+        self.stream = stream
+        self._process = process
+        self._opened = opened
+
+    def kill(self) -> None:
+        self._process.kill()
+
+    async def ended(self) -> str:
+        while (status := self._process.poll()) is None:  # noqa: ASYNC110  # It is asked only when the end is near.
+            await trio.sleep(LOOK_AGAIN_S)
+        self._opened.close()
+        return f"status {status}" if status >= 0 else signal.strsignal(-status) or f"signal {-status}"
+
+
+class RealChildren:
+    """One node's. `close` must follow once the node has ended."""
+
+    def __init__(self, command: Sequence[str], *, data: Path, network: RealNetwork, log: TextIO | None = None) -> None:
+        """`command` gets one more word, for `inherit`. `log`: where children write, if not to this process's stderr."""
+        self.own_pid = os.getpid()
+        self._command = command
+        self._data = data
+        self._network = network
+        self._log = log
+        self._memory = self._lock = -1
+        self._opened = ExitStack()
+        self.close = self._opened.close
+
+    def share_memory(self, size: int) -> memoryview:
+        self._lock = os.open(self._data / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
+        self._opened.callback(os.close, self._lock)
+        flock(self._lock, LOCK_EX | LOCK_NB)
+        self._memory = os.memfd_create("keycluster-board", os.MFD_CLOEXEC)
+        self._opened.callback(os.close, self._memory)
+        os.ftruncate(self._memory, size)
+        return memoryview(mmap.mmap(self._memory, size))
+
+    def start(self, *, addresses: Sequence[str], takes: Callable[[], bool]) -> RealChild:
+        with ExitStack() as opened:
+            ours, theirs = socket.socketpair()
+            stream = PlainStream(ours)
+            opened.callback(stream.close)
+            opened.callback(theirs.close)
+            outlets = {address: self._outlet(address, takes, opened) for address in addresses}
+            inlets = {address: outlet.theirs for address, outlet in outlets.items()}
+            inheritance = _Inheritance(self.own_pid, theirs.fileno(), self._memory, inlets)
+            # Not through trio: it starts processes in a thread, and the kernel kills a child when that thread ends. In
+            # a group of its own the child doesn't get a terminal's Ctrl-C: the node ends it in order.
+            process = subprocess.Popen(  # noqa: S603 (our own words)
+                [*self._command, msgspec.json.encode(inheritance).decode()],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=self._log,
+                pass_fds=[theirs.fileno(), self._memory, self._lock, *(one for two in inlets.values() for one in two)],
+                env=dict(child_environment()),
+                process_group=0,
+            )
+            theirs.close()
+            for outlet in outlets.values():
+                outlet.passed_on()
+            return RealChild(process, stream, opened.pop_all())
+
+    def _outlet(self, address: str, takes: Callable[[], bool], opened: ExitStack) -> Outlet:
+        outlet, outlets = Outlet(takes), self._network.outlets.setdefault(address, [])
+        opened.callback(outlet.close)
+        outlets.append(outlet)
+        opened.callback(outlets.remove, outlet)
+        return outlet
+
+
+def inherit(word: str) -> tuple[Parent, RealNetwork]:
+    """In a child: what `RealChildren.start` has given it. Raises `SystemExit` if the parent is gone already."""
+    given = msgspec.json.decode(word, type=_Inheritance)
+    die_with_parent(given.parent, signal_number=signal.SIGKILL)
+    parent = Parent(PlainStream(socket.socket(fileno=given.stream)), memoryview(mmap.mmap(given.memory, 0)))
+    return parent, RealNetwork({address: Inlet(descriptors) for address, descriptors in given.inlets.items()})
+
+
+def outlive_children(data: Path) -> None:
+    """Waits until the children of the node's last process are gone. Blocking. Raises `FolderInUse` or OSError."""
+    deadline = time.monotonic() + GONE_S_MAX
+    with suppress(FileNotFoundError), (data / LOCK_NAME).open("r+b") as file:
+        while True:
+            with suppress(BlockingIOError):
+                return flock(file, LOCK_EX | LOCK_NB)
+            if time.monotonic() > deadline:
+                raise FolderInUse(f"{data} is still in use by a request server of the node's last process")
+            time.sleep(LOOK_AGAIN_S)

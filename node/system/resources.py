@@ -1,0 +1,50 @@
+"""How much memory and how many cores this process may take: the machine's, or less by limits of its control group."""
+
+import math
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+OWN_GROUPS: Final = Path("/proc/self/cgroup")
+GROUPS: Final = Path("/sys/fs/cgroup")
+
+
+def usable_memory(*, own_groups: Path = OWN_GROUPS, groups: Path = GROUPS) -> int:
+    """In bytes. Containers and systemd's `MemoryMax` set such limits, for the group or for one above it."""
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    for folder in _folders("memory", own_groups, groups):
+        for name in ("memory.max", "memory.limit_in_bytes"):
+            with suppress(OSError, ValueError):  # There is no such file, or it says "max".
+                limits.append(int((folder / name).read_text()))
+    return min(limits)
+
+
+def usable_cores(*, own_groups: Path = OWN_GROUPS, groups: Path = GROUPS) -> int:
+    """Containers and systemd's `CPUQuota` limit them by a time in each period. A part of a core counts as one."""
+    limits = [len(os.sched_getaffinity(0))]
+    for folder in _folders("cpu", own_groups, groups):
+        for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+            with suppress(OSError, ValueError):
+                quota, period = (int(word) for name in names for word in (folder / name).read_text().split())
+                if quota > 0:
+                    limits.append(math.ceil(quota / period))
+    return min(limits)
+
+
+def _folders(controller: str, own_groups: Path, groups: Path) -> list[Path]:
+    """Where version 2 of control groups would have limits, and version 1."""
+    try:
+        lines = own_groups.read_text().splitlines()
+    except OSError:
+        return []
+    folders = []
+    for line in lines:
+        _, controllers, name = line.split(":", 2)
+        group = Path(name.lstrip("/"))
+        for level in (group, *group.parents):
+            if not controllers:
+                folders.append(groups / level)
+            elif controller in controllers.split(","):
+                folders.append(groups / controllers / level)
+    return folders
