@@ -36,7 +36,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     parser.add_argument(
         "--emulators",
         action="store_true",
-        help="instead compare the AWS API with moto and local-kms, where they are installed",
+        help="instead compare the AWS API with moto, local-kms and fakecloud, where they are installed",
     )
     load = parser.add_argument_group("load on a region that exists")
     load.add_argument("--rate", type=float, metavar="N", help="calls a second, spread over the region's AZs")
@@ -106,8 +106,11 @@ def _compare(options: argparse.Namespace, output: Output) -> None:
     except ServerFailed as failure:
         raise CommandFailed(str(failure)) from None
     output.table(
-        ["SERVER", "ENCRYPT/S", "PROCESSOR, µs", "KEYCLUSTER'S RATE TO IT"],
-        [[row.server, f"{row.per_s:,.0f}", f"{row.processor_us:,.0f}", f"{row.ratio:.2f}"] for row in rows],
+        ["SERVER", "ENCRYPT/S", "PROCESSOR, µs", "CLIENT, µs", "KEYCLUSTER'S RATE TO IT"],
+        [
+            [row.server, f"{row.per_s:,.0f}", f"{row.processor_us:,.0f}", f"{row.load_us:,.0f}", f"{row.ratio:.2f}"]
+            for row in rows
+        ],
         value={"rows": [asdict(row) for row in rows]},
     )
 

@@ -1,7 +1,7 @@
 """`keycluster bench --emulators`: Encrypt at the AWS API, beside the emulators of KMS that are installed.
 
 All get the same signed request from the same light client, by turns. Only Keycluster checks the signature, and only it
-syncs an audit record before it answers.
+syncs an audit record before it answers. It is measured with a process for each core, up to four, and with one.
 """
 
 import os
@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, cast
@@ -23,12 +24,15 @@ from typing import Final, cast
 import msgspec
 
 from keycluster.client.endpoints import Credentials
+from keycluster.node.system.resources import usable_cores
 from keycluster.simulations.benchmarks.light import READ_BYTES, connect, count_http_responses
 from keycluster.simulations.benchmarks.processes import HOST, REGION, START_S_MAX, processor_seconds, region
 from keycluster.simulations.benchmarks.ready_made import aws_request, aws_unit
 
 CONNECTIONS: Final = 16
+PROCESSES_MAX: Final = 4
 ANSWER_S_MAX: Final = 30.0
+ONE_PROCESS: Final = "Keycluster, one process"
 ANYBODY: Final = Credentials("AKIAIOSFODNN7EXAMPLE", "emulators check no signature")
 
 
@@ -51,9 +55,9 @@ def _moto() -> Sequence[str] | None:
     return [sys.executable, "-m", "moto.server", "-H", HOST, "-p", "{port}"] if is_there else None
 
 
-def _local_kms() -> Sequence[str] | None:
-    found = shutil.which("local-kms")
-    return None if found is None else [found]
+def _program(name: str, *arguments: str) -> Sequence[str] | None:
+    found = shutil.which(name)
+    return None if found is None else [found, *arguments]
 
 
 EMULATORS: Final = (
@@ -61,8 +65,14 @@ EMULATORS: Final = (
     Emulator(
         "local-kms",
         "go install github.com/nsmithuk/local-kms@latest",
-        _local_kms,
+        partial(_program, "local-kms"),
         {"PORT": "{port}", "KMS_REGION": REGION, "KMS_DATA_PATH": "{folder}"},
+    ),
+    Emulator(
+        "fakecloud",
+        "cargo install fakecloud@0.8.1 --locked",
+        partial(_program, "fakecloud", "--addr", f"{HOST}:{{port}}", "--region", REGION, "--log-level", "error"),
+        {},
     ),
 )
 
@@ -74,7 +84,9 @@ class Measured:
     server: str
     per_s: float
     processor_us: float
-    """For one request, of all the server's threads."""
+    """For one request, of all the server's processes and threads."""
+    load_us: float
+    """The same for the client, which shares the machine."""
     ratio: float
     """Keycluster's rate to this server's, in the same round."""
 
@@ -82,20 +94,22 @@ class Measured:
 @dataclass(frozen=True, slots=True)
 class _Server:
     name: str
-    pid: int
+    pids: Sequence[int]
     address: str
     credentials: Credentials
 
 
-def measure_emulators(*, seconds: float, rounds: int, tell: Callable[[str], None]) -> list[Measured]:
+def measure_emulators(
+    *, seconds: float, rounds: int, tell: Callable[[str], None], emulators: Sequence[Emulator] | None = None
+) -> list[Measured]:
     """Keycluster first. Raises `ServerFailed`."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="keycluster-bench-")))
-        ours = stack.enter_context(region(folder / "region", nodes=1))
-        node, endpoints = ours.first_node(), ours.endpoints()
-        credentials = Credentials(endpoints["access_key_id"], endpoints["secret_access_key"])
-        servers = [_Server("Keycluster", node["pid"], node["aws"].removeprefix("http://"), credentials)]
-        for emulator in EMULATORS:
+        processes = min(usable_cores(), PROCESSES_MAX)
+        servers = [stack.enter_context(_keycluster("Keycluster", folder / "region", processes))]
+        if processes > 1:
+            servers.append(stack.enter_context(_keycluster(ONE_PROCESS, folder / "alone", 1)))
+        for emulator in EMULATORS if emulators is None else emulators:
             command = emulator.find()
             if command is None:
                 tell(f"{emulator.name} isn't installed: {emulator.install}")
@@ -111,10 +125,19 @@ def measure_emulators(*, seconds: float, rounds: int, tell: Callable[[str], None
             server.name,
             statistics.median(one[place][0] for one in taken),
             statistics.median(one[place][1] for one in taken),
+            statistics.median(one[place][2] for one in taken),
             statistics.median(one[0][0] / one[place][0] for one in taken),
         )
         for place, server in enumerate(servers)
     ]
+
+
+@contextmanager
+def _keycluster(name: str, folder: Path, processes: int) -> Iterator[_Server]:
+    with region(folder, nodes=1, processes=processes) as ours:
+        endpoints = ours.endpoints()
+        credentials = Credentials(endpoints["access_key_id"], endpoints["secret_access_key"])
+        yield _Server(name, ours.server_pids(), ours.first_node()["aws"].removeprefix("http://"), credentials)
 
 
 @contextmanager
@@ -139,7 +162,7 @@ def _running(emulator: Emulator, command: Sequence[str], folder: Path) -> Iterat
             if process.poll() is not None or time.monotonic() > deadline:
                 raise ServerFailed(f"{emulator.name} doesn't start")
             time.sleep(0.05)
-        yield _Server(emulator.name, process.pid, f"{HOST}:{port}", ANYBODY)
+        yield _Server(emulator.name, [process.pid], f"{HOST}:{port}", ANYBODY)
     finally:
         process.kill()
         process.wait()
@@ -176,13 +199,14 @@ def _receive(connection: socket.socket) -> bytes:
     return content
 
 
-def _load(server: _Server, key_id: str, seconds: float) -> tuple[float, float]:
-    """Requests a second, and the server's microseconds for each."""
+def _load(server: _Server, key_id: str, seconds: float) -> tuple[float, float, float]:
+    """Requests a second, and the microseconds for each of the server and of this process."""
     request = aws_unit(server.address, key_id, server.credentials.access_key_id, server.credentials.secret_access_key)
-    used, began = processor_seconds(server.pid), time.perf_counter()
+    used, own, began = sum(map(processor_seconds, server.pids)), time.process_time(), time.perf_counter()
     with _answering(server):
         answered = _ask_until(server.address, request, began + seconds)
-    return answered / (time.perf_counter() - began), (processor_seconds(server.pid) - used) / answered * 1e6
+    rate, used = answered / (time.perf_counter() - began), sum(map(processor_seconds, server.pids)) - used
+    return rate, used / answered * 1e6, (time.process_time() - own) / answered * 1e6
 
 
 def _ask_until(address: str, request: bytes, end: float) -> int:

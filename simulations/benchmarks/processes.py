@@ -15,6 +15,7 @@ from typing import Any
 
 import trio
 
+from keycluster import KeyClient
 from keycluster.cluster.environment import TlsIdentity
 from keycluster.cluster.types import NodeId
 from keycluster.node.identity import pki
@@ -87,10 +88,14 @@ def _identity() -> TlsIdentity:
 class Region:
     """A region of `keycluster dev` in a folder; may be stopped and started again."""
 
-    def __init__(self, folder: Path, *, nodes: int, hsms: int = 0, module: str = "keycluster") -> None:
-        """`hsms`: HSM nodes, with a custom key store. `module`: what runs the command line."""
+    def __init__(
+        self, folder: Path, *, nodes: int, hsms: int = 0, processes: int = 1, module: str = "keycluster"
+    ) -> None:
+        """`hsms`: HSM nodes, with a custom key store. `processes`: of each node. `module`: what runs the command
+        line."""
         self.folder = folder
         self._options = ["--nodes", str(nodes), *(["--hsm", str(hsms)] if hsms else [])]
+        self._options += ["--processes", str(processes)] if processes > 1 else []
         self._module = module
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -131,11 +136,26 @@ class Region:
         node: dict[str, Any] = self.endpoints()["regions"][REGION]["nodes"][0]
         return node
 
+    def server_pids(self) -> list[int]:
+        """Of the first node's request servers, once all are ready."""
+        return trio.run(self._server_pids)
+
+    async def _server_pids(self) -> list[int]:
+        with trio.fail_after(START_S_MAX):
+            async with KeyClient.from_endpoints(self.endpoints_file) as client:
+                while True:
+                    servers = (await client.at(self.first_node()["id"]).node_status()).request_servers
+                    if all(server.state == "ready" for server in servers):
+                        return [server.pid for server in servers if server.pid is not None]
+                    await trio.sleep(0.05)
+
 
 @contextmanager
-def region(folder: Path, *, nodes: int, hsms: int = 0, module: str = "keycluster") -> Iterator[Region]:
+def region(
+    folder: Path, *, nodes: int, hsms: int = 0, processes: int = 1, module: str = "keycluster"
+) -> Iterator[Region]:
     """A running region."""
-    running = Region(folder, nodes=nodes, hsms=hsms, module=module)
+    running = Region(folder, nodes=nodes, hsms=hsms, processes=processes, module=module)
     try:
         running.start()
         yield running

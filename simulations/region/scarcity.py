@@ -69,7 +69,7 @@ def _quotas(node: SimNode) -> list[AccountQuota]:
 
 
 def _use_up(quota: AccountQuota, account: str) -> int:
-    left = quota._share - quota._held.get(account, 0)
+    left = max(0, quota._share - quota._held.get(account, 0) - quota._tally.elsewhere(account))
     if left:
         quota.enter(account, left)
     return left
