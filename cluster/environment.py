@@ -415,6 +415,10 @@ class Helpers(Protocol):
         """The module's `answer(question)`. Raises `HelperFailed`."""
         ...
 
+    async def run_when_idle(self, module: str, question: bytes) -> bytes:
+        """As `run`, but only with processor time that nobody else wants. On a busy machine that may be none."""
+        ...
+
 
 class HelperFailed(Exception):
     """The other process ended without an answer. The text says how."""

@@ -2,6 +2,7 @@
 region that exists."""
 
 import argparse
+import gc
 import sys
 from dataclasses import asdict
 from typing import Any, Final
@@ -70,6 +71,7 @@ def _load(options: argparse.Namespace, output: Output) -> int:
     region = read_region(endpoints_file(options), options.region)
     clients = [client_for(region, options.timeout, az=az) for az in sorted({node.az for node in region.nodes})]
     load = SteadyOptions(options.rate, seconds, options.operation, options.key)
+    gc.freeze()  # A full collection would stop the load for tens of milliseconds, and count as the region's pause.
     result = run_calls(lambda: load_steadily(clients, load))
     percentiles = result.percentiles()
     output.table(

@@ -10,7 +10,10 @@ Each step may be the last one before a crash. Packing the same segment again giv
 is stored twice.
 
 Whatever fails is tried again, with longer and longer pauses. Meanwhile the spool grows, and this process holds one
-segment at most. Answers wait for the spool alone.
+segment at most for each process of the node. Answers wait for the spool alone.
+
+Packing a full segment takes a core for seconds, and would delay answers. So it gets only idle time, unless the spool
+falls behind. The spools of several processes are packed side by side: one core couldn't keep up with them.
 """
 
 import zlib
@@ -18,8 +21,9 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import groupby
 from math import inf
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from pathlib import Path
 from typing import Final
 
@@ -43,6 +47,10 @@ RETRY_FIRST_S: Final = 1.0
 RETRY_LONGEST_S: Final = 60.0
 
 PACKING_S_MAX: Final = 120.0
+IDLE_PACKING_S_MAX: Final = 30.0
+BEHIND_BYTES: Final = 64 << 20
+"""With more in the spools, packing doesn't wait for idle time. That is a quarter of what one account may have there."""
+BEHIND_LOOK_S: Final = 0.5
 STORE_S_MAX: Final = 120.0
 """For one file, whatever the store's own deadlines are."""
 ANNOUNCE_S_MAX: Final = 60.0
@@ -130,8 +138,8 @@ class Delivery:
         self._spooled_bytes = 0
         self._begins: dict[Segment, int] = {}
         """The first record's time in the first segment of each incarnation."""
-        self._packed: tuple[str, Packed] | None = None
-        """A segment's name and files, while the store doesn't take them: packing costs more than trying again."""
+        self._packed: dict[str, Packed] = {}
+        """Files by their segment's name, while the store doesn't take them: packing costs more than trying again."""
 
     def status(self) -> DeliveryStatus:
         """As of a few seconds ago."""
@@ -189,21 +197,34 @@ class Delivery:
             return trouble is None
 
     async def _try_all(self, opened: int) -> str | None:
-        """Returns what went wrong, or None."""
-        trouble = None
-        held: set[str] = set()
-        for incarnation, number in await self._look():
-            first_open = opened if incarnation == self._spool.incarnation else self._others().get(incarnation, inf)
-            if incarnation in held or number >= first_open:
-                continue
-            try:
-                await self._deliver_one(incarnation, number)
-            except ObjectStoreFailed as failure:
-                return f"{self._store} takes no audit records: {failure}"
-            except (_Held, OSError) as failure:
-                trouble = f"audit records in {segment_name(incarnation, number)} can't be delivered: {failure}"
-                held.add(incarnation)  # A chain goes on where it ended, so later segments have to wait.
-        return trouble
+        """Returns what went wrong, or None. After a failure of the store it begins no other segment."""
+        chains = groupby(await self._look(), key=itemgetter(0))
+        left = iter([list(segments) for _, segments in chains])
+        of_store, of_segments = list[str](), list[str]()
+
+        async def deliver_chains() -> None:
+            for segments in left:
+                for incarnation, number in segments:
+                    is_own = incarnation == self._spool.incarnation
+                    if of_store or number >= (opened if is_own else self._others().get(incarnation, inf)):
+                        break
+                    try:
+                        await self._deliver_one(incarnation, number)
+                    except ObjectStoreFailed as failure:
+                        of_store.append(f"{self._store} takes no audit records: {failure}")
+                    except (_Held, OSError) as failure:
+                        name = segment_name(incarnation, number)
+                        of_segments.append(f"audit records in {name} can't be delivered: {failure}")
+                        break  # A chain goes on where it ended, so later segments have to wait.
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(self._at_once):
+                nursery.start_soon(deliver_chains)
+        return next(iter(of_store + of_segments), None)
+
+    @property
+    def _at_once(self) -> int:
+        return 1 + len(self._others())
 
     def _report(self, trouble: str | None) -> None:
         """Logs when trouble begins and when it is over."""
@@ -240,15 +261,16 @@ class Delivery:
         place = self._folder / f"{incarnation}{HEADS_SUFFIX}"
         before = _decode_heads(place, await run(partial(disk.read, place)))
         if number > before.segment:
-            if self._packed is None or self._packed[0] != segment.name:
+            packed = self._packed.get(segment.name)
+            if packed is None:
                 content = await run(partial(disk.read, segment)) or b""
                 question = Question(self._region, self._node, incarnation, number, content, before.heads)
-                self._packed = segment.name, await self._pack(question)
+                packed = self._packed[segment.name] = await self._pack(question)
                 del content, question
-            packed = self._packed[1]
+                self._packed = dict(list(self._packed.items())[-self._at_once :])
             await self._tell(await self._store_files(packed.files))
             await run(partial(disk.replace, place, _encode_heads(_Heads(number, packed.heads))))
-            self._packed = None
+            self._packed.pop(segment.name, None)
         await run(partial(disk.remove, segment))
         self._spool.room.give_back(segment.name)
 
@@ -263,7 +285,8 @@ class Delivery:
     async def _pack(self, question: Question) -> Packed:
         with trio.move_on_after(PACKING_S_MAX):
             try:
-                answer = await self._helpers.run(packing.__name__, msgspec.msgpack.encode(question))
+                asked = msgspec.msgpack.encode(question)
+                answer = await self._pack_when_idle(asked) or await self._helpers.run(packing.__name__, asked)
             except HelperFailed as failure:
                 raise _Held(str(failure)) from None
             packed = msgspec.msgpack.decode(answer, type=Packed)
@@ -272,6 +295,24 @@ class Delivery:
                 log.warning("audit records are lost", segment=name, bytes=packed.damaged_bytes)
             return packed
         raise _Held(f"packing them takes more than {PACKING_S_MAX:.0f} s")
+
+    async def _pack_when_idle(self, question: bytes) -> bytes | None:
+        """None if there isn't enough idle time, or if it has failed."""
+        answer, room = None, self._spool.room
+
+        async def give_up_when_behind(scope: trio.CancelScope) -> None:
+            while room.total <= BEHIND_BYTES:  # noqa: ASYNC110  # To be told would cost each write something.
+                await trio.sleep(BEHIND_LOOK_S)
+            scope.cancel()
+
+        if room.total <= BEHIND_BYTES:
+            with trio.move_on_after(IDLE_PACKING_S_MAX) as scope:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(give_up_when_behind, scope)
+                    with suppress(HelperFailed):
+                        answer = await self._helpers.run_when_idle(packing.__name__, question)
+                    scope.cancel()
+        return answer
 
     async def _store_files(self, files: Sequence[PackedFile]) -> list[PackedFile]:
         """Puts some at a time into the store. After a failure it begins no other."""

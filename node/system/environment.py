@@ -1,9 +1,9 @@
 """The real implementations of `cluster/environment.py`: this machine's clocks, random bytes and files.
 
-`network.py` has the network's. Invariant: code that also runs in a simulation uses clocks, random bytes, files and
-sockets only through these. Four modules that do their work before a node runs are exceptions: `config.py` reads the
-configuration, `seal_source.py` a passphrase from a pipe or terminal, and `hardening.py` and `resources.py` what the
-kernel says about the process.
+`network.py`, `helpers.py` and `children.py` have the others. Invariant: code that also runs in a simulation uses
+clocks, random bytes, files and sockets only through these. Four modules that do their work before a node runs are
+exceptions: `config.py` reads the configuration, `seal_source.py` a passphrase from a pipe or terminal, and
+`hardening.py` and `resources.py` what the kernel says about the process.
 """
 
 import errno
@@ -11,11 +11,9 @@ import fcntl
 import os
 import random
 import shutil
-import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from importlib import import_module
 from pathlib import Path
 from typing import TypeVar, cast
 
@@ -38,7 +36,6 @@ from keycluster.cluster.environment import (
     Bucket,
     Environment,
     FolderInUse,
-    HelperFailed,
     ObjectReader,
     ObjectStore,
     ObjectStoreUnfit,
@@ -46,6 +43,7 @@ from keycluster.cluster.environment import (
     WrapKeyPair,
 )
 from keycluster.cluster.types import Instant, WallTime
+from keycluster.node.system.helpers import RealHelpers
 from keycluster.node.system.kernel_sync import open_kernel_sync
 from keycluster.node.system.network import RealNetwork
 
@@ -60,13 +58,6 @@ WRITE_S_MAX = 0.005
 program had the processor, or the disk can't keep up with what is written to it, and writers are made to wait."""
 THREADS_S_MIN, THREADS_S_MAX = 1.0, 60.0
 """For so long threads do the writing then: twice as long each time, if that happens soon again."""
-
-HELPER_VARIABLES = ("PATH", "PYTHONPATH", "PYTHONHOME", "LD_LIBRARY_PATH")
-"""What another process gets of this one's environment: where to find Python and its modules. The rest may have secrets,
-such as a bucket's credentials."""
-
-SMALL_QUESTION_BYTES = 64 << 10
-"""A process takes 0.2 s to start. So many bytes of audit records are packed in a tenth of that."""
 
 FILE_MODE = 0o600
 FOLDER_MODE = 0o700
@@ -363,53 +354,6 @@ class RealDisk:
             os.close(descriptor)
 
         return unlock
-
-
-class RealHelpers:
-    """A process of its own for each question. Of this process's environment it gets only `HELPER_VARIABLES`. What is
-    answered sooner than a process starts, a thread answers."""
-
-    @property
-    def cores(self) -> int:
-        return len(os.sched_getaffinity(0))
-
-    async def compute(self, work: Callable[[], T]) -> T:
-        return await trio.to_thread.run_sync(work)
-
-    async def run(self, module: str, question: bytes) -> bytes:
-        if len(question) <= SMALL_QUESTION_BYTES:
-            return await trio.to_thread.run_sync(_answer, module, question, abandon_on_cancel=True)
-        return await self.run_apart(module, question)
-
-    async def run_apart(self, module: str, question: bytes) -> bytes:
-        try:
-            done = await trio.run_process(
-                [sys.executable, "-P", "-m", module],  # No module is taken from the working folder.
-                stdin=question,
-                capture_stdout=True,
-                capture_stderr=True,
-                check=False,
-                deliver_cancel=_kill,
-                env={name: os.environ[name] for name in HELPER_VARIABLES if name in os.environ},
-            )
-        except OSError as error:
-            raise HelperFailed(f"{module} could not be started: {error.strerror}") from None
-        if done.returncode != 0:
-            last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-            raise HelperFailed(f"{module} ended with status {done.returncode}: {last[:500]}")
-        return done.stdout
-
-
-def _answer(module: str, question: bytes) -> bytes:
-    try:
-        answer: bytes = import_module(module).answer(question)
-    except Exception as error:  # noqa: BLE001  # Whatever would end another process.
-        raise HelperFailed(f"{module} failed: {type(error).__name__}") from None
-    return answer
-
-
-async def _kill(process: trio.Process) -> None:
-    process.kill()
 
 
 def real_environment() -> Environment:

@@ -25,7 +25,7 @@ ONE_AN_HSM: Final = ("MemberLink.run", "HsmLink.read", "Others._keep")
 ONE_A_SERVER: Final = ("SupervisedServer.run", "link.Link.run", "SimChildren._live", "Process._kill_when_cancelled")
 """Tasks of which a node has one for each request server in another process."""
 ONE_AN_ACTOR: Final = "Supervisor._supervise"
-DELIVERING: Final = "Delivery._store_files.<locals>.store_some"
+DELIVERING: Final = (".<locals>.store_some", ".<locals>.deliver_chains", ".<locals>.give_up_when_behind")
 """A few tasks that store audit files side by side. A store that hangs holds them for longer than `REST_S_MAX`."""
 
 
@@ -80,15 +80,16 @@ def _beyond_idle(tasks: Mapping[str, int], processes: int, hsms: int) -> dict[st
     peers = min((tasks.get(name, 0) for name in tasks if name.endswith(ONE_A_PEER[0])), default=0)
     if any(name.endswith(ONE_AN_HSM[-1]) for name in tasks):  # An HSM node, which all others connect to.
         peers = processes + hsms
+    servers = sum(count for name, count in tasks.items() if name.endswith(ONE_A_SERVER[0]))
     left = {}
     for name, count in tasks.items():
         usual = count if name.endswith(ONE_AN_ACTOR) else peers if name.endswith(ONE_A_PEER) else 1
         if name.endswith(ONE_AN_HSM):
             usual = hsms
         if name.endswith(ONE_A_SERVER):
-            usual = max(1, sum(n for other, n in tasks.items() if other.endswith(ONE_A_SERVER[0])))
+            usual = max(1, servers)
         if name.endswith(DELIVERING):
-            usual = FILES_AT_ONCE
+            usual = FILES_AT_ONCE * (1 + servers)
         if count > usual:
             left[name] = count - usual
     return left

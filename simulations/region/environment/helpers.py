@@ -30,6 +30,9 @@ class SimHelpers:
     async def run_apart(self, module: str, question: bytes) -> bytes:
         return await self.run(module, question)
 
+    async def run_when_idle(self, module: str, question: bytes) -> bytes:
+        return await self.run(module, question)
+
     async def run(self, module: str, question: bytes) -> bytes:
         await trio.sleep(HELPER_S)
         work = STAND_INS.get(module) or import_module(module).answer

@@ -55,7 +55,8 @@ from keycluster.node.audit.record import AuditRecord, Origin
 from keycluster.node.audit.spool import Judged
 from keycluster.node.audit.trail import Trail
 from keycluster.node.key_stores.sessions import KeyStoreSessions
-from keycluster.node.system.environment import RealHelpers, real_environment
+from keycluster.node.system.environment import real_environment
+from keycluster.node.system.helpers import RealHelpers
 from keycluster.node.system.suspension import WatchedClock
 from tests.context_on_memory import NOW, REGION, ContextOnMemory, MemoryState, StillConsensus
 

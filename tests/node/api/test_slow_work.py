@@ -10,7 +10,7 @@ from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.api.slow_work import LINE_MAX, THREADS_MAX, SlowWork
 from keycluster.node.operations.slow import Cost, NotComputedYet
-from keycluster.node.system.environment import RealHelpers
+from keycluster.node.system.helpers import RealHelpers
 from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.node.api.region import Region
 

@@ -19,7 +19,7 @@ from keycluster.node.api.route import Terms, Waiting
 from keycluster.node.audit.answer import Answer
 from keycluster.node.key_stores.refusals import UNREACHABLE_TEXT
 from keycluster.node.key_stores.sessions import KeyStoreSessions, NobodyReady, NotAnswered
-from keycluster.node.system.environment import RealHelpers
+from keycluster.node.system.helpers import RealHelpers
 from tests.context_on_memory import ACCOUNT, NOW
 from tests.node.api.region import ACCESS_KEY, Region
 

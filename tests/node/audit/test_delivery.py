@@ -31,7 +31,7 @@ from keycluster.node.audit.frames import encode_frame, segment_name
 from keycluster.node.audit.packing import PackedFile, Question
 from keycluster.node.audit.record import AuditRecord, Origin
 from keycluster.node.audit.spool import SEGMENT_BYTES_MAX, NotKept, Spool
-from keycluster.node.system.environment import SMALL_QUESTION_BYTES, RealHelpers
+from keycluster.node.system.helpers import SMALL_QUESTION_BYTES, RealHelpers
 from keycluster.simulations.disk import CrashDisk, DiskGone, MountedDisk
 from keycluster.simulations.region.environment.helpers import SimHelpers
 from keycluster.simulations.region.environment.objects import Outage, SimObjectStore, StoredObject
@@ -188,7 +188,7 @@ async def test_nothing_is_lost_or_told_apart_by_a_crash_at_any_step(autojump_clo
 async def test_other_process_gives_the_same(autojump_clock: Any) -> None:
     """What packs in production is the same code in a process of its own."""
 
-    class Failing:
+    class Failing(SimHelpers):
         async def run(self, module: str, question: bytes) -> bytes:
             raise HelperFailed("it was killed")
 

@@ -22,7 +22,7 @@ from keycluster.cluster.wire import errors
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.maintenance import Maintenance
 from keycluster.node.operations import private_key_check
-from keycluster.node.system.environment import RealHelpers
+from keycluster.node.system.helpers import RealHelpers
 from tests.applying_context import NODE
 from tests.key_material import RSA_AES, material_of, wrap
 from tests.kinds_region import KindsRegion

@@ -11,7 +11,8 @@ from keycluster.cluster.environment import HelperFailed
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.store.state import FILE_NAME, StateStore
 from keycluster.node.system import row_sums
-from keycluster.node.system.environment import RealDisk, RealHelpers
+from keycluster.node.system.environment import RealDisk
+from keycluster.node.system.helpers import RealHelpers
 from tests.cluster.store.test_state import KEYS, MEMBERS, Applier, put
 
 ROWS = 101

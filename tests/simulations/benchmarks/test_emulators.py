@@ -6,8 +6,9 @@ import sys
 import pytest
 
 from keycluster.cli.main import main
+from keycluster.node.system.resources import usable_cores
 from keycluster.simulations.benchmarks import emulators
-from keycluster.simulations.benchmarks.emulators import Emulator
+from keycluster.simulations.benchmarks.emulators import ONE_PROCESS, Emulator
 
 QUICKLY = ["bench", "--emulators", "--seconds", "0.2", "--rounds", "1"]
 
@@ -17,10 +18,12 @@ def test_a_node_and_moto_are_measured_in_one_run(monkeypatch, capsys) -> None:
     monkeypatch.setattr(emulators, "EMULATORS", (emulators.EMULATORS[0], missing))
     assert main([*QUICKLY, "--json"]) == 0
     printed = capsys.readouterr()
-    ours, moto = json.loads(printed.out)["rows"]
+    ours, *alone, moto = json.loads(printed.out)["rows"]
+    assert [row["server"] for row in alone] == [ONE_PROCESS] * (usable_cores() > 1)
     assert (ours["server"], ours["ratio"], moto["server"]) == ("Keycluster", 1, "moto")
     assert moto["ratio"] == pytest.approx(ours["per_s"] / moto["per_s"])
     assert 0 < ours["processor_us"] < moto["processor_us"]
+    assert 0 < ours["load_us"] < ours["processor_us"]
     assert "other isn't installed: get it" in printed.err
 
 

@@ -18,7 +18,7 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     decode_answers,
     encode,
 )
-from keycluster.node.system.environment import HELPER_VARIABLES
+from keycluster.node.system.helpers import HELPER_VARIABLES
 
 PROGRAM: Final = "keycluster.node.hsm.token.pkcs11.worker"
 RECEIVE_BYTES: Final = 1 << 18
