@@ -111,6 +111,8 @@ def test_loaded_file_is_named_in_errors(tmp_path: Path) -> None:
         ("[aws]", "[timing]\nlease_ms = 2000\nelection_ms = 2000\n[aws]", "timing.election_ms: at most 1999"),
         ("[aws]", "[audit]\ndigest_seconds = 0\n[aws]", "audit.digest_seconds: 1 to 86400, not 0"),
         ("[aws]", "[serve]\ncache_bytes = 512\n[aws]", "serve.cache_bytes: 1048576 to 68719476736, not 512"),
+        ("[aws]", "[serve]\nprocesses = 0\n[aws]", "serve.processes: 1 to 16, not 0"),
+        ("[aws]", "[serve]\nprocesses = 17\n[aws]", "serve.processes: 1 to 16, not 17"),
         ("[aws]", "role = 1\n[aws]", "unknown name 'role' in \\[native\\]"),
         ("[aws]", "[audit]\nobject = 'x'\n[aws]", r"unknown name 'object' in \[audit\]; did you mean 'objects'\?"),
         ("[aws]", "[audit]\nobjects = ''\n[aws]", "audit.objects: a path is needed"),

@@ -6,6 +6,8 @@ import os
 import random
 import signal
 import socket
+import subprocess
+import sys
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -313,3 +315,10 @@ async def test_a_damaged_row_that_only_another_process_reads_stops_the_node(mach
     assert "state.db is damaged: a row of table" in machines.log("a1").splitlines()[-1]
     assert "Traceback" not in machines.log("a1")
     assert is_gone(second.pid)
+
+
+def test_a_process_of_another_release_does_not_serve() -> None:
+    command = [sys.executable, "-m", "keycluster.cli.request_server_process", "0.0.1", "info", "text", "{}"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S_MAX, check=False)
+    assert done.returncode == 1
+    assert done.stderr == "keycluster: the node runs 0.0.1, and another release is installed: restart it\n"

@@ -2,7 +2,7 @@
 
 import gzip
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,10 @@ from keycluster.node.audit import packing
 from keycluster.node.audit.cloudtrail import FIRST_LINK, link
 from keycluster.node.audit.delivery import (
     ANNOUNCE_S_MAX,
+    BEHIND_BYTES,
+    BEHIND_LOOK_S,
     EVERY_S,
+    IDLE_PACKING_S_MAX,
     LOOK_S,
     NAMES_MAX,
     PACKING_S_MAX,
@@ -67,6 +70,7 @@ class Life:
         store: Any = None,
         announce: Announce | None = None,
         segment_bytes_max: int = SEGMENT_BYTES_MAX,
+        others: Callable[[], dict[str, int]] = dict,
     ) -> None:
         mounted = disk.mount()
         self.told: list[str] = []
@@ -80,6 +84,7 @@ class Life:
             disk=mounted,
             helpers=helpers or SimHelpers(),
             announce=announce or self.tell,
+            others=others,
         )
 
     async def tell(self, files: Sequence[PackedFile]) -> None:
@@ -206,8 +211,56 @@ async def test_other_process_gives_the_same(autojump_clock: Any) -> None:
     question = packing.Question("us-east-1", "n1", "a", 1, torn, {})
     asked = msgspec.msgpack.encode(question)
     assert await RealHelpers().run(packing.__name__, asked) == packing.answer(asked)
+    assert await RealHelpers().run_when_idle(packing.__name__, asked) == packing.answer(asked)
     with pytest.raises(HelperFailed, match="status 1"):
         await RealHelpers().run(packing.__name__, bytes(SMALL_QUESTION_BYTES + 1))
+
+
+@pytest.mark.parametrize(("behind_after", "takes"), [(None, IDLE_PACKING_S_MAX), (3, 3), (0, 0)])
+async def test_packing_waits_for_idle_time_but_not_for_ever(
+    nursery: trio.Nursery, autojump_clock: Any, behind_after: int | None, takes: float
+) -> None:
+    class Busy(SimHelpers):
+        async def run_when_idle(self, module: str, question: bytes) -> bytes:
+            await trio.sleep_forever()
+
+    async def fall_behind() -> None:
+        await trio.sleep(behind_after)
+        life.spool.room.take("a later segment", ACCOUNTS[0], BEHIND_BYTES)
+
+    disk = CrashDisk(1)
+    life = Life(disk, "a", helpers=Busy())
+    await nursery.start(life.spool.run)
+    await life.write(1, 3)
+    if behind_after is not None:
+        nursery.start_soon(fall_behind)
+    began = trio.current_time()
+    assert await life.delivery.deliver()
+    assert takes <= trio.current_time() - began < takes + 2 * BEHIND_LOOK_S
+    assert len(delivered(disk)["a", ACCOUNTS[0]]) == 2
+
+
+async def test_other_processes_spools_go_side_by_side_and_only_when_cut(
+    nursery: trio.Nursery, autojump_clock: Any
+) -> None:
+    class Slow(SimHelpers):
+        async def run(self, module: str, question: bytes) -> bytes:
+            await trio.sleep(10)
+            return await super().run(module, question)
+
+    disk = CrashDisk(1)
+    other = Life(disk, "b")
+    first = Life(disk, "a", helpers=Slow(), others=lambda: {"b": other.spool.opened})
+    for life in (first, other):
+        await nursery.start(life.spool.run)
+        await life.write(1, 3)
+    other.spool.cut()
+    await other.write(3, 4)
+    began = trio.current_time()
+    assert await first.delivery.deliver()
+    assert trio.current_time() - began < 20
+    assert [len(delivered(disk)[incarnation, ACCOUNTS[0]]) for incarnation in "ab"] == [2, 2]
+    assert spooled(disk) == [segment_name("b", 2)]
 
 
 def spooled(disk: CrashDisk) -> list[str]:
@@ -356,7 +409,7 @@ async def test_every_wait_ends(
         async def run(self, *_question: Any) -> None:
             await trio.sleep_forever()
 
-        create = __call__ = run
+        create = run_when_idle = __call__ = run
 
     disk = CrashDisk(1)
     await nursery.start((life := Life(disk, "a", **{hangs: Hanging()})).spool.run)

@@ -39,3 +39,31 @@ def test_trouble_stops_everybody() -> None:
     assert room.refusal("any", is_change=True) == "the disk burns"
     room.report("")
     assert not room.is_tight
+
+
+def test_another_process_refuses_as_the_member_s_does() -> None:
+    first, other = SpoolRoom(BYTES), SpoolRoom(BYTES)
+
+    def exchange() -> None:
+        for segment, sizes in other.hand_over().items():
+            for account, size in sizes.items():
+                first.take(segment, account, size)
+        other.be_told(first.sums())
+
+    def refusals(room: SpoolRoom) -> list[str]:
+        return [room.refusal(account, is_change=False) if room.is_tight else "" for account in ("greedy", "new")]
+
+    first.take("1", "greedy", BYTES // ACCOUNT_PART)
+    other.take("2", "greedy", 1)
+    for _ in range(2):  # What it was told doesn't come back.
+        exchange()
+        assert first.total == BYTES // ACCOUNT_PART + 1
+        assert refusals(first) == refusals(other) == [ACCOUNT_TEXT, ""]
+    for number in range(7):
+        other.take("3", f"{number}", BYTES // 10)
+    exchange()
+    assert refusals(first) == refusals(other) == [FULL_TEXT, FULL_TEXT]
+    first.give_back("2")
+    first.give_back("3")
+    exchange()
+    assert refusals(first) == refusals(other) == ["", ""]
