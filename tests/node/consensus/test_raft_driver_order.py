@@ -137,7 +137,7 @@ class Bench:
     def apply(self, entries: Sequence[Entry], apply_one: Callable[[StateTx, Entry], Outcome]) -> SimpleNamespace:
         self.note(f"apply {entries[0].index}..{entries[-1].index}")
         self._applying = entries[-1].index
-        return SimpleNamespace(results=[Outcome()] * len(entries), touched=frozenset())
+        return SimpleNamespace(index=entries[-1].index, results=[Outcome()] * len(entries), touched=frozenset())
 
     def refresh(self) -> None:
         self.view.applied_index = self._applying

@@ -14,13 +14,12 @@ import trio
 from keycluster.cluster.environment import FolderInUse, HelperFailed, WrapError, WrapKeyPair
 from keycluster.node.system.environment import (
     DISK_THREADS_MAX,
-    SMALL_QUESTION_BYTES,
     RealClock,
     RealDisk,
     RealEntropy,
-    RealHelpers,
     real_environment,
 )
+from keycluster.node.system.helpers import SMALL_QUESTION_BYTES, RealHelpers
 
 INFO = b"region and node"
 

@@ -26,20 +26,20 @@ async def answer_and_deliver(region: RegionInProcess, count: int) -> None:
     """Each node answers so many requests, and delivers their records."""
     caller = Caller(ACCOUNT, "", ACCESS_KEY.access_key_id, 1, "192.0.2.1")
     for name in region.running:
-        server = region.node(name).request_server
+        node = region.node(name)
         for number in range(count):
-            await pass_out(server.gate, [Answer(number, "GenerateRandom", caller, None, None)], Origin())
-        await server.delivery.deliver()
-        assert await server.signer.announcements.tell()
+            await pass_out(node.request_server.gate, [Answer(number, "GenerateRandom", caller, None, None)], Origin())
+        await node.duties.delivery.deliver()
+        assert await node.duties.signer.announcements.tell()
 
 
 async def sign(region: RegionInProcess, *, after: int) -> int:
     """Has the leader make digests until the chain's head is newer. Returns when it ends."""
     with trio.fail_after(20):
         while True:
-            server = region.node(await region.leader()).request_server
-            await server.signer.digests.look()
-            newest = load_audit_chain(server.context.view, ACCOUNT).newest
+            node = region.node(await region.leader())
+            await node.duties.signer.digests.look()
+            newest = load_audit_chain(node.request_server.context.view, ACCOUNT).newest
             if newest is not None and newest.end > after:
                 return newest.end
             await trio.sleep(0.1)
