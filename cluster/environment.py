@@ -192,6 +192,11 @@ class Receiver(Protocol):
 
     def take(self, content: bytes) -> None: ...
 
+    def proceed(self) -> None:
+        """Does the work that `take` has left, if any, and raises nothing. Whoever reads for many streams calls it once
+        all are read. Otherwise that is left to the caller of `receive_each`."""
+        ...
+
 
 SendRest = Callable[[], Awaitable[None]]
 """Sends what the operating system hasn't taken at once."""

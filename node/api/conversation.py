@@ -38,6 +38,8 @@ class Conversation(ABC):
         self._limits = limits
         self._line = ""
         """Where its requests wait for their turn: with the account's, but an operator has a line of its own."""
+        self._work: Callable[[], None] | None = None
+        """What `take` has left for `proceed`."""
         self._listening = trio.CancelScope()
         self._freed = trio.lowlevel.ParkingLot()
         self._is_over = False
@@ -47,11 +49,17 @@ class Conversation(ABC):
     def take(self, content: bytes) -> None:
         """Takes what one read brought. While it has `is_busy` set, nothing more comes."""
 
+    def proceed(self) -> None:
+        work, self._work = self._work, None
+        if work is not None:
+            self._scheduler.run_soon(self._line, work, self._nursery)
+
     async def listen(self) -> None:
         """Reads until the client has closed the connection, or until `_end`. No step is taken afterwards."""
         try:
             with self._listening:
                 while await self._stream.receive_each(self, READ_BYTES):
+                    self.proceed()
                     if self.is_busy:
                         await self._freed.park()
         finally:
@@ -71,9 +79,9 @@ class Conversation(ABC):
         self._listening.cancel()
 
     def _in_turn(self, work: Callable[[*Arguments], None], *arguments: *Arguments) -> None:
-        """Has the work done when its turn comes. `_free` or `_end` must follow."""
+        """For `take`: has the work done when its turn comes. `_free` or `_end` must follow."""
         self.is_busy = True
-        self._scheduler.run_soon(self._line, partial(self._step, work, *arguments), self._nursery)
+        self._work = partial(self._step, work, *arguments)
 
     def _later(self, send: Callable[[*Arguments, Released], None], *arguments: *Arguments) -> Leave:
         """For the gate: `send` gets the arguments, and then the answers."""

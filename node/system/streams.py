@@ -88,7 +88,7 @@ class PlainStream:
             raise trio.BusyResourceError("another task is receiving on this stream")
         try:
             read = partial(self._read, receiver, take, min(count_max, SOCKET_READ_BYTES))
-            self._port.watch(self._socket.fileno(), read)
+            self._port.watch(self._socket.fileno(), read, receiver.proceed)
         except OSError as error:
             raise trio.BrokenResourceError(f"receiving failed: {error.strerror}") from error
         self._reader = trio.lowlevel.current_task()

@@ -1,8 +1,9 @@
 """Streams that their port reads: real sockets on loopback, with TLS and without."""
 
+import socket
 import ssl
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, closing
 from functools import partial
 
 import pytest
@@ -11,6 +12,8 @@ from trio.testing import wait_all_tasks_blocked
 
 from keycluster.cluster.environment import ByteStream
 from keycluster.node.system.network import RealNetwork, _client_context
+from keycluster.node.system.ready_sockets import ReadySockets
+from keycluster.node.system.streams import PlainStream
 from tests.node.system.tls_parties import new_parties
 
 DEADLINE = 20.0
@@ -27,12 +30,16 @@ class Collected:
         self.contents: list[bytes] = []
         self.tasks: set[trio.lowlevel.Task] = set()
         self.on_take: Callable[[], object] = lambda: None
+        self.on_proceed: Callable[[], object] = lambda: None
         self.once = partial(stream.receive_each, self, count_max)
 
     def take(self, content: bytes) -> None:
         self.contents.append(content)
         self.tasks.add(trio.lowlevel.current_task())
         self.on_take()
+
+    def proceed(self) -> None:
+        self.on_proceed()
 
     async def to_the_end(self) -> None:
         while await self.once():
@@ -140,6 +147,22 @@ async def test_waiting_ends_when_cancelled_or_closed(tls: bool) -> None:
         with pytest.raises(trio.ClosedResourceError):
             await collected.once()
         assert collected.contents == []
+
+
+async def test_all_that_are_ready_are_read_before_any_proceeds(nursery: trio.Nursery) -> None:
+    steps = []
+    with closing(ReadySockets()) as port, ExitStack() as stack:
+        for _ in range(3):
+            client, accepted = map(stack.enter_context, socket.socketpair())
+            collected = Collected(PlainStream(accepted, port))
+            collected.on_take, collected.on_proceed = partial(steps.append, "take"), partial(steps.append, "proceed")
+            nursery.start_soon(collected.once)
+            client.sendall(b"?")
+        await wait_all_tasks_blocked()
+        with trio.move_on_after(SETTLED):
+            await port.run()
+        nursery.cancel_scope.cancel()
+    assert steps == ["take"] * 3 + ["proceed"] * 3
 
 
 async def test_bytes_that_are_no_tls_break_the_stream() -> None:
