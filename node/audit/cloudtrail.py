@@ -10,6 +10,7 @@ them from a delivered file.
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cache, lru_cache
 from hashlib import sha256
 from typing import Any, Final
 
@@ -30,6 +31,7 @@ OPERATORS: Final = "keycluster"
 UUID_BYTES: Final = 16
 CLOUDTRAIL: Final = "cloudtrail.amazonaws.com"
 FIRST_LINK: Final = "0" * 64
+MATERIAL_IDS_KEPT: Final = 1_024
 _EVENT_LABEL: Final = b"keycluster/audit-event/1"
 _TAGS: Final = "tags"
 _CONSTRAINTS: Final = "constraints"
@@ -79,7 +81,7 @@ def _event(record: AuditRecord, writer: Writer, previous: str) -> dict[str, Any]
     event: dict[str, Any] = {
         "eventVersion": EVENT_VERSION,
         "userIdentity": _region(record.account) if record.is_region else user_identity(record),
-        "eventTime": _time(record.time),
+        "eventTime": _time(record.time // SECOND),
         "eventSource": OPERATORS if is_ours else CLOUDTRAIL if is_of_trail else _source(operation),
         "eventName": record.operation.rpartition(":")[2] or "Unknown",
         "awsRegion": writer.region,
@@ -97,8 +99,7 @@ def _event(record: AuditRecord, writer: Writer, previous: str) -> dict[str, Any]
     }
     if not record.is_region:
         event["requestID"] = _dashed(record.request_id) or None
-    named = _named_key(record, writer, event["requestParameters"])
-    resource = _arn(record.resource) or named or _arn(record.message)
+    resource = _arn(record.resource) or _named_key(record, writer, event["requestParameters"]) or _arn(record.message)
     if resource:
         event["resources"] = [{"accountId": resource.split(":")[4], "type": "AWS::KMS::Key", "ARN": resource}]
     if record.shared_number:
@@ -161,7 +162,7 @@ def _response(record: AuditRecord) -> Any:
     """What AWS shows of it: the members of a change's response, with dates as AWS writes them there."""
     if record.is_region and record.resource:
         return {"keyId": record.resource}
-    return _shown("", record.shown) or None
+    return (record.shown and _shown("", record.shown)) or None
 
 
 def _shown(name: str, value: Any) -> Any:
@@ -195,10 +196,15 @@ def _additional(record: AuditRecord, writer: Writer, previous: str) -> dict[str,
         additional["count"] = record.count
     material = record.material
     if isinstance(material, bytes):
-        material = key_material_id(KeyId(record.resource.rpartition("/")[2]), material)
+        material = _material_id(record.resource, material)
     if material:
         additional["keyMaterialId"] = material
     return additional
+
+
+@lru_cache(maxsize=MATERIAL_IDS_KEPT)
+def _material_id(key: str, backing_key_id: bytes) -> str:
+    return key_material_id(KeyId(key.rpartition("/")[2]), backing_key_id)
 
 
 def _parameters(record: AuditRecord) -> dict[str, Any] | None:
@@ -221,13 +227,15 @@ def _lowered(name: str, value: Any) -> Any:
     return [{_lower(key): text for key, text in tag.items()} for tag in value if isinstance(tag, Mapping)]
 
 
+@cache
 def _camel(name: str) -> str:
     first, *rest = name.split("_")
     return first + "".join(map(str.capitalize, rest))
 
 
-def _time(cluster_time: int) -> str:
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(cluster_time // SECOND))
+@lru_cache(maxsize=1)
+def _time(seconds: int) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
 
 
 def uuid_text(content: bytes) -> str:
