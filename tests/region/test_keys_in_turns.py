@@ -18,7 +18,7 @@ FEW = 1_000
 ROUNDS = 10
 
 
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(1_500 + MANY // 300)
 async def test_many_keys_in_turns_cost_little_more_than_few(tmp_path: Path) -> None:
     """The client has a core of its own, and may be what limits the rate. So the node's processor time counts too."""
     with region(tmp_path / "region", nodes=1) as one:
