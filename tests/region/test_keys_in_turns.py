@@ -23,6 +23,7 @@ async def test_many_keys_in_turns_cost_little_more_than_few(tmp_path: Path) -> N
     """The client has a core of its own, and may be what limits the rate. So the node's processor time counts too."""
     with region(tmp_path / "region", nodes=1) as one:
         async with KeyClient.from_endpoints(one.endpoints_file) as client:
+            await client.set_account_quota(account=one.endpoints()["account"], keys_max=MANY, bytes_max=10_000 * MANY)
             keys = await grow_to(client, MANY, print)
         one.stop()
         start_s = one.start()

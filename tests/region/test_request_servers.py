@@ -248,13 +248,25 @@ def delivered(machines: Machines, operation: str) -> Counter[str]:
     )
 
 
+def connection(machines: Machines) -> socket.socket:
+    content = json.loads(machines.endpoints.read_text())
+    address = content["regions"]["on-prem-1"]["nodes"][0]["native"]
+    return logged_in(address, content["access_key_id"], content["secret_access_key"])
+
+
+def assert_three_more_may_connect(machines: Machines) -> None:
+    """Beside those of `servers_of`: the account has four, and the operators' reserve one."""
+    with connection(machines), connection(machines), connection(machines), pytest.raises(LogInRefused, match="Throttl"):
+        connection(machines)
+
+
 async def test_one_that_hangs_is_replaced_and_its_records_are_delivered(machines: Machines) -> None:
     machines.start("a1")
     async with servers_of(machines.endpoints, "a1") as (first, second):
         for server, count in ((first, 3), (second, 5)):
             for _ in range(count):
                 await server.at.generate_random(number_of_bytes=1)
-        with paused(second.pid):
+        with connection(machines), connection(machines), paused(second.pid):
             began = time.monotonic()
             for _ in range(5):
                 await first.at.create_key()
@@ -277,6 +289,7 @@ async def test_one_that_hangs_is_replaced_and_its_records_are_delivered(machines
             return sorted(delivered(machines, "GenerateRandom").values()) == [3, 5, 7]
 
         await until(are_delivered)
+        assert_three_more_may_connect(machines)  # The killed one's connections don't count any more.
     assert machines.stop("a1") == 0
     assert is_gone(third.pid)
     assert machines.log("a1").count("a request server hangs, and is killed") == 1
@@ -286,11 +299,7 @@ async def test_none_outlives_its_member_and_limits_count_over_all(machines: Mach
     """Not even one that is paused, and would go on with its lease."""
     machines.start("a1")
     async with servers_of(machines.endpoints, "a1") as (_, second):
-        content = json.loads(machines.endpoints.read_text())
-        address = content["regions"]["on-prem-1"]["nodes"][0]["native"]
-        log_in = (address, content["access_key_id"], content["secret_access_key"])
-        with logged_in(*log_in), logged_in(*log_in), logged_in(*log_in), pytest.raises(LogInRefused, match="Throttl"):
-            logged_in(*log_in)  # After the account's four, and one of the operators' reserve.
+        assert_three_more_may_connect(machines)
         with paused(second.pid):
             machines.kill("a1")
             machines.start("a1")
