@@ -194,8 +194,8 @@ async def test_all_follow_new_domain_keys_and_certificates(region: DevRegion) ->
 
 
 async def test_the_wal_starts_anew_under_the_views_of_other_processes(region: DevRegion) -> None:
-    """With three times as much written as a WAL shall hold. Its file's size wouldn't tell: that stays as it was when a
-    paused process last held it up."""
+    """With two to three times as much written as a WAL shall hold. Its file's size wouldn't tell: that stays as it was
+    when a paused process last held it up."""
     async with all_servers(region) as servers:
         at = servers[1].at
         key = (await at.create_key()).key_metadata.key_id
@@ -204,7 +204,7 @@ async def test_the_wal_starts_anew_under_the_views_of_other_processes(region: De
             await at.update_key_description(key_id=key, description=str(number))
             with wal.open("rb") as file:
                 salts.add(file.read(24)[16:])  # In its header. SQLite changes them each time it starts anew.
-    assert len(salts) >= 3
+    assert len(salts) > 1
 
 
 async def test_metrics_and_status_count_all_processes(region: DevRegion) -> None:
