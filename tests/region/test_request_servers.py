@@ -26,7 +26,7 @@ import trio.testing
 from keycluster import KeyClient
 from keycluster.client.key_client import RegionOperations
 from keycluster.cluster.schema.records import Table, key_row
-from keycluster.cluster.store.database import WAL_PAGES_LARGE
+from keycluster.cluster.store.database import PAGE_BYTES, WAL_PAGES_LARGE
 from keycluster.simulations.benchmarks.ready_made import LogInRefused, logged_in
 from tests.region.dev_region import REGION, DevRegion, dev_region, rounds
 from tests.region.machines import WAIT_S_MAX, Machines
@@ -194,16 +194,18 @@ async def test_all_follow_new_domain_keys_and_certificates(region: DevRegion) ->
 
 
 async def test_the_wal_starts_anew_under_the_views_of_other_processes(region: DevRegion) -> None:
-    """With two to three times as much written as a WAL shall hold. Its file's size wouldn't tell: that stays as it was
-    when a paused process last held it up."""
+    """With two to three times as much written as a WAL shall hold. Its file's size alone wouldn't tell: that stays as
+    it was when a paused process last held it up."""
     async with all_servers(region) as servers:
         at = servers[1].at
         key = (await at.create_key()).key_metadata.key_id
         wal, salts = region.node_folder(servers[1].node) / "data/state/state.db-wal", set()
+        size_max = max(wal.stat().st_size, 1.2 * WAL_PAGES_LARGE * PAGE_BYTES)
         for number in range(WAL_PAGES_LARGE // 3):
             await at.update_key_description(key_id=key, description=str(number))
             with wal.open("rb") as file:
                 salts.add(file.read(24)[16:])  # In its header. SQLite changes them each time it starts anew.
+            assert wal.stat().st_size <= size_max
     assert len(salts) > 1
 
 
