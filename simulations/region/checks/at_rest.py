@@ -26,7 +26,7 @@ ONE_A_SERVER: Final = ("SupervisedServer.run", "link.Link.run", "SimChildren._li
 """Tasks of which a node has one for each request server in another process."""
 ONE_AN_ACTOR: Final = "Supervisor._supervise"
 DELIVERING: Final = (".<locals>.store_some", ".<locals>.deliver_chains", ".<locals>.give_up_when_behind")
-"""A few tasks that store audit files side by side. A store that hangs holds them for longer than `REST_S_MAX`."""
+"""Tasks that pack and store audit files side by side. A store that hangs holds them for longer than `REST_S_MAX`."""
 
 
 async def demand_rest(nodes: Collection[SimNode], found: Callable[[str, str], None], *, hsms: int = 0) -> None:
