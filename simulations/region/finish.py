@@ -206,6 +206,8 @@ def _unsettled(region: SimRegion) -> str:
             wrong.append(f"{name} is {row.state.value}")
         elif node is None or not node.serves:
             wrong.append(f"{name} doesn't serve")
+        elif node.is_stopping:  # The restart that told it to may have outlasted the time of faults.
+            wrong.append(f"{name} is about to stop")
     wrong += [f"{node.name} was removed and runs on" for node in region.up() if node.name not in rows]
     if region.version() != KNOWN.newest:
         wrong.append(f"the region is still in version {region.version()}")

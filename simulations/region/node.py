@@ -245,6 +245,11 @@ class SimNode:
         return [self.life.node.request_server, *filter(None, others)]
 
     @property
+    def is_stopping(self) -> bool:
+        """Whether it was told to stop. It may still serve for a while."""
+        return self.life is not None and self.life.stop.is_set()
+
+    @property
     def is_paused(self) -> bool:
         return self.life is not None and self.life.process.paused
 

@@ -54,6 +54,22 @@ def test_newcomer_is_not_given_up_before_the_others_are_back() -> None:
     in_region(body)
 
 
+def test_peace_waits_for_a_restart_that_has_just_begun() -> None:
+    """Its node still serves, and would be missing once all is supposed to be well."""
+
+    async def prove() -> bool:
+        return True
+
+    async def body(region: SimRegion) -> None:
+        node = region.nodes[NodeId("n1")]
+        lives = node.lives
+        node.stop()
+        await finish.quiesce(Nemesis(region, strikes={}, trace=Trace()), prove=prove)
+        assert (node.lives, node.serves) == (lives + 1, True)
+
+    in_region(body)
+
+
 def test_another_comes_first_where_the_placement_keeps_a_broken_node() -> None:
     """Of 2, 3 and 1 voters one in the first AZ can't go: the second would hold a majority."""
 
