@@ -11,6 +11,7 @@ import pytest
 from keycluster.cli.config_check import check_config
 from keycluster.cli.main import main
 from keycluster.node.config import ConfigError
+from tests.ports import free_port
 from tests.region.machines import Machines
 
 HSM = """
@@ -24,19 +25,10 @@ kmip = {listen = "127.0.0.1:%d"}
 """
 
 
-def free_ports(count: int) -> list[int]:
-    """Different ones."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [one.getsockname()[1] for one in sockets]
-    for one in sockets:
-        one.close()
-    return ports
-
-
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
     """A good configuration of a node that isn't made yet."""
-    peer, native, aws = free_ports(3)
+    peer, native, aws = [free_port() for _ in range(3)]
     path = tmp_path / "node.toml"
     path.write_text(
         'region = "r"\nnode = "n1"\naz = "a"\ndata = "data"\n\n[seal]\nkind = "key-file"\npath = "seal.key"\n\n'
@@ -159,7 +151,7 @@ def test_things_in_the_way(file: Path) -> None:
 
 def test_hsm_node(tmp_path: Path) -> None:
     """Its configuration is known by its tables. One error doesn't hide the others."""
-    link, kmip = free_ports(2)
+    link, kmip = [free_port() for _ in range(2)]
     path = tmp_path / "hsm.toml"
     path.write_text(HSM % (link, kmip))
     assert said(path) == {f"token.module: {tmp_path / 'no-module.so'} is not there": True}

@@ -10,7 +10,6 @@ Waiting is for the nodes' own steps (`until`), each with a deadline; nothing sle
 """
 
 import os
-import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
@@ -41,6 +40,7 @@ from keycluster.node.release import THIS_RELEASE, Release
 from keycluster.node.run import Node
 from keycluster.node.system.environment import real_environment
 from keycluster.node.system.hardening import Hardening
+from tests.ports import free_address, free_port
 
 ACCOUNT = AccountId("123456789012")
 ACCESS_KEY = AccessKeySecret("AKIAEXAMPLEEXAMPLE12", "secretsecretsecretsecret")
@@ -130,7 +130,7 @@ class RegionInProcess:
 
     def move(self, name: str, *, host: str = "127.0.0.1") -> NodeConfig:
         """Gives a node that doesn't run other addresses, as an operator would in its configuration."""
-        peer, native, aws = (address.replace("127.0.0.1", host) for address in free_addresses(3))
+        peer, native, aws = (f"{host}:{free_port()}" for _ in range(3))
         old = self._configs[name]
         self._configs[name] = replace(
             old,
@@ -254,7 +254,9 @@ class RegionInProcess:
     def _config(self, name: str, az: str, role: MemberRole) -> NodeConfig:
         folder = self._folder / name
         folder.mkdir()
-        peer, native, aws = (ListenerConfig(address, address, True, 100) for address in free_addresses(3))
+        peer, native, aws = (
+            ListenerConfig(address, address, True, 100) for address in (free_address(), free_address(), free_address())
+        )
         self._configs[name] = NodeConfig(
             region="us-east-1",
             node=NodeId(name),
@@ -333,12 +335,3 @@ async def region_in_process(folder: Path) -> AsyncIterator[RegionInProcess]:
             yield region
             for running in region.running.values():
                 running.scope.cancel()
-
-
-def free_addresses(count: int) -> list[str]:
-    """Ports that were free a moment ago: addresses stand in the state before a node listens."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    addresses = [f"127.0.0.1:{opened.getsockname()[1]}" for opened in sockets]
-    for opened in sockets:
-        opened.close()
-    return addresses

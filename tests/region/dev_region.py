@@ -4,10 +4,8 @@ Whatever a test does, nothing it started outlives it: nodes end with `dev` (PDEA
 process id.
 """
 
-import itertools
 import json
 import os
-import random
 import signal
 import subprocess
 import sys
@@ -20,20 +18,20 @@ from pathlib import Path
 from typing import Any, Self
 from unittest.mock import patch
 
-from keycluster.cli.dev_settings import is_free, settle
+from keycluster.cli.dev_settings import settle
 from keycluster.cli.main import build_parser
 from keycluster.cluster.schema.records import MemberRole
 from keycluster.cluster.types import NodeId
 from keycluster.node.config import ListenerConfig, NodeConfig, SealConfig, SealKind, write_config
 from keycluster.node.hsm.token.pkcs11 import softhsm
 from tests.full import FULL
+from tests.ports import free_port
 
 REGION = "us-east-1"
 HOST = "127.0.0.1"
 START_S_MAX = 60.0
 STOP_S_MAX = 30.0
 COMMAND_S_MAX = 90.0
-PORTS_FROM, WORKER_PORTS, WORKERS = 10_000, 1_000, 8  # Below those of `keycluster dev` and of outgoing connections.
 REGION_PORTS = 32
 CONNECTIONS_MAX = 1_024
 PROCESSES = 2 if FULL else 1
@@ -74,19 +72,6 @@ class NodeEndpoint:
             state = Path(f"/proc/{self.pid}/stat").read_text().rpartition(") ")[2][0]
             return state not in "ZX"
         return False
-
-
-_turns = itertools.count(random.randrange(WORKER_PORTS))
-
-
-def free_port(in_a_row: int = 1) -> int:
-    """One that nobody listens at and nobody is given meanwhile: each worker of pytest goes round its own."""
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % WORKERS
-    for _ in range(WORKER_PORTS):
-        ports = [PORTS_FROM + worker * WORKER_PORTS + next(_turns) % WORKER_PORTS for _ in range(in_a_row)]
-        if ports[0] <= ports[-1] and all(map(is_free, ports)):
-            return ports[0]
-    raise AssertionError("this worker has no free ports left")
 
 
 @dataclass(frozen=True, slots=True)

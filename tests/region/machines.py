@@ -11,7 +11,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.region.dev_region import PROCESSES, free_port
+from tests.ports import free_port
+from tests.region.dev_region import PROCESSES
 
 WAIT_S_MAX = 40.0
 Started = subprocess.Popen[bytes]

@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 
 from tests.full import FULL
-from tests.region.dev_region import HOST, free_port
+from tests.ports import free_port
+from tests.region.dev_region import HOST
 
 UNPACKED = Path(sys.prefix, "prometheus/usr/bin")
 START_S_MAX = 60.0

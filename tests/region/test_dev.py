@@ -20,8 +20,9 @@ from keycluster import KeyClient
 from tests.full import FULL
 from tests.mongo_driver import MongoDriver
 from tests.policy_region import allow
+from tests.ports import free_port
 from tests.region.callers import Callers
-from tests.region.dev_region import REGION, DevRegion, dev_region, free_port
+from tests.region.dev_region import REGION, DevRegion, dev_region
 
 WAIT_S_MAX = 30.0
 

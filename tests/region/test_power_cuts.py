@@ -27,7 +27,8 @@ from keycluster.node.membership.recovery import look_at_survivor
 from keycluster.node.system.environment import real_environment
 from tests.full import FULL
 from tests.node.region_on_disk import ACCOUNT, RegionOnDisk
-from tests.region.dev_region import free_port, rounds
+from tests.ports import free_port
+from tests.region.dev_region import rounds
 from tests.region.node_disk import NodeDisk
 from tests.region.power_cuts.cuts import survive, syncs
 from tests.region.power_cuts.recording import Recording

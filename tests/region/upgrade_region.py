@@ -21,7 +21,8 @@ from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.types import LogIndex
 from keycluster.cluster.wire.admin import NodeStatusResponse
 from keycluster.node.data_folder import LOCK_NAME, Stores
-from tests.region.dev_region import HOST, free_port
+from tests.ports import free_port
+from tests.region.dev_region import HOST
 from tests.region.node_disk import NodeDisk
 from tests.region.short_log import KEPT_LONGEST
 from tests.region.steady_load import write_many

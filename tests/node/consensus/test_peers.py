@@ -31,9 +31,9 @@ from keycluster.node.consensus.peer_link import (
 from keycluster.node.consensus.peers import Peer, Peers, TurnedAway
 from keycluster.node.system.environment import RealEntropy
 from keycluster.node.system.network import RealNetwork
-from tests.node.region_in_process import free_addresses
 from tests.node.region_on_disk import TIMING
 from tests.node.system.tls_parties import Parties, Party, new_parties
+from tests.ports import free_address
 
 REGION = "us-east-1"
 DEADLINE_S = 20
@@ -53,7 +53,7 @@ class Member:
     ) -> None:
         self.name = NodeId(name)
         self.party: Party = parties.node(name, parties.peer_ca)
-        [self.address] = free_addresses(1)
+        [self.address] = [free_address() for _ in range(1)]
         self.known: dict[NodeId, Peer] = {}
         self.removed = False
         self.introduction = Introduction(LogIndex(0), ())
@@ -267,10 +267,10 @@ async def test_a_rolled_back_node_ends(parties: Parties) -> None:
         a.refuses = RolledBack("n1 was rolled back")
         if dials:
             a.knows(b)
-            b.known = {a.name: Peer(a.name, a.party.public_key, free_addresses(1)[0])}
+            b.known = {a.name: Peer(a.name, a.party.public_key, free_address())}
         else:
             b.knows(a)
-            a.known = {b.name: Peer(b.name, b.party.public_key, free_addresses(1)[0])}
+            a.known = {b.name: Peer(b.name, b.party.public_key, free_address())}
         with pytest.raises(ExceptionGroup) as raised:
             async with running(b, a):
                 await trio.sleep_forever()

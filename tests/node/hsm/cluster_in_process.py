@@ -10,7 +10,6 @@ What a client needs: `cluster.members` (`HsmMember`s), `cluster.tenant_ca`, `clu
 by the tenant's CA), `cluster.password` (of `kmsuser`), and `cluster.cluster_id`. Members are known by their place.
 """
 
-import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -33,6 +32,7 @@ from keycluster.node.hsm_link import HsmLink, HsmMember, connected
 from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.system.environment import real_environment
 from tests.node.hsm.token.tokens import settings
+from tests.ports import free_address
 
 PASSWORD = "kmsuser's password"
 UNTIL_S = 20.0
@@ -176,12 +176,6 @@ class HsmCluster:
             config, environment=environment, secrets=secrets, store=store, encryptions_max=self.encryptions_max
         )
         return Running(node, store.close)
-
-
-def free_address() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{probe.getsockname()[1]}"
 
 
 @asynccontextmanager

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.full import FULL
-from tests.node.hsm.cluster_in_process import free_address
+from tests.ports import free_address
 
 CONFIG = """node = "{name}"
 az = "{name}"

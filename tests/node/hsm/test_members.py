@@ -29,7 +29,8 @@ from keycluster.node.hsm.facts import Signer
 from keycluster.node.hsm.officer import OfficerFailed
 from keycluster.node.hsm_link import LinkLost, connected
 from keycluster.node.identity.pki import new_private_key
-from tests.node.hsm.cluster_in_process import HsmCluster, free_address, hsm_cluster
+from tests.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
+from tests.ports import free_address
 
 NAME = b"0123456789abcdef"
 

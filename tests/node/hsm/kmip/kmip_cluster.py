@@ -37,7 +37,8 @@ from keycluster.node.hsm.kmip.ttlv import (
 from keycluster.node.hsm.log_files import LogEntry, read_frames
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.identity.pki import to_pem
-from tests.node.hsm.cluster_in_process import HsmCluster, free_address, hsm_cluster
+from tests.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
+from tests.ports import free_address
 
 ACTIVE_KEYS_OF = ("vcenter",)
 

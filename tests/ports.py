@@ -1,0 +1,28 @@
+"""Ports for servers whose address must be known before they listen.
+
+One that the system chose won't do: it may give the same to an outgoing connection meanwhile.
+"""
+
+import itertools
+import os
+import random
+
+from keycluster.cli.dev_settings import is_free
+
+PORTS_FROM, WORKER_PORTS, WORKERS = 10_000, 1_000, 8  # Below those of `keycluster dev` and of outgoing connections.
+
+_turns = itertools.count(random.randrange(WORKER_PORTS))
+
+
+def free_port(in_a_row: int = 1) -> int:
+    """One that nobody listens at and nobody is given meanwhile: each worker of pytest goes round its own."""
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % WORKERS
+    for _ in range(WORKER_PORTS):
+        ports = [PORTS_FROM + worker * WORKER_PORTS + next(_turns) % WORKER_PORTS for _ in range(in_a_row)]
+        if ports[0] <= ports[-1] and all(map(is_free, ports)):
+            return ports[0]
+    raise AssertionError("this worker has no free ports left")
+
+
+def free_address() -> str:
+    return f"127.0.0.1:{free_port()}"
