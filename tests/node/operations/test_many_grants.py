@@ -1,6 +1,7 @@
 """A key with 10,000 grants: who uses it doesn't notice them."""
 
 from collections.abc import Mapping
+from statistics import median
 from time import process_time
 from typing import Any
 
@@ -81,11 +82,12 @@ def test_an_encrypt_costs_the_same_beside_10000_grants() -> None:
     few, many = region.add_key().key_id, region.add_key().key_id
     region.carry_out(*grants_on(few, 8), *grants_on(many, MANY))
     for principal in (QUIET, BUSY):
-        # By turns, and the best of each: other work on the machine takes its caches away.
+        # Each round is compared in itself: the machine's speed changes between rounds, and one quick moment would
+        # decide a comparison of the best.
         rounds = [(region.cost(few, principal), region.cost(many, principal)) for _ in range(ROUNDS)]
-        beside_few, beside_many = map(min, zip(*rounds, strict=True))
+        beside_few, beside_many = map(median, zip(*rounds, strict=True))
         print(f"an Encrypt beside 8 grants: {beside_few:.1f} µs, beside {MANY:,}: {beside_many:.1f} µs")
-        assert beside_many < 1.15 * beside_few
+        assert median(many / few for few, many in rounds) < 1.15
 
 
 def test_grants_count_and_end_with_the_next_request() -> None:
