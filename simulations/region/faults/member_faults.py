@@ -120,6 +120,8 @@ async def take_out(nemesis: Nemesis, node: SimNode) -> bool:
     region.removed.add(node.name)
     region.asked_to_leave.add(node.name)  # It may be under way even if the request fails.
     node.excuses.add(Excuse.REMOVED)
+    if nemesis.far_off is not None and not nemesis.outvotes_a_clock:
+        nemesis.end(nemesis.far_off)
     try:
         await region.operate("RemoveNode", node_id=node.name)
     except KmsError as refusal:

@@ -64,8 +64,8 @@ class Nemesis:
         self.is_over = False
         self.doubtful: SimNode | None = None
         """The node whose disk has lost data. Nothing else happens until its fate is clear."""
-        self.far_off: SimNode | None = None
-        """The node whose wall clock is hours off."""
+        self.far_off: Fault | None = None
+        """By which one node's wall clock is hours off."""
         self.attack = Attack(region.network.links)
         self._strikes = strikes
         self._trace = trace
@@ -89,6 +89,11 @@ class Nemesis:
     def may_strike(self) -> bool:
         """Whether a fault may begin now."""
         return not self.is_over and self.doubtful is None
+
+    @property
+    def outvotes_a_clock(self) -> bool:
+        """Whether two voters stay. The clock of an only voter is the region's, however wrong it is."""
+        return len(set(self.region.known_voters()) - self.region.removed) > 1
 
     def strike(self, fault: Fault) -> None:
         """Carries out the fault now, if one may begin."""
@@ -137,10 +142,11 @@ class Nemesis:
     def lasts(self, fault: Fault, end: Callable[[], None]) -> None:
         """`end` is called when the fault is over: after its duration, or when all faults are ended."""
         self._lasting[fault.number] = end
-        self.wire.after(fault.for_ns, self._ends, fault.number)
+        self.wire.after(fault.for_ns, self.end, fault)
 
-    def _ends(self, number: int) -> None:
-        end = self._lasting.pop(number, None)
+    def end(self, fault: Fault) -> None:
+        """Ends a fault, if it still lasts."""
+        end = self._lasting.pop(fault.number, None)
         if end is not None:
             end()
 

@@ -142,7 +142,7 @@ def drift(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 def wall_jump(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
     """Small jumps hit any number of machines, large ones one machine at a time."""
-    is_large = fault.strength > 0.5 and nemesis.far_off is None
+    is_large = fault.strength > 0.5 and nemesis.far_off is None and nemesis.outvotes_a_clock
     nodes = [node] if is_large and (node := nemesis.victim(rng)) is not None else nemesis.victims(rng, fault.strength)
     jumps = [
         rng.choice(LARGE_JUMPS_NS) if is_large else rng.randint(-SMALL_JUMP_NS_MAX, SMALL_JUMP_NS_MAX) for _ in nodes
@@ -150,7 +150,7 @@ def wall_jump(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
     for node, jump in zip(nodes, jumps, strict=True):
         node.clock.jump_wall(jump)
     if is_large and nodes:
-        nemesis.far_off = nodes[0]
+        nemesis.far_off = fault
 
     def end() -> None:
         for node, jump in zip(nodes, jumps, strict=True):

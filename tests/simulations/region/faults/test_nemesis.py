@@ -8,7 +8,7 @@ import trio
 from keycluster.cluster.types import SECOND
 from keycluster.node.release import THIS_RELEASE
 from keycluster.simulations.faults import Fault, FaultKind
-from keycluster.simulations.region.faults import node_faults
+from keycluster.simulations.region.faults import member_faults, node_faults
 from keycluster.simulations.region.faults.client_faults import CLIENT_STRIKES
 from keycluster.simulations.region.faults.lag_faults import LAG_STRIKES
 from keycluster.simulations.region.faults.nemesis import Nemesis
@@ -69,6 +69,28 @@ def test_fault_has_an_effect_and_the_region_recovers(kind: FaultKind) -> None:
 
     in_region(body, trace=trace, release=older_release(None) if kind is FaultKind.UPGRADE else THIS_RELEASE)
     assert [record.detail[0] for record in trace.records() if record.what == What.FAULT] == [kind.value]
+
+
+def test_no_clock_is_far_off_once_one_voter_may_be_left() -> None:
+    """The region's time would follow it, further than checkers allow for."""
+
+    async def body(region: SimRegion) -> None:
+        def furthest_off() -> int:
+            return max(abs(node.clock.wall_error_ns) for node in region.nodes.values())
+
+        nemesis = nemesis_of(region)
+        nemesis.strike(fault(FaultKind.WALL_JUMP, for_s=60))
+        first, second, _ = region.nodes.values()
+        assert await member_faults.take_out(nemesis, first)
+        assert furthest_off() > 1_800 * SECOND
+        await member_faults.take_out(nemesis, second)
+        assert furthest_off() < 60 * SECOND
+        region.removed.add(second.name)  # Also if the placement has kept it.
+        await trio.sleep(10)
+        nemesis.strike(fault(FaultKind.WALL_JUMP, 1, for_s=60))
+        assert furthest_off() < 60 * SECOND
+
+    in_region(body)
 
 
 def test_removal_takes_none_that_is_needed() -> None:
