@@ -14,7 +14,7 @@ Threads: `apply`, `install_snapshot`, `move_to` and `checkpoint_if_large` run in
 """
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Generic, TypeVar
@@ -59,7 +59,7 @@ class Applied(Generic[T]):
 
     index: LogIndex
     results: tuple[T | None, ...]  # One per entry. None for LEADER entries, for which `apply_one` isn't called.
-    touched: frozenset[tuple[int, bytes]]  # Rows put or deleted, by table and key.
+    touched: Set[tuple[int, bytes]]  # Rows put or deleted, by table and key.
 
 
 class StateView:

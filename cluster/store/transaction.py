@@ -7,7 +7,7 @@ lets go of the interpreter, which a busy event loop takes at once: few statement
 Savepoints are undone in memory too. A row that SQLite has already got is then written again as it was.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from contextlib import contextmanager
 from itertools import chain, groupby
 from pathlib import Path
@@ -62,9 +62,9 @@ class StateTx:
         self.total = total
 
     @property
-    def touched(self) -> frozenset[Place]:
-        """Rows put or deleted so far."""
-        return frozenset(self._touched)
+    def touched(self) -> Set[Place]:
+        """Rows put or deleted so far, in that order: a set's own differs between processes, and simulations with it."""
+        return dict.fromkeys(self._touched).keys()
 
     def get(self, table: int, key: bytes) -> bytes | None:
         """The row's value, or None if there is no such row. Raises `StoreDamaged` if it isn't authentic."""

@@ -151,6 +151,17 @@ def test_state_batch_with_an_exception_leaves_nothing(store: StateStore, apply: 
     assert store.view.get(TABLE, b"l") == b"y"
 
 
+def test_state_names_touched_rows_in_the_order_of_their_writes(store: StateStore) -> None:
+    """Caches act on them in that order, which a simulation must be able to repeat in another process."""
+    keys = [b"%d" % (number * 7 % 20) for number in range(20)]
+
+    def write(tx: StateTx, _: Entry) -> None:
+        for key in (*keys, keys[0]):
+            tx.put(TABLE, key, b"value")
+
+    assert list(store.apply([entry(1)], write).touched) == [(TABLE, key) for key in keys]
+
+
 def test_state_savepoint_undoes_rows_hash_and_touched(store: StateStore, apply: Applier) -> None:
     """A command that fails leaves no trace: not in rows, set hash or the rows to invalidate. Also when nested."""
     apply(put(b"a", b"1"))
