@@ -8,7 +8,7 @@ INSTALLED := $(VENV)/.installed
 # Tests start hundreds of processes. Where this is set, each of them compiles the package anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-full sim lint api lock softhsm prometheus clean
+.PHONY: demo test test-compiled test-full wheels sim lint api lock softhsm prometheus clean
 
 demo: $(INSTALLED)
 	@$(BIN)/python -m keycluster.cli.demo
@@ -18,11 +18,27 @@ demo: $(INSTALLED)
 test: $(INSTALLED)
 	$(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
 
+# Builds the compiled wheel, and runs with it the tests that pass through the request path.
+test-compiled: $(INSTALLED)
+	$(BIN)/python -m tests.compiled.run
+
 # Runs all tests with the numbers that the docs promise, and searches for every planted bug. Takes three hours on two
 # slow cores.
 test-full: $(INSTALLED)
 	KEYCLUSTER_TESTS=full $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
+	KEYCLUSTER_TESTS=full $(BIN)/python -m tests.compiled.run tests/compiled tests/cluster/wire tests/node/api
 	$(BIN)/python -m keycluster.simulations.planted --jobs 2
+
+# Collects in wheels/ all that an installation needs. Keycluster is there twice: compiled for this Python on this kind
+# of machine, and pure. pip takes the first where it fits.
+WHEEL = PYTHONWARNINGS=ignore $(BIN)/python -m pip wheel --quiet --disable-pip-version-check --wheel-dir wheels
+
+wheels: $(INSTALLED)
+	@# Setuptools would pack what an earlier build has left there.
+	rm -rf build
+	$(WHEEL) --require-hashes --requirement runtime.lock
+	$(WHEEL) --no-deps --no-build-isolation .
+	KEYCLUSTER_COMPILE=1 $(WHEEL) --no-deps --no-build-isolation .
 
 # Runs fresh seeds of both simulators for three minutes, and shrinks failures for up to one more. Failures are left in
 # simulation-failures/, with the command that repeats them.
@@ -86,4 +102,4 @@ prometheus: $(INSTALLED)
 	@echo "Prometheus is in $(PROMETHEUS)"
 
 clean:
-	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) build dist wheels *.egg-info .mypy_cache .ruff_cache .hypothesis .import_linter_cache

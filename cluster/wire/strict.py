@@ -148,11 +148,13 @@ def _walk_msgpack(content: bytes) -> None:
 def _all_optional(kind: type[msgspec.Struct]) -> type[msgspec.Struct]:
     """A copy of the type in which every member, also of nested structures, may be missing or null."""
     hints = get_type_hints(kind)
-    fields = [
-        (field.name, _loosened(hints[field.name]) | None, msgspec.field(default=None, name=field.encode_name))
-        for field in msgspec.structs.fields(kind)
-    ]
-    return msgspec.defstruct(kind.__name__, fields, frozen=True)
+    fields = msgspec.structs.fields(kind)
+    return msgspec.defstruct(
+        kind.__name__,
+        [(field.name, _loosened(hints[field.name]) | None, None) for field in fields],
+        rename={field.name: field.encode_name for field in fields},
+        frozen=True,
+    )
 
 
 def _loosened(hint: Any) -> Any:

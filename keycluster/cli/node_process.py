@@ -13,6 +13,7 @@ from functools import partial
 from importlib.metadata import version
 from typing import Final, cast
 
+import structlog
 import trio
 
 from keycluster.cli import request_server_process
@@ -25,6 +26,7 @@ from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.wire.struct_types import learn_struct_types
 from keycluster.cluster.witness import RolledBack
 from keycluster.node.actors import describe
+from keycluster.node.api import IS_COMPILED
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.peers import TurnedAway
 from keycluster.node.data_folder import Stores, holds_node, lock_data, open_stores
@@ -46,6 +48,8 @@ PROCESS_MEMORY: Final = 512 << 20
 
 STOPPED_BY = (StoreError, RolledBack, StateDiverged, TurnedAway, InvariantBroken, OSError)
 """The errors that may end a node and whose text helps an operator. Any other one is a bug and shows its traceback."""
+
+log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +146,7 @@ def open_folder(config: NodeConfig, *, environment: Environment) -> OpenFolder:
 
 async def run_node(node: Node) -> None:
     """Runs the node until SIGINT or SIGTERM. Raises CommandFailed if it must not go on."""
+    log.info("node starts", release=version("keycluster"), compiled=IS_COMPILED)
     try:
         await run_until_signal(node, node.member.consensus.may_serve)
     except BaseExceptionGroup as group:

@@ -68,14 +68,19 @@ class NoSuchResource(UnknownOperationException):
     status = 404
 
 
-class HttpRequest(msgspec.Struct, frozen=True, gc=False):
+class HttpRequest:
     """One complete request. Header names are in lower case. The values of equal names are joined by commas."""
 
-    method: bytes
-    target: bytes
-    headers: dict[bytes, bytes]
-    body: bytes
-    keeps_alive: bool
+    __slots__ = ("body", "headers", "keeps_alive", "method", "target")
+
+    def __init__(
+        self, method: bytes, target: bytes, headers: dict[bytes, bytes], body: bytes, keeps_alive: bool
+    ) -> None:
+        self.method: Final = method
+        self.target: Final = target
+        self.headers: Final = headers
+        self.body: Final = body
+        self.keeps_alive: Final = keeps_alive
 
     def __repr__(self) -> str:  # The body may hold plaintext.
         return f"HttpRequest({self.method!r}, {self.target!r}, body of {len(self.body)} bytes)"

@@ -298,7 +298,8 @@ class _Connection(Conversation):
         """
         dispatch = self._server.dispatch
         serving = dispatch.enter(self._session)
-        caller, refusal = self._identify()
+        identified = self._identify()
+        caller, refusal = (None, identified) if isinstance(identified, KmsError) else (identified, None)
         left = self._limits.connection_requests_max
         answers: list[Answer] = []
         calls: list[StoreCall] = []
@@ -306,7 +307,7 @@ class _Connection(Conversation):
             for request in decode_requests(body):
                 left -= 1
                 if caller is None or left < 0:
-                    error = refusal if caller is None else ThrottlingException(THROTTLED_TEXT)
+                    error = refusal or ThrottlingException(THROTTLED_TEXT)
                     answers.append(Answer(request.id, request.operation, caller, None, error))
                     continue
                 begun = dispatch.begin(
@@ -319,28 +320,27 @@ class _Connection(Conversation):
             self._ask_stores(calls, came)
         return answers
 
-    def _identify(self) -> tuple[Caller | None, KmsError]:
-        """The caller, as long as its access key hasn't changed since the log-in. Otherwise None, and the refusal.
+    def _identify(self) -> Caller | KmsError:
+        """The caller, as long as its access key hasn't changed since the log-in. Otherwise the refusal.
 
         Raises `SessionVoid` if the access key was switched off and on again: the client has to log in once more, and a
         refusal would say that the key doesn't work.
         """
-        known = self._credential
-        refusal: KmsError = UnrecognizedClientException(NOT_ACTIVE_TEXT)
-        if known is None:
-            return None, refusal
+        known, caller = self._credential, self._caller
+        if known is None or caller is None:
+            return UnrecognizedClientException(NOT_ACTIVE_TEXT)
         try:
             current = self._server.dispatch.credential(known.record.access_key_id)
         except KmsError as error:
-            return None, error
+            return error
         if current is known:
-            return self._caller, refusal
+            return caller
         if current is None:
-            return None, refusal
+            return UnrecognizedClientException(NOT_ACTIVE_TEXT)
         if current.record.version != known.record.version:
             raise SessionVoid
         self._credential = current  # The row hasn't changed, but was read again.
-        return self._caller, refusal
+        return caller
 
     def _start(
         self, waiting: Waiting, request: Request[Raw], asked: RunningTime, came: float, calls: list[StoreCall]

@@ -17,13 +17,13 @@ import hmac
 import re
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 from hashlib import sha256
 from operator import itemgetter
 from typing import Final, Generic, NamedTuple, NoReturn, Protocol, TypeVar
 
-import msgspec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.hmac import HMAC
 
@@ -74,23 +74,27 @@ class HasSecret(Protocol):
 C = TypeVar("C", bound=HasSecret)
 
 
-class SignedRequest(msgspec.Struct, frozen=True, gc=False):
+class SignedRequest:
     """An HTTP request as received. Header names are in lower case, values are trimmed, and equal names are merged.
 
     `path` is always `/`, which is its own canonical form. The server refuses other paths before.
     """
 
-    method: bytes
-    path: bytes
-    query: bytes
-    headers: dict[bytes, bytes]
-    body: bytes
+    __slots__ = ("body", "headers", "method", "path", "query")
+
+    def __init__(self, method: bytes, path: bytes, query: bytes, headers: dict[bytes, bytes], body: bytes) -> None:
+        self.method: Final = method
+        self.path: Final = path
+        self.query: Final = query
+        self.headers: Final = headers
+        self.body: Final = body
 
     def __repr__(self) -> str:  # The body may hold plaintext.
         return f"SignedRequest({self.method!r}, {self.path!r}, body of {len(self.body)} bytes)"
 
 
-class _Form(msgspec.Struct, frozen=True, gc=False):
+@dataclass(frozen=True, slots=True)
+class _Form:
     """A parsed Authorization header without its signature, checked against the names of the request's headers."""
 
     access_key_id: str

@@ -8,8 +8,6 @@ through. Writes get an invocation too, but `apply` makes their checks.
 from collections.abc import Callable, Hashable
 from typing import Any, Final
 
-import msgspec
-
 from keycluster.cluster.authorisation.resolve import resolve
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.key_stores import state_in_store
@@ -28,22 +26,34 @@ class NotCleared(Exception):
     """A handler answered without asking whether caller and key state allow it: a fault of ours."""
 
 
-class Invocation(msgspec.Struct, eq=False, gc=False):
+class Invocation:
     """One call, by whom, of which operation, at which node."""
 
-    operation: Operation
-    caller: Caller
-    node: NodeContext
-    clearances: int = 0
-    """How many keys the caller may use, in a state that allows the operation. Not counted for writes."""
-    authorised: HotKey | None = None
-    """The last key that the caller may use. Its state is still to be checked."""
-    request_id: bytes = b""
-    """For writes: all attempts at one change have the same."""
-    request: Any = None
-    """What is asked for. Conditions in policies may ask what it says."""
-    computed: dict[Hashable, Any] | None = None
-    """The results of slow work that earlier runs of the handler have asked for (`slow.py`)."""
+    __slots__ = ("authorised", "caller", "clearances", "computed", "node", "operation", "request", "request_id")
+
+    def __init__(
+        self,
+        operation: Operation,
+        caller: Caller,
+        node: NodeContext,
+        *,
+        request_id: bytes = b"",
+        request: Any = None,
+        computed: dict[Hashable, Any] | None = None,
+    ) -> None:
+        self.operation = operation
+        self.caller = caller
+        self.node = node
+        self.clearances = 0
+        """How many keys the caller may use, in a state that allows the operation. Not counted for writes."""
+        self.authorised: HotKey | None = None
+        """The last key that the caller may use. Its state is still to be checked."""
+        self.request_id = request_id
+        """For writes: all attempts at one change have the same."""
+        self.request = request
+        """What is asked for. Conditions in policies may ask what it says."""
+        self.computed = computed
+        """The results of slow work that earlier runs of the handler have asked for (`slow.py`)."""
 
     def authorise(self) -> None:
         """For a call on no key in particular. Raises AccessDeniedException unless the caller may make it."""

@@ -183,7 +183,8 @@ class PlainStream:
                 if self._closed:
                     raise trio.ClosedResourceError
                 await trio.lowlevel.wait_writable(self._socket)
-                left = left[self._send_nowait(left) :]
+                sent = self._send_nowait(left)
+                left = left[sent:]
             self._broken = False
         finally:
             self._sending = False

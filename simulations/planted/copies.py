@@ -33,7 +33,8 @@ def package_copy(of: Path | None = None) -> Iterator[Path]:
         for file in sorted(source.glob("*.py")):
             shutil.copy2(file, target / file.name)
         for name in _FOLDERS:  # These are links in a checkout. Copies what they point to.
-            shutil.copytree(source / name, target / name)  # With times, so that compiled files stay good.
+            # With times, so that bytecode stays good. Without machine code, which a patch wouldn't reach.
+            shutil.copytree(source / name, target / name, ignore=shutil.ignore_patterns("*.so"))
         yield Path(folder)
 
 

@@ -13,7 +13,8 @@ import pytest
 from tests.full import FULL
 
 ROOT = Path(__file__).resolve().parents[2]
-SOURCES = ("pyproject.toml", "runtime.lock", "README.md", "keycluster", "client", "cluster", "node", "simulations")
+SOURCES = ("Makefile", "setup.py", "pyproject.toml", "runtime.lock", "README.md")
+SOURCES += ("keycluster", "client", "cluster", "node", "simulations")
 LAYERS = {"cli", "client", "cluster", "node", "simulations"}
 
 
@@ -53,6 +54,7 @@ def test_the_wheel_holds_keycluster_alone(built: Path) -> None:
     }
     assert modules == expected | {"keycluster/__init__.py", "keycluster/__main__.py"}
     assert "keycluster/py.typed" in names
+    assert not any(name.endswith(".so") for name in names)
 
 
 def test_the_source_distribution_is_whole(built: Path) -> None:
@@ -62,23 +64,28 @@ def test_the_source_distribution_is_whole(built: Path) -> None:
     assert not any(member.issym() or member.islnk() for member in members)
     inside = {"/".join(member.name.split("/")[1:3]) for member in members}
     assert {f"keycluster/{layer}" for layer in LAYERS} <= inside
-    assert {"pyproject.toml", "README.md"} <= inside
+    assert {"pyproject.toml", "setup.py", "README.md"} <= inside
 
 
 @pytest.mark.skipif(not FULL, reason="collects all packages: KEYCLUSTER_TESTS=full")
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1_200)
 def test_collected_packages_install_without_a_network(built: Path, tmp_path: Path) -> None:
-    """As docs/install.md tells: `pip wheel` where there is internet, then nothing but the folder."""
-    wheels, installed = tmp_path / "wheels", tmp_path / "venv"
-    pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
-    locked = ["--require-hashes", "--requirement", "runtime.lock"]
-    subprocess.run([*pip, "wheel", "--wheel-dir", wheels, *locked], cwd=built, check=True)
-    subprocess.run([*pip, "wheel", "--wheel-dir", wheels, "--no-deps", "."], cwd=built, check=True)
+    """As docs/install.md tells: `make wheels` where there is internet, then nothing but the folder. pip takes the
+    compiled wheel, and the pure one can be put in its place."""
+    wheels, installed = built / "wheels", tmp_path / "venv"
+    subprocess.run(["make", "wheels", f"BIN={Path(sys.executable).parent}", "INSTALLED="], cwd=built, check=True)
     subprocess.run([sys.executable, "-m", "venv", installed], check=True)
-    install = [installed / "bin/pip", "install", "--quiet", "--no-index", "--find-links", wheels, "keycluster"]
-    subprocess.run(install, cwd=tmp_path, check=True)
-    done = subprocess.run([installed / "bin/keycluster", "version"], cwd=tmp_path, capture_output=True, check=True)
-    assert done.stdout.startswith(b"keycluster ")
+
+    def run(program: str, *arguments: str | Path) -> str:
+        command = [installed / "bin" / program, *arguments]
+        return subprocess.run(command, cwd=tmp_path, env={}, stdout=subprocess.PIPE, text=True, check=True).stdout
+
+    is_compiled = "import keycluster.cli.node_process as node; print(node.IS_COMPILED, end='')"
+    run("pip", "install", "--no-index", "--find-links", wheels, "keycluster")
+    assert run("keycluster", "version").startswith("keycluster ")
+    assert run("python", "-c", is_compiled) == "True"
+    run("pip", "install", "--no-index", "--no-deps", "--force-reinstall", *wheels.glob("keycluster-*-any.whl"))
+    assert run("python", "-c", is_compiled) == "False"
 
 
 def test_users_get_ranges_and_developers_pins() -> None:

@@ -16,6 +16,7 @@ from keycluster.cluster.wire.operations import CreateKeyRequest
 from keycluster.node.api.fair_scheduler import FairScheduler
 from keycluster.node.api.limits import DEFAULT_LIMITS
 from keycluster.node.system.suspension import SUSPENDED_NS_MAX
+from tests.compiled.marks import interpreted_only
 from tests.context_on_memory import NOW
 from tests.node.api.aws_clients import connected, http, sign
 from tests.node.api.region import Region
@@ -61,6 +62,7 @@ def dates(region: Region) -> list[RunningTime]:
     return [decode_command(command).asked for command in region.applied.proposed]
 
 
+@interpreted_only
 async def test_native_request_that_waits_for_a_turn_keeps_its_date(region: Region) -> None:
     """Otherwise a long queue would make an old request look new."""
     async with region.native() as client:
@@ -70,6 +72,7 @@ async def test_native_request_that_waits_for_a_turn_keeps_its_date(region: Regio
     assert dates(region) == [before]
 
 
+@interpreted_only
 async def test_pipelined_requests_have_the_date_of_their_receive(region: Region) -> None:
     """The last of them may be carried out minutes later."""
     async with connected(region) as client:

@@ -32,6 +32,7 @@ from keycluster.node.audit.cloudtrail import Writer, render
 from keycluster.node.identity.session_token import session_token
 from keycluster.node.operations.handlers import request_type
 from keycluster.node.operations.invocation import Invocation
+from tests.compiled.marks import interpreted_only
 from tests.context_on_memory import ACCOUNT, REGION
 from tests.node.api.aws_clients import connected, http, real_time, served
 from tests.node.api.botocore_query import form_of
@@ -134,6 +135,7 @@ async def test_temporary_credentials_work_for_all_services(region: Region) -> No
         assert await trio.to_thread.run_sync(use, url) == [of_sts, of_sts, of_kms, of_sts]
 
 
+@interpreted_only
 async def test_expired_credentials_are_told_from_expired_identity_tokens(
     region: Region, monkeypatch: pytest.MonkeyPatch
 ) -> None:

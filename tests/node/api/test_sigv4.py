@@ -71,7 +71,7 @@ def signed(
 
 
 def changed(request: SignedRequest, **fields: Any) -> SignedRequest:
-    values = {name: getattr(request, name) for name in request.__struct_fields__} | fields
+    values = {name: getattr(request, name) for name in ("method", "path", "query", "headers", "body")} | fields
     return SignedRequest(**values)
 
 

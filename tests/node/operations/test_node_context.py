@@ -96,10 +96,10 @@ def test_cached_keys_do_not_keep_their_node_alive() -> None:
     region = ContextOnMemory()
     region.context.consensus.caches = [region.context]  # As a member has them.
     assert hot_key(region, region.add_key().key_id).current
-    context = weakref.ref(region.context)
+    member = weakref.ref(region.context.consensus)
     del region
     gc.collect()
-    assert context() is None
+    assert member() is None
 
 
 def test_cache_does_not_keep_what_would_push_out_much() -> None:

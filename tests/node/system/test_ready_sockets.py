@@ -171,7 +171,7 @@ async def test_bytes_that_are_no_tls_break_the_stream() -> None:
         await client.transport_stream.send_all(b"\x17\x03\x03\x00\x20" + bytes(32))
         with pytest.raises(trio.BrokenResourceError) as raised:
             await Collected(server).once()
-        assert isinstance(raised.value.__cause__, ssl.SSLError)
+        assert isinstance(raised.value.__context__, ssl.SSLError)
 
 
 @both
