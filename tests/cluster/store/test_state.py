@@ -159,7 +159,8 @@ def test_state_names_touched_rows_in_the_order_of_their_writes(store: StateStore
         for key in (*keys, keys[0]):
             tx.put(TABLE, key, b"value")
 
-    assert list(store.apply([entry(1)], write).touched) == [(TABLE, key) for key in keys]
+    first = Entry(Term(1), LogIndex(1), EntryKind.COMMAND, b"")
+    assert list(store.apply([first], write).touched) == [(TABLE, key) for key in keys]
 
 
 def test_state_savepoint_undoes_rows_hash_and_touched(store: StateStore, apply: Applier) -> None:
