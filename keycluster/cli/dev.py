@@ -38,7 +38,7 @@ from keycluster.cli.dev_settings import HOST, DevNode, DevSettings, is_free, rem
 from keycluster.cli.endpoints import EndpointNode, Endpoints, write_endpoints, write_private
 from keycluster.cli.node_process import failure_of, open_node
 from keycluster.cli.output import CommandFailed, Output
-from keycluster.cli.server_process import Logging, freeze_objects, set_up_logging, stop_on_signal
+from keycluster.cli.server_process import Logging, set_up_logging, spare_collector, stop_on_signal
 from keycluster.cluster.environment import Bucket, FolderInUse, ObjectStoreUnfit
 from keycluster.cluster.schema.records import MemberRole
 from keycluster.cluster.types import AccountId, NodeId
@@ -288,7 +288,7 @@ class Dev:
             lambda: open_node(config, environment=self._environment, hardening=self._hardening, logging=self.logging)
         )
         try:
-            freeze_objects()
+            spare_collector()
             await node.run(self._stop, task_status)
         except BaseExceptionGroup as group:
             raise failure_of(node, group) from None

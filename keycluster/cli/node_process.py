@@ -18,7 +18,7 @@ import trio
 
 from keycluster.cli import request_server_process
 from keycluster.cli.output import CommandFailed, reason
-from keycluster.cli.server_process import SWITCH_S, Logging, freeze_objects, run_until_signal
+from keycluster.cli.server_process import SWITCH_S, Logging, run_until_signal, spare_collector
 from keycluster.cluster.environment import Environment, FolderInUse, ObjectStoreUnfit
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.replica import StateDiverged
@@ -165,7 +165,7 @@ def run_node_process(config: NodeConfig, *, environment: Environment, hardening:
     """Opens, runs and closes the node. Blocks until it ends. Raises CommandFailed."""
     node, close = open_node(config, environment=environment, hardening=hardening, logging=logging)
     try:
-        freeze_objects()
+        spare_collector()
         trio.run(run_node, node)
     finally:
         close()

@@ -35,7 +35,7 @@ def _serve(log_level: str, log_format: str, inheritance: str) -> int:
 
     import trio
 
-    from keycluster.cli.server_process import SWITCH_S, freeze_objects, set_up_logging
+    from keycluster.cli.server_process import SWITCH_S, set_up_logging, spare_collector
     from keycluster.cluster.store.errors import StoreError
     from keycluster.cluster.wire.struct_types import learn_struct_types
     from keycluster.node.actors import describe
@@ -47,7 +47,7 @@ def _serve(log_level: str, log_format: str, inheritance: str) -> int:
     learn_struct_types()
     status = 0
     try:
-        trio.run(serve_for, parent, replace(real_environment(), network=network), lambda _: freeze_objects())
+        trio.run(serve_for, parent, replace(real_environment(), network=network), lambda _: spare_collector())
     except* (StoreError, OSError) as group:
         print(f"keycluster: a request server stops: {describe(group)}", file=sys.stderr)
         status = 1

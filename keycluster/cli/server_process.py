@@ -20,6 +20,9 @@ from keycluster.cli import service_manager
 SWITCH_S: Final = 0.0001
 """How long a thread that comes back from the disk waits for a busy event loop. Python's 5 ms are many times what the
 disk takes."""
+COLLECTS_AFTER: Final = (5_000, 2)
+"""New objects, and collections of them before older ones are visited. Python's 700 are what 64 requests have while they
+wait for their records: it would visit each of them in vain, which takes a twentieth of their time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,11 +35,12 @@ class Logging:
     json: bool
 
 
-def freeze_objects() -> None:
+def spare_collector() -> None:
     """Spares the garbage collector all that is there by now: modules, types and tables stay to the end. To visit them
-    would stop the node for some tens of milliseconds at each full collection."""
+    would stop the node for some tens of milliseconds at each full collection. Requests under way are spared too."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(*COLLECTS_AFTER)
 
 
 def set_up_logging(level: str, file: TextIO | None = None, *, json: bool = False) -> Logging:
