@@ -7,6 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from keycluster.cluster.wire.operations import EncryptResponse
 from tests.node.api.region import Region
 
 REQUESTS = 100
@@ -46,3 +47,18 @@ async def test_refused_request_leaves_nothing_in_memory(operation: str, request_
         with memory_stays_flat():
             for _ in range(REQUESTS):
                 await client.fail(operation, request_members)
+
+
+@pytest.mark.parametrize("operation", ["Encrypt", "Decrypt", "GenerateDataKey", "ReEncrypt"])
+async def test_answered_request_leaves_nothing_to_the_collector(operation: str) -> None:
+    """It comes by seldom, and plaintexts would lie about until then."""
+    region = Region()
+    key = region.add_key().key_id
+    async with region.native() as client:
+        plain = {"KeyId": key, "Plaintext": b"x"}
+        blob = (await client.ask_for("Encrypt", plain, EncryptResponse)).ciphertext_blob
+        request = {**plain, "CiphertextBlob": blob, "DestinationKeyId": key, "NumberOfBytes": 32}
+        with memory_stays_flat():
+            for _ in range(REQUESTS):
+                assert not (await client.ask(operation, request)).failed
+            assert gc.collect() < REQUESTS
