@@ -22,8 +22,8 @@ test: $(INSTALLED)
 test-compiled: $(INSTALLED)
 	$(BIN)/python -m tests.compiled.run
 
-# Runs all tests with the numbers that the docs promise, and searches for every planted bug. Takes three hours on two
-# slow cores.
+# Runs all tests with the numbers that the docs promise, some also compiled, and searches for every planted bug. Takes
+# three hours on two slow cores.
 test-full: $(INSTALLED)
 	KEYCLUSTER_TESTS=full $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
 	KEYCLUSTER_TESTS=full $(BIN)/python -m tests.compiled.run tests/compiled tests/cluster/wire tests/node/api
@@ -53,7 +53,7 @@ sim: $(INSTALLED)
 lint: $(INSTALLED)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/mypy -p keycluster -p tools
+	$(BIN)/mypy -p keycluster -p tools -m setup
 	$(BIN)/lint-imports
 
 # Generates request and response types, client methods, docs/api.md and docs/configuration.md. Run it after a
