@@ -157,6 +157,7 @@ class _Connection(Conversation):
             return
         finally:
             self._buffer.hold(0)
+            self._parser.close()
 
     def take(self, content: bytes) -> None:
         parser = self._parser

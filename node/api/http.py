@@ -19,6 +19,7 @@ from keycluster.cluster.wire.errors import (
     UnknownOperationException,
 )
 from keycluster.node.api.limits import READ_BYTES, ServerLimits
+from keycluster.node.audit.answer import without_trace
 
 CONTENT_TYPE: Final = b"application/x-amz-json-1.1"
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -139,6 +140,13 @@ class HttpParser:
                 self.refusal = self.refusal or HeadTooLarge("The headers are too long")
         whole, self._whole = self._whole, []
         return whole
+
+    def close(self) -> None:
+        """Frees what was received. llhttp refers back to this object, so only the garbage collector would."""
+        self._target, self._fields, self._headers, self._body = b"", [], {}, bytearray()
+        self._parser = httptools.HttpRequestParser(None)
+        if self.refusal is not None:
+            without_trace(self.refusal)
 
     def _without_offer(self, rest: bytes) -> bytes:
         """The newest request without its offer of another protocol, and the bytes that followed its head.

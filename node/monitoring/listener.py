@@ -5,6 +5,7 @@ written off the event loop and kept for a second, and a node whose port is taken
 """
 
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 from http import HTTPStatus
 from math import inf
@@ -74,8 +75,7 @@ class MonitoringListener:
 
     async def serve(self, stream: ByteStream) -> None:
         """Answers one request."""
-        with trio.move_on_after(CONNECTION_S_MAX):
-            parser = HttpParser(LIMITS)
+        with trio.move_on_after(CONNECTION_S_MAX), closing(HttpParser(LIMITS)) as parser:
             request = await _read(stream, parser)
             if request is not None:
                 status, body, content_type = await self._answer(request)

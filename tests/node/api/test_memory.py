@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
+from trio.testing import wait_all_tasks_blocked
 
 from keycluster.cluster.wire.operations import EncryptResponse
 from tests.node.api.region import Region
@@ -47,6 +48,25 @@ async def test_refused_request_leaves_nothing_in_memory(operation: str, request_
         with memory_stays_flat():
             for _ in range(REQUESTS):
                 await client.fail(operation, request_members)
+
+
+async def test_unfinished_body_goes_with_its_connection() -> None:
+    """Anybody can send one, again and again."""
+    region = Region()
+    with memory_stays_flat():
+        for _ in range(REQUESTS):
+            async with region.connect(region.aws_server) as client:
+                await client.send(b"POST / HTTP/1.1\r\nContent-Length: 200000\r\n\r\n" + bytes(REQUEST_BYTES))
+                await wait_all_tasks_blocked()
+
+
+async def test_unfinished_frame_goes_with_its_connection() -> None:
+    region = Region()
+    with memory_stays_flat():
+        for _ in range(REQUESTS):
+            async with region.native() as client:
+                await client.send((2 * REQUEST_BYTES).to_bytes(4, "big") + bytes(REQUEST_BYTES))
+                await wait_all_tasks_blocked()
 
 
 @pytest.mark.parametrize("operation", ["Encrypt", "Decrypt", "GenerateDataKey", "ReEncrypt"])
