@@ -215,8 +215,8 @@ class TenantCluster:
             await trio.sleep(LOOK_AGAIN_S)
 
     async def all_linked(self) -> None:
-        """Returns once all members serve, and every node of the region is logged in at each. What takes too long is a
-        finding."""
+        """Returns once all members serve, and each process of the region's nodes is logged in at each. What takes too
+        long is a finding."""
         with trio.move_on_after(LINKED_S_MAX):
             await self.all_serve()
             while self._unlinked():  # noqa: ASYNC110
@@ -228,8 +228,8 @@ class TenantCluster:
         return [
             f"{link.member} by {node.name}, {link.trouble}"
             for node in self.region.serving()
-            if node.running is not None
-            for link in node.running.request_server.key_stores.statistics()
+            for server in node.servers
+            for link in server.key_stores.statistics()
             if link.state is not LinkState.READY
         ]
 
