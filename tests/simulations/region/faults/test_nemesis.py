@@ -86,7 +86,8 @@ def test_no_clock_is_far_off_once_one_voter_may_be_left() -> None:
         await member_faults.take_out(nemesis, second)
         assert furthest_off() < 60 * SECOND
         region.removed.add(second.name)  # Also if the placement has kept it.
-        await trio.sleep(10)
+        await trio.sleep(10)  # Virtual time, until the first wrong clock no longer keeps a second one away.
+        assert nemesis.far_off is None
         nemesis.strike(fault(FaultKind.WALL_JUMP, 1, for_s=60))
         assert furthest_off() < 60 * SECOND
 
