@@ -14,6 +14,7 @@ import trio
 
 from keycluster.cli.dev_settings import HOST
 from keycluster.cli.output import CommandFailed
+from keycluster.node.system.descriptors import wait_for_end
 from keycluster.node.system.hardening import child_environment
 
 STOP_S_MAX = 10.0
@@ -68,7 +69,7 @@ class Processes:
     async def ended(self, name: str) -> int:
         """Waits for its end, and returns its status."""
         child = self._children[name]
-        await _wait(child)
+        await wait_for_end(child)
         return int(child.returncode)
 
     async def stop(self) -> None:
@@ -79,20 +80,8 @@ class Processes:
             child.send_signal(signal.SIGCONT)  # A paused process would not handle SIGTERM.
         with trio.move_on_after(STOP_S_MAX):
             for child in living:
-                await _wait(child)
+                await wait_for_end(child)
         for child in living:
             if child.poll() is None:
                 child.kill()
                 child.wait()
-
-
-async def _wait(child: "subprocess.Popen[bytes]") -> None:
-    """Waits for the end of a process. Needs no thread, since the kernel reports the end through a descriptor."""
-    if child.poll() is not None:
-        return
-    descriptor = os.pidfd_open(child.pid)
-    try:
-        await trio.lowlevel.wait_readable(descriptor)
-    finally:
-        os.close(descriptor)
-    child.wait()

@@ -22,6 +22,7 @@ import msgspec
 import trio
 
 from keycluster.cluster.environment import FolderInUse, Parent
+from keycluster.node.system.descriptors import open_memory_file
 from keycluster.node.system.environment import FILE_MODE
 from keycluster.node.system.hand_over import Inlet, Outlet
 from keycluster.node.system.hardening import child_environment, die_with_parent
@@ -79,7 +80,7 @@ class RealChildren:
         self._lock = os.open(self._data / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
         self._opened.callback(os.close, self._lock)
         flock(self._lock, LOCK_EX | LOCK_NB)
-        self._memory = os.memfd_create("keycluster-board", os.MFD_CLOEXEC)
+        self._memory = open_memory_file("keycluster-board")
         self._opened.callback(os.close, self._memory)
         os.ftruncate(self._memory, size)
         return memoryview(mmap.mmap(self._memory, size))

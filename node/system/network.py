@@ -44,6 +44,7 @@ from keycluster.cluster.environment import (
 )
 from keycluster.node.addresses import join_address, split_address
 from keycluster.node.identity.pki import CertificateRefused
+from keycluster.node.system.descriptors import open_memory_file
 from keycluster.node.system.hand_over import Inlet, Outlet, hand_to_idlest
 from keycluster.node.system.ready_sockets import ReadySockets
 from keycluster.node.system.streams import PlainStream, TlsStream
@@ -430,7 +431,7 @@ def _load_identity(context: ssl.SSLContext, identity: TlsIdentity) -> None:
     certificates = [x509.load_der_x509_certificate(der) for der in (identity.certificate, *identity.chain)]
     pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates)
     pem += private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password))
-    descriptor = os.memfd_create("tls-identity", os.MFD_CLOEXEC)
+    descriptor = open_memory_file("tls-identity")
     try:
         with os.fdopen(descriptor, "wb", closefd=False) as file:
             file.write(pem)

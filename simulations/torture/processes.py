@@ -14,6 +14,7 @@ from typing import Final
 
 import trio
 
+from keycluster.node.system.descriptors import wait_for_end
 from keycluster.node.system.hardening import child_environment
 from keycluster.simulations.trace import What
 
@@ -79,16 +80,7 @@ class NodeProcess:
 
     async def wait(self) -> int:
         """Waits for its end. Returns its exit status."""
-        process = self.process
-        if process is None:
-            return 0
-        if process.poll() is None:
-            descriptor = os.pidfd_open(process.pid)
-            try:
-                await trio.lowlevel.wait_readable(descriptor)
-            finally:
-                os.close(descriptor)
-        return process.wait()
+        return 0 if self.process is None else await wait_for_end(self.process)
 
     def kill(self, why: str) -> None:
         """SIGKILL. The process is gone when this returns."""

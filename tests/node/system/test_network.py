@@ -1,7 +1,6 @@
 """Who gets through which port: real sockets on loopback, real TLS."""
 
 import errno
-import os
 import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -294,7 +293,7 @@ async def test_dial_without_a_file_descriptor_fails_like_any_other(
     def refuse(*args: object) -> int:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr(os, "memfd_create", refuse)
+    monkeypatch.setattr("keycluster.node.system.network.open_memory_file", refuse)
     with pytest.raises(DialError, match="Too many open files"):
         await dial_as_peer(network, parties, "127.0.0.1:1")
 
