@@ -84,7 +84,6 @@ class Duties:
             others=other_spools,
         )
         self._changes = Changes(node=config.node, consensus=consensus, trail=server.trail)
-        consensus.subscribe(self._changes)
         self._guard = Guard(node=config.node, consensus=consensus, room=server.room)
         self._backups = BackupMaker(
             region=config.region,

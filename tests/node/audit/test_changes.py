@@ -9,6 +9,7 @@ import trio
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.commands import ForgetChanges, Outcome
 from keycluster.cluster.schema.records import Table
+from keycluster.cluster.state_machine.journal import FORGOTTEN_MAX
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import ThrottlingException
@@ -21,7 +22,7 @@ from tests.node.api.region import KeptAtOnce
 
 
 class Region(ApplyingContext):
-    """With the journal, and the actor of one node that is told of each change."""
+    """With the journal, and the actor of one node."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -29,26 +30,19 @@ class Region(ApplyingContext):
         self.spool = KeptAtOnce()
         trail = Trail(self.spool, cluster_time=self.consensus.cluster_time)  # type: ignore[arg-type]
         self.changes = Changes(node=self.context.node, consensus=self.consensus, trail=trail)
-        propose = self.consensus.propose
-
-        async def propose_and_tell(command: bytes) -> Outcome:
-            before = set(self.events())
-            outcome = await propose(command)
-            self.changes.invalidate((Table.CHANGES, event) for event in before ^ set(self.events()))
-            return outcome
-
-        self.consensus.propose = propose_and_tell  # type: ignore[method-assign]
 
     def change(self, **members: Any) -> bytes:
         """Makes a key. Returns its event id."""
         before = set(self.events())
         self.create_key(**members)
         [event] = set(self.events()) - before
-        self.changes.invalidate([(Table.CHANGES, event), (Table.KEYS, b"")])
         return event
 
     def events(self) -> list[bytes]:
-        return [event for event, _ in self.machine.state.scan(Table.CHANGES, limit=100)]
+        return [event for event, _ in self.machine.state.scan(Table.CHANGES, limit=1_000)]
+
+    def reports(self) -> list[list[bytes]]:
+        return [list(body.events) for body in self.consensus.proposed if isinstance(body, ForgetChanges)]
 
     async def look(self) -> list[AuditRecord]:
         """The records that one look writes."""
@@ -88,6 +82,7 @@ async def test_followers_leave_that_to_the_leader(autojump_clock: Any) -> None:
     await region.look()
     region.change()
     region.consensus.leader = NodeId("node-b")
+    await region.look()
     await trio.sleep(STAND_IN_AFTER_S + 1)
     assert await region.look() == []
     assert len(region.events()) == 1
@@ -120,14 +115,55 @@ async def test_report_that_fails_is_made_again(autojump_clock: Any, monkeypatch:
     assert isinstance(region.consensus.proposed[-1], ForgetChanges)
 
 
-async def test_many_changes_take_several_reports(autojump_clock: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(changes, "AT_ONCE", 2)
+async def test_many_changes_are_reported_in_the_order_of_their_rows(autojump_clock: Any) -> None:
     region = Region()
-    await region.look()
-    for _ in range(5):
-        region.changes.recorded(region.change())
+    events = [region.change() for _ in range(FORGOTTEN_MAX + 3)]
+    for event in events:
+        region.changes.recorded(event)
     await region.look()
     assert region.events() == []
+    assert region.reports() == [sorted(events)[:FORGOTTEN_MAX], sorted(events)[FORGOTTEN_MAX:]]
+
+
+async def test_large_changes_take_several_reports(autojump_clock: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(changes, "BYTES_AT_ONCE", 20_000)
+    region = Region()
+    for _ in range(5):
+        region.changes.recorded(region.change(description=8_000 * "x"))
+    await region.look()
+    assert region.events() == []
+    assert [len(report) for report in region.reports()] == [2, 2, 1]
+
+
+async def test_call_that_changed_nothing_is_not_reported(autojump_clock: Any) -> None:
+    region = Region()
+    region.changes.recorded(bytes(16))
+    await region.look()
+    assert region.reports() == []
+
+
+async def test_change_that_comes_during_a_look_has_one_record(autojump_clock: Any) -> None:
+    """The look may have passed the place of its row."""
+    region = Region()
+    for _ in range(3 * changes.SCANNED):
+        region.changes.recorded(region.change())
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(region.look)
+        for _ in range(20):
+            await trio.lowlevel.checkpoint()
+            region.changes.recorded(region.change())
+    await region.look()
+    assert region.events() == []
+    assert region.spool.records == []
+
+
+async def test_leader_does_not_record_again_what_it_reports_late(autojump_clock: Any) -> None:
+    region = Region()
+    reported, forgotten = region.change(), region.change()
+    await region.look()
+    await trio.sleep(STAND_IN_AFTER_S + 1)
+    region.changes.recorded(reported)
+    assert [record.event for record in await region.look()] == [forgotten]
 
 
 async def test_record_of_a_change_shows_no_secret(autojump_clock: Any) -> None:
