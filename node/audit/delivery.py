@@ -285,7 +285,7 @@ class Delivery:
     async def _pack(self, question: Question) -> Packed:
         with trio.move_on_after(PACKING_S_MAX):
             try:
-                asked = msgspec.msgpack.encode(question)
+                asked = await self._disk.run(partial(packing.encode_question, question))
                 answer = await self._pack_when_idle(asked) or await self._helpers.run(packing.__name__, asked)
             except HelperFailed as failure:
                 raise _Held(str(failure)) from None

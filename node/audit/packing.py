@@ -18,6 +18,7 @@ from typing import Final
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from keycluster.cluster.types import SECOND
 from keycluster.node.audit.cloudtrail import FIRST_LINK, Writer, link, render
@@ -27,6 +28,8 @@ DAY: Final = 86_400 * SECOND
 NOBODY: Final = "000000000000"
 """The account in names of files with requests of nobody known."""
 COMPRESSION: Final = 6
+_ARRAY_OF_6: Final = b"\x96"
+_BIN_32: Final = b"\xc6"
 
 
 class Head(Struct, frozen=True, array_like=True):
@@ -134,6 +137,17 @@ def renamed(file: PackedFile, attempt: int) -> PackedFile:
         return file
     start = file.name.rpartition("_")[0]
     return msgspec.structs.replace(file, name=f"{start}_{_mark(f'{file.name}/{attempt}')}.json.gz")
+
+
+def encode_question(question: Question) -> bytes:
+    """Its msgpack, made in a way that lets other threads run.
+
+    msgspec would keep the interpreter while it copies the segment, for tens of milliseconds if the memory is new.
+    `join` doesn't.
+    """
+    *before, content, heads = astuple(question)
+    start = _ARRAY_OF_6 + b"".join(map(msgspec.msgpack.encode, before)) + _BIN_32 + len(content).to_bytes(4)
+    return b"".join((start, content, msgspec.msgpack.encode(heads)))
 
 
 def answer(question: bytes) -> bytes:

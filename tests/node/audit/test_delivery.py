@@ -2,7 +2,10 @@
 
 import gzip
 import json
+import sys
+import threading
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -209,11 +212,36 @@ async def test_other_process_gives_the_same(autojump_clock: Any) -> None:
     segment = next(path for path in disk.files() if path.name.endswith(".spool"))
     torn = disk.files()[segment] + bytes(SMALL_QUESTION_BYTES)  # Less would be packed by a thread.
     question = packing.Question("us-east-1", "n1", "a", 1, torn, {})
-    asked = msgspec.msgpack.encode(question)
+    asked = packing.encode_question(question)
     assert await RealHelpers().run(packing.__name__, asked) == packing.answer(asked)
     assert await RealHelpers().run_when_idle(packing.__name__, asked) == packing.answer(asked)
     with pytest.raises(HelperFailed, match="status 1"):
         await RealHelpers().run(packing.__name__, bytes(SMALL_QUESTION_BYTES + 1))
+
+
+@pytest.mark.parametrize("size", [0, 1, 70_000])
+def test_question_for_the_packer_is_plain_msgpack(size: int) -> None:
+    question = packing.Question("us-east-1", "n1", "a", 300, size * b"x", {ACCOUNTS[0]: packing.Head(7, 64 * "f")})
+    assert msgspec.msgpack.decode(packing.encode_question(question), type=packing.Question) == question
+
+
+def test_other_threads_run_while_a_segment_is_copied() -> None:
+    """With this switch interval a thread gets the interpreter only if the other one lets go of it."""
+    question = packing.Question("us-east-1", "n1", "a", 1, bytes(4 * SEGMENT_BYTES_MAX), {})
+    begun, asked, interval = threading.Event(), [], sys.getswitchinterval()
+
+    def encode_some() -> None:
+        begun.set()
+        asked.extend(len(packing.encode_question(question)) for _ in range(5))
+
+    sys.setswitchinterval(60)
+    try:
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(encode_some)
+            begun.wait()
+            assert len(asked) < 5
+    finally:
+        sys.setswitchinterval(interval)
 
 
 @pytest.mark.parametrize(("behind_after", "takes"), [(None, IDLE_PACKING_S_MAX), (3, 3), (0, 0)])
