@@ -287,7 +287,7 @@ def _string_to_sign(request: SignedRequest, form: _Form, date: bytes) -> bytes:
 def _canonical_headers(headers: Mapping[bytes, bytes], form: _Form) -> bytes:
     """One line for each header. Runs of white space become one blank."""
     lines = form.lines % form.values_of(headers)
-    if b"  " in lines or b"\t" in lines:
+    if lines.find(b"  ") >= 0 or lines.find(b"\t") >= 0:  # For bytes, `in` makes and drops an exception first.
         lines = form.lines % tuple(b" ".join(headers[name].split()) for name in form.signed_names)
     return lines
 
