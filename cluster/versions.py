@@ -22,6 +22,7 @@ from typing import Any, Final, get_args, get_origin, get_type_hints
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from keycluster.cluster.invariant import require
 
@@ -58,38 +59,30 @@ class _Growth:
     since: int
     first: int
     """How many fields the first version has. They are always encoded."""
-    later: tuple[tuple[int, Any], ...]
-    """The version and the default of each later field."""
+    later: tuple[int, ...]
+    """The version of each later field."""
+    defaults: tuple[Any, ...]
+    """The default of each later field."""
     nested: tuple[int, ...]
-    """The places of the fields that may have structures in them."""
+    """The places of the fields that may have structures in them which have grown."""
 
 
 _encoder = msgspec.msgpack.Encoder()
-_unchanged: set[type] = set()
-"""The structures met so far that no later version has changed."""
 
 
 def encode(value: Struct) -> bytes:
     """Encodes a structure as msgpack, without later fields that have their defaults."""
-    if type(value) in _unchanged:
-        return _encoder.encode(value)
-    if _growth(type(value)) is None:
-        _unchanged.add(type(value))
     return _encoder.encode(_trimmed(value))
 
 
-def version_of(value: object) -> int:
+def version_of(value: Any) -> int:
     """The oldest version that has this value: the newest one that brought any part of it."""
-    if isinstance(value, tuple):
-        return max(map(version_of, value), default=FIRST)
-    growth = _growth(type(value)) if isinstance(value, Struct) else None
+    growth = _growth(type(value))
     if growth is None:
-        return FIRST
-    members = msgspec.structs.astuple(value)  # type: ignore[arg-type]  # `_growth` is None for anything else.
-    version = growth.since
-    for member, (since, default) in zip(members[growth.first :], growth.later, strict=True):
-        if member != default:
-            version = max(version, since)
+        return max(map(version_of, value), default=FIRST) if isinstance(value, tuple) else FIRST
+    members = astuple(value)
+    later = _later_in_use(members, growth)
+    version = max(growth.since, growth.later[later - 1]) if later else growth.since
     for place in growth.nested:
         version = max(version, version_of(members[place]))
     return version
@@ -97,23 +90,33 @@ def version_of(value: object) -> int:
 
 def _trimmed(value: Any) -> Any:
     """The value with arrays in the place of structures that have grown."""
-    if isinstance(value, tuple):
-        return tuple(map(_trimmed, value))
-    growth = _growth(type(value)) if isinstance(value, Struct) else None
+    growth = _growth(type(value))
     if growth is None:
-        return value
-    members = list(msgspec.structs.astuple(value))
-    while len(members) > growth.first and members[-1] == growth.later[len(members) - growth.first - 1][1]:
-        members.pop()
+        return tuple(map(_trimmed, value)) if isinstance(value, tuple) else value
+    whole = astuple(value)
+    members = list(whole[: growth.first + _later_in_use(whole, growth)])
     for place in growth.nested:
         if place < len(members):
             members[place] = _trimmed(members[place])
     return members if growth.tag is None else [growth.tag, *members]
 
 
+def _later_in_use(members: tuple[Any, ...], growth: _Growth) -> int:
+    """The number of later fields, up to the last one that hasn't its default."""
+    later, defaults = members[growth.first :], growth.defaults
+    if later == defaults:
+        return 0
+    count = len(later)
+    while later[count - 1] == defaults[count - 1]:
+        count -= 1
+    return count
+
+
 @cache
-def _growth(of: type[Struct]) -> _Growth | None:
-    """None if later versions brought nothing to `of` nor to any structure inside it: then it is encoded as it is."""
+def _growth(of: type) -> _Growth | None:
+    """None if `of` is no structure, or if later versions brought nothing to it nor to any structure inside it."""
+    if not issubclass(of, Struct):
+        return None
     hints = get_type_hints(of, include_extras=True)
     names = of.__struct_fields__
     sinces = [_since(hints[name]) for name in names]
@@ -123,11 +126,12 @@ def _growth(of: type[Struct]) -> _Growth | None:
     require(later == sorted(later) and FIRST not in later, f"{of.__name__}: later fields stand behind older ones")
     require(len(defaults) == len(later), f"{of.__name__}: a later field needs a default")
     since: int = getattr(of, "since", FIRST) if "since" not in names else FIRST
-    inside = (part for name in names for part in _structures(hints[name]) if part is not of)
-    if since == FIRST and not later and all(_growth(part) is None for part in inside):
+    inside = [set(_structures(hints[name])) for name in names]
+    grown = {part for parts in inside for part in parts - {of} if _growth(part) is not None}
+    if since == FIRST and not later and not grown:
         return None
-    nested = tuple(place for place, name in enumerate(names) if any(_structures(hints[name])))
-    return _Growth(of.__struct_config__.tag, since, first, tuple(zip(later, defaults, strict=True)), nested)
+    nested = tuple(place for place, parts in enumerate(inside) if parts & {of, *grown})
+    return _Growth(of.__struct_config__.tag, since, first, tuple(later), defaults, nested)
 
 
 def _since(hint: Any) -> int:

@@ -6,6 +6,7 @@ with them.
 """
 
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import Final
 
 EVERYBODY = "*"
@@ -47,6 +48,7 @@ class Principal:
         return not self.account
 
 
+@lru_cache(maxsize=1_024)
 def root(account: str, partition: str = "aws") -> Principal:
     """The account itself."""
     arn = f"arn:{partition}:iam::{account}:root"

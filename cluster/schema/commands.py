@@ -562,7 +562,7 @@ def decode_command(command: bytes, version: int = KNOWN.newest) -> Command:
         raise CommandMalformed(f"a command from beyond time: {decoded.asked}")
     if encode(decoded) != command:
         raise CommandMalformed("not the one encoding of its command")
-    if version_of(decoded) > version:
+    if version < KNOWN.newest and version_of(decoded) > version:
         raise CommandMalformed("not a command")
     return decoded
 

@@ -13,6 +13,7 @@ the reprs of records leave them out.
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from enum import IntEnum, StrEnum
+from functools import lru_cache
 from hashlib import sha256
 from typing import Annotated, Any, Final, Protocol, TypeVar
 
@@ -557,6 +558,7 @@ def parse_due_row(row: bytes) -> tuple[ClusterTime, KeyId]:
     return ClusterTime(int.from_bytes(row[1:9], "big")), KeyId(row[9:].decode())
 
 
+@lru_cache(maxsize=256)
 def principal_row(principal: str) -> bytes:
     """Hashes a principal to 16 bytes: its ARN may be long, and it is part of the row keys of three tables."""
     return sha256(principal.encode()).digest()[:16]

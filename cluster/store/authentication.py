@@ -103,10 +103,9 @@ class _Mac:
     def __init__(self, key: bytes) -> None:
         self._keyed = HMAC(key, SHA256())
 
-    def __call__(self, *parts: bytes) -> bytes:
+    def __call__(self, content: bytes) -> bytes:
         state = self._keyed.copy()
-        for part in parts:
-            state.update(part)
+        state.update(content)
         return state.finalize()
 
     def begun(self, use: Use) -> HMAC:
@@ -219,7 +218,7 @@ class LogAuthentication:
 
     def chain_next(self, previous: bytes, *, index: LogIndex, term: Term, kind: int, payload: bytes) -> bytes:
         """The link of an entry. `previous` has a fixed length, so no byte can be shifted between it and `payload`."""
-        return self._mac(_ENTRY.pack(Use.LOG_ENTRY, self.generation, index, term, kind) + previous, payload)
+        return self._mac(_ENTRY.pack(Use.LOG_ENTRY, self.generation, index, term, kind) + previous + payload)
 
     def seal_meta(self, body: bytes) -> bytes:
         return self._prefix + self._mac(_USE.pack(Use.LOG_META, self.generation) + body) + body

@@ -11,9 +11,10 @@ from collections.abc import Iterator, Sequence, Set
 from contextlib import contextmanager
 from itertools import chain, groupby
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import apsw
+from msgspec import Struct
 
 from keycluster.cluster.store.authentication import RECORD_HEAD_BYTES, SET_MODULUS_MASK, StateAuthentication
 from keycluster.cluster.store.errors import translated
@@ -31,7 +32,7 @@ Place = tuple[int, bytes]
 """Table and key."""
 
 
-class _Row(NamedTuple):
+class _Row(Struct, frozen=True, gc=False):
     value: bytes | None
     """None: there is no such row."""
     authentication: StateAuthentication
@@ -68,7 +69,8 @@ class StateTx:
 
     def get(self, table: int, key: bytes) -> bytes | None:
         """The row's value, or None if there is no such row. Raises `StoreDamaged` if it isn't authentic."""
-        return self._row((table, key)).value
+        place = table, key
+        return (self._held.get(place) or self._load(place)).value
 
     def scan(
         self, table: int, *, prefix: bytes = b"", after: bytes | None = None, limit: int
@@ -80,14 +82,12 @@ class StateTx:
     def put(self, table: int, key: bytes, value: bytes) -> None:
         """Inserts the row or replaces its value."""
         place, authentication = (table, key), self._authentication
-        self._replace(place, self._row(place), _Row(value, authentication, authentication.set_term(table, key, value)))
+        self._replace(place, _Row(value, authentication, authentication.set_term(table, key, value)))
 
     def delete(self, table: int, key: bytes) -> None:
         """Deletes the row if it exists."""
-        place = table, key
-        old = self._row(place)
-        if old.value is not None:
-            self._replace(place, old, self._absent)
+        if self.get(table, key) is not None:
+            self._replace((table, key), self._absent)
 
     def rewrite_from(self, start: Place) -> Place | None:
         """Writes some rows again as they are, under this transaction's generation. Returns where to go on."""
@@ -140,19 +140,18 @@ class StateTx:
             marks = ", ".join(["(?, ?, ?)"] * len(some))
             self._execute(f"INSERT OR REPLACE INTO rows VALUES {marks}", tuple(chain.from_iterable(some)))  # noqa: S608
 
-    def _row(self, place: Place) -> _Row:
-        row = self._held.get(place)
-        if row is None:
-            if self._held_bytes > HELD_BYTES_MAX:
-                self.flush()
-                self._held.clear()
-                self._held_bytes = 0
-            found = self._reader.read(*place)
-            row = self._held[place] = self._absent if found is None else _Row(*found)
-            self._held_bytes += _ROW_BYTES + len(row.value or b"")
+    def _load(self, place: Place) -> _Row:
+        if self._held_bytes > HELD_BYTES_MAX:
+            self.flush()
+            self._held.clear()
+            self._held_bytes = 0
+        found = self._reader.read(*place)
+        row = self._held[place] = self._absent if found is None else _Row(*found)
+        self._held_bytes += _ROW_BYTES + len(row.value or b"")
         return row
 
-    def _replace(self, place: Place, old: _Row, new: _Row) -> None:
+    def _replace(self, place: Place, new: _Row) -> None:
+        old = self._held.get(place) or self._load(place)
         self.total = (self.total - _term(place, old) + _term(place, new)) & SET_MODULUS_MASK
         self._touched.append(place)
         if self._undo is not None:
