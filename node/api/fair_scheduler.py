@@ -5,6 +5,10 @@ at once. In one turn of the loop, trio runs every task that is ready once, and t
 no handler begins once handlers have run for `TURN_SECONDS`. Later ones wait in the line of their account. The lines
 take turns, one piece of work each, so an account with many requests mostly waits for its own.
 
+trio doesn't say when a turn begins. So the time is counted anew when the loop must have turned since the count began:
+when a driver is resumed, or the connection that began it brings more work. The latter may happen in the middle of a
+turn, which then lasts up to twice as long.
+
 This needs no task of its own, which would have to be started and supervised. While work waits, one of the waiting tasks
 is the driver. When the loop resumes it, it does its own work, and then that of other tasks until the time is up. Then
 it makes the next task in line the driver of the next turn. Work that no task waits for gets one only to drive.
@@ -33,14 +37,15 @@ class FairScheduler:
     request at the AWS API.
     """
 
-    __slots__ = ("_is_driven", "_lines", "_now", "_spent", "_turn_seconds")
+    __slots__ = ("_began", "_is_driven", "_lines", "_now", "_spent", "_turn_seconds")
 
     def __init__(self, *, turn_seconds: float = TURN_SECONDS, now: Callable[[], float] = trio.current_time) -> None:
         self._turn_seconds = turn_seconds
         self._now = now
-        # How long work has run since a driver last began. Without a driver that may add up over several turns of the
-        # loop, and then a task waits for one turn without need.
+        # How long work has run since the count began. That may add up over several turns of the loop, and then work
+        # waits for one turn without need.
         self._spent = 0.0
+        self._began: trio.Nursery | None = None  # Of the first connection whose work is in that count.
         self._is_driven = False
         self._lines: OrderedDict[str, OrderedDict[_Asker, _Work]] = OrderedDict()  # By account, in order of turns.
 
@@ -68,11 +73,17 @@ class FairScheduler:
     def run_soon(self, account: str, work: Callable[[], None], nursery: trio.Nursery) -> None:
         """The same without waiting, for work that raises nothing. If it has to drive, it gets a task in `nursery`.
 
-        There may be one piece of work at a time for each nursery. `withdraw` must come before the nursery closes.
+        There may be one piece of work at a time for each nursery, and one in each turn. `withdraw` must come before the
+        nursery closes.
         """
         if self._is_driven:
             self._lines.setdefault(account, OrderedDict())[nursery] = work
-        elif self._spent < self._turn_seconds:
+            return
+        if self._began is nursery:
+            self._spent = 0.0
+        elif self._began is None:
+            self._began = nursery
+        if self._spent < self._turn_seconds:
             self._timed(work)
         else:
             self._is_driven = True
@@ -80,6 +91,8 @@ class FairScheduler:
 
     def withdraw(self, account: str, asker: _Asker) -> None:
         """Takes the asker's work out of the line, if it is there."""
+        if self._began is asker:
+            self._began = None
         line = self._lines.get(account)
         if line is not None and line.pop(asker, None) is not None and not line:
             del self._lines[account]
@@ -89,7 +102,7 @@ class FairScheduler:
         self._drive_from(work)
 
     def _drive_from(self, work: Callable[[], T]) -> T:
-        self._spent = 0.0
+        self._spent, self._began = 0.0, None
         try:
             return self._timed(work)
         finally:

@@ -104,7 +104,7 @@ class RowCache:
                 self._drop(old)
 
     def _moves_next_at(self) -> int:
-        return self.loads + len(self._kept) // _NEWEST_PART
+        return self.loads + max(1, len(self._kept) // _NEWEST_PART)
 
     def _next_to_go(self) -> list[bytes]:
         largest = None if self._largest is None else self._shares.get(self._largest)

@@ -1,6 +1,7 @@
 """Handlers share the event loop with heartbeats, and accounts share it with each other."""
 
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 from functools import partial
 
 import pytest
@@ -64,6 +65,40 @@ async def test_quick_work_shares_turns(bench: Bench) -> None:
         for number in range(1_000):
             nursery.start_soon(bench.ask, "a", f"{number}", TURN / 100)
     assert len(bench.meter.by_turn) - began < 30
+
+
+async def test_connections_that_fit_into_each_turn_never_wait(bench: Bench) -> None:
+    """Their time doesn't add up over turns."""
+    async with trio.open_nursery() as one, trio.open_nursery() as other:
+        for turn in range(1, 20):
+            for connection in (one, other):
+                bench.scheduler.run_soon("a", partial(bench.work, "x", TURN / 3), connection)
+            assert len(bench.done) == 2 * turn
+            await trio.lowlevel.checkpoint()
+
+
+@given(st.lists(st.lists(st.integers(0, 11), unique=True), max_size=12))
+def test_connections_that_come_again_hold_up_a_turn_twice_as_long_at_most(turns: list[list[int]]) -> None:
+    async def bring_work() -> None:
+        bench, busy = Bench(), set()
+
+        def work(number: int) -> None:
+            bench.work(f"{number}", TURN / 3)
+            busy.remove(number)
+
+        with bench.meter.running():
+            async with AsyncExitStack() as stack:
+                connections = [await stack.enter_async_context(trio.open_nursery()) for _ in range(12)]
+                for ready in turns:
+                    for number in [number for number in ready if number not in busy]:
+                        busy.add(number)
+                        bench.scheduler.run_soon("a", partial(work, number), connections[number])
+                    await trio.lowlevel.checkpoint()
+                await trio.testing.wait_all_tasks_blocked()
+        assert not busy
+        assert bench.meter.longest <= 2 * (TURN + TURN / 3)
+
+    trio.run(bring_work)
 
 
 async def test_account_that_asks_for_much_waits_for_itself(bench: Bench) -> None:
