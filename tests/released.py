@@ -22,11 +22,15 @@ def released_python() -> Path:
     return PYTHON
 
 
+def unpack(commit: str, folder: Path) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, check=True, capture_output=True).stdout
+    subprocess.run(["tar", "-x"], cwd=folder, input=archive, check=True)
+
+
 def _install() -> None:
     source = FOLDER / "source"
-    source.mkdir(parents=True, exist_ok=True)
-    archive = subprocess.run(["git", "archive", COMMIT], cwd=ROOT, check=True, capture_output=True).stdout
-    subprocess.run(["tar", "-x"], cwd=source, input=archive, check=True)
+    unpack(COMMIT, source)
     subprocess.run([sys.executable, "-m", "venv", "--clear", PYTHON.parent.parent], check=True)
     pip = [PYTHON, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
     subprocess.run([*pip, "--require-hashes", "--requirement", source / "requirements.lock"], check=True)

@@ -6,11 +6,16 @@ from collections.abc import Awaitable, Callable, Iterator
 import trio
 
 from keycluster import KeyClient
-from keycluster.simulations.benchmarks.processes import processor_seconds
+from keycluster.simulations.benchmarks.processes import Region, processor_seconds
 from keycluster.simulations.benchmarks.ready_made import PLAINTEXT
 
 CALLERS = 64
 CALLS_A_ROUND = 10_000
+
+
+async def new_key(node: Region) -> str:
+    async with KeyClient.from_endpoints(node.endpoints_file) as client:
+        return (await client.create_key()).key_metadata.key_id
 
 
 async def calls_a_second(call: Callable[[], Awaitable[object]], count: int) -> float:

@@ -8,20 +8,15 @@ from statistics import median
 import pytest
 import trio
 
-from keycluster import KeyClient
 from keycluster.simulations.benchmarks.light import Load, connect, count_http_responses, drive
 from keycluster.simulations.benchmarks.processes import Region, processor_seconds, region
 from keycluster.simulations.benchmarks.ready_made import aws_unit
+from tests.region.closed_loop import new_key
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
 CONNECTIONS = 128
 ROUNDS = 10
 SECONDS = 1.0
-
-
-async def new_key(node: Region) -> str:
-    async with KeyClient.from_endpoints(node.endpoints_file) as client:
-        return (await client.create_key()).key_metadata.key_id
 
 
 def a_round(node: Region, pids: list[int], key: str) -> tuple[float, float, float]:
