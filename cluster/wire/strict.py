@@ -14,7 +14,7 @@ was no duplicate:
   a text could make up for a dropped one. Base64 has no colons, so binary members are encoded as empty.
 
 A request that fails the quick test has unknown members, nulls, escapes or duplicates, and the full search decides.
-Python's recursion limit bounds the nesting, and the servers bound the size.
+The search also bounds the nesting of unknown members, and the servers bound the size.
 """
 
 import json
@@ -34,6 +34,8 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 MALFORMED_TEXT: Final = "The input can't be read"
 DUPLICATE_TEXT: Final = "A member occurs twice"
+DEPTH_MAX: Final = 256
+"""Levels of values in a request, itself included. Python's own limit is higher, and differs between its versions."""
 _MALFORMED = (msgspec.MsgspecError, RecursionError, UnicodeDecodeError)
 _BACKSLASH: Final = ord("\\")
 
@@ -62,7 +64,7 @@ class StrictDecoder(Generic[T]):
         except _MALFORMED:
             self._explain(self._loose_msgpack.decode, _walk_msgpack, bytes(content))
         if self._has_floats or len(_encode_msgpack(request)) != memoryview(content).nbytes:
-            _refuse_duplicates(_walk_msgpack, bytes(content))
+            _search(_walk_msgpack, bytes(content))
         self._validator.check(request)
         return request
 
@@ -74,7 +76,7 @@ class StrictDecoder(Generic[T]):
         except _MALFORMED:
             self._explain(self._loose_json.decode, _walk_json, content)
         if _BACKSLASH in content or _colons(_encode_json(self._emptied(request))) != _colons(content):
-            _refuse_duplicates(_walk_json, content)
+            _search(_walk_json, content)
         self._validator.check(request)
         return request
 
@@ -87,7 +89,7 @@ class StrictDecoder(Generic[T]):
         return cast(msgspec.Struct, emptied)
 
     def _explain(
-        self, decode: Callable[[bytes], msgspec.Struct], walk: Callable[[bytes], None], content: bytes
+        self, decode: Callable[[bytes], msgspec.Struct], walk: Callable[[bytes], Any], content: bytes
     ) -> NoReturn:
         """Raises the right error for input that msgspec refused.
 
@@ -100,7 +102,7 @@ class StrictDecoder(Generic[T]):
             raise SerializationException(str(error).replace(" | null", "")) from None
         except _MALFORMED:
             raise SerializationException(MALFORMED_TEXT) from None
-        _refuse_duplicates(walk, content)
+        _search(walk, content)
         self._validator.check(incomplete)
         raise SerializationException(MALFORMED_TEXT)
 
@@ -124,33 +126,40 @@ def _colons(content: bytes) -> int:
     return len(content) - len(content.replace(b":", b""))
 
 
-def _refuse_duplicates(walk: Callable[[bytes], None], content: bytes) -> None:
-    """Raises `SerializationException` if a member occurs twice, at any depth, or if `walk` can't read the content."""
+def _search(walk: Callable[[bytes], Any], content: bytes) -> None:
+    """Raises `SerializationException` if a member occurs twice or lies too deep, or if `walk` can't read the
+    content."""
     try:
-        walk(content)
+        level = [walk(content)]
     except _Duplicate:
         raise SerializationException(DUPLICATE_TEXT) from None
     except (ValueError, RecursionError, msgpack.UnpackException):
         # UTF-8, json and msgpack raise ValueErrors. So does msgpack for a name that is neither text nor bytes.
         raise SerializationException(MALFORMED_TEXT) from None
+    for _ in range(DEPTH_MAX):
+        level = [member for value in level if isinstance(value, (list, tuple)) for member in value]
+        if not level:
+            return
+    raise SerializationException(MALFORMED_TEXT)
 
 
 class _Duplicate(Exception):
     """An object has two members with the same name."""
 
 
-def _see_pairs(pairs: list[tuple[Any, Any]]) -> None:
-    """Called for each object. Returns None instead of building the object, which isn't needed."""
+def _see_pairs(pairs: list[tuple[Any, Any]]) -> list[Any]:
+    """Called for each object. Returns its values alone: only their depth is still of interest."""
     if len({name for name, _ in pairs}) != len(pairs):
         raise _Duplicate
+    return [value for _, value in pairs]
 
 
 def _see_number(_: str) -> None:
     """Skips numbers without converting them: one of 100,000 digits would take long."""
 
 
-def _walk_json(content: bytes) -> None:
-    json.loads(
+def _walk_json(content: bytes) -> Any:
+    return json.loads(
         content.decode("utf-8"),
         object_pairs_hook=_see_pairs,
         parse_int=_see_number,
@@ -158,12 +167,12 @@ def _walk_json(content: bytes) -> None:
     )
 
 
-def _walk_msgpack(content: bytes) -> None:
+def _walk_msgpack(content: bytes) -> Any:
     """Walks msgpack. Names must be text or bytes, whose hashes are salted.
 
     For other types an attacker could send thousands of names with the same hash.
     """
-    msgpack.unpackb(content, object_pairs_hook=_see_pairs, strict_map_key=True, use_list=False)
+    return msgpack.unpackb(content, object_pairs_hook=_see_pairs, strict_map_key=True, use_list=False)
 
 
 def _all_optional(kind: type[msgspec.Struct]) -> type[msgspec.Struct]:

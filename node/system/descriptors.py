@@ -23,10 +23,15 @@ def open_memory_file(name: str) -> int:
     return _opened(_libc.memfd_create(name.encode(), _MFD_CLOEXEC))
 
 
+def open_process(pid: int) -> int:
+    """It can be read once the process has ended (pidfd_open(2)). Raises OSError."""
+    return _opened(_libc.syscall(*map(ctypes.c_long, (_PIDFD_OPEN, pid, 0))))
+
+
 async def wait_for_end(child: "subprocess.Popen[bytes]") -> int:
     """Returns the exit status. Needs no thread, since the kernel reports the end through a descriptor."""
     if child.poll() is None:
-        descriptor = _opened(_libc.syscall(*map(ctypes.c_long, (_PIDFD_OPEN, child.pid, 0))))
+        descriptor = open_process(child.pid)
         try:
             await trio.lowlevel.wait_readable(descriptor)
         finally:

@@ -103,7 +103,8 @@ def test_a_signal_leaves_nothing_behind(number: signal.Signals, unnamed: bool, t
         "import sys, time; from pathlib import Path; from keycluster.cli import files\n"
         "if sys.argv[2] == 'False': files._open_unnamed = lambda folder: None\n"
         "with files.written(Path(sys.argv[1])) as file:\n"
-        "    file.write(b'secret'); print('ready', flush=True); time.sleep(60)"
+        "    file.write(b'secret'); print('ready', flush=True)\n"
+        "    for _ in range(600): time.sleep(0.1)"  # A signal just before a sleep is handled only after it.
     )
     process = subprocess.Popen(
         [sys.executable, "-c", program, str(tmp_path / "x"), str(unnamed)], stdout=subprocess.PIPE, cwd="/"

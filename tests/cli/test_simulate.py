@@ -14,6 +14,7 @@ import pytest
 
 from keycluster.cli.main import main
 from keycluster.cluster.types import SECOND
+from keycluster.node.system.descriptors import open_process
 from keycluster.simulations.campaign import worker
 from keycluster.simulations.campaign.origin import origin
 from keycluster.simulations.campaign.replay_file import ReplayFile
@@ -323,7 +324,7 @@ def test_ctrl_c_ends_it_with_what_is_done(tmp_path: Path) -> None:
 
 def children_of(pid: int) -> list[int]:
     """As descriptors, which can be read once the process has ended, whatever becomes of its number."""
-    return [os.pidfd_open(int(child)) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+    return [open_process(int(child)) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
 def read_until(terminal: int, text: str) -> str:

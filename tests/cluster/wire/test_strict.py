@@ -15,6 +15,7 @@ from keycluster.cluster.wire import operations
 from keycluster.cluster.wire.errors import KmsError, SerializationException, ValidationException
 from keycluster.cluster.wire.operations import (
     CreateAliasRequest,
+    DecryptRequest,
     DescribeKeyRequest,
     EncryptRequest,
     EncryptResponse,
@@ -23,7 +24,7 @@ from keycluster.cluster.wire.operations import (
     ListKeysRequest,
     TagResourceRequest,
 )
-from keycluster.cluster.wire.strict import StrictDecoder
+from keycluster.cluster.wire.strict import DEPTH_MAX, StrictDecoder
 from tests.processor import at_most
 
 ENCRYPT = StrictDecoder(EncryptRequest)
@@ -140,6 +141,28 @@ def test_duplicate_in_disguise_is_found(content: bytes) -> None:
     """Escaped colons in the place of dropped ones, escaped names, blanks, nulls, unknown members."""
     with pytest.raises(SerializationException, match="twice"):
         ENCRYPT.from_json(content)
+
+
+@pytest.mark.parametrize("wrap", [lambda inner: [inner], lambda inner: {"a": inner}], ids=["lists", "objects"])
+@pytest.mark.parametrize(
+    ("encode", "decode"), [(msgspec.json.encode, ENCRYPT.from_json), (msgspec.msgpack.encode, ENCRYPT.from_msgpack)]
+)
+def test_nesting_has_the_same_limit_in_every_python(wrap: Any, encode: Any, decode: Any) -> None:
+    unknown = 1
+    for _ in range(DEPTH_MAX - 2):
+        unknown = wrap(unknown)
+    assert decode(encode({"KeyId": "a", "Plaintext": b"p", "Foo": unknown})).plaintext == b"p"
+    with pytest.raises(SerializationException, match="can't be read"):
+        decode(encode({"KeyId": "a", "Plaintext": b"p", "Foo": wrap(unknown)}))
+
+
+def test_binary_members_are_whole_after_the_quick_test(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It empties those of a copy. One that is missing stays so: otherwise it could stand in for a duplicate."""
+    decoder = StrictDecoder(DecryptRequest)
+    with pytest.raises(SerializationException, match="twice"):
+        decoder.from_json(b'{"KeyId":"a","KeyId":"b"}')
+    monkeypatch.setattr(json, "loads", None)
+    assert decoder.from_json(b'{"KeyId":"a:b","CiphertextBlob":"cA=="}').ciphertext_blob == b"p"
 
 
 def test_no_duplicate_hides_behind_a_float_that_is_written_short() -> None:

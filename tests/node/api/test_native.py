@@ -485,7 +485,7 @@ async def test_answer_that_comes_in_the_step_of_the_connections_end_is_counted_o
         frame(b"\x90\x90"),
         frame(b"\x91\x95\x00\xa1E\x01\xc0\x80"),
         frame(b"\x91\x95\x01\xa1E\x00\xc0\x80"),
-        frame(b"\x91\x95\x01\xa1E\x01\xc0" + b"\x91" * 5_000 + b"\xc0"),
+        pytest.param(frame(b"\x91\x95\x01\xa1E\x01\xc0" + b"\x91" * 900_000 + b"\xc0"), id="deeper than any stack"),
         frame(b"\x91\x95\x01\xa1\xff\x01\xc0\x80"),
         frame(b"\xdd\xff\xff\xff\xff"),
     ],
