@@ -77,7 +77,8 @@ def encode(value: Struct) -> bytes:
 
 def version_of(value: Any) -> int:
     """The oldest version that has this value: the newest one that brought any part of it."""
-    growth = _growth(type(value))
+    kind: type = type(value)
+    growth = _growth(kind)
     if growth is None:
         return max(map(version_of, value), default=FIRST) if isinstance(value, tuple) else FIRST
     members = astuple(value)
@@ -90,7 +91,8 @@ def version_of(value: Any) -> int:
 
 def _trimmed(value: Any) -> Any:
     """The value with arrays in the place of structures that have grown."""
-    growth = _growth(type(value))
+    kind: type = type(value)
+    growth = _growth(kind)
     if growth is None:
         return tuple(map(_trimmed, value)) if isinstance(value, tuple) else value
     whole = astuple(value)
