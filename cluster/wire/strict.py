@@ -122,7 +122,7 @@ def _binary_members(kind: type[msgspec.Struct]) -> tuple[str, ...]:
 
 
 def _colons(content: bytes) -> int:
-    """`count` looks at each byte by itself, and takes eight times as long."""
+    """`count` looks at each byte by itself, and takes several times as long."""
     return len(content) - len(content.replace(b":", b""))
 
 
