@@ -9,12 +9,12 @@ from types import FrameType
 import pytest
 import trio
 
+from keycluster.node.api import IS_COMPILED
 from keycluster.simulations.benchmarks.light import READ_BYTES, connect, count_frame_replies, count_http_responses
 from keycluster.simulations.benchmarks.ready_made import aws_unit, logged_in, native_unit
-from tests.compiled.marks import interpreted_only
 from tests.node.region_in_process import ACCESS_KEY, UNTIL_S, region_in_process
 
-pytestmark = interpreted_only
+pytestmark = pytest.mark.skipif(IS_COMPILED, reason="a profiler sees no calls of compiled code")
 REQUESTS = 50
 CALLS_MAX = {"aws": 170, "native": 135}
 """Of the product's own functions, for one request with a sync of its own. A tenth above what it takes."""

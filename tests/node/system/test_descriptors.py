@@ -1,4 +1,4 @@
-"""Descriptors of files in memory and of processes, with a Python whose `os` has no functions for them."""
+"""Descriptors of files in memory and of processes."""
 
 import os
 import subprocess
@@ -39,7 +39,7 @@ async def test_other_tasks_run_until_a_process_ends() -> None:
         assert await wait_for_end(child) == 3
 
 
-def test_region_starts_with_such_a_python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_region_starts_where_os_has_no_functions_for_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lacks = "import os\nfor name in 'memfd_create', 'MFD_CLOEXEC', 'pidfd_open':\n    vars(os).pop(name, None)\n"
     (tmp_path / "sitecustomize.py").write_text(lacks)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
