@@ -40,7 +40,7 @@ class Versions(Struct, frozen=True, array_like=True):
         return f"version {self.newest}" if self.oldest == self.newest else f"versions {self.oldest} to {self.newest}"
 
 
-KNOWN: Final = Versions(FIRST, 2)
+KNOWN: Final = Versions(FIRST, 3)
 """The versions that this release reads and writes."""
 
 
