@@ -30,6 +30,13 @@ RELEASED: Final[dict[str, dict[str, str]]] = {
         "aws.connections_max aws.tls timing.lease_ms timing.election_ms timing.heartbeat_ms",
         HSM: "",
     },
+    "0.2.0": {
+        NODE: "audit.objects audit.sync audit.keep_days audit.keep_bytes audit.deliver_seconds audit.digest_seconds "
+        "metrics.listen metrics.tls metrics.connections_max serve.cache_bytes serve.processes",
+        HSM: "node az data seal.kind seal.path seal.descriptor token.kind token.label token.module token.variables "
+        "link.listen link.advertised link.connections_max kmip.listen kmip.advertised kmip.connections_max "
+        "kmip.active_keys_of limits.uses_per_second limits.log_bytes",
+    },
 }
 """The settings that each release brought. They stay for ever: a file that works must work with every later release."""
 NEXT: Final = "next"

@@ -1,16 +1,19 @@
-"""A region is upgraded node by node from the released version to today's: no call fails, and all nodes stay equal."""
+"""A region is upgraded node by node from each released version to today's: no call fails, and all nodes stay equal."""
 
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from keycluster.cluster.versions import KNOWN
 from tests.full import FULL
 from tests.region.upgrade_region import Load, Release, UpgradeRegion, loaded
 
 pytestmark = pytest.mark.skipif(not FULL, reason="minutes of real processes of two releases: KEYCLUSTER_TESTS=full")
 
 NODES = ("a1", "b1", "c1")
+VERSIONS = {Release.FIRST: 1, Release.SECOND: 2}
+"""The newest region version that each release knows."""
 INSTALLED_S_MAX = 600  # Whichever test comes first installs the released version.
 
 
@@ -30,9 +33,9 @@ async def let_each_lead(region: UpgradeRegion, loads: list[Load]) -> None:
             await load.until_next_story()
 
 
-async def let_others_join_and_leave(region: UpgradeRegion) -> None:
+async def let_others_join_and_leave(region: UpgradeRegion, released: Release) -> None:
     """A machine may have to be replaced just now: by either release, whichever leads."""
-    for leader, name, release in (("a1", "d1", Release.TODAYS), ("c1", "e1", Release.RELEASED)):
+    for leader, name, release in (("a1", "d1", Release.TODAYS), ("c1", "e1", released)):
         await region.lead(leader)
         token = region.token(release, name)
         region.configure(name)
@@ -41,55 +44,59 @@ async def let_others_join_and_leave(region: UpgradeRegion) -> None:
         region.remove(name, release)
 
 
+@pytest.mark.parametrize("released", VERSIONS)
 @pytest.mark.timeout(INSTALLED_S_MAX + 400)
-async def test_upgraded_under_load(region: UpgradeRegion) -> None:
+async def test_upgraded_under_load(region: UpgradeRegion, released: Release) -> None:
     """In each mix every node leads, and members get snapshots from leaders of the other release."""
-    await region.found(Release.RELEASED, *NODES)
-    async with loaded(region) as loads:
+    await region.found(released, *NODES)
+    async with loaded(region, released) as loads:
         await region.catch_up_by_snapshot("c1", Release.TODAYS, leader="a1")
         await let_each_lead(region, loads)
-        await region.catch_up_by_snapshot("b1", Release.RELEASED, leader="c1")
-        await let_others_join_and_leave(region)
+        await region.catch_up_by_snapshot("b1", released, leader="c1")
+        await let_others_join_and_leave(region, released)
     await region.assert_equal_states()
-    async with loaded(region) as loads:
+    async with loaded(region, released) as loads:
         await region.upgrade("b1")
         await let_each_lead(region, loads)
-        await region.catch_up_by_snapshot("a1", Release.RELEASED, leader="b1")
+        await region.catch_up_by_snapshot("a1", released, leader="b1")
         await region.catch_up_by_snapshot("c1", Release.TODAYS, leader="a1")
     await region.assert_equal_states()
-    async with loaded(region) as loads:
+    async with loaded(region, released) as loads:
         await region.upgrade("a1")
         await let_each_lead(region, loads)
     await region.assert_equal_states()
     region.stop(*NODES)
 
 
+@pytest.mark.parametrize("released", VERSIONS)
 @pytest.mark.timeout(INSTALLED_S_MAX + 300)
-async def test_older_releases_are_kept_out_once_the_version_rose(region: UpgradeRegion) -> None:
+async def test_older_releases_are_kept_out_once_the_version_rose(region: UpgradeRegion, released: Release) -> None:
     """A region rises with its last upgraded node. No older release starts, comes back or joins after that, and each is
     told why; today's goes on in its place."""
-    await region.found(Release.RELEASED, *NODES)
-    early_token = region.token(Release.RELEASED, "d1")
+    await region.found(released, *NODES)
+    old, new = VERSIONS[released], KNOWN.newest
+    await region.until_status("a1", lambda status: (status.version or 1) == old)
+    early_token = region.token(released, "d1")
     for name in ("a1", "c1"):
         await region.upgrade(name)
     await region.lead("a1")
     status = await region.until_status("a1", lambda status: any("b1" in warning for warning in status.warnings))
-    assert status.version == 1
-    assert {member.node_id: member.version for member in status.members} == {"a1": 2, "b1": 1, "c1": 2}
+    assert status.version == old
+    assert {member.node_id: member.version for member in status.members} == {"a1": new, "b1": old, "c1": new}
 
     # The region rises with all nodes connected, but c1 stores nothing of it.
     region.pause("c1")
     await region.upgrade("b1")
     await region.lead("a1")
-    await region.until_status("a1", lambda status: status.version == 2)
+    await region.until_status("a1", lambda status: status.version == new)
     region.kill("c1")
-    region.assert_turned_away("c1", "version 2")
+    region.assert_turned_away("c1", released, f"version {new}")
     region.start("c1", Release.TODAYS)
     await region.until_serves("c1")
 
     for name, token in (("d1", early_token), ("e1", region.token(Release.TODAYS, "e1"))):
         region.configure(name)
-        refused = region.run(Release.RELEASED, "join", *region.config(name), given=token)
+        refused = region.run(released, "join", *region.config(name), given=token)
         assert refused.returncode == 1
         assert "version" in refused.stderr
         assert len(refused.stderr.splitlines()) == 1
@@ -99,7 +106,7 @@ async def test_older_releases_are_kept_out_once_the_version_rose(region: Upgrade
     for name in ("b1", "e1"):
         region.stop(name)
         before = region.content(name)
-        region.assert_turned_away(name, "written by another version")
+        region.assert_turned_away(name, released, "written by another version")
         assert region.content(name) == before
         region.start(name, Release.TODAYS)
         await region.until_serves(name)

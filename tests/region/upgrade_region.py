@@ -1,4 +1,4 @@
-"""A region of single `keycluster node` processes, each started by the released version or by today's code."""
+"""A region of single `keycluster node` processes, each started by a released version or by today's code."""
 
 import json
 import os
@@ -37,12 +37,13 @@ HERE = Path(__file__).parent
 
 
 class Release(StrEnum):
-    RELEASED = "released"
+    FIRST = "0.1.0"
+    SECOND = "0.2.0"
     TODAYS = "today's"
 
     @property
     def python(self) -> str:
-        return str(released_python()) if self is Release.RELEASED else sys.executable
+        return sys.executable if self is Release.TODAYS else str(released_python(self))
 
 
 @dataclass
@@ -188,9 +189,9 @@ class UpgradeRegion:
         self.runs[name][-1].process.kill()
         self.runs[name][-1].process.wait()
 
-    def assert_turned_away(self, name: str, reason: str) -> None:
-        """The released version can't run this node: it ends by itself, with one line that says why."""
-        run = self.start(name, Release.RELEASED)
+    def assert_turned_away(self, name: str, release: Release, reason: str) -> None:
+        """The release can't run this node: it ends by itself, with one line that says why."""
+        run = self.start(name, release)
         assert run.wait() == 1, run.text
         last_words = [line for line in run.text.splitlines() if not line.startswith("timestamp=")]
         assert len(last_words) == 1, run.text
@@ -329,9 +330,10 @@ class Load:
 
 
 @asynccontextmanager
-async def loaded(region: UpgradeRegion) -> AsyncIterator[list[Load]]:
+async def loaded(region: UpgradeRegion, released: Release) -> AsyncIterator[list[Load]]:
     """Clients of both releases work meanwhile, and no call of theirs fails."""
-    loads = [Load(region, release, region.folder / f"load-{time.monotonic_ns()}") for release in Release]
+    releases = (released, Release.TODAYS)
+    loads = [Load(region, release, region.folder / f"load-{time.monotonic_ns()}") for release in releases]
     try:
         yield loads
         reports = {load.release.value: load.finish() for load in loads}

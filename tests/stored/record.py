@@ -83,7 +83,7 @@ class Recording(StoredRegion):
     """A region that the released version makes in `folder`."""
 
     def __init__(self, folder: Path) -> None:
-        super().__init__(folder, released_python())
+        super().__init__(folder, released_python(RELEASE))
         self._access = ("--endpoints", folder / ENDPOINTS)
 
     def found(self, machine: Machine) -> None:
