@@ -1,4 +1,7 @@
-"""The files that commands read and write for their user.
+"""The one writer for the files that commands create, with the one overwrite rule.
+
+The rule: an existing file is replaced only by a file of the same kind (file_kinds.py), or with --force. A backup
+replaces a backup, and never an endpoints file. A new secret replaces nothing but an empty file.
 
 A regular file appears, or is replaced, only once it is whole. Until then it has no name if the file system can do that
 (O_TMPFILE), so that nothing is left of it, however the process ends. Elsewhere it has a hidden one, which is removed at
@@ -11,12 +14,13 @@ import itertools
 import os
 import re
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import FrameType
 from typing import Any, BinaryIO, Final
 
+from keycluster.cli.file_kinds import Kind, kind_of, kind_of_content
 from keycluster.cli.output import CommandFailed, reason
 
 FILE_MODE: Final = 0o600
@@ -72,12 +76,37 @@ def open_source(path: Path) -> BinaryIO:
 
 
 @contextmanager
-def written(path: Path, *, check: Check | None = None, is_public: bool = False) -> Iterator[Target]:
-    """Opens a file to write. A regular one takes its place, mode 0600, if the block ends well.
+def written(
+    path: Path,
+    *,
+    replaces: Kind | None = None,
+    force: bool | None = None,
+    check: Check | None = None,
+    is_public: bool = False,
+) -> Iterator[Target]:
+    """Opens a file to write. A regular file appears, with mode 0600, only if the block doesn't raise.
 
-    `is_public`: it has no secret, and gets the mode that the umask gives.
+    `replaces`: the kind of file that is written, and so may be replaced. `Kind.EMPTY` for output that can't be
+    recognised later or holds a new secret. None if only the content will show the kind, as after a decryption.
+    `force`: the command's --force, or None if it has no such option.
+    `check`: a further condition for replacing a file, which --force doesn't lift.
+    `is_public`: the file has no secret, and gets the mode that the umask gives.
     Raises CommandFailed or OSError.
     """
+
+    def check_replaceable(target: Path, kind: Kind | None) -> None:
+        if check is not None:
+            check(target)
+        if not force and kind is not None:
+            _check_same_kind(target, path, kind, has_force=force is not None)
+
+    def check_again(target: Path) -> None:
+        if replaces is not None:
+            check_replaceable(target, replaces)
+        else:  # Any content may replace the user's own data, which has no kind to compare.
+            is_users = force or _kind_if_readable(target) is Kind.OTHER
+            check_replaceable(target, None if is_users else _kind_written(file))
+
     try:
         target, descriptor = _resolved(path)
         if descriptor is not None:
@@ -87,14 +116,74 @@ def written(path: Path, *, check: Check | None = None, is_public: bool = False) 
             with Target(os.open(target, os.O_WRONLY | os.O_CLOEXEC), path) as file:
                 yield file
         else:
-            if check is not None and target.exists():
-                check(target)
-            with _replaced(target, path, check) as file:
+            if target.exists():
+                check_replaceable(target, replaces)
+            with _replaced(target, path, check_again) as file:
                 if is_public:
                     _follow_umask(file)
                 yield file
     except OSError as error:  # It may name a file that the user never heard of, or none.
         raise OSError(error.errno, error.strerror, str(path)) from None
+
+
+def write_file(
+    path: Path, content: bytes, *, replaces: Kind | None, force: bool | None = None, is_public: bool = False
+) -> None:
+    """Writes a whole file by `written`. Raises CommandFailed or OSError."""
+    with written(path, replaces=replaces, force=force, is_public=is_public) as file:
+        file.write(content)
+
+
+def write_new_files(directory: Path, files: Mapping[str, bytes]) -> None:
+    """Writes all of these files (0600) or none, and replaces nothing. Creates the directory (0700) if it is missing.
+
+    Raises CommandFailed or OSError.
+    """
+    is_new = not directory.is_dir()
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    done: list[Path] = []
+    try:
+        for name, content in files.items():
+            write_file(directory / name, content, replaces=Kind.EMPTY)
+            done.append(directory / name)
+        parent = os.open(directory.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            os.fsync(parent)
+        finally:
+            os.close(parent)
+    except BaseException:
+        with suppress(OSError):
+            for path in done:
+                path.unlink()
+            if is_new:
+                directory.rmdir()
+        raise
+
+
+def _check_same_kind(target: Path, shown: Path, kind: Kind, *, has_force: bool) -> None:
+    found = _kind_if_readable(target)
+    if found in (Kind.EMPTY, kind):
+        return
+    if found is not Kind.OTHER:
+        message = f"{shown} exists and is {found.value}"
+    elif kind is Kind.EMPTY:
+        message = f"{shown} exists"
+    else:
+        message = f"{shown} exists and isn't {kind.value}"
+    raise CommandFailed(message, hint="choose another name" + (", or replace it with --force" if has_force else ""))
+
+
+def _kind_if_readable(target: Path) -> Kind:
+    try:
+        return kind_of(target)
+    except PermissionError:
+        return Kind.UNREADABLE
+
+
+def _kind_written(file: Target) -> Kind:
+    with open(file.fileno(), "rb", closefd=False) as content:
+        content.seek(0)
+        return kind_of_content(content)
 
 
 def _follow_umask(file: Target) -> None:
@@ -122,7 +211,7 @@ def _resolved(path: Path) -> tuple[Path, int | None]:
 
 
 @contextmanager
-def _replaced(target: Path, shown: Path, check: Check | None) -> Iterator[Target]:
+def _replaced(target: Path, shown: Path, check: Check) -> Iterator[Target]:
     folder = os.open(target.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         unnamed = _open_unnamed(target.parent)
@@ -141,7 +230,7 @@ def _replaced(target: Path, shown: Path, check: Check | None) -> Iterator[Target
 def _open_unnamed(folder: Path) -> int | None:
     """A file in `folder` that has no name yet; None if the file system has no such files, or there is no /proc."""
     try:
-        descriptor = os.open(folder, os.O_TMPFILE | os.O_WRONLY | os.O_CLOEXEC, FILE_MODE)
+        descriptor = os.open(folder, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, FILE_MODE)
     except OSError as error:
         if error.errno in _UNNAMED_UNKNOWN:
             return None
@@ -152,7 +241,7 @@ def _open_unnamed(folder: Path) -> int | None:
     return None
 
 
-def _give_name(unnamed: str, target: Path, folder: int, check: Check | None) -> None:
+def _give_name(unnamed: str, target: Path, folder: int, check: Check) -> None:
     def link(name: str) -> None:
         # With a folder's descriptor Python calls linkat, which follows /proc's link to the file.
         os.link(unnamed, name, src_dir_fd=folder, dst_dir_fd=folder, follow_symlinks=True)
@@ -160,8 +249,7 @@ def _give_name(unnamed: str, target: Path, folder: int, check: Check | None) -> 
     try:
         link(target.name)
     except FileExistsError:
-        if check is not None:
-            check(target)  # Again: it may have been made in the meantime.
+        check(target)  # Again: it may have been made in the meantime.
         # No system call replaces a file by one without a name. It has a second name for a moment.
         blocked = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
@@ -180,9 +268,9 @@ def _hidden_name(folder: Path) -> str:
 
 
 @contextmanager
-def _named(target: Path, shown: Path, folder: int, check: Check | None) -> Iterator[Target]:
+def _named(target: Path, shown: Path, folder: int, check: Check) -> Iterator[Target]:
     hidden = _hidden_name(target.parent)
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+    flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     with (
         _removed_at_signals(target.parent / hidden),
         Target(os.open(hidden, flags, FILE_MODE, dir_fd=folder), shown) as file,
@@ -190,7 +278,7 @@ def _named(target: Path, shown: Path, folder: int, check: Check | None) -> Itera
         try:
             yield file
             os.fsync(file.fileno())
-            if check is not None and target.exists():
+            if target.exists():
                 check(target)  # Again: it may have been made in the meantime.
             os.replace(hidden, target.name, src_dir_fd=folder, dst_dir_fd=folder)
         except BaseException:

@@ -1,0 +1,100 @@
+"""Recognises Keycluster's own files by their content, so that no command replaces one by mistake."""
+
+import re
+from contextlib import suppress
+from enum import Enum
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from keycluster.cluster.text import read_text
+
+TEXT_BYTES_MAX: Final = 1 << 20
+"""Longer files are none of the text kinds."""
+KEY_FILE_BYTES: Final = 32
+BACKUP_MAGIC: Final = b"KCBACK\x00"
+SEALED_MAGIC: Final = b"KCSEAL\x00"
+DATA_ENTRIES: Final = {
+    "node.sealed": {"audit", "facts", "lock", "log", "objects", "servers.lock", "state", "token"},
+    "officer.sealed": {"ca.pem", "members.json"},
+}
+"""The file that marks a node's or an HSM officer's directory, and the entries beside it that belong to it."""
+SHARE_HEADING: Final = re.compile(r"share \d+ of \d+ of recovery key ")
+
+
+class Kind(Enum):
+    """The kind of a file. Each value is its name in messages."""
+
+    EMPTY = "an empty file"
+    BACKUP = "a backup"
+    ENCRYPTED = "an encrypted file"
+    ENDPOINTS = "an endpoints file with an access key"
+    SHARE = "a share of a recovery key"
+    CONFIG = "a node's configuration"
+    SEAL_KEY = "the key file of a node's seal"
+    NODE_DATA = "part of a node's data or of an HSM officer's keys"
+    UNREADABLE = "a file that you may not read"
+    OTHER = "a file that Keycluster doesn't recognise"
+
+
+def kind_of(path: Path) -> Kind:
+    """The kind of an existing regular file. Raises OSError."""
+    if _is_in_data_directory(path):
+        return Kind.NODE_DATA
+    with path.open("rb") as file:
+        kind = kind_of_content(file)
+    if kind is Kind.OTHER and path.stat().st_size == KEY_FILE_BYTES and _is_named_as_seal(path):
+        return Kind.SEAL_KEY
+    return kind
+
+
+def kind_of_content(file: BinaryIO) -> Kind:
+    """The kind of a seekable file, as far as its content shows it. Raises OSError."""
+    from keycluster.client.envelope.decryptor import is_message
+
+    start = file.read(TEXT_BYTES_MAX + 1)
+    if not start:
+        return Kind.EMPTY
+    if start.startswith(BACKUP_MAGIC):
+        return Kind.BACKUP
+    if start.startswith(SEALED_MAGIC):
+        return Kind.NODE_DATA
+    file.seek(0)
+    if is_message(file):
+        return Kind.ENCRYPTED
+    if len(start) <= TEXT_BYTES_MAX:
+        with suppress(ValueError):
+            return _kind_of_text(read_text(start))
+    return Kind.OTHER
+
+
+def _kind_of_text(text: str) -> Kind:
+    # Not parsed: a file with a typing mistake is as valuable as one without.
+    if text.lstrip().startswith("{") and '"regions"' in text and '"secret_access_key"' in text:
+        return Kind.ENDPOINTS
+    if SHARE_HEADING.match(text.lstrip()):
+        return Kind.SHARE
+    if re.search(r"^\[seal\]", text, re.MULTILINE):
+        return Kind.CONFIG
+    return Kind.OTHER
+
+
+def _is_in_data_directory(path: Path) -> bool:
+    path = path.absolute()
+    return any(
+        entry.name in names and (entry.parent / marker).exists()
+        for entry in (path, *path.parents)
+        for marker, names in DATA_ENTRIES.items()
+    )
+
+
+def _is_named_as_seal(path: Path) -> bool:
+    """Whether a configuration beside the file, or in the working directory, mentions it. A key file is 32 random bytes,
+    so its content doesn't show what it is."""
+    named = re.compile(rf"""["'/]{re.escape(path.name)}["']""")
+    for config in (*path.parent.glob("*.toml"), *Path().glob("*.toml")):
+        with suppress(OSError, ValueError):
+            if config.is_file() and config.stat().st_size <= TEXT_BYTES_MAX:
+                text = read_text(config.read_bytes())
+                if _kind_of_text(text) is Kind.CONFIG and named.search(text):
+                    return True
+    return False
