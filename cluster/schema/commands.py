@@ -445,6 +445,7 @@ class RestoreRegion(Body, frozen=True, tag=161):
     after: LogIndex  # The backup's.
     member: NewMember
     access_key: NewAccessKey
+    backup_time: Annotated[ClusterTime, Since(3)] = ClusterTime(0)  # The stamp of the backup's last command.
 
 
 class ConfirmRestore(Body, frozen=True, tag=162):

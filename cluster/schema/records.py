@@ -272,6 +272,9 @@ class RegionRecord(Record, frozen=True):
     uses_since: Annotated[ClusterTime, Since(2)] = ClusterTime(0)  # From then on the region knows when keys were used.
     held_before: Annotated[ClusterTime, Since(2)] = ClusterTime(0)
     """Set from a restore until an operator has confirmed it: access keys made before this time don't work."""
+    backup_time: Annotated[ClusterTime, Since(3)] = ClusterTime(0)
+    """The time of the last write in the backup that the region was last restored from. 0 if there is none, or if it was
+    in version 2."""
 
 
 class AccountRecord(Record, frozen=True):

@@ -75,7 +75,7 @@ def restore_region(transition: Transition, body: commands.RestoreRegion) -> None
     _disconnect_key_stores(state)
     store_first(state, transition.now, body.member, body.access_key)
     region = replace(transition.region, operators=transition.region.operators + 1, held_before=transition.now)
-    store(state, Table.REGION, ONLY_ROW, region)
+    store(state, Table.REGION, ONLY_ROW, replace(region, backup_time=body.backup_time))
     store(state, Table.CLOCK, ONLY_ROW, held_until_confirmed(transition.clock))
     change_rotation(state, generation_due=True)  # Nobody knows where the old machines are.
 

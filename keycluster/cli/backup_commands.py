@@ -1,4 +1,4 @@
-"""`keycluster backup` and `restore`, the recovery key that they need, and an operator's word after a restore."""
+"""`keycluster backup` and `restore`, and the recovery key that they need."""
 
 import argparse
 import hashlib
@@ -91,12 +91,6 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     add_asking_options(restore)
     restore.add_argument("--json", action="store_true", help="print JSON")
     restore.set_defaults(run=_restore)
-    region_command(
-        commands,
-        "confirm-restore",
-        "say that all is withdrawn again that was withdrawn since the backup: older access keys work again",
-        _confirm_restore,
-    )
     recovery_key = commands.add_parser("recovery-key", help="the key that opens backups").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
@@ -296,11 +290,6 @@ def _source(
             hint="the ARNs of all keys have the region's name: it stays",
         )
     return file.head.recovery_key, lambda key: nullcontext(file.open(key, disk=disk, entropy=entropy))
-
-
-def _confirm_restore(options: argparse.Namespace, output: Output) -> None:
-    with_client(options, lambda client: client.confirm_restore(timeout=options.timeout))
-    output.result({}, lines=["noted: access keys from before the restore work again; deletions go on in 24 hours"])
 
 
 def _create_recovery_key(options: argparse.Namespace, output: Output) -> None:

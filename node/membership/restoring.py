@@ -46,6 +46,7 @@ from keycluster.node.identity.sealing import write_secrets
 from keycluster.node.membership.bootstrap import NO_MEMBERSHIP, FoundedRegion, first_member, new_secrets
 
 SCANNED: Final = 1_000
+BACKUP_TIME_SINCE: Final = 3
 
 
 class RestoreFailed(Exception):
@@ -117,6 +118,7 @@ def restore_region(
                 access_key=seal_access_key(
                     access_key, account=account, operator=True, keyring=keyring, entropy=entropy
                 ),
+                backup_time=last_change if region.version >= BACKUP_TIME_SINCE else ClusterTime(0),
             )
             payload = stamp(
                 encode_command(command, region_caller(config.node)), now, 0 if clock is None else clock.running_ns
