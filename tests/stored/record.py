@@ -2,9 +2,9 @@
 
     python -m tests.stored.record
 
-It runs the released version (`tests/released.py`) as its users do: `init`, `node`, `token`, `join`. `fill.py` uses the
-region by the release's own client. Then the nodes are stopped, and what they stored is packed, with their
-configurations and seals, which protect nothing but this test data (`stored_region.py`).
+It runs the released version (`tests/released.py`) as its users do: `init`, `node`, `token`, `join`. `fill.py` and
+`fill_features.py` use the region through the release's own client. Then the nodes are stopped, and what they stored is
+packed, with their configurations and seals, which protect nothing but this test data (`stored_region.py`).
 
 Commit the new files. A recording is never made anew: what a release stored is what its users have, so a file that is
 there is not written over.
@@ -12,31 +12,43 @@ there is not written over.
 
 import json
 import tempfile
+import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import trio
 
+from keycluster import KeyClient, errors
 from tests.released import released_python
+from tests.stored.features import UNDELIVERED_CONTEXT, UNRENDERABLE_KEY_ID
 from tests.stored.stored_region import (
+    BACKUP,
     CA_FILE,
     CONFIG,
     ENDPOINTS,
+    FEATURES,
+    HEAD,
+    HSM,
     KEYCLUSTER,
-    LOG,
     MANIFEST,
+    OFFICER,
     PASSPHRASE,
+    SHARES,
+    TRAIL,
     StoredRegion,
     pack,
 )
 
 FOLDER = Path(__file__).parent
-RELEASE = "0.1.0"
+RELEASE = "0.2.0"
 REGION = "on-prem-1"
 ACCOUNT = "111122223333"
-PEER, NATIVE, AWS = 17_801, 17_802, 17_803
+PEER, NATIVE, AWS, LINK, KMIP = range(17_801, 17_806)
+HSMS = {"hsm-a": "127.41.8.11", "hsm-b": "127.41.8.12"}
+DIGEST_S = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,17 +77,17 @@ class Machine:
         (own / CONFIG).write_text(
             f'region = "{REGION}"\nnode = "{self.name}"\naz = "{self.az}"\nrole = "{self.role}"\ndata = "data"\n\n'
             f'[seal]\n{seal}\n\n[peer]\nlisten = "{self.host}:{PEER}"\n\n'
-            f'[native]\nlisten = "{self.host}:{NATIVE}"\n\n[aws]\nlisten = "{self.host}:{AWS}"\n'
+            f'[native]\nlisten = "{self.host}:{NATIVE}"\n\n[aws]\nlisten = "{self.host}:{AWS}"\n\n'
+            f'[audit]\nobjects = "../{TRAIL}"\nkeep_days = 36500\ndeliver_seconds = 1\ndigest_seconds = {DIGEST_S}\n'
         )
 
 
-ONE = Machine("a1", "room-a", "127.41.7.10")
 THREE = (
-    Machine("a1", "room-a", "127.41.7.1"),
-    Machine("b1", "room-b", "127.41.7.2"),
-    Machine("c1", "room-c", "127.41.7.3", passphrase="correct horse battery staple"),
+    Machine("a1", "room-a", "127.41.8.1"),
+    Machine("b1", "room-b", "127.41.8.2"),
+    Machine("c1", "room-c", "127.41.8.3", passphrase="correct horse battery staple"),
 )
-REMOVED = Machine("d1", "room-c", "127.41.7.4", role="learner")
+REMOVED = Machine("d1", "room-c", "127.41.8.4", role="learner")
 """Joins the region of three and leaves it again: its row stays for ever."""
 
 
@@ -106,6 +118,7 @@ class Recording(StoredRegion):
 
     def remove(self, machine: Machine) -> None:
         """Returns once the node is out of the region."""
+        time.sleep(2 * DIGEST_S)  # 0.2.0 loses the records that a removed node hasn't delivered.
         self.run(*KEYCLUSTER, "remove", *self._access, machine.name)
         self.end(machine.name)
         self._list([node for node in self._listed() if node["id"] != machine.name])
@@ -119,12 +132,54 @@ class Recording(StoredRegion):
         names = (machine.name for machine in removed)
         (self.folder / MANIFEST).write_text(self.run(FOLDER / "fill.py", self.folder / ENDPOINTS, *names))
 
+    def found_hsm_cluster(self) -> None:
+        """Two members with software tokens, and the certificate of a KMIP client."""
+        folder = self.folder / HSM
+        folder.mkdir()
+        (folder / PASSPHRASE).write_text("the officer's passphrase\n")
+        for number, (name, host) in enumerate(HSMS.items()):
+            config = folder / f"{name}.toml"
+            config.write_text(
+                f'node = "{name}"\naz = "room-{name[-1]}"\ndata = "{name}"\n\n'
+                f'[seal]\nkind = "key-file"\npath = "{name}.key"\n\n[token]\nkind = "software"\n\n'
+                f'[link]\nlisten = "{host}:{LINK}"\n\n[kmip]\nlisten = "{host}:{KMIP}"\nadvertised = "{host}:{KMIP}"\n'
+            )
+            printed = self.run(*KEYCLUSTER, "hsm", "join" if number else "init", "--config", config, *OFFICER, "--json")
+            if number == 0:
+                (self.folder / "cluster.json").write_text(printed)
+            self.start_hsm(config)
+        self.run(*KEYCLUSTER, "hsm", "kmip-client", "payments/db1", *OFFICER, "--out", folder / "client")
+
+    def fill_features(self) -> None:
+        script = (FOLDER / "fill_features.py", self.folder / ENDPOINTS, "cluster.json", f"{HSMS['hsm-a']}:{KMIP}")
+        (self.folder / FEATURES).write_text(self.run(*script))
+
+    def back_up(self) -> None:
+        self.run(*KEYCLUSTER, "recovery-key", "create", *self._access, "--shares", "2/3", "--shares-to", SHARES)
+        self.run(*KEYCLUSTER, "backup", *self._access, BACKUP)
+
+    def note_head(self) -> None:
+        """Also checks that the release itself finds its trail sound."""
+        time.sleep(4 * DIGEST_S)
+        (self.folder / HEAD).write_text(self.run(*KEYCLUSTER, "audit", "head", *self._access))
+        self.run(*KEYCLUSTER, "audit", "verify", TRAIL, "--head", HEAD)
+
+    async def leave_records_in_spool(self, machine: Machine) -> None:
+        """0.2.0 can't render the first of these calls, and delivers nothing after it."""
+        async with KeyClient(self.endpoints(machine.name)) as client:
+            with suppress(errors.KmsError):
+                await client.at(machine.name).describe_key(key_id=UNRENDERABLE_KEY_ID)
+            await client.at(machine.name).encrypt(
+                key_id="alias/orders", plaintext=b"x", encryption_context=UNDELIVERED_CONTEXT
+            )
+
     def pack(self, machines: Sequence[Machine], archive: Path) -> None:
         """What the stopped nodes stored, and what is needed to open it."""
         self._change_endpoints({"ca_file": CA_FILE})  # Its path was that of this folder.
-        for machine in machines:
-            (self.folder / machine.name / LOG).unlink()
-        pack(self.folder, [MANIFEST, ENDPOINTS, CA_FILE, *(machine.name for machine in machines)], archive)
+        for log in self.folder.glob("*/*.log"):
+            log.unlink()
+        names = [MANIFEST, FEATURES, ENDPOINTS, CA_FILE, TRAIL, HEAD, BACKUP, SHARES, HSM]
+        pack(self.folder, [*names, *(machine.name for machine in machines)], archive)
 
     def _listed(self) -> list[dict[str, str]]:
         nodes: list[dict[str, str]] = json.loads((self.folder / ENDPOINTS).read_text())["regions"][REGION]["nodes"]
@@ -138,30 +193,31 @@ class Recording(StoredRegion):
         path.write_text(json.dumps(json.loads(path.read_text()) | changes, indent=2))
 
 
-def record(name: str, machines: Sequence[Machine], removed: Sequence[Machine] = ()) -> None:
-    archive = FOLDER / f"{name}-{RELEASE}.tar.xz"
+def record() -> None:
+    archive = FOLDER / f"three-nodes-{RELEASE}.tar.xz"
     if archive.exists():
         print(f"{archive.name} is there and stays as it is")
         return
     with tempfile.TemporaryDirectory() as folder:
         region = Recording(Path(folder))
         try:
-            region.found(machines[0])
-            for machine in (*machines[1:], *removed):
+            region.found(THREE[0])
+            for machine in (*THREE[1:], REMOVED):
                 region.admit(machine)
-            for machine in removed:
-                region.remove(machine)
-            if len(machines) > 1:
-                region.lead(machines[-1])
-            region.fill(removed)
+            region.remove(REMOVED)
+            region.lead(THREE[-1])
+            region.found_hsm_cluster()
+            region.fill_features()
+            region.fill([REMOVED])
+            region.back_up()
+            region.note_head()
+            trio.run(region.leave_records_in_spool, THREE[0])
             region.stop()
         finally:
             region.end()
-        region.pack(machines, archive)
-        keys = len(region.manifest.keys)
-    print(f"{archive.name}: {keys} keys, {archive.stat().st_size} bytes")
+        region.pack(THREE, archive)
+    print(f"{archive.name}: {archive.stat().st_size} bytes")
 
 
 if __name__ == "__main__":
-    record("one-node", [ONE])
-    record("three-nodes", THREE, removed=[REMOVED])
+    record()

@@ -10,6 +10,13 @@ A stored region is one file, `NAME-RELEASE.tar.xz`:
     NODE/passphrase        does so, given to the node's standard input
     NODE/data/…            what the node had stored when it was stopped
 
+From release 0.2.0 on it also has:
+
+    features.json          what else must be found: `Features` in features.py
+    trail/, head.json      the audit trail, and the output of `audit head`
+    region.backup, shares/ a backup, and the shares of its recovery key
+    hsm/NAME.toml, …       an HSM cluster with software tokens: members, the tenant's directory, a KMIP client's files
+
 Keys, secrets and seals in it are test data: they protect nothing else. They are packed for a second reason too: an
 access key in a readable file looks like one of AWS's that was committed by mistake.
 
@@ -37,6 +44,7 @@ import trio
 from keycluster import Endpoints, KeyClient, errors
 from keycluster.client.endpoints import Credentials, read_endpoints
 from keycluster.node.config import load_config
+from keycluster.node.hsm.config import load_hsm_config
 
 ARCHIVES: Final = {path.name.removesuffix(".tar.xz"): path for path in sorted(Path(__file__).parent.glob("*.tar.xz"))}
 MANIFEST: Final = "manifest.json"
@@ -44,6 +52,13 @@ ENDPOINTS: Final = "region.json"
 CA_FILE: Final = "region.ca.pem"
 CONFIG: Final = "node.toml"
 PASSPHRASE: Final = "passphrase"
+FEATURES: Final = "features.json"
+TRAIL: Final = "trail"
+HEAD: Final = "head.json"
+BACKUP: Final = "region.backup"
+SHARES: Final = "shares"
+HSM: Final = "hsm"
+OFFICER: Final = ("--tenant", "hsm/tenant", "--passphrase-file", "hsm/passphrase")
 LOG: Final = "node.log"
 KEYCLUSTER: Final = ("-m", "keycluster")
 START_S_MAX: Final = 60.0
@@ -145,11 +160,16 @@ class StoredRegion:
         self.folder = folder
         self._python = python
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._hsms: dict[str, subprocess.Popen[bytes]] = {}
 
     @property
     def names(self) -> list[str]:
         """The nodes, sorted."""
         return sorted(config.parent.name for config in self.folder.glob(f"*/{CONFIG}"))
+
+    @property
+    def hsm_configs(self) -> list[Path]:
+        return sorted((self.folder / HSM).glob("*.toml"))
 
     @property
     def manifest(self) -> Manifest:
@@ -195,6 +215,21 @@ class StoredRegion:
                     [self._python, *program, *command], stdin=given, stdout=log, stderr=log, cwd=self.folder
                 )
 
+    def start_hsm(self, config: Path) -> None:
+        """Returns once the HSM node listens."""
+        listen = load_hsm_config(config).link.listen
+        _wait_for_port(listen, config.stem)
+        command = (*KEYCLUSTER, "hsm", "node", "--config", config, "--parent", str(os.getpid()))
+        with config.with_suffix(".log").open("ab") as log:
+            process = self._hsms[config.stem] = subprocess.Popen(
+                [self._python, *command], stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self.folder
+            )
+        deadline = time.monotonic() + START_S_MAX
+        while not _is_listening(listen):
+            assert process.poll() is None, self.says()
+            assert time.monotonic() < deadline, self.says()
+            time.sleep(0.05)
+
     async def serve(self) -> None:
         """Returns once all started nodes serve, in the roles that they are to have."""
         deadline = time.monotonic() + START_S_MAX
@@ -217,22 +252,23 @@ class StoredRegion:
 
     def stop(self) -> None:
         """SIGTERM to all nodes, one after the other."""
-        for process in self._processes.values():
+        for process in (*self._processes.values(), *self._hsms.values()):
             process.send_signal(signal.SIGTERM)
             assert process.wait(timeout=STOP_S_MAX) == 0, self.says()
         self._processes.clear()
+        self._hsms.clear()
 
     def end(self, *names: str) -> None:
         """Ends these nodes' processes, or all, whatever they do."""
-        for name in names or tuple(self._processes):
-            process = self._processes.pop(name)
+        for name in names or (*self._processes, *self._hsms):
+            process = self._processes.pop(name, None) or self._hsms.pop(name)
             process.kill()
             process.wait()
 
     def says(self) -> str:
         """The end of each node's log, for a failed assertion."""
-        logs = [self.folder / name / LOG for name in self.names]
-        return "\n".join(f"--- {log.parent.name}\n{log.read_text()[-3000:]}" for log in logs if log.exists())
+        logs = sorted(self.folder.glob("*/*.log"))
+        return "\n".join(f"--- {log.relative_to(self.folder)}\n{log.read_text()[-3000:]}" for log in logs)
 
     def _given_to(self, node: str | None) -> BinaryIO:
         """The standard input of a node's process."""
@@ -241,15 +277,25 @@ class StoredRegion:
 
     def _wait_for_ports(self, name: str) -> None:
         config = load_config(self.config(name))
-        deadline = time.monotonic() + PORTS_FREE_S_MAX
         for listener in (config.peer, config.native, config.aws):
-            while not _is_free(listener.listen):
-                if time.monotonic() > deadline:
-                    raise AssertionError(
-                        f"{listener.listen} is taken, and {name} can't move: end what listens there. "
-                        "It may be the same test in another checkout."
-                    )
-                time.sleep(0.2)
+            _wait_for_port(listener.listen, name)
+
+
+def _wait_for_port(address: str, name: str) -> None:
+    deadline = time.monotonic() + PORTS_FREE_S_MAX
+    while not _is_free(address):
+        if time.monotonic() > deadline:
+            raise AssertionError(
+                f"{address} is taken, and {name} can't move: end what listens there. "
+                "It may be the same test in another checkout."
+            )
+        time.sleep(0.2)
+
+
+def _is_listening(address: str) -> bool:
+    host, _, port = address.rpartition(":")
+    with socket.socket() as probe:
+        return probe.connect_ex((host, int(port))) == 0
 
 
 def _is_free(address: str) -> bool:

@@ -30,6 +30,7 @@ from tests.stored.stored_region import ARCHIVES, StoredKey, StoredRegion, unpack
 FOLDER = Path(__file__).parent
 assert ARCHIVES, "archives that are lost would be tests that are skipped"
 ONE_NODE = [name for name in ARCHIVES if name.startswith("one-node")]
+FIRST_RELEASE = [name for name in ARCHIVES if name.endswith("0.1.0")]
 YEARS_LATER_DAYS = 5 * 365
 ROTATION_S_MAX = 40.0
 WRAPS_GONE_S_MAX = 40.0
@@ -71,7 +72,7 @@ async def test_everything_is_found_at_every_node(region: StoredRegion) -> None:
                     await check_ciphertext(clients[key.account], sealed)
 
 
-@pytest.mark.parametrize("region", ARCHIVES, indirect=True)
+@pytest.mark.parametrize("region", FIRST_RELEASE, indirect=True)
 async def test_no_wrapped_domain_key_is_left_on_any_disk(region: StoredRegion) -> None:
     """The first release stored them under X25519 alone. They go while the nodes run, from state, log and WALs."""
     wraps = [wrapped for name in region.names for wrapped in stored_wraps(region.folder / name / "data")]

@@ -14,6 +14,7 @@ import pytest
 from keycluster.cluster.crypto.hierarchy import Keyring, Purpose
 from keycluster.cluster.crypto.token import TokenMeta, open_backing_key, open_secret
 from keycluster.cluster.raft.messages import Entry, EntryKind, decode_membership_entry
+from keycluster.cluster.schema import grants, identities, key_stores, records, rotation, services
 from keycluster.cluster.schema.commands import decode_outcome, decode_payload
 from keycluster.cluster.schema.records import (
     EMPTY_ROW,
@@ -33,6 +34,7 @@ from keycluster.cluster.schema.records import (
     Table,
     WrapRecord,
     decode_record,
+    encode_record,
 )
 from keycluster.cluster.types import LogIndex
 from keycluster.node.config import SealConfig, SealKind, load_config
@@ -61,35 +63,26 @@ RECORDS: dict[Table, type[Record]] = {
     Table.WRAPS: WrapRecord,
     Table.JOIN_TOKENS: JoinTokenRecord,
 }
-LATER = {  # No recorded release had them.
-    Table.ACCOUNTS,
-    Table.CHANGES,
-    Table.AUDIT_FILES,
-    Table.AUDIT_CHAINS,
-    Table.DIGEST_KEY,
-    Table.KEY_USES,
-    Table.HSM_CLUSTERS,
-    Table.KEY_STORES,
-    Table.ACCOUNT_KEY_STORES,
-    Table.STORE_KEYS,
-    Table.HSM_DELETIONS,
-    Table.USERS,
-    Table.ROLES,
-    Table.IDENTITIES,
-    Table.IDENTITY_COUNTS,
-    Table.SESSION_ENDS,
-    Table.ISSUERS,
-    Table.GRANTS,
-    Table.KEY_GRANTS,
-    Table.GRANTEES,
-    Table.GRANTEE_GRANTS,
-    Table.RETIRABLE_GRANTS,
-    Table.SHARED_KEYS,
-    Table.SERVICES,
-    Table.SERVICE_ACCOUNTS,
-    Table.FORGOTTEN,
-    Table.RECOVERY_KEY,
-    Table.ROTATION,
+"""The tables of release 0.1.0 whose rows have a value. Every stored region has rows in each."""
+SINCE_VERSION_2: dict[Table, type[Record]] = {
+    Table.ACCOUNTS: records.AccountRecord,
+    Table.AUDIT_CHAINS: records.AuditChainRecord,
+    Table.DIGEST_KEY: records.DigestKeyRecord,
+    Table.KEY_USES: records.KeyUseRecord,
+    Table.HSM_CLUSTERS: key_stores.HsmClusterRecord,
+    Table.KEY_STORES: key_stores.KeyStoreRecord,
+    Table.USERS: identities.UserRecord,
+    Table.ROLES: identities.RoleRecord,
+    Table.IDENTITIES: identities.IdentityRecord,
+    Table.IDENTITY_COUNTS: identities.IdentityCountsRecord,
+    Table.ISSUERS: identities.IssuerRecord,
+    Table.GRANTS: grants.GrantRecord,
+    Table.KEY_GRANTS: grants.KeyGrantsRecord,
+    Table.GRANTEES: grants.GranteeRecord,
+    Table.SERVICES: services.ServiceRecord,
+    Table.SERVICE_ACCOUNTS: services.ServiceAccountRecord,
+    Table.RECOVERY_KEY: records.RecoveryKeyRecord,
+    Table.ROTATION: rotation.RotationRecord,
 }
 EMPTY = {Table.ACCOUNT_KEYS, Table.DUE}  # Their rows have a key alone.
 
@@ -102,9 +95,12 @@ def test_every_row_and_secret_opens(archive: str, tmp_path: Path) -> None:
         with opened(region.folder / name) as (stores, keyring):
             rows = {table: stores.state.view.scan(table, limit=ALL) for table in Table}
             entries = stores.log.entries(stores.log.first_index, LogIndex(stores.log.last_index + 1), bytes_max=ALL)
-        assert {table for table, found in rows.items() if not found} == LATER
+        tables = RECORDS if archive.endswith("0.1.0") else RECORDS | SINCE_VERSION_2
+        assert {table for table in (*tables, *EMPTY) if not rows[table]} == set()
         assert {row for table in EMPTY for _, row in rows[table]} == {EMPTY_ROW}
-        found = {table: [decode_record(row, kind) for _, row in rows[table]] for table, kind in RECORDS.items()}
+        found = {table: [decode_record(row, kind) for _, row in rows[table]] for table, kind in tables.items()}
+        for table in tables:  # Later fields must not change the bytes of a stored row.
+            assert [encode_record(record) for record in found[table]] == [row for _, row in rows[table]], table.name
         check_rows(found, keyring, region.manifest)
         assert entries[-1].index == stores.log.last_index
         for entry in entries:
@@ -145,8 +141,10 @@ def check_rows(found: dict[Table, list[Any]], keyring: Keyring, manifest: Manife
     def secret(purpose: Purpose, sealed: bytes, owner: bytes) -> bytes:
         return open_secret(keyring, purpose, sealed, owner=owner)
 
-    assert {key.key_id for key in found[Table.KEYS]} == {key.key_id for key in manifest.keys}
-    for key in found[Table.KEYS]:
+    accounts = {key.account for key in manifest.keys}  # `Features` has an account of its own.
+    keys = [key for key in found[Table.KEYS] if key.account in accounts]
+    assert {key.key_id for key in keys} == {key.key_id for key in manifest.keys}
+    for key in keys:
         for backing_key in key.backing_keys:
             meta = TokenMeta(
                 account=key.account,
@@ -161,6 +159,7 @@ def check_rows(found: dict[Table, list[Any]], keyring: Keyring, manifest: Manife
     assert {
         row.access_key_id: secret(Purpose.ACCESS_KEY, row.secret_sealed, row.access_key_id.encode()).decode()
         for row in found[Table.ACCESS_KEYS]
+        if row.account in accounts
     } == {access_key.access_key_id: access_key.secret for access_key in manifest.access_keys}
     tokens = {
         row.token_id: secret(Purpose.JOIN_TOKEN, row.secret_sealed, row.token_id) for row in found[Table.JOIN_TOKENS]
