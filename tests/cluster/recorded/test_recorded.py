@@ -6,9 +6,9 @@ order of members in what is encoded or hashed. These tests fail when code that w
 any of it. Then it is the code that is wrong: a recording is never made anew.
 
 The files beside this one were made by `record.py`, run at the release that they are named after: 0.1.0 is the product
-as of commit 94b13db. `scenario.py` wrote the log: a region's life with every command, carried out and refused for every
-reason that `apply` has. `samples.py` has the requests. `recording.py` says what the files look like. A later release
-adds its own.
+as of commit 94b13db, and 0.2.0 as of 73672c9. `scenario.py` wrote the long logs, each a region's life, and
+`short_logs.py` collected the others from a release's tests. `samples.py` has the requests. `recording.py` says what the
+files look like. A later release adds its own.
 """
 
 from pathlib import Path
@@ -20,12 +20,15 @@ import pytest
 from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.schema.commands import CommandMalformed, decode_outcome, decode_payload
 from keycluster.cluster.schema.records import Table
+from tests.cluster.recorded import short_logs
 from tests.cluster.recorded.recording import RecordedRequest, Step, ask, read_log, read_requests, replay
 
 FOLDER = Path(__file__).parent
 LOGS = sorted(FOLDER.glob("log-*.json.gz"))
+SHORT_LOGS = sorted(FOLDER.glob("short-logs-*.msgpack.xz"))
 REQUESTS = [request for path in sorted(FOLDER.glob("requests-*.json")) for request in read_requests(path)]
 assert LOGS, "a log that is lost would be a test that is skipped"
+assert SHORT_LOGS, "likewise"
 assert REQUESTS, "likewise"
 
 
@@ -38,6 +41,22 @@ def test_log_of_a_release_comes_to_the_same(path: Path, tmp_path: Path) -> None:
         if (now.outcome, now.digest) != (then.outcome, then.digest):
             pytest.fail(difference(then, now), pytrace=False)
     assert replayed.tables == recorded.tables
+
+
+@pytest.mark.parametrize("path", SHORT_LOGS, ids=lambda path: path.name)
+def test_logs_of_a_releases_tests_come_to_the_same(path: Path) -> None:
+    """Every outcome, and all rows at the end of each log."""
+    differences = []
+    for then in short_logs.read_short_logs(path):
+        now = short_logs.replay(then.test, then.entries)
+        for entry, was, is_now in zip(then.entries, then.outcomes, now.outcomes, strict=True):
+            if was != is_now:
+                expected, found = from_difference(shown_outcome(was), shown_outcome(is_now))
+                differences.append(f"{then.test}, {command_name(entry)}\n  expected: {expected}\n  found:    {found}")
+        if now.outcomes == then.outcomes and now.rows != then.rows:
+            differences.append(f"{then.test}: the rows differ")
+    if differences:
+        pytest.fail("\n".join(differences[:20]), pytrace=False)
 
 
 @pytest.mark.parametrize("recorded", REQUESTS, ids=lambda recorded: recorded.operation)
