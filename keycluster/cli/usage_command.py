@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from keycluster.cli.output import CommandFailed, Output, printable, reason
-from keycluster.cli.trail_files import account, add_places, listing, open_sources, readings
+from keycluster.cli.trail_files import Readings, account, add_places, listing, open_sources, readings
 
 if TYPE_CHECKING:
     from keycluster.node.audit.reading.lifecycles import Month
@@ -29,7 +29,7 @@ FORMULA: Final = "=+-@"
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     """Adds the command."""
     help_text = "count what an account used in a month, and what it costs"
-    parser = commands.add_parser("usage", help=help_text, description=f"{help_text}. See docs/audit.md.")
+    parser = commands.add_parser("usage", help=help_text, description=f"{help_text}. See docs/audit-search.md.")
     add_places(parser)
     parser.add_argument("--account", type=account, required=True, metavar="DIGITS", help="twelve digits")
     parser.add_argument("--month", type=_month, required=True, metavar="YYYY-MM", help="a calendar month in UTC")
@@ -52,15 +52,23 @@ def _month(text: str) -> "Month":
 def _usage(options: argparse.Namespace, output: Output) -> int:
     from keycluster.node.audit.reading.files import ALWAYS, DATED, Period, list_files
     from keycluster.node.audit.reading.prices import make_bill
+    from keycluster.node.audit.reading.restores import find_restores
     from keycluster.node.audit.reading.usage import count_usage
 
     prices = None if options.prices is None else _prices(options.prices)
     with open_sources(options.places) as sources:
         with listing() as listed:
             files = list_files(sources, account=options.account, period=Period(DATED, ALWAYS.end), listed=listed)
+            restores = find_restores(sources, earlier := Readings(lambda _done: None))
         with readings(len(files)) as reading:
+            reading.unreadable |= earlier.unreadable
             usage = count_usage(
-                files, account=options.account, month=options.month, now=datetime.now(UTC), reporter=reading
+                files,
+                account=options.account,
+                month=options.month,
+                now=datetime.now(UTC),
+                reporter=reading,
+                restores=restores,
             )
     bill = None if prices is None else make_bill(usage, prices)
     remarks = [*_remarks(usage, bill, len(reading.unreadable))]

@@ -40,9 +40,9 @@ def test_query_prints_a_table(trail: Path, capsys: pytest.CaptureFixture[str]) -
     assert run("audit", "query", trail, "--limit", 2) == 0
     printed, said = capsys.readouterr()
     assert printed.splitlines() == [
-        "TIME                  OPERATION  KEY  CALLER                FROM       ERROR",
-        f"2025-12-05T10:00:00Z  Decrypt    k    {ACCESS_KEY}  192.0.2.1  -",
-        f"2025-12-04T10:00:00Z  Decrypt    k    {ACCESS_KEY}  192.0.2.1  -",
+        "TIME                  OPERATION  KEY  ACCOUNT       CALLER  ACCESS KEY            FROM       ERROR",
+        f"2025-12-05T10:00:00Z  Decrypt    k    {ACCOUNT}  root    {ACCESS_KEY}  192.0.2.1  -",
+        f"2025-12-04T10:00:00Z  Decrypt    k    {ACCOUNT}  root    {ACCESS_KEY}  192.0.2.1  -",
     ]
     assert said == "keycluster: there are more than 2 records; see --limit\n"
     assert run("audit", "query", trail, "--refused") == 0

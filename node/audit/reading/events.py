@@ -5,31 +5,55 @@ Decoding only these costs less than half of decoding whole records. Whoever want
 
 import re
 from collections.abc import Iterator
-from datetime import date, datetime
+from datetime import date, datetime, timedelta
 from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta, Raw, Struct
 
+from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.node.audit.reading.catalogue import REGION_WRITES, UNLOGGED_WRITES, WRITES, name_of
 from keycluster.node.audit.reading.files import DamagedFile, TrailFile
 
 CALL: Final = "AwsApiCall"
 """The `type` of records that somebody asked for. The others tell what the region did by itself."""
+KEY: Final = "AWS::KMS::Key"
+RETRIES_WITHIN: Final = timedelta(minutes=3)
+"""The region remembers a request id for at least this long, and makes no second write under it."""
+
+Time = Annotated[datetime, Meta(tz=True)]
 
 
 class Identity(Struct, rename="camel", frozen=True, gc=False):
-    """Who asked."""
+    """A record's `userIdentity`."""
 
     account_id: str = ""
     access_key_id: str = ""
     arn: str = ""
+    type: str = ""
+    principal_id: str = ""
+    user_name: str = ""
+
+    @property
+    def name(self) -> str:
+        """`root`, `user/NAME`, `assumed-role/ROLE/SESSION` or `web-identity/SUBJECT`. Empty if the record has none."""
+        if self.type == "WebIdentityUser":
+            return f"web-identity/{self.user_name}"
+        name = self.arn.split(":", 5)[-1]
+        return f"user/{name.rpartition('/')[2]}" if name.startswith("user/") else name
+
+    @property
+    def unique_id(self) -> str:
+        """The user's or role's unique id, without a session's name."""
+        return self.principal_id.partition(":")[0]
 
 
 class Resource(Struct, frozen=True, gc=False):
-    """A key that was used."""
+    """A key or role that the call was authorised for or denied on."""
 
     arn: str = msgspec.field(default="", name="ARN")
     account_id: str = msgspec.field(default="", name="accountId")
+    type: str = KEY
 
 
 class Parameters(Struct, rename="camel", frozen=True, gc=False):
@@ -40,6 +64,9 @@ class Parameters(Struct, rename="camel", frozen=True, gc=False):
     destination_key_id: str | None = None
     target_key_id: str | None = None
     alias_name: str | None = None
+    kind: str | None = None
+    """The revocation that a ReplayRevocation repeats."""
+    dry_run: bool | None = None
 
 
 class KeyMetadata(Struct, rename="camel", frozen=True, gc=False):
@@ -48,18 +75,29 @@ class KeyMetadata(Struct, rename="camel", frozen=True, gc=False):
     key_manager: str = ""
 
 
+class Credentials(Struct, rename="camel", frozen=True, gc=False):
+    access_key_id: str = ""
+
+
 class Response(Struct, rename="camel", frozen=True, gc=False):
-    """What CloudTrail shows of answers about a key."""
+    """The fields of `responseElements` that readers need."""
 
     key_id: str | None = None
     key_metadata: KeyMetadata | None = None
+    credentials: Credentials | None = None
+    backup_time: Time | None = None
+    changed: bool | None = None
 
 
-class Chain(Struct, frozen=True, gc=False):
+class Chain(Struct, rename="camel", frozen=True, gc=False):
     """A record's place among those of its writer and account."""
 
     incarnation: str = ""
     number: int = 0
+    applied_at: Time | None = None
+    """The time of a successful write in the Raft log. Regions in version 2 don't record it."""
+    repeat_of: str = ""
+    """The event id of the write that this call repeated, without effect."""
 
 
 class Additional(Struct, frozen=True, gc=False):
@@ -76,7 +114,7 @@ class Event(Struct, rename="camel", frozen=True, gc=False):
     """One record."""
 
     event_id: str = msgspec.field(name="eventID")
-    event_time: Annotated[datetime, Meta(tz=True)]
+    event_time: Time
     event_name: str
     event_source: str = ""
     event_type: str = CALL
@@ -90,6 +128,21 @@ class Event(Struct, rename="camel", frozen=True, gc=False):
     resources: list[Resource] | None = None
     additional_event_data: Additional | None = None
     service_event_details: ServiceDetails | None = None
+    request_id: str | None = msgspec.field(default=None, name="requestID")
+
+    @property
+    def operation(self) -> str:
+        """The name in the catalogue, such as `iam:CreateUser`."""
+        return name_of(self.event_name, self.event_source)
+
+    @property
+    def is_copy(self) -> bool:
+        """Whether it is an owner's copy of a record in another account's trail."""
+        return self.user_identity.type == "AWSAccount"
+
+    @property
+    def write_time(self) -> datetime:
+        return self.chain.applied_at or self.event_time
 
     @property
     def chain(self) -> Chain:
@@ -98,8 +151,9 @@ class Event(Struct, rename="camel", frozen=True, gc=False):
     @property
     def key(self) -> str:
         """The key that was used, made or changed, by its id or ARN. Empty if the call came to none."""
-        if self.resources:
-            return self.resources[0].arn
+        for resource in self.resources or ():
+            if resource.type == KEY:
+                return resource.arn
         response = self.response_elements
         if response is None:
             return ""
@@ -110,7 +164,8 @@ class Event(Struct, rename="camel", frozen=True, gc=False):
     def key_names(self) -> Iterator[str]:
         """All names of keys in the record: ids, ARNs and aliases."""
         for resource in self.resources or ():
-            yield resource.arn
+            if resource.type == KEY:
+                yield resource.arn
         if self.response_elements is not None:
             yield self.key
         asked = self.request_parameters
@@ -128,6 +183,12 @@ class _Texts(Struct, frozen=True, gc=False):
 
 
 _OTHER_FORMS: Final = re.compile(rb"\\[u/]")
+
+_NO_REQUEST_ID: Final = "00000000-0000-0000-0000-000000000000"
+_WITH_REQUEST_ID: Final = REGION_WRITES | {
+    operation.title for operation in OPERATIONS.values() if operation.plane in (Plane.WRITE, Plane.OPERATOR)
+}
+"""Events whose ids may repeat. All other ids are hashes of the record's place in its chain."""
 
 _EVENTS: Final = msgspec.json.Decoder(_Events)
 _TEXTS: Final = msgspec.json.Decoder(_Texts)
@@ -178,12 +239,36 @@ class SeenEvents:
     def __init__(self) -> None:
         self._days: dict[date, set[str]] = {}
         self._today: set[str] = set()
+        self._write_times: dict[date, dict[str, list[datetime]]] = {}
+        self._write_times_today: dict[str, list[datetime]] = {}
 
     def turn_to(self, file: TrailFile) -> None:
         """Must be called before the file's records."""
         self._today = self._days.setdefault(file.newest.date(), set())
+        self._write_times_today = self._write_times.setdefault(file.newest.date(), {})
         if len(self._days) > self.DAYS:
-            del self._days[next(iter(self._days))]
+            oldest = next(iter(self._days))
+            del self._days[oldest], self._write_times[oldest]
+
+    def is_first(self, event: Event) -> bool:
+        """Whether no earlier record was about the same event.
+
+        An id alone doesn't tell. In a region in version 2 it follows from the request id, which a caller may reuse. And
+        a restored region repeats the log indexes, from which other ids follow.
+        """
+        if event.event_name not in _WITH_REQUEST_ID:
+            return self.is_new(event.event_id)
+        name, chain = f"{event.event_id} {event.event_name}", event.chain
+        if chain.applied_at is not None:
+            return self.is_new(f"{name} {chain.applied_at}")
+        operation = event.operation
+        if operation not in WRITES or operation in UNLOGGED_WRITES or event.request_id == _NO_REQUEST_ID:
+            return self.is_new(f"{name} {chain.incarnation} {chain.number}")
+        earlier = (time for times in self._write_times.values() for time in times.get(name, ()))
+        if any(abs(time - event.event_time) < RETRIES_WITHIN for time in earlier):
+            return False
+        self._write_times_today.setdefault(name, []).append(event.event_time)
+        return True
 
     def is_new(self, event_id: str) -> bool:
         """Whether no record had this id. From now on, one has."""

@@ -6,14 +6,19 @@
 
 Hours are those of the clock, in UTC. One in which a key counted at any time counts whole. So a month's hours never
 depend on when they are counted, and those of all months add up.
+
+A restore undoes the writes made after its backup. Until the restore they count; from then on they don't.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from itertools import pairwise
 from typing import Final
 
 from keycluster.node.audit.reading.events import Event
 from keycluster.node.audit.reading.files import Period
+from keycluster.node.audit.reading.restores import Restore, history_after, is_after
 
 ROTATIONS_MAX: Final = 2
 """Further rotations of a key are free."""
@@ -28,6 +33,8 @@ EVENTS: Final = frozenset(
     {"CreateKey", "RotateKey", "RotateKeyOnDemand", "ScheduleKeyDeletion", "CancelKeyDeletion", "DeleteKey"}
 )
 """The operations that decide whether a key counts."""
+REPLAY: Final = "ReplayRevocation"
+"""Schedules or cancels a deletion again after a restore."""
 
 _NEVER: Final = datetime.min.replace(tzinfo=UTC)
 _OPEN: Final = datetime.max.replace(tzinfo=UTC)
@@ -98,6 +105,18 @@ class Lifecycle:
                 self.cancelled.append(event.event_time)
             case "DeleteKey":
                 self.is_deleted = True
+            case "ReplayRevocation":
+                self._note_replay(event)
+
+    def _note_replay(self, event: Event) -> None:
+        """Must come after the key's earlier records: a replay may just move the date of a deletion that is pending."""
+        asked, shown = event.request_parameters, event.response_elements
+        if asked is None or asked.dry_run or (shown is not None and shown.changed is False):
+            return
+        if asked.kind == "ScheduleKeyDeletion" and self._end() == _OPEN:
+            self.planned.append(event.event_time)
+        elif asked.kind == "CancelKeyDeletion":
+            self.cancelled.append(event.event_time)
 
     def _end(self) -> datetime:
         """When the key ceased to count.
@@ -119,6 +138,52 @@ class Lifecycle:
         starts = [self.created or begin, *sorted(self.rotated)[:ROTATIONS_MAX]]
         ended = min(end, self._end())
         return sum(max(0, (ended - max(begin, full_hour(start))) // HOUR) for start in starts)
+
+
+@dataclass(slots=True)
+class KeyHistory:
+    """All writes that decide whether one key counts, including those that a restore undid."""
+
+    events: list[Event] = field(default_factory=list)
+    is_managed: bool = False
+
+    def note(self, event: Event) -> None:
+        """Takes a successful write of `EVENTS` or `REPLAY`, in any order."""
+        self.events.append(event)
+
+    @property
+    def created(self) -> datetime | None:
+        """None if the key is older than the trail."""
+        return next((event.event_time for event in self.events if event.event_name == "CreateKey"), None)
+
+    def hours(self, begin: datetime, end: datetime, restores: Sequence[Restore]) -> int:
+        """The hours that are charged between two full hours. The hour of a restore counts once."""
+        lives = [self._lifecycle(restores, count) for count in range(len(restores) + 1)]
+        starts = [_NEVER, *(full_hour(restore.time) for restore in restores)]
+        ends = [*(next_hour(restore.time) for restore in restores), _OPEN]
+        cuts = sorted({cut for cut in (begin, end, *starts, *ends) if begin <= cut <= end})
+        return sum(
+            max(
+                life.hours(first, last) if life is not None and start <= first and last <= stop else 0
+                for life, start, stop in zip(lives, starts, ends, strict=True)
+            )
+            for first, last in pairwise(cuts)
+        )
+
+    def rotations(self, before: datetime, restores: Sequence[Restore]) -> int:
+        """The number of rotations that the key has at this time."""
+        life = self._lifecycle(restores, sum(restore.time < before for restore in restores))
+        return 0 if life is None else sum(moment < before for moment in life.rotated)
+
+    def _lifecycle(self, restores: Sequence[Restore], count: int) -> Lifecycle | None:
+        """The key's life as the region knew it after `count` restores. None if it didn't have the key."""
+        events = self.events
+        if count < len(restores):
+            events = [event for event in events if not is_after(event, restores[count])]
+        life = Lifecycle(is_managed=self.is_managed)
+        for event in sorted(history_after(restores[:count], events), key=lambda event: event.write_time):
+            life.note(event)
+        return None if life.created is None and self.created is not None else life
 
 
 def full_hour(moment: datetime) -> datetime:

@@ -23,8 +23,11 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from keycluster.cluster.schema.operations import OPERATIONS, Service
 from keycluster.cluster.text import read_text
-from keycluster.node.audit.reading.usage import Usage
+from keycluster.node.audit.reading.filters import NeverMatches, operations_named
+from keycluster.node.audit.reading.usage import NO_OPERATION, Usage
+from keycluster.node.audit.record import REFUSALS
 
 PRICES_BYTES_MAX: Final = 65_536
 PRICE_MAX: Final = 1_000_000_000
@@ -35,6 +38,10 @@ DECIMALS_MAX: Final = 6
 
 REST: Final = "*"
 """Stands for all operations that no family names."""
+COUNTED: Final = frozenset(
+    {REFUSALS, NO_OPERATION, *(name for name, operation in OPERATIONS.items() if operation.service is Service.KMS)}
+)
+"""The operations that usage counts."""
 
 
 class PricesMalformed(Exception):
@@ -127,10 +134,30 @@ def _troubles(prices: Prices) -> Iterator[str]:
             yield f"families.{name}.price: {_PRICE_TEXT}"
         if family.per < 1 or family.free < 0:
             yield f"families.{name}: `per` is at least 1, and `free` at least 0"
-        for operation in family.operations:
+        if not family.operations:
+            yield f'families.{name}.operations: name at least one, or "{REST}" for all that no other family has'
+        try:
+            operations = _operations_of(family)
+        except NeverMatches as error:
+            yield f"families.{name}.operations: {error}"
+            continue
+        if operations and operations <= {REFUSALS, NO_OPERATION} and not prices.refused_calls:
+            yield f"families.{name}.operations: these calls are always refused, and `refused_calls` is false"
+        for operation in sorted(operations):
             other = owners.setdefault(operation, name)
             if other != name:
                 yield f"families.{name}.operations: {other} has {operation!r} too"
+
+
+def _operations_of(family: Family) -> set[str]:
+    """The operations that the family's entries stand for, and `REST`. Raises `NeverMatches`."""
+    found: set[str] = set()
+    for entry in family.operations:
+        named = {REST} if entry == REST else operations_named(entry) & COUNTED
+        if not named:
+            raise NeverMatches(f"{entry!r} is never charged: only calls of KMS count as usage")
+        found |= named
+    return found
 
 
 _PRICE_TEXT: Final = f"a price from 0 to {PRICE_MAX:,}, with at most {PRICE_DECIMALS_MAX} decimals"
@@ -145,7 +172,7 @@ def _is_price(price: Decimal) -> bool:
 def make_bill(usage: Usage, prices: Prices) -> Bill:
     """What the usage costs."""
     calls = dict.fromkeys(prices.families, 0)
-    owners = {operation: name for name, family in prices.families.items() for operation in family.operations}
+    owners = {operation: name for name, family in prices.families.items() for operation in _operations_of(family)}
     without_price = 0
     for count in usage.calls:
         charged = count.calls if prices.refused_calls else count.calls - count.refused

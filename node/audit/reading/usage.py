@@ -16,7 +16,8 @@ from keycluster.cluster.wire.errors import DisabledException, KMSInvalidStateExc
 from keycluster.node.audit.cloudtrail import KMS
 from keycluster.node.audit.reading.events import CALL, Event, SeenEvents, decode_events, is_plain
 from keycluster.node.audit.reading.files import Reporter, TrailFile, read_each
-from keycluster.node.audit.reading.lifecycles import EVENTS, Lifecycle, Month, full_hour, next_hour
+from keycluster.node.audit.reading.lifecycles import EVENTS, REPLAY, KeyHistory, Month, full_hour, next_hour
+from keycluster.node.audit.reading.restores import Restore
 from keycluster.node.audit.record import REFUSALS
 
 UNKNOWN_OPERATION: Final = "UnknownOperationException"
@@ -31,7 +32,7 @@ AWS_ALIAS: Final = "alias/aws/"
 
 _TIME: Final = "%Y-%m-%d %H:%M UTC"
 
-_WORDS: Final = tuple(f'"{name}"'.encode() for name in sorted(EVENTS))
+_WORDS: Final = tuple(f'"{name}"'.encode() for name in sorted({*EVENTS, REPLAY}))
 
 
 class Key(NamedTuple):
@@ -74,6 +75,8 @@ class Usage:
     """The time of the account's oldest file, if there is one."""
     calls: Sequence[CallCount]
     keys: Sequence[KeyHours]
+    restores: Sequence[Restore] = ()
+    """Restores before the month's end."""
 
     @property
     def key_hours(self) -> int:
@@ -88,6 +91,12 @@ class Usage:
             yield f"the month isn't over: key-hours are counted until {self.until:{_TIME}}"
         if self.oldest > self.month.begin:
             yield f"the account's oldest file is of {self.oldest:{_TIME}}: calls from before, if any, are missing"
+        for restore in self.restores:
+            assumed = " (assumed: the last backup before it)" if restore.is_assumed else ""
+            yield (
+                f"{restore.region} was restored at {restore.time:{_TIME}} to its state of "
+                f"{restore.backup_time:{_TIME}}{assumed}: from then on, keys count as that state has them"
+            )
         older = sum(key.created is None for key in self.keys)
         yield (
             f"keys from before the oldest file ({self.oldest:{_TIME}}) count only if a record names them, and without "
@@ -95,14 +104,27 @@ class Usage:
         )
 
 
-def count_usage(files: Sequence[TrailFile], *, account: str, month: Month, now: datetime, reporter: Reporter) -> Usage:
-    """Counts the account's month. `files` are all that it has, sorted as `list_files` does."""
+def count_usage(
+    files: Sequence[TrailFile],
+    *,
+    account: str,
+    month: Month,
+    now: datetime,
+    reporter: Reporter,
+    restores: Sequence[Restore] = (),
+) -> Usage:
+    """Counts the account's month. `files` are all that it has, sorted as `list_files` does.
+
+    `restores` are the result of `find_restores`: they aren't in the account's own files.
+    """
     counter = _Counter(account, month)
     for file, events in read_each(files, counter.decode, reporter):
         counter.count(file, events)
     oldest = files[0].newest if files else None
     until = min(month.end, next_hour(now))
-    return Usage(account, month, until, oldest, counter.calls(), counter.keys(oldest, until))
+    keys = counter.keys(oldest, until, restores)
+    before_end = [restore for restore in restores if restore.time < month.end]
+    return Usage(account, month, until, oldest, counter.calls(), keys, before_end)
 
 
 class _Counter:
@@ -114,7 +136,7 @@ class _Counter:
         self._seen = SeenEvents()
         self._calls = Counter[tuple[Key, str]]()
         self._refused = Counter[tuple[Key, str]]()
-        self._lives = dict[Key, Lifecycle]()
+        self._lives = dict[Key, KeyHistory]()
 
     def decode(self, file: TrailFile, content: bytes) -> list[Event]:
         """The file's records, or none if they can't matter. Raises `DamagedFile`."""
@@ -126,16 +148,20 @@ class _Counter:
         """Counts the records that weren't there before."""
         self._seen.turn_to(file)
         for event in events:
-            if self._seen.is_new(event.event_id):
+            if self._seen.is_first(event):
                 key = Key(event.aws_region, event.key.rpartition("/")[2])
                 if file.time_of(event.event_time) in self._period:
                     self._count_call(event, key)
-                if event.event_name in EVENTS and not event.error_code and key.key_id:
-                    self._lives.setdefault(key, Lifecycle()).note(event)
+                if _changes_key_hours(event) and key.key_id and self._is_own(event):
+                    self._lives.setdefault(key, KeyHistory()).note(event)
+
+    def _is_own(self, event: Event) -> bool:
+        """An operator's trail has replays on keys of other accounts."""
+        return self._own in event.key or ":key/" not in event.key
 
     def _count_call(self, event: Event, key: Key) -> None:
         is_call = event.event_type == CALL and (event.event_source == KMS or event.event_name == REFUSALS)
-        if not is_call or event.user_identity.account_id != self._account:
+        if not is_call or event.is_copy or event.user_identity.account_id != self._account:
             return
         additional = event.additional_event_data
         calls = 1 if additional is None else additional.count
@@ -144,7 +170,7 @@ class _Counter:
         if event.error_code:
             self._refused[used] += calls
         if key.key_id and self._own in event.key and event.error_code in OF_KEYS_THAT_EXIST:
-            life = self._lives.setdefault(key, Lifecycle())
+            life = self._lives.setdefault(key, KeyHistory())
             asked = event.request_parameters
             if asked is not None and asked.key_id is not None and AWS_ALIAS in asked.key_id:
                 life.is_managed = True
@@ -153,14 +179,21 @@ class _Counter:
         """By key and operation."""
         return [CallCount(*used, calls, self._refused[used]) for used, calls in sorted(self._calls.items())]
 
-    def keys(self, oldest: datetime | None, until: datetime) -> list[KeyHours]:
-        """Those that are charged."""
+    def keys(self, oldest: datetime | None, until: datetime, restores: Sequence[Restore]) -> list[KeyHours]:
+        """The keys that are charged."""
         begin = self._period.begin
         known = begin if oldest is None else max(begin, full_hour(oldest))
         found = []
-        for key, life in sorted(self._lives.items()):
-            hours = 0 if is_managed(key.key_id) else life.hours(begin if life.created else known, until)
+        for key, history in sorted(self._lives.items()):
+            of_region = [restore for restore in restores if restore.region == key.region]
+            created = history.created
+            hours = 0 if is_managed(key.key_id) else history.hours(begin if created else known, until, of_region)
             if hours:
-                rotations = sum(moment < self._period.end for moment in life.rotated)
-                found.append(KeyHours(key, life.created, rotations, hours))
+                found.append(KeyHours(key, created, history.rotations(self._period.end, of_region), hours))
         return found
+
+
+def _changes_key_hours(event: Event) -> bool:
+    return (event.event_name in EVENTS or event.event_name == REPLAY) and not (
+        event.error_code or event.chain.repeat_of
+    )

@@ -104,3 +104,24 @@ def test_any_other_file_is_refused(content: bytes) -> None:
     """Never by another exception."""
     with pytest.raises(PricesMalformed):
         parse_prices(content)
+
+
+@pytest.mark.parametrize("entry", ["kms:Sign", "SIGN", "kms:Si*"])
+def test_operations_are_named_as_in_policies(entry: str) -> None:
+    prices = parse_prices(FILE.replace(b'"Sign"', f'"{entry}"'.encode()))
+    assert amounts(prices, usage(calls={"Sign": (100_000, 0)}))["asymmetric"] == "1.50"
+
+
+@pytest.mark.parametrize(
+    ("entries", "said"),
+    [
+        ('"Sing"', "did you mean Sign"),
+        ('"sts:AssumeRole"', "never charged"),
+        ('"RefusedRequests"', "always refused"),
+        ("", "name at least one"),
+    ],
+)
+def test_an_entry_that_never_matches_is_refused(entries: str, said: str) -> None:
+    """Otherwise its calls would silently get the price of `*`."""
+    with pytest.raises(PricesMalformed, match=f"families.asymmetric.operations: .*{said}"):
+        parse_prices(FILE.replace(b'"Sign", "Verify"', entries.encode()))

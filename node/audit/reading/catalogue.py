@@ -1,0 +1,64 @@
+"""The event names that a trail can have, and which of them are writes.
+
+Names are those of `OPERATIONS`, such as `iam:CreateUser`. A record has only the part after the colon.
+"""
+
+from typing import Final
+
+from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane
+
+REGION_WRITES: Final = frozenset(
+    {
+        "DeleteKey",
+        "RotateKey",
+        "DeleteExpiredKeyMaterial",
+        "AdmitNode",
+        "RecoverRegion",
+        "RestoreRegion",
+        "RecoverAccessKey",
+        "ActivateDomainKey",
+        "RetireDomainKey",
+        "ActivateAuthorities",
+    }
+)
+"""Writes that the region makes by itself."""
+
+OTHER_EVENTS: Final = frozenset(
+    {
+        "LogIn",
+        "JoinRegion",
+        "RefusedRequests",
+        "DescribeTrails",
+        "ListPublicKeys",
+        "AuditTrailGap",
+        "AuditTrailFork",
+        "Unknown",
+    }
+)
+"""Events that are neither operations of the catalogue nor writes."""
+
+UNLOGGED_WRITES: Final = frozenset({"TransferLeadership", "CreateBackup", "DeliverAuditRecords"})
+"""Operators' actions without a command in the Raft log. Nothing remembers their request ids."""
+
+_OPERATOR_READS: Final = ("List", "Describe", "Read", "NodeStatus")
+
+
+def _is_write(operation: Operation) -> bool:
+    if operation.plane is Plane.OPERATOR:
+        return not operation.name.startswith(_OPERATOR_READS)
+    return operation.plane is Plane.WRITE
+
+
+WRITES: Final = REGION_WRITES | {name for name, operation in OPERATIONS.items() if _is_write(operation)}
+EVENT_NAMES: Final = REGION_WRITES | OTHER_EVENTS | OPERATIONS.keys()
+
+
+def title_of(name: str) -> str:
+    """The `eventName` of an operation's records."""
+    return name.rpartition(":")[2]
+
+
+def name_of(title: str, event_source: str) -> str:
+    """The catalogue's name for a record's `eventName`. IAM and operators both have a CreateAccessKey."""
+    qualified = f"{event_source.partition('.')[0]}:{title}"
+    return qualified if qualified in OPERATIONS else title
