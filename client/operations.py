@@ -79,6 +79,7 @@ _SIMULATE_ACCESS = reading("SimulateAccess", access.SimulateAccessResponse)
 _LIST_NODES = reading("ListNodes", nodes.ListNodesResponse)
 _NODE_STATUS = reading("NodeStatus", admin.NodeStatusResponse)
 _ISSUE_JOIN_TOKEN = changing("IssueJoinToken", admin.IssueJoinTokenResponse)
+_REVOKE_JOIN_TOKEN = changing("RevokeJoinToken", admin.RevokeJoinTokenResponse)
 _REMOVE_NODE = changing("RemoveNode", admin.RemoveNodeResponse)
 _TRANSFER_LEADERSHIP = changing("TransferLeadership", admin.TransferLeadershipResponse)
 _CREATE_ACCESS_KEY = changing("CreateAccessKey", admin.CreateAccessKeyResponse)
@@ -982,6 +983,11 @@ class Operations(Calls):
         """Issues a token by which one node may join, once, within the hour."""
         request = admin.IssueJoinTokenRequest(az=az, role=role)
         return await self._call(_ISSUE_JOIN_TOKEN, request, timeout)
+
+    async def revoke_join_token(self, *, token_id: str, timeout: float | None = None) -> admin.RevokeJoinTokenResponse:
+        """Revokes a join token that no node has used."""
+        request = admin.RevokeJoinTokenRequest(token_id=token_id)
+        return await self._call(_REVOKE_JOIN_TOKEN, request, timeout)
 
     async def remove_node(
         self, *, node_id: str, stolen: bool | None = None, timeout: float | None = None

@@ -286,6 +286,14 @@ class IssueJoinToken(Body, frozen=True, tag=65):
         return f"IssueJoinToken({self.token_id.hex()}, role={self.role}, az={self.az})"
 
 
+class RevokeJoinToken(Body, frozen=True, tag=74):
+    """Deletes a join token that no node has used."""
+
+    since: ClassVar[int] = 3
+
+    token_id: bytes
+
+
 class AdmitMember(Body, frozen=True, tag=66):
     """Uses up the join token and pins the node's keys. The leader then adds the node to Raft's membership."""
 

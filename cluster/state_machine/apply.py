@@ -143,6 +143,7 @@ TOKEN_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
 
 OPERATORS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     commands.IssueJoinToken: apply_region.issue_join_token,
+    commands.RevokeJoinToken: apply_region.revoke_join_token,
     commands.BeginRemoveMember: apply_region.begin_remove_member,
     commands.CreateAccessKey: apply_region.create_access_key,
     commands.DeactivateAccessKey: apply_region.deactivate_access_key,

@@ -128,6 +128,16 @@ def issue_join_token(transition: Transition, body: commands.IssueJoinToken) -> J
     return token
 
 
+def revoke_join_token(transition: Transition, body: commands.RevokeJoinToken) -> None:
+    _check(len(body.token_id) == TOKEN_ID_BYTES, "token id")
+    token = load_join_token(transition.state, body.token_id)
+    if token is None:
+        raise NotFoundException("The join token is unknown, revoked or expired")
+    if token.used_by is not None:
+        raise ConflictException(f"Node {token.used_by} has joined with this token: remove the node instead")
+    transition.state.delete(Table.JOIN_TOKENS, body.token_id)
+
+
 def admit_member(transition: Transition, body: commands.AdmitMember) -> MemberRecord:
     """Uses up the join token and stores the new member. The leader then adds the node to Raft's membership.
 

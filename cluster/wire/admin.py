@@ -95,6 +95,15 @@ class IssueJoinTokenResponse(Shape, frozen=True, kw_only=True):
         return f"IssueJoinTokenResponse(expires={self.expires})"
 
 
+class RevokeJoinTokenRequest(Shape, frozen=True, kw_only=True):
+    token_id: Annotated[str, Pattern(r"^[0-9a-f]{32}$")]
+    """The first 16 bytes of the token's Base64url part, in hexadecimal. They are no secret."""
+
+
+class RevokeJoinTokenResponse(Shape, frozen=True, kw_only=True):
+    """No node can join with the token."""
+
+
 class RemoveNodeRequest(Shape, frozen=True, kw_only=True):
     node_id: NodeIdText
     stolen: bool | None = None

@@ -149,6 +149,10 @@ class AdminHandlers:
         token = join_token_text(record, view=context.view, keyring=context.keyring)
         return admin.IssueJoinTokenResponse(token=token, expires=record.expires / SECOND)
 
+    async def revoke_join_token(self, call: OperatorCall) -> msgspec.Struct:
+        await self._change(call, commands.RevokeJoinToken(bytes.fromhex(call.request.token_id)))
+        return admin.RevokeJoinTokenResponse()
+
     async def remove_node(self, call: OperatorCall) -> msgspec.Struct:
         await self._change(call, commands.BeginRemoveMember(NodeId(call.request.node_id), bool(call.request.stolen)))
         return admin.RemoveNodeResponse()
