@@ -8,11 +8,13 @@ records leave in the order in which they were made.
 import contextlib
 import socket
 import ssl
+from pathlib import Path
 
 import anyio
 from anyio.abc import SocketAttribute, SocketStream
 
 from keycluster.client.errors import NodeNotTrusted
+from keycluster.cluster.text import read_text
 
 SOCKET_READ_BYTES = 65_536
 CLOSE_SECONDS_MAX = 0.5  # For sending TLS's close_notify: the other side may not read any more.
@@ -26,7 +28,14 @@ def client_context(ca_file: str | None) -> ssl.SSLContext:
     """Accepts only TLS 1.3, and only certificates of the region's client CA."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # Checks certificate and host name.
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.load_verify_locations(cafile=ca_file)
+    try:
+        context.load_verify_locations(cafile=ca_file)
+    except ssl.SSLError as unreadable:  # OpenSSL doesn't read UTF-16.
+        try:
+            pem = read_text(Path(ca_file or "").read_bytes())
+            context.load_verify_locations(cadata=pem.encode("ascii", "ignore").decode())
+        except ValueError:
+            raise unreadable from None
     return context
 
 

@@ -1,7 +1,6 @@
 """The operators' commands: `keycluster token`, `remove`, `access-key`, … They need an operator's access key."""
 
 import argparse
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -73,12 +72,9 @@ def _status(options: argparse.Namespace, output: Output) -> int:
 
 
 def _token(options: argparse.Namespace, output: Output) -> None:
-    answer = with_client(
-        options, lambda client: client.issue_join_token(az=options.az, role=options.role, timeout=options.timeout)
-    )
-    output.result(answer, lines=[answer.token])
-    if not output.json:
-        print(f"treat it as a password; it ends at {when(answer.expires)}", file=sys.stderr)
+    from keycluster.cli.join_tokens import issue
+
+    issue(options, output)
 
 
 def _remove(options: argparse.Namespace, output: Output) -> None:
@@ -99,7 +95,9 @@ def _remove(options: argparse.Namespace, output: Output) -> None:
         output.result({"NodeId": options.node}, lines=[is_out])
         return
     rotation = with_client(options, lambda client: until_rotated(client, options, output))
-    known = sorted((key for key in with_client(options, _access_keys) if key.active), key=lambda key: not key.operator)
+    known = sorted(
+        (key for key in with_client(options, all_access_keys) if key.active), key=lambda key: not key.operator
+    )
     lines = [
         is_out,
         rotated_line(rotation),
@@ -136,7 +134,7 @@ def _create_access_key(options: argparse.Namespace, output: Output) -> None:
                 account=options.account, operator=options.operator or None, timeout=options.timeout
             ),
         )
-        return NewCredentials(answer, answer.access_key_id, answer.secret_access_key, account=answer.account)
+        return NewCredentials.of_root(answer)
 
     hand_over(options, output, create)
 
@@ -147,7 +145,7 @@ def _recover_access_key(options: argparse.Namespace, output: Output) -> None:
     recover_access_key(options, output)
 
 
-async def _access_keys(client: "KeyClient") -> "list[AccessKeyEntry]":
+async def all_access_keys(client: "KeyClient") -> "list[AccessKeyEntry]":
     keys: list[AccessKeyEntry] = []
     marker, more = None, True
     while more:
@@ -158,7 +156,7 @@ async def _access_keys(client: "KeyClient") -> "list[AccessKeyEntry]":
 
 
 def _list_access_keys(options: argparse.Namespace, output: Output) -> None:
-    keys = with_client(options, _access_keys)
+    keys = with_client(options, all_access_keys)
     rows = [
         [
             key.access_key_id,

@@ -13,9 +13,11 @@ from typing import Final
 import msgspec
 
 from keycluster.cli.endpoints import EndpointNode, Endpoints, write_endpoints, write_private
+from keycluster.cli.file_kinds import Kind
 from keycluster.cli.output import CommandFailed
 from keycluster.cluster.environment import Environment, FolderInUse
 from keycluster.cluster.store.errors import StoreError
+from keycluster.cluster.text import read_text
 from keycluster.cluster.types import AccountId
 from keycluster.node.backup.format import BackupRefused
 from keycluster.node.config import ConfigError, NodeConfig
@@ -98,6 +100,7 @@ def begin_region(
     ca_file = endpoints.with_suffix(".ca.pem").absolute()
     begun = _begun(endpoints, ca_file, Endpoints({config.region: [node]}, account, "", "", ca_file.name))
     access_key = begun or generate_access_key(environment.entropy)
+    is_written = False
     try:
         check_access_key(AccountId(account), access_key)
         if begun is None:
@@ -111,26 +114,28 @@ def begin_region(
                     secret_access_key=access_key.secret,
                     ca_file=ca_file.name,
                 ),
+                replaces=Kind.EMPTY,
             )
+            is_written = True
         client_ca = _client_ca(config, make, access_key, environment)
     except (*EXPECTED, CommandFailed) as error:
-        if begun is None and not holds_node(config.data, environment.disk):  # No region knows this access key.
+        if is_written and not holds_node(config.data, environment.disk):  # No region knows this access key.
             endpoints.unlink(missing_ok=True)
         raise error if isinstance(error, CommandFailed) else CommandFailed(str(error)) from None
-    write_private(ca_file, to_pem(client_ca))
+    write_private(ca_file, to_pem(client_ca), replaces=Kind.EMPTY)
 
 
 def _begun(path: Path, ca_file: Path, wanted: Endpoints) -> AccessKeySecret | None:
     """The access key of an earlier `init` that was interrupted, or None. Raises CommandFailed if a file isn't its."""
     try:
-        found = msgspec.json.decode(path.read_bytes(), type=_Begun)
+        found = msgspec.json.decode(read_text(path.read_bytes()), type=_Begun)
     except FileNotFoundError:
         if os.path.lexists(ca_file):
             raise CommandFailed(
                 f"{ca_file} exists: another endpoints file needs it", hint="choose another name for --endpoints"
             ) from None
         return None
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except (msgspec.MsgspecError, ValueError):
         found = None
     nodes = {region: {"nodes": [node.as_json() for node in nodes]} for region, nodes in wanted.regions.items()}
     is_ours = (

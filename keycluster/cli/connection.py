@@ -32,7 +32,6 @@ EXPLAINED: Final = {
 
 HINTS: Final = (
     ("Invalid keyId", "a key is named by its id, its ARN, or an alias, which begins with alias/"),
-    ("Key Aliases are not supported", "give the key's id: `keycluster key describe ALIAS` shows it"),
     ("Alias must start with", "an alias begins with alias/, as in alias/app"),
     ("Algorithm SYMMETRIC_DEFAULT is incompatible", "an RSA key can't encrypt files or make data keys"),
     ("Cannot delete entity", "--all deletes these too"),

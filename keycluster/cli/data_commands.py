@@ -12,17 +12,20 @@ import os
 import stat
 import sys
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, redirect_stdout
+from contextlib import contextmanager, redirect_stdout, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 import keycluster
 from keycluster.cli import encryption_algorithms as algorithms
 from keycluster.cli.connection import add_connection_options, with_client
+from keycluster.cli.file_kinds import Kind, kind_of
 from keycluster.cli.key_commands import context_of
 from keycluster.cli.key_kinds import add_algorithm_option
+from keycluster.cli.key_names import KEY_HELP, key_id_of
 from keycluster.cli.output import CommandFailed, Output, reason
 from keycluster.cli.progress import byte_progress
+from keycluster.cli.text_files import TooLong, read_bytes
 from keycluster.cluster.key_specs import ENCRYPT_DECRYPT
 
 if TYPE_CHECKING:
@@ -36,7 +39,7 @@ FRAME_BYTES_MAX = 32 * 1024 * 1024  # As in client/envelope/decryptor.py.
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     """Adds the data plane's commands."""
     encrypt = _command(commands, "encrypt", "encrypt up to 4,096 bytes under a key; prints Base64", _encrypt)
-    encrypt.add_argument("--key", required=True, metavar="KEY", help="key id, ARN, alias or alias ARN")
+    encrypt.add_argument("--key", required=True, metavar="KEY", help=KEY_HELP)
     _input_option(encrypt, "the plaintext")
     _algorithm_option(encrypt)
     decrypt = _command(commands, "decrypt", "decrypt what `encrypt` printed", _decrypt)
@@ -50,7 +53,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     re_encrypt.add_argument("--source-key", metavar="KEY", help="the key that encrypted it; needed for RSA")
     _algorithm_option(re_encrypt, "--source-algorithm")
     data_key = _command(commands, "generate-data-key", "make a data key; prints it and its ciphertext", _data_key)
-    data_key.add_argument("--key", required=True, metavar="KEY", help="key id, ARN, alias or alias ARN")
+    data_key.add_argument("--key", required=True, metavar="KEY", help=KEY_HELP)
     data_key.add_argument("--without-plaintext", action="store_true", help="print the ciphertext alone")
     random = _command(commands, "random", "random bytes from the region; prints Base64", _random, context=False)
     random.add_argument("bytes", type=int, help="1 to 1024")
@@ -64,7 +67,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
             parser.add_argument(
                 "sink", type=Path, metavar="TO", help="may be an older encrypted file, which is replaced"
             )
-            parser.add_argument("--key", required=True, metavar="KEY", help="key id, ARN, alias or alias ARN")
+            parser.add_argument("--key", required=True, metavar="KEY", help=KEY_HELP)
             parser.add_argument(
                 "--suite",
                 choices=["signed", "unsigned"],
@@ -74,7 +77,10 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
             parser.add_argument("--force", action="store_true", help="replace TO even if it isn't an encrypted file")
         else:
             parser.add_argument("sink", type=Path, metavar="TO", help="replaced if it is there, once the work is done")
-            parser.add_argument("--key", metavar="KEY", help="key id or ARN: refuse what another key encrypted")
+            parser.add_argument("--key", metavar="KEY", help=f"{KEY_HELP}: refuse what another key encrypted")
+            parser.add_argument(
+                "--force", action="store_true", help="replace TO even if it is a backup, a configuration or encrypted"
+            )
             parser.add_argument(
                 "--frame-bytes-max",
                 type=int,
@@ -116,16 +122,11 @@ def _algorithm_option(parser: argparse.ArgumentParser, name: str = "--algorithm"
 
 
 def _read_input(options: argparse.Namespace, limit: int) -> bytes:
-    from keycluster.cli.files import open_source
-
-    if options.input is None:
-        content = sys.stdin.buffer.read(limit + 1)
-    else:
-        with open_source(options.input) as file:
-            content = file.read(limit + 1)
-    if len(content) > limit:
-        raise CommandFailed(f"the input has more than {limit} bytes", hint="`keycluster encrypt-file` takes any size")
-    return content
+    try:
+        return read_bytes(options.input, "this command", bytes_max=limit)
+    except TooLong:
+        hint = "`keycluster encrypt-file` takes any size"
+        raise CommandFailed(f"the input has more than {limit} bytes", hint=hint) from None
 
 
 def _read_ciphertext(options: argparse.Namespace) -> bytes:
@@ -138,7 +139,7 @@ def _read_ciphertext(options: argparse.Namespace) -> bytes:
         if text.startswith("{"):
             text = _ciphertext_in(text)
         return base64.b64decode("".join(text.split()), validate=True)
-    except ValueError as error:  # Or binascii.Error, which is one.
+    except (ValueError, RecursionError) as error:  # binascii.Error is a ValueError.
         raise CommandFailed(
             f"the input is not Base64: {error}", hint="for a ciphertext as bytes: `base64 FILE | keycluster decrypt`"
         ) from None
@@ -255,22 +256,16 @@ def _encrypt_file(options: argparse.Namespace, output: Output) -> None:
             source, sink, key_id=options.key, encryption_context=context, suite=suite, progress=progress
         )
 
-    _file_to_file(options, output, "encrypting", work, check=None if options.force else _check_encrypted)
+    replaces = _kind_in_place(options) if options.force else None
+    _file_to_file(options, output, "encrypting", work, replaces=replaces or Kind.ENCRYPTED)
 
 
-def _check_encrypted(target: Path) -> None:
-    """Raises CommandFailed unless the file is empty or begins as an encrypted one does.
-
-    Otherwise `encrypt-file --key K *.txt`, where two files match, would replace the second one.
-    """
-    from keycluster.cli.files import open_source
-    from keycluster.client.envelope.decryptor import is_message
-
-    with open_source(target) as file:
-        if not is_message(file):
-            raise CommandFailed(
-                f"{target} is there and isn't an encrypted file", hint="--force replaces it, or choose another name"
-            )
+def _kind_in_place(options: argparse.Namespace) -> Kind | None:
+    """The kind of FROM if TO is the same file. Replacing it loses nothing, whatever it is."""
+    with suppress(OSError):
+        if options.sink.is_file() and options.sink.samefile(options.source):
+            return kind_of(options.sink)
+    return None
 
 
 def _decrypt_file(options: argparse.Namespace, output: Output) -> None:
@@ -280,21 +275,19 @@ def _decrypt_file(options: argparse.Namespace, output: Output) -> None:
         return await client.decrypt_stream(
             source,
             sink,
-            key_id=options.key,
+            key_id=options.key and await key_id_of(client, options.key),
             encryption_context=context,
             frame_bytes_max=options.frame_bytes_max,
             progress=progress,
         )
 
-    _file_to_file(options, output, "decrypting", work)
+    _file_to_file(options, output, "decrypting", work, replaces=_kind_in_place(options))
 
 
 Work = Callable[["KeyClient", BinaryIO, BinaryIO, Callable[[int], None]], Awaitable[Any]]
 
 
-def _file_to_file(
-    options: argparse.Namespace, output: Output, verb: str, work: Work, *, check: Callable[[Path], None] | None = None
-) -> None:
+def _file_to_file(options: argparse.Namespace, output: Output, verb: str, work: Work, *, replaces: Kind | None) -> None:
     from keycluster.cli.files import open_source, written
 
     done = 0
@@ -309,7 +302,7 @@ def _file_to_file(
         size = status.st_size if stat.S_ISREG(status.st_mode) else None
         try:
             with (
-                written(options.sink, check=check) as sink,
+                written(options.sink, replaces=replaces, force=options.force) as sink,
                 byte_progress(f"{verb} {options.source.name}", size, output) as show,
             ):
                 result = with_client(options, lambda client: work(client, source, sink, count))

@@ -16,6 +16,7 @@ from cryptography.x509.oid import NameOID
 
 from keycluster.cli.dev_settings import FILE_NAME, DevSettings
 from keycluster.cli.output import CommandFailed
+from keycluster.cluster.text import read_text
 from keycluster.node.data_folder import holds_node
 from keycluster.node.identity.pki import AuthorityName, authority_name
 from keycluster.node.system.environment import RealDisk
@@ -82,8 +83,8 @@ def _refuse(path: Path) -> None:
 
 def _has_access_key(endpoints: Path, settings: DevSettings) -> bool:
     try:
-        found = msgspec.json.decode(endpoints.read_bytes(), type=_Credentials)
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+        found = msgspec.json.decode(read_text(endpoints.read_bytes()), type=_Credentials)
+    except (OSError, msgspec.MsgspecError, ValueError):
         return False
     return found.access_key_id == settings.access_key_id
 
@@ -91,7 +92,7 @@ def _has_access_key(endpoints: Path, settings: DevSettings) -> bool:
 def _has_authorities(ca_file: Path, settings: DevSettings) -> bool:
     """Whether the file has certificates of the folder's regions alone. They may be older than the regions are now."""
     try:
-        certificates = x509.load_pem_x509_certificates(ca_file.read_bytes())
+        certificates = x509.load_pem_x509_certificates(read_text(ca_file.read_bytes()).encode())
     except (OSError, ValueError):
         return False
     own = {authority_name(AuthorityName.CLIENT, region) for region in settings.regions}

@@ -16,6 +16,7 @@ from msgspec import Struct
 from keycluster.cli.endpoints import write_private
 from keycluster.cli.output import CommandFailed
 from keycluster.cluster.schema.records import MemberRole
+from keycluster.cluster.text import read_text
 from keycluster.cluster.types import AccountId
 from keycluster.node.config import PROCESSES_MAX, REGION, ConfigError, parse_objects
 from keycluster.node.hsm.token.interface import TokenKind
@@ -163,10 +164,10 @@ def _objects(given: str) -> str:
 
 def _remembered(path: Path) -> DevSettings | None:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=DevSettings)
+        return msgspec.json.decode(read_text(path.read_bytes()), type=DevSettings)
     except FileNotFoundError:
         return None
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except (msgspec.MsgspecError, ValueError):
         raise CommandFailed(f"{path} is not what `keycluster dev` wrote: choose another folder") from None
 
 

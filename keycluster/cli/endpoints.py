@@ -5,7 +5,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from keycluster.cli.files import written
+from keycluster.cli.file_kinds import Kind
+from keycluster.cli.files import write_file
 from keycluster.node.config import NodeConfig
 
 
@@ -64,8 +65,8 @@ class Endpoints:
         return f"Endpoints(regions={sorted(self.regions)}, account={self.account})"
 
 
-def write_endpoints(path: Path, endpoints: Endpoints) -> None:
-    """Replaces the file atomically, so that readers never see half of it."""
+def write_endpoints(path: Path, endpoints: Endpoints, *, replaces: Kind = Kind.ENDPOINTS) -> None:
+    """Writes the file atomically, so that readers never see half of it."""
     content = {
         "regions": {
             region: {"nodes": [node.as_json() for node in nodes]} for region, nodes in endpoints.regions.items()
@@ -76,10 +77,9 @@ def write_endpoints(path: Path, endpoints: Endpoints) -> None:
         "ca_file": endpoints.ca_file,
         **({} if endpoints.hsm is None else {"hsm": endpoints.hsm}),
     }
-    write_private(path, json.dumps(content, indent=2) + "\n")
+    write_private(path, json.dumps(content, indent=2) + "\n", replaces=replaces)
 
 
-def write_private(path: Path, text: str) -> None:
-    """Replaces the file atomically and durably, with mode 0600."""
-    with written(path) as file:
-        file.write(text.encode())
+def write_private(path: Path, text: str, *, replaces: Kind | None = None) -> None:
+    """Writes a text file atomically and durably, with mode 0600."""
+    write_file(path, text.encode(), replaces=replaces)

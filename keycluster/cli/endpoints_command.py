@@ -58,8 +58,10 @@ def _renew_authority(path: Path, certificate: bytes) -> bool:
     from cryptography.hazmat.primitives.serialization import Encoding
 
     from keycluster.cli.endpoints import write_private
+    from keycluster.cli.text_files import read_text_file
 
-    new, known = x509.load_der_x509_certificate(certificate), x509.load_pem_x509_certificates(path.read_bytes())
+    new = x509.load_der_x509_certificate(certificate)
+    known = x509.load_pem_x509_certificates(read_text_file(path, "CA certificates").encode())
     renewed = [new if old.subject == new.subject else old for old in known]
     if renewed == known:
         return False

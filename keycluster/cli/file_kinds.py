@@ -18,7 +18,14 @@ DATA_ENTRIES: Final = {
     "officer.sealed": {"ca.pem", "members.json"},
 }
 """The file that marks a node's or an HSM officer's directory, and the entries beside it that belong to it."""
-SHARE_HEADING: Final = re.compile(r"share \d+ of \d+ of recovery key ")
+_SHARE_HEADING: Final = re.compile(r"share \d+ of \d+ of recovery key ")
+_VARIABLES: Final = re.compile(
+    r"AWS_ACCESS_KEY_ID=.*\nAWS_SECRET_ACCESS_KEY=.*\n(AWS_SESSION_TOKEN=.*\n)?AWS_REGION=.*\nAWS_DEFAULT_REGION=.*\n"
+    r"AWS_ENDPOINT_URL="
+)
+_SEAL_TABLE: Final = re.compile(r"^[ \t]*(\[seal\]|seal[ \t]*[=.])", re.MULTILINE)
+_DATA_SETTING: Final = re.compile(r"^[ \t]*data[ \t]*=", re.MULTILINE)
+_AUTHORITY_NAME: Final = re.compile(r"CN=keycluster \S+ client CA")
 
 
 class Kind(Enum):
@@ -28,6 +35,8 @@ class Kind(Enum):
     BACKUP = "a backup"
     ENCRYPTED = "an encrypted file"
     ENDPOINTS = "an endpoints file with an access key"
+    VARIABLES = "an environment file with an access key"
+    AUTHORITY = "the certificate of a region's CA"
     SHARE = "a share of a recovery key"
     CONFIG = "a node's configuration"
     SEAL_KEY = "the key file of a node's seal"
@@ -36,12 +45,19 @@ class Kind(Enum):
     OTHER = "a file that Keycluster doesn't recognise"
 
 
+IRREPLACEABLE: Final = frozenset({Kind.ENDPOINTS, Kind.VARIABLES, Kind.SHARE, Kind.SEAL_KEY, Kind.NODE_DATA})
+"""The kinds that may be the only copy of a secret."""
+
+
 def kind_of(path: Path) -> Kind:
     """The kind of an existing regular file. Raises OSError."""
     if _is_in_data_directory(path):
         return Kind.NODE_DATA
-    with path.open("rb") as file:
-        kind = kind_of_content(file)
+    try:
+        with path.open("rb") as file:
+            kind = kind_of_content(file)
+    except PermissionError:
+        return Kind.UNREADABLE
     if kind is Kind.OTHER and path.stat().st_size == KEY_FILE_BYTES and _is_named_as_seal(path):
         return Kind.SEAL_KEY
     return kind
@@ -71,11 +87,22 @@ def _kind_of_text(text: str) -> Kind:
     # Not parsed: a file with a typing mistake is as valuable as one without.
     if text.lstrip().startswith("{") and '"regions"' in text and '"secret_access_key"' in text:
         return Kind.ENDPOINTS
-    if SHARE_HEADING.match(text.lstrip()):
+    if _SHARE_HEADING.match(text.lstrip()):
         return Kind.SHARE
-    if re.search(r"^\[seal\]", text, re.MULTILINE):
+    if _VARIABLES.match(text):
+        return Kind.VARIABLES
+    if _SEAL_TABLE.search(text) and _DATA_SETTING.search(text):
         return Kind.CONFIG
+    if text.startswith("-----BEGIN CERTIFICATE-----") and _is_authority(text):
+        return Kind.AUTHORITY
     return Kind.OTHER
+
+
+def _is_authority(pem: str) -> bool:
+    """Raises ValueError if the PEM is malformed."""
+    from cryptography import x509
+
+    return _AUTHORITY_NAME.search(x509.load_pem_x509_certificate(pem.encode()).subject.rfc4514_string()) is not None
 
 
 def _is_in_data_directory(path: Path) -> bool:

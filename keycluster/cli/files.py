@@ -1,7 +1,8 @@
 """The one writer for the files that commands create, with the one overwrite rule.
 
-The rule: an existing file is replaced only by a file of the same kind (file_kinds.py), or with --force. A backup
-replaces a backup, and never an endpoints file. A new secret replaces nothing but an empty file.
+The rule: an existing file is replaced only if it is empty or of the same kind as the new one (file_kinds.py). So a
+backup replaces a backup, and a new secret replaces nothing. --force lifts the rule, except for files whose loss would
+lock their owner out.
 
 A regular file appears, or is replaced, only once it is whole. Until then it has no name if the file system can do that
 (O_TMPFILE), so that nothing is left of it, however the process ends. Elsewhere it has a hidden one, which is removed at
@@ -20,7 +21,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, BinaryIO, Final
 
-from keycluster.cli.file_kinds import Kind, kind_of, kind_of_content
+from keycluster.cli.file_kinds import IRREPLACEABLE, KEY_FILE_BYTES, Kind, kind_of, kind_of_content
 from keycluster.cli.output import CommandFailed, reason
 
 FILE_MODE: Final = 0o600
@@ -83,6 +84,7 @@ def written(
     force: bool | None = None,
     check: Check | None = None,
     is_public: bool = False,
+    reserve: int = 0,
 ) -> Iterator[Target]:
     """Opens a file to write. A regular file appears, with mode 0600, only if the block doesn't raise.
 
@@ -91,21 +93,18 @@ def written(
     `force`: the command's --force, or None if it has no such option.
     `check`: a further condition for replacing a file, which --force doesn't lift.
     `is_public`: the file has no secret, and gets the mode that the umask gives.
+    `reserve`: disk space to allocate before the block runs, so that a full disk stops the work before it begins.
     Raises CommandFailed or OSError.
     """
 
     def check_replaceable(target: Path, kind: Kind | None) -> None:
         if check is not None:
             check(target)
-        if not force and kind is not None:
-            _check_same_kind(target, path, kind, has_force=force is not None)
+        if kind is not None:
+            _check_kind(target, path, kind, force=force)
 
     def check_again(target: Path) -> None:
-        if replaces is not None:
-            check_replaceable(target, replaces)
-        else:  # Any content may replace the user's own data, which has no kind to compare.
-            is_users = force or _kind_if_readable(target) is Kind.OTHER
-            check_replaceable(target, None if is_users else _kind_written(file))
+        check_replaceable(target, replaces or _kind_by_content(file, target))
 
     try:
         target, descriptor = _resolved(path)
@@ -121,7 +120,11 @@ def written(
             with _replaced(target, path, check_again) as file:
                 if is_public:
                     _follow_umask(file)
+                if reserve:
+                    _allocate(file, reserve)
                 yield file
+                if reserve:
+                    file.truncate()
     except OSError as error:  # It may name a file that the user never heard of, or none.
         raise OSError(error.errno, error.strerror, str(path)) from None
 
@@ -160,9 +163,10 @@ def write_new_files(directory: Path, files: Mapping[str, bytes]) -> None:
         raise
 
 
-def _check_same_kind(target: Path, shown: Path, kind: Kind, *, has_force: bool) -> None:
-    found = _kind_if_readable(target)
-    if found in (Kind.EMPTY, kind):
+def _check_kind(target: Path, shown: Path, kind: Kind, *, force: bool | None) -> None:
+    """The overwrite rule. Raises CommandFailed unless a file of this kind may replace the target."""
+    found = kind_of(target)
+    if found in (Kind.EMPTY, kind) or (force and found not in IRREPLACEABLE):
         return
     if found is not Kind.OTHER:
         message = f"{shown} exists and is {found.value}"
@@ -170,20 +174,29 @@ def _check_same_kind(target: Path, shown: Path, kind: Kind, *, has_force: bool) 
         message = f"{shown} exists"
     else:
         message = f"{shown} exists and isn't {kind.value}"
-    raise CommandFailed(message, hint="choose another name" + (", or replace it with --force" if has_force else ""))
+    may_force = force is not None and found not in IRREPLACEABLE
+    raise CommandFailed(message, hint="choose another name" + (", or replace it with --force" if may_force else ""))
 
 
-def _kind_if_readable(target: Path) -> Kind:
+def _kind_by_content(file: Target, target: Path) -> Kind:
+    """The kind of a new file whose writer doesn't know it, for comparison with the target that it would replace."""
+    found = kind_of(target)
+    if found is Kind.OTHER:  # The user's own data, which looks the same as an earlier output.
+        return found
+    with open(file.fileno(), "rb", closefd=False) as new:
+        new.seek(0)
+        if found is Kind.SEAL_KEY and new.read(KEY_FILE_BYTES + 1) == target.read_bytes():
+            return found
+        new.seek(0)
+        return kind_of_content(new)
+
+
+def _allocate(file: Target, size: int) -> None:
     try:
-        return kind_of(target)
-    except PermissionError:
-        return Kind.UNREADABLE
-
-
-def _kind_written(file: Target) -> Kind:
-    with open(file.fileno(), "rb", closefd=False) as content:
-        content.seek(0)
-        return kind_of_content(content)
+        os.posix_fallocate(file.fileno(), 0, size)
+    except OSError as error:
+        if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):  # The file system can't reserve space.
+            raise
 
 
 def _follow_umask(file: Target) -> None:

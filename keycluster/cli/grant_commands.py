@@ -4,9 +4,10 @@ import argparse
 from typing import TYPE_CHECKING, Any, Final
 
 import keycluster
-from keycluster.cli.connection import region_command, with_client
+from keycluster.cli.connection import region_command
 from keycluster.cli.iam_documents import whole_arn
 from keycluster.cli.key_commands import context_of
+from keycluster.cli.key_names import KEY_HELP, with_key
 from keycluster.cli.output import CommandFailed, Output
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         title="commands", metavar="COMMAND", required=True
     )
     create = region_command(grants, "create", "allow somebody operations on a key; prints the grant's id", _create)
-    create.add_argument("key", metavar="KEY", help="key id or ARN")
+    create.add_argument("key", metavar="KEY", help=KEY_HELP)
     create.add_argument("who", metavar="WHO", help=WHO)
     create.add_argument("--allow", required=True, metavar="OPERATION[,OPERATION]", help="as in Encrypt,Decrypt")
     create.add_argument("--name", help="the same grant again, if it is created again under this name")
@@ -36,12 +37,12 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     create.add_argument("--exact-context", action="store_true", help="and nothing else")
     listed = region_command(grants, "list", "list a key's grants", _list)
-    listed.add_argument("key", metavar="KEY", help="key id or ARN")
+    listed.add_argument("key", metavar="KEY", help=KEY_HELP)
     revoke = region_command(grants, "revoke", "end a grant, everywhere at once", _revoke)
-    revoke.add_argument("key", metavar="KEY", help="key id or ARN")
+    revoke.add_argument("key", metavar="KEY", help=KEY_HELP)
     revoke.add_argument("grant_id", metavar="ID")
-    retire = region_command(grants, "retire", "the same for whoever the grant itself allows it", _retire)
-    retire.add_argument("key", metavar="KEY", help="the key's ARN")
+    retire = region_command(grants, "retire", "retire a grant, as its grantee or retiring principal", _retire)
+    retire.add_argument("key", metavar="KEY", help=KEY_HELP)
     retire.add_argument("grant_id", metavar="ID")
 
 
@@ -52,10 +53,10 @@ def _create(options: argparse.Namespace, output: Output) -> None:
     exact, subset = (context, None) if options.exact_context else (None, context)
     constraints = keycluster.GrantConstraints(encryption_context_equals=exact, encryption_context_subset=subset)
 
-    async def act(client: "KeyClient") -> Any:
+    async def act(client: "KeyClient", key: str) -> Any:
         retired_by = options.retired_by
         return await client.create_grant(
-            key_id=options.key,
+            key_id=key,
             grantee_principal=await whole_arn(client, options.who),
             retiring_principal=None if retired_by is None else await whole_arn(client, retired_by),
             operations=[operation.strip() for operation in options.allow.split(",")],
@@ -63,21 +64,21 @@ def _create(options: argparse.Namespace, output: Output) -> None:
             name=options.name,
         )
 
-    answer = with_client(options, act)
+    answer, _ = with_key(options, act)
     output.result(answer, lines=[answer.grant_id])
 
 
 def _list(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> list[Any]:
+    async def act(client: "KeyClient", key: str) -> list[Any]:
         grants: list[Any] = []
         marker, more = None, True
         while more:
-            page = await client.list_grants(key_id=options.key, limit=GRANTS_PER_PAGE, marker=marker)
+            page = await client.list_grants(key_id=key, limit=GRANTS_PER_PAGE, marker=marker)
             grants += page.grants
             marker, more = page.next_marker, bool(page.truncated)
         return grants
 
-    grants = with_client(options, act)
+    grants, _ = with_key(options, act)
     rows = [
         [grant.grant_id, grant.grantee_principal, ", ".join(grant.operations), _constraint(grant.constraints)]
         for grant in grants
@@ -95,16 +96,10 @@ def _constraint(constraints: Any) -> str:
 
 
 def _revoke(options: argparse.Namespace, output: Output) -> None:
-    with_client(
-        options,
-        lambda client: client.revoke_grant(key_id=options.key, grant_id=options.grant_id),
-    )
+    with_key(options, lambda client, key: client.revoke_grant(key_id=key, grant_id=options.grant_id))
     output.result({"GrantId": options.grant_id}, lines=[f"{options.grant_id} allows nothing any more"])
 
 
 def _retire(options: argparse.Namespace, output: Output) -> None:
-    with_client(
-        options,
-        lambda client: client.retire_grant(key_id=options.key, grant_id=options.grant_id),
-    )
+    with_key(options, lambda client, key: client.retire_grant(key_id=key, grant_id=options.grant_id))
     output.result({"GrantId": options.grant_id}, lines=[f"{options.grant_id} allows nothing any more"])

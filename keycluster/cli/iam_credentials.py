@@ -48,7 +48,7 @@ def assume_role(options: argparse.Namespace, output: Output) -> None:
 def create_access_key(options: argparse.Namespace, output: Output) -> None:
     def create() -> NewCredentials:
         answer = with_client(options, lambda client: client.iam.create_access_key(user_name=options.user))
-        return NewCredentials(answer, answer.access_key.access_key_id, answer.access_key.secret_access_key)
+        return NewCredentials.of_user(answer)
 
     hand_over(options, output, create)
 

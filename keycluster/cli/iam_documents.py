@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from keycluster.cli.output import CommandFailed
+from keycluster.cli.text_files import read_text_file
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -15,17 +16,10 @@ VERSION: Final = "2012-10-17"
 
 def read_document(path: Path) -> str:
     """The text of a JSON file. Raises CommandFailed for any other: a node would only say that it is malformed."""
-    from keycluster.cli.files import open_source
-    from keycluster.cluster.text import read_text
-
-    with open_source(path) as file:
-        content = file.read(POLICY_BYTES_MAX + 1)
-    if len(content) > POLICY_BYTES_MAX:
-        raise CommandFailed(f"{path} is too long for a policy")
+    text = read_text_file(path, "a policy", bytes_max=POLICY_BYTES_MAX)
     try:
-        text = read_text(content)
         json.loads(text)
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         raise CommandFailed(f"{path}: {error}") from None
     return text
 

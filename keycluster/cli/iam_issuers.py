@@ -4,7 +4,8 @@ import argparse
 from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.connection import with_client
-from keycluster.cli.output import CommandFailed, Output, when
+from keycluster.cli.output import Output, when
+from keycluster.cli.text_files import read_text_file
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -17,12 +18,7 @@ ISSUERS_PER_PAGE: Final = 1_000
 
 
 def register(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cli.files import open_source
-
-    with open_source(options.keys) as file:
-        keys = file.read(KEYS_BYTES_MAX + 1)
-    if not keys.strip():
-        raise CommandFailed(f"{options.keys}: it is empty")
+    keys = read_text_file(options.keys, "an issuer's public keys", bytes_max=2 * KEYS_BYTES_MAX).encode()  # UTF-16.
     answer = with_client(
         options,
         lambda client: client.register_issuer(url=options.url, audiences=options.audience or [AUDIENCE], keys=keys),

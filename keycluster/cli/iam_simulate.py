@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 import keycluster
 from keycluster.cli.connection import with_client
 from keycluster.cli.key_commands import context_of, pair
-from keycluster.cli.output import CommandFailed, Output
+from keycluster.cli.output import Output
+from keycluster.cli.text_files import read_text_file
 
 if TYPE_CHECKING:
     from keycluster import ConditionKeyValues
@@ -40,18 +41,9 @@ def simulate(options: argparse.Namespace, output: Output) -> int:
 
 def _token(who: str) -> str | None:
     """The identity token in the file that `token:FILE` names. None if `who` is somebody."""
-    from keycluster.cli.files import open_source
-    from keycluster.cluster.text import read_text
-
     if not who.startswith(FROM_FILE):
         return None
-    path = Path(who.removeprefix(FROM_FILE))
-    with open_source(path) as file:
-        content = file.read(TOKEN_BYTES_MAX)
-    try:
-        return read_text(content).strip()
-    except ValueError as error:
-        raise CommandFailed(f"{path}: {error}") from None
+    return read_text_file(Path(who.removeprefix(FROM_FILE)), "an identity token", bytes_max=TOKEN_BYTES_MAX).strip()
 
 
 def _conditions(texts: list[str]) -> "list[ConditionKeyValues] | None":

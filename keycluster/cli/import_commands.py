@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Final
 from keycluster.cli.audit_commands import moment_of
 from keycluster.cli.connection import region_command, with_client
 from keycluster.cli.key_kinds import EXTERNAL, one_of
+from keycluster.cli.key_names import KEY_HELP, with_key
 from keycluster.cli.output import CommandFailed, Output, when
+from keycluster.cli.text_files import read_bytes
 from keycluster.cluster.key_specs import KEY_SPECS
 
 if TYPE_CHECKING:
@@ -31,7 +33,7 @@ def add_to(key_commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--origin external. A key takes one material for life. Keep a copy: only the same brings the key back once it "
         "has expired or was deleted.",
     )
-    parser.add_argument("key", metavar="KEY", help="key id, ARN, alias or alias ARN")
+    parser.add_argument("key", metavar="KEY", help=KEY_HELP)
     parser.add_argument(
         "file", type=Path, metavar="FILE", help="a secret's bytes, or a private key: PEM, DER or a curve's bare secret"
     )
@@ -57,7 +59,7 @@ def add_to(key_commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "delete imported material now: the key works nowhere until the same is imported again",
         _delete_material,
     )
-    parser.add_argument("key", metavar="KEY", help="key id or ARN")
+    parser.add_argument("key", metavar="KEY", help=KEY_HELP)
 
 
 def _expiry(text: str) -> datetime:
@@ -70,13 +72,9 @@ def _expiry(text: str) -> datetime:
 
 
 def _import(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cli.files import open_source
     from keycluster.cli.key_material import WRAPPING_ALGORITHM, material_of, wrap
 
-    with open_source(options.file) as file:
-        content = file.read(FILE_BYTES_MAX + 1)
-    if len(content) > FILE_BYTES_MAX:
-        raise CommandFailed(f"{options.file} is too long for key material")
+    content = read_bytes(options.file, "key material", bytes_max=FILE_BYTES_MAX)
     valid_to = None if options.expires is None else options.expires.timestamp()
 
     async def act(client: "KeyClient") -> "ImportKeyMaterialResponse":
@@ -104,5 +102,5 @@ def _import(options: argparse.Namespace, output: Output) -> None:
 
 
 def _delete_material(options: argparse.Namespace, output: Output) -> None:
-    answer = with_client(options, lambda client: client.delete_imported_key_material(key_id=options.key))
-    output.result(answer, lines=[f"{options.key} has no material until the same is imported again"])
+    answer, name = with_key(options, lambda client, key: client.delete_imported_key_material(key_id=key))
+    output.result(answer, lines=[f"{name} has no material until the same is imported again"])

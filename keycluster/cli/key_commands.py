@@ -10,17 +10,19 @@ import keycluster
 from keycluster.cli import import_commands
 from keycluster.cli.connection import add_connection_options, refused, with_client
 from keycluster.cli.iam_documents import read_document
-from keycluster.cli.key_kinds import EXTERNAL, add_kind_options, algorithms_of, expiry_of, usage_for
+from keycluster.cli.key_describe import describe
+from keycluster.cli.key_kinds import add_kind_options, usage_for
 from keycluster.cli.key_list import list_keys
+from keycluster.cli.key_names import KEY_HELP, all_aliases, with_key
+from keycluster.cli.key_store_commands import store_id_of
 from keycluster.cli.output import CommandFailed, Output, when
 
 if TYPE_CHECKING:
     from keycluster import KeyClient, Tag
-    from keycluster.cluster.wire.operations import AliasListEntry, KeyMetadata
+    from keycluster.cluster.wire.operations import KeyMetadata
 
-ALIASES_PER_PAGE = 100  # The most that ListAliases returns at once.
-
-Act = Callable[["KeyClient", argparse.Namespace], Awaitable[Any]]
+Act = Callable[["KeyClient", str, argparse.Namespace], Awaitable[Any]]
+"""Takes the client, the key's id or ARN, and the options."""
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -49,7 +51,7 @@ def _command(
 ) -> argparse.ArgumentParser:
     parser = commands.add_parser(name, help=help_text, description=help_text)
     if key:
-        parser.add_argument("key", metavar="KEY", help="key id, ARN, or (where AWS takes it) alias")
+        parser.add_argument("key", metavar="KEY", help=KEY_HELP)
     parser.add_argument("--json", action="store_true", help="print JSON")
     add_connection_options(parser)
     parser.set_defaults(run=run)
@@ -57,11 +59,11 @@ def _command(
 
 
 def _call(act: Act, done: str) -> Callable[[argparse.Namespace, Output], None]:
-    """A command that makes one call and prints `done`."""
+    """A command that makes one call on a key and prints `done`."""
 
     def run(options: argparse.Namespace, output: Output) -> None:
-        answer = with_client(options, lambda client: act(client, options))
-        output.result(answer, lines=[done.format(**vars(options))])
+        answer, name = with_key(options, lambda client, key: act(client, key, options))
+        output.result(answer, lines=[done.format(**vars(options) | {"key": name})])
 
     return run
 
@@ -74,18 +76,22 @@ def _positive(text: str) -> int:
 
 
 def _add_key_lookups(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    parser = _command(commands, "list", "list the account's keys", list_keys, key=False)
+    parser = _command(commands, "list", "list the account's keys with their aliases", list_keys, key=False)
     parser.add_argument("--limit", type=_positive, default=1000, help="how many at most (default: 1000)")
     parser.add_argument(
         "-l", "--long", action="store_true", help="with each key's state, spec, usage, origin and expiry"
     )
-    _command(commands, "describe", "show a key", _describe)
+    parser = _command(
+        commands, "describe", "show a key with its aliases, tags, rotation, grants and last use", describe
+    )
+    parser.add_argument("--brief", action="store_true", help="only the key's metadata, by a single request")
     _command(commands, "policy", "print a key's policy", _policy)
 
 
 def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     create = _command(commands, "create", "create a key: a symmetric one, or as --spec says", _create, key=False)
     add_kind_options(create)
+    create.add_argument("--key-store", metavar="STORE", help="create it in this custom key store: its name or id")
     create.add_argument("--description", default="", help="what the key is for")
     create.add_argument("--tag", action="append", default=[], metavar="KEY=VALUE", help="may be given several times")
     create.add_argument("--alias", help="also create this alias for it, such as alias/app")
@@ -94,13 +100,13 @@ def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentPars
         commands,
         "enable",
         "enable a key",
-        _call(lambda client, o: client.enable_key(key_id=o.key, timeout=o.timeout), "{key} is enabled"),
+        _call(lambda client, key, _: client.enable_key(key_id=key), "{key} is enabled"),
     )
     _command(
         commands,
         "disable",
         "disable a key: from the moment this returns it works nowhere",
-        _call(lambda client, o: client.disable_key(key_id=o.key, timeout=o.timeout), "{key} is disabled"),
+        _call(lambda client, key, _: client.disable_key(key_id=key), "{key} is disabled"),
     )
     deletion = _command(commands, "schedule-deletion", "delete a key after a waiting period", _schedule_deletion)
     deletion.add_argument("--days", type=int, default=30, help="7 to 30 (default: 30)")
@@ -109,22 +115,22 @@ def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentPars
         "cancel-deletion",
         "keep a key that was to be deleted; it stays disabled",
         _call(
-            lambda client, o: client.cancel_key_deletion(key_id=o.key, timeout=o.timeout),
+            lambda client, key, _: client.cancel_key_deletion(key_id=key),
             "{key} is kept, and disabled",
         ),
     )
     put_policy = _command(commands, "put-policy", "replace a key's policy", _put_policy)
     put_policy.add_argument("policy", type=Path, metavar="FILE", help="JSON")
-    describe = _command(
+    update = _command(
         commands,
         "update-description",
         "change what is said about a key",
         _call(
-            lambda client, o: client.update_key_description(key_id=o.key, description=o.description, timeout=o.timeout),
+            lambda client, key, o: client.update_key_description(key_id=key, description=o.description),
             "{key} is described anew",
         ),
     )
-    describe.add_argument("description")
+    update.add_argument("description")
 
 
 def _add_rotation(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -132,16 +138,14 @@ def _add_rotation(commands: "argparse._SubParsersAction[argparse.ArgumentParser]
         commands,
         "rotate",
         "give a key new material now; what the old encrypted stays readable",
-        _call(lambda client, o: client.rotate_key_on_demand(key_id=o.key, timeout=o.timeout), "{key} is rotated"),
+        _call(lambda client, key, _: client.rotate_key_on_demand(key_id=key), "{key} is rotated"),
     )
     enable = _command(
         commands,
         "enable-rotation",
         "rotate a key automatically",
         _call(
-            lambda client, o: client.enable_key_rotation(
-                key_id=o.key, rotation_period_in_days=o.days, timeout=o.timeout
-            ),
+            lambda client, key, o: client.enable_key_rotation(key_id=key, rotation_period_in_days=o.days),
             "{key} is rotated every {days} days",
         ),
     )
@@ -151,7 +155,7 @@ def _add_rotation(commands: "argparse._SubParsersAction[argparse.ArgumentParser]
         "disable-rotation",
         "stop rotating a key automatically",
         _call(
-            lambda client, o: client.disable_key_rotation(key_id=o.key, timeout=o.timeout),
+            lambda client, key, _: client.disable_key_rotation(key_id=key),
             "{key} is not rotated automatically any more",
         ),
     )
@@ -164,7 +168,7 @@ def _add_tags(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -
         "tag",
         "set tags",
         _call(
-            lambda client, o: client.tag_resource(key_id=o.key, tags=_tags(o.tags), timeout=o.timeout),
+            lambda client, key, o: client.tag_resource(key_id=key, tags=_tags(o.tags)),
             "{key} is tagged",
         ),
     )
@@ -174,11 +178,11 @@ def _add_tags(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -
         "untag",
         "remove tags",
         _call(
-            lambda client, o: client.untag_resource(key_id=o.key, tag_keys=tuple(o.tag_keys), timeout=o.timeout),
+            lambda client, key, o: client.untag_resource(key_id=key, tag_keys=tuple(o.tag_keys)),
             "{key} is untagged",
         ),
     )
-    untag.add_argument("tag_keys", nargs="+", metavar="KEY")
+    untag.add_argument("tag_keys", nargs="+", metavar="TAG")
     _command(commands, "tags", "list a key's tags", _list_tags)
 
 
@@ -188,27 +192,18 @@ def _add_aliases(commands: "argparse._SubParsersAction[argparse.ArgumentParser]"
         (
             "create",
             "make an alias for a key",
-            lambda client, o: client.create_alias(alias_name=o.alias, target_key_id=o.key, timeout=o.timeout),
+            lambda client, key, o: client.create_alias(alias_name=o.alias, target_key_id=key),
         ),
         (
             "update",
             "let an alias name another key",
-            lambda client, o: client.update_alias(alias_name=o.alias, target_key_id=o.key, timeout=o.timeout),
+            lambda client, key, o: client.update_alias(alias_name=o.alias, target_key_id=key),
         ),
     ):
         parser = _command(commands, name, help_text, _call(act, "{alias} names {key}"), key=False)
         parser.add_argument("alias", metavar="ALIAS", help="such as alias/app")
-        parser.add_argument("key", metavar="KEY", help="key id or ARN")
-    delete = _command(
-        commands,
-        "delete",
-        "remove an alias; its key stays",
-        _call(
-            lambda client, o: client.delete_alias(alias_name=o.alias, timeout=o.timeout),
-            "{alias} is removed",
-        ),
-        key=False,
-    )
+        parser.add_argument("key", metavar="KEY", help=KEY_HELP)
+    delete = _command(commands, "delete", "remove an alias; its key stays", _delete_alias, key=False)
     delete.add_argument("alias", metavar="ALIAS")
 
 
@@ -230,17 +225,21 @@ def context_of(texts: list[str]) -> dict[str, str] | None:
 
 
 def _create(options: argparse.Namespace, output: Output) -> None:
+    if options.key_store is not None and options.origin is not None:
+        raise CommandFailed("a custom key store generates its keys' material: leave out --origin", status=2)
     usage, tags = usage_for(options.spec, options.usage), _tags(options.tag) or None
     policy = None if options.policy is None else read_document(options.policy)
 
     async def act(client: "KeyClient") -> "KeyMetadata":
         if options.alias:
             await _check_free(client, options)
+        store = None if options.key_store is None else await store_id_of(client, options.key_store)
         created = await client.create_key(
             description=options.description,
             key_spec=options.spec,
             key_usage=usage,
-            origin=options.origin,
+            origin=options.origin if store is None else "AWS_CLOUDHSM",
+            custom_key_store_id=store,
             tags=tags,
             policy=policy,
             timeout=options.timeout,
@@ -272,56 +271,35 @@ async def _check_free(client: "KeyClient", options: argparse.Namespace) -> None:
         raise CommandFailed(f"{alias} names a key already", hint=f"`keycluster key describe {alias}` shows it")
 
 
-def _describe(options: argparse.Namespace, output: Output) -> None:
-    answer = with_client(options, lambda client: client.describe_key(key_id=options.key, timeout=options.timeout))
-    key = answer.key_metadata
-    rows = [
-        ["id", key.key_id],
-        ["ARN", key.arn or "-"],
-        ["state", key.key_state or "-"],
-        ["description", key.description or "-"],
-        ["spec", f"{key.key_spec}, {key.key_usage}"],
-        ["algorithms", ", ".join(algorithms_of(key)) or "-"],
-        ["origin", key.origin],
-        ["created", when(key.creation_date)],
-    ]
-    if key.origin == EXTERNAL:
-        rows.append(["expires", expiry_of(key)])
-    if key.deletion_date is not None:
-        rows.append(["deleted at", when(key.deletion_date)])
-    output.table(["", ""], rows, value=answer)
-
-
 def _policy(options: argparse.Namespace, output: Output) -> None:
-    answer = with_client(options, lambda client: client.get_key_policy(key_id=options.key, timeout=options.timeout))
+    answer, _ = with_key(options, lambda client, key: client.get_key_policy(key_id=key))
     output.result(answer, lines=[answer.policy or ""])
 
 
 def _put_policy(options: argparse.Namespace, output: Output) -> None:
     text = read_document(options.policy)
-    with_client(options, lambda client: client.put_key_policy(key_id=options.key, policy=text, timeout=options.timeout))
-    output.result({"KeyId": options.key, "Policy": text}, lines=[f"{options.key} has another policy"])
+
+    async def act(client: "KeyClient", key: str) -> str:
+        await client.put_key_policy(key_id=key, policy=text)
+        return key
+
+    key, name = with_key(options, act)
+    output.result({"KeyId": key, "Policy": text}, lines=[f"{name} has another policy"])
 
 
 def _schedule_deletion(options: argparse.Namespace, output: Output) -> None:
-    answer = with_client(
-        options,
-        lambda client: client.schedule_key_deletion(
-            key_id=options.key, pending_window_in_days=options.days, timeout=options.timeout
-        ),
+    answer, name = with_key(
+        options, lambda client, key: client.schedule_key_deletion(key_id=key, pending_window_in_days=options.days)
     )
-    output.result(answer, lines=[f"{options.key} is deleted at {when(answer.deletion_date)}, unless that is cancelled"])
+    output.result(answer, lines=[f"{name} is deleted at {when(answer.deletion_date)}, unless that is cancelled"])
 
 
 def _rotations(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> tuple[Any, Any]:
-        status = await client.get_key_rotation_status(key_id=options.key, timeout=options.timeout)
-        done = await client.list_key_rotations(
-            key_id=options.key, include_key_material="ALL_KEY_MATERIAL", timeout=options.timeout
-        )
-        return status, done
+    async def act(client: "KeyClient", key: str) -> tuple[Any, Any]:
+        status = await client.get_key_rotation_status(key_id=key)
+        return status, await client.list_key_rotations(key_id=key, include_key_material="ALL_KEY_MATERIAL")
 
-    status, done = with_client(options, act)
+    (status, done), _ = with_key(options, act)
     period = f"every {status.rotation_period_in_days} days" if status.key_rotation_enabled else "off"
     rows = [
         [when(rotation.rotation_date), rotation.rotation_type or "-", rotation.key_material_id or "-"]
@@ -333,19 +311,16 @@ def _rotations(options: argparse.Namespace, output: Output) -> None:
 
 
 def _list_tags(options: argparse.Namespace, output: Output) -> None:
-    answer = with_client(options, lambda client: client.list_resource_tags(key_id=options.key, timeout=options.timeout))
+    answer, _ = with_key(options, lambda client, key: client.list_resource_tags(key_id=key))
     output.table(["KEY", "VALUE"], [[tag.tag_key, tag.tag_value] for tag in answer.tags], value=answer)
 
 
 def _list_aliases(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> "list[AliasListEntry]":
-        page = await client.list_aliases(limit=ALIASES_PER_PAGE, timeout=options.timeout)
-        aliases = [*page.aliases]
-        while page.truncated:
-            page = await client.list_aliases(limit=ALIASES_PER_PAGE, marker=page.next_marker, timeout=options.timeout)
-            aliases += page.aliases
-        return aliases
-
-    aliases = with_client(options, act)
+    aliases = with_client(options, all_aliases)
     rows = [[alias.alias_name, alias.target_key_id or "-"] for alias in aliases]
     output.table(["ALIAS", "KEY"], rows, value={"Aliases": aliases})
+
+
+def _delete_alias(options: argparse.Namespace, output: Output) -> None:
+    answer = with_client(options, lambda client: client.delete_alias(alias_name=options.alias))
+    output.result(answer, lines=[f"{options.alias} is removed"])

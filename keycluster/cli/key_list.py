@@ -1,7 +1,7 @@
 """`keycluster key list`.
 
-ListKeys gives ids and ARNs alone. All else takes one DescribeKey for each key, with its own right and its own record
-in the audit trail, so it is asked for only with --long.
+ListKeys gives ids and ARNs, and ListAliases the aliases. Everything else takes one DescribeKey for each key, with its
+own permission and its own audit record, so it is requested only with --long.
 """
 
 import argparse
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import keycluster
 from keycluster.cli.connection import with_client
 from keycluster.cli.key_kinds import expiry_of
+from keycluster.cli.key_names import all_aliases
 from keycluster.cli.output import Output
 
 if TYPE_CHECKING:
@@ -20,27 +21,50 @@ if TYPE_CHECKING:
 
 KEYS_PER_PAGE: Final = 1000  # The most that ListKeys returns at once.
 DESCRIBED_AT_ONCE: Final = 32
-LONG_COLUMNS: Final = ("KEY", "STATE", "SPEC", "USAGE", "ORIGIN", "EXPIRES", "DESCRIPTION")
+COLUMNS: Final = ("KEY", "ARN", "ALIASES")
+LONG_COLUMNS: Final = ("KEY", "STATE", "SPEC", "USAGE", "ORIGIN", "EXPIRES", "ALIASES", "DESCRIPTION")
 
 
 def list_keys(options: argparse.Namespace, output: Output) -> None:
     """Runs the command."""
-    keys, more = with_client(options, lambda client: _listed(client, options.limit))
+
+    async def act(client: "KeyClient") -> "tuple[list[KeyListEntry], bool, dict[str, list[str]] | None]":
+        return *await _listed(client, options.limit), await _aliases_by_key(client)
+
+    keys, more, aliases = with_client(options, act)
     if more:
         print(f"keycluster: there are more than {options.limit:,} keys; see --limit", file=sys.stderr)
-    if not options.long:
-        output.table(["KEY", "ARN"], [[key.key_id or "", key.key_arn or ""] for key in keys], value={"Keys": keys})
-        return
-    described = with_client(options, lambda client: _described(client, [key.key_id or "" for key in keys]))
+    key_ids = [key.key_id or "" for key in keys]
+    described = with_client(options, lambda client: _described(client, key_ids)) if options.long else {}
     rows: list[list[str]] = []
     entries: list[dict[str, Any]] = []
-    for key in keys:
-        key_id = key.key_id or ""
-        found = described[key_id]
-        rows.append([key_id, *_cells(found)])
-        member = "Error" if isinstance(found, str) else "KeyMetadata"
-        entries.append({"KeyId": key_id, "KeyArn": key.key_arn, member: found})
-    output.table(LONG_COLUMNS, rows, value={"Keys": entries})
+    for key_id, key in zip(key_ids, keys, strict=True):
+        entry: dict[str, Any] = {"KeyId": key_id, "KeyArn": key.key_arn}
+        names = "?"
+        if aliases is not None:
+            entry["Aliases"] = aliases.get(key_id, [])
+            names = ",".join(entry["Aliases"]) or "-"
+        if options.long:
+            found = described[key_id]
+            *cells, description = _cells(found)
+            rows.append([key_id, *cells, names, description])
+            entry["Error" if isinstance(found, str) else "KeyMetadata"] = found
+        else:
+            rows.append([key_id, key.key_arn or "", names])
+        entries.append(entry)
+    output.table(LONG_COLUMNS if options.long else COLUMNS, rows, value={"Keys": entries})
+
+
+async def _aliases_by_key(client: "KeyClient") -> dict[str, list[str]] | None:
+    """None if the caller may not list aliases."""
+    try:
+        aliases = await all_aliases(client)
+    except keycluster.errors.AccessDeniedException:
+        return None
+    by_key: dict[str, list[str]] = {}
+    for alias in aliases:
+        by_key.setdefault(alias.target_key_id or "", []).append(alias.alias_name)
+    return by_key
 
 
 async def _listed(client: "KeyClient", limit: int) -> "tuple[list[KeyListEntry], bool]":

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NoReturn
 
 from keycluster.cli import (
+    account_commands,
     admin_commands,
     audit_commands,
     backup_commands,
@@ -27,6 +28,7 @@ from keycluster.cli import (
     hsm_commands,
     iam_commands,
     key_commands,
+    key_store_commands,
     region_commands,
     rotation_commands,
     seal_command,
@@ -49,8 +51,8 @@ GROUPS: Final = (
     ),
     ("backups", (backup_commands, confirm_restore)),
     ("keys and data", (key_commands, data_commands, signature_commands)),
-    ("who may do what", (iam_commands, grant_commands, service_commands)),
-    ("dedicated HSMs", (hsm_commands,)),
+    ("who may do what", (account_commands, iam_commands, grant_commands, service_commands)),
+    ("dedicated HSMs", (hsm_commands, key_store_commands)),
     ("audit trail and usage", (audit_commands, usage_command)),
     ("tests and measurements of Keycluster itself", (bench_command, simulate_command, torture_command)),
     ("this command line", (completion_command,)),

@@ -1,17 +1,27 @@
 """Gives a new access key to its user: printed, or in a file that a program can use at once.
 
-The file is there, and may be written to, before the key is made. So no key is made that nobody knows the secret of.
+The file is opened, and its disk space reserved, before the key is created. If the key can't be delivered all the same,
+it is revoked.
 """
 
 import argparse
 import json
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, Final, Self
 
-from keycluster.cli.connection import endpoints_file, read_region
+from keycluster.cli.connection import endpoints_file, read_region, with_client
 from keycluster.cli.output import CommandFailed, Output, when
+from keycluster.cli.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+    from keycluster.cluster.wire import admin, iam
+
+SECRET_BYTES_MAX: Final = 8_192
+"""Disk space to reserve for an access key with its session token."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +35,32 @@ class NewCredentials:
     expires: float | None = None
     account: str = ""
     """Empty: the account of the caller."""
+    revoke: "Callable[[KeyClient], Awaitable[object]] | None" = None
+    revoke_command: str = ""
+    """The `keycluster` command that does the same."""
+
+    @classmethod
+    def of_root(cls, response: "admin.CreateAccessKeyResponse") -> Self:
+        key = response.access_key_id
+        return cls(
+            response,
+            key,
+            response.secret_access_key,
+            account=response.account,
+            revoke=lambda client: client.deactivate_access_key(access_key_id=key),
+            revoke_command=f"access-key deactivate {key}",
+        )
+
+    @classmethod
+    def of_user(cls, response: "iam.CreateAccessKeyResponse") -> Self:
+        key, user = response.access_key.access_key_id, response.access_key.user_name
+        return cls(
+            response,
+            key,
+            response.access_key.secret_access_key,
+            revoke=lambda client: client.iam.delete_access_key(access_key_id=key, user_name=user),
+            revoke_command=f"iam access-key delete {key} --user {user}",
+        )
 
     def __repr__(self) -> str:
         return f"NewCredentials({self.access_key_id})"
@@ -47,22 +83,35 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
 
 
 def hand_over(options: argparse.Namespace, output: Output, create: Callable[[], NewCredentials]) -> None:
-    """Makes the access key by `create`, and prints or saves it as the options say."""
+    """Calls `create`, and prints or saves the new access key as the options say, or else revokes it."""
+    path: Path | None = options.save or options.save_env
+    with uninterrupted():
+        if path is None:
+            _print(options, output, create)
+        else:
+            _save(path, options, output, create)
+
+
+def _print(options: argparse.Namespace, output: Output, create: Callable[[], NewCredentials]) -> None:
+    check_stdout()
+    made = create()
+    lines = [f"access key id:     {made.access_key_id}", f"secret access key: {made.secret_access_key}"]
+    if made.session_token:
+        lines += [f"session token:     {made.session_token}", f"good until:        {when(made.expires)}"]
+    with _delivering(made, options):
+        output.result(made.answer, lines=lines)
+
+
+def _save(path: Path, options: argparse.Namespace, output: Output, create: Callable[[], NewCredentials]) -> None:
+    from keycluster.cli.file_kinds import Kind
     from keycluster.cli.files import written
 
-    path: Path | None = options.save or options.save_env
-    if path is None:
+    render = _endpoints if options.save else _variables
+    size = len(render(NewCredentials(None, "", ""), options)) + SECRET_BYTES_MAX  # Raises now what it would raise then.
+    with ExitStack() as delivery, written(path, replaces=Kind.EMPTY, reserve=size) as file:
         made = create()
-        lines = [f"access key id:     {made.access_key_id}", f"secret access key: {made.secret_access_key}"]
-        if made.session_token:
-            lines += [f"session token:     {made.session_token}", f"good until:        {when(made.expires)}"]
-        output.result(made.answer, lines=lines)
-        return
-    write = _endpoints if options.save else _variables
-    write(NewCredentials(None, "", ""), options)  # Raises now what it would raise then.
-    with written(path, check=_refuse_to_replace) as file:
-        made = create()
-        file.write(write(made, options).encode())
+        delivery.enter_context(_delivering(made, options))  # It also covers the sync and the naming of the file.
+        file.write(render(made, options).encode())
     summary = {"AccessKeyId": made.access_key_id, "Endpoints" if options.save else "Variables": str(path)}
     about = f" of account {made.account}" if made.account else ""
     if made.expires is not None:
@@ -70,8 +119,16 @@ def hand_over(options: argparse.Namespace, output: Output, create: Callable[[], 
     output.result(summary, lines=[f"access key {made.access_key_id}{about}: {path}"])
 
 
-def _refuse_to_replace(path: Path) -> None:
-    raise CommandFailed(f"{path} exists", hint="it may hold another access key: choose another name")
+def _delivering(made: NewCredentials, options: argparse.Namespace) -> AbstractContextManager[None]:
+    def revoke() -> None:
+        if made.revoke is None:
+            raise CommandFailed("this command can't")
+        with_client(options, made.revoke)
+
+    remedies = [f"revoke it with `keycluster {made.revoke_command}`"] if made.revoke_command else []
+    if made.expires is not None:
+        remedies.append(f"it expires at {when(made.expires)}")
+    return revoked_unless_delivered(f"access key {made.access_key_id}", revoke, by_hand="; ".join(remedies))
 
 
 def _endpoints(made: NewCredentials, options: argparse.Namespace) -> str:

@@ -12,6 +12,7 @@ from typing import Final
 import trio
 
 from keycluster.cli.endpoints import EndpointNode, Endpoints, write_endpoints, write_private
+from keycluster.cli.file_kinds import Kind
 from keycluster.cli.node_process import failure_of, open_node
 from keycluster.cli.output import CommandFailed, Output
 from keycluster.cli.region_commands import check_owner, config_and_environment, hardened
@@ -118,10 +119,15 @@ def _save(path: Path, node: Node, account: AccountId, access_key: AccessKeySecre
         if one.state is not MemberState.REMOVED
     ]
     ca_file = _ca_file(path)
-    write_private(ca_file, to_pem(node.member.secrets().client_ca))
-    write_endpoints(
-        path, Endpoints({node.config.region: nodes}, account, access_key.access_key_id, access_key.secret, ca_file.name)
+    endpoints = Endpoints(
+        {node.config.region: nodes}, account, access_key.access_key_id, access_key.secret, ca_file.name
     )
+    write_private(ca_file, to_pem(node.member.secrets().client_ca), replaces=Kind.EMPTY)
+    try:
+        write_endpoints(path, endpoints, replaces=Kind.EMPTY)
+    except BaseException:
+        ca_file.unlink()  # It would block the next attempt.
+        raise
 
 
 def _ca_file(endpoints: Path) -> Path:

@@ -12,18 +12,17 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from keycluster.cli.output import CommandFailed
+from keycluster.cli.output import CommandFailed, printable
+from keycluster.cli.text_files import ascii_content, input_lines, read_bytes
 
 if TYPE_CHECKING:
+    from keycluster.cli.share_input import ShareCollector
     from keycluster.cluster.environment import Entropy
     from keycluster.node.identity.recovery_key import NewRecoveryKey, OpenRecoveryKey
-    from keycluster.node.identity.recovery_shares import ShareSet
 
 DEFAULT_SHARES: Final = (3, 5)
 WORDS_IN_LINE: Final = 6
-LINE_CHARACTERS_MAX: Final = 2_000
-SHARES_READ_MAX: Final = 64
-WORD: Final = re.compile(r"[^\W\d_]+")
+INPUT_BYTES_MAX: Final = 262_144  # A share with its heading has about 1,200 in UTF-16.
 CLEARED: Final = "\x1b[H\x1b[2J\x1b[3J"
 """Clears a terminal, with what scrolled out of it."""
 
@@ -99,68 +98,69 @@ def ask_for_recovery_key(files: "list[Path]", wanted: str) -> "OpenRecoveryKey":
 
     `wanted`: the id of the key that opens what shall be opened. Raises CommandFailed.
     """
-    from keycluster.node.identity.recovery_key import derive_recovery_key, recovery_key_id
-    from keycluster.node.identity.recovery_shares import ShareRefused, ShareSet
+    from keycluster.cli.share_input import ShareCollector
+    from keycluster.node.identity.recovery_shares import ShareOfOtherSet, ShareRefused
 
-    shares = ShareSet()
+    collector = ShareCollector(wanted)
     at_terminal = not files and sys.stdin is not None and sys.stdin.isatty()
-    for where, text in _from_files(files) if files else _from_input(shares, wanted, at_terminal=at_terminal):
-        try:
-            shares.add(text)
-        except ShareRefused as refusal:
-            if not at_terminal:
-                raise CommandFailed(f"{where}: {refusal}") from None
-            print(f"{refusal}; type the share again", file=sys.stderr)
-        if shares.is_complete:
-            break
-    try:
-        key = derive_recovery_key(shares.secret())
-    except ShareRefused as refusal:
-        raise CommandFailed(str(refusal)) from None
-    given = recovery_key_id(key.key_pair.public)
-    if given != wanted:
-        raise CommandFailed(f"these are shares of recovery key {given}, and the backup needs those of {wanted}")
-    return key
-
-
-def _from_files(files: "list[Path]") -> Iterator[tuple[str, str]]:
-    for path in files:
-        with path.open("rb") as file:
-            text = file.read(LINE_CHARACTERS_MAX).decode(errors="replace")
-        yield str(path), text.partition("\n\n")[2] or text
-
-
-def _from_input(shares: "ShareSet", wanted: str, *, at_terminal: bool) -> Iterator[tuple[str, str]]:
-    """Shares from standard input. Each may go over several lines, as it was printed."""
-    from keycluster.node.identity.recovery_shares import WORDS
-
     if at_terminal:
         print(f"The backup opens with the shares of recovery key {wanted}.", file=sys.stderr)
-    for number in range(1, SHARES_READ_MAX + 1):
-        text, count = "", 0
-        while count < WORDS:
-            if at_terminal:
-                of = f" of {shares.needed}" if shares.needed else ""
-                print(f"share {shares.count + 1}{of}, word {count + 1}: ", end="", file=sys.stderr, flush=True)
-            line = _read_line()
-            if not line:
-                return
-            text += line
-            count = len(WORD.findall(text))
-        if at_terminal:  # The next one who types must not see this share, nor who uses this terminal later.
+    problems: list[str] = []
+    for where, text in _from_files(files, problems) if files else _from_input(collector, at_terminal=at_terminal):
+        try:
+            key = collector.add(text)
+        except ShareRefused as refusal:
+            if not at_terminal:
+                problems.append(f"{where}: {refusal}")
+            else:
+                advice = "both are kept" if isinstance(refusal, ShareOfOtherSet) else "type the share again"
+                print(f"{refusal}; {advice}", file=sys.stderr)
+            continue
+        if key is not None:
+            for problem in problems:
+                print(f"keycluster: ignored {printable(problem)}", file=sys.stderr)
+            return key
+    shares = collector.largest
+    if shares.needed is not None:
+        problems.append(f"{shares.needed} shares are needed, and there are {shares.count}")
+    raise CommandFailed("; ".join(problems) or "no share was given")
+
+
+def _from_files(files: "list[Path]", problems: list[str]) -> Iterator[tuple[str, str]]:
+    """Each share's file and text. Adds files without a share to `problems`."""
+    from keycluster.cli.share_input import ShareSplitter
+
+    for path in files:
+        try:
+            content = read_bytes(path, "recovery shares", bytes_max=INPUT_BYTES_MAX)
+        except CommandFailed as failure:
+            problems.append(failure.message)
+            continue
+        texts = list(ShareSplitter().split(ascii_content(content).splitlines()))
+        if not texts:
+            problems.append(f"{path}: there is no share in it")
+        yield from ((str(path), text) for text in texts)
+
+
+def _from_input(collector: "ShareCollector", *, at_terminal: bool) -> Iterator[tuple[str, str]]:
+    """Each share's number and text, from standard input."""
+    from keycluster.cli.share_input import ShareSplitter
+
+    splitter, lines = ShareSplitter(), input_lines(bytes_max=INPUT_BYTES_MAX)
+
+    def ask() -> str:
+        if at_terminal:
+            shares = collector.largest
+            of = f" of {shares.needed}" if shares.needed else ""
+            print(
+                f"share {shares.count + 1}{of}, word {splitter.word_count + 1}: ", end="", file=sys.stderr, flush=True
+            )
+        return next(lines, "")
+
+    for number, text in enumerate(splitter.split(iter(ask, "")), start=1):
+        if at_terminal:  # The next person at this terminal must not see this share.
             print(CLEARED, end="", file=sys.stderr, flush=True)
         yield f"share {number}", text
-
-
-def _read_line() -> str:
-    """Reads byte by byte: the next line may be the passphrase of the node's seal."""
-    line = b""
-    while len(line) < LINE_CHARACTERS_MAX and not line.endswith(b"\n"):
-        byte = os.read(0, 1)
-        if not byte:
-            break
-        line += byte
-    return line.decode(errors="replace")
 
 
 def _print_shares(texts: list[str]) -> None:
@@ -171,14 +171,11 @@ def _print_shares(texts: list[str]) -> None:
 
 
 def _write_shares(texts: list[str], folder: Path) -> None:
-    from keycluster.cli.endpoints import write_private
+    from keycluster.cli.files import write_new_files
 
-    try:
-        folder.mkdir(mode=0o700)
-    except FileExistsError:
-        raise CommandFailed(f"{folder} exists", hint="shares are only written into a new folder") from None
-    for number, text in enumerate(texts, start=1):
-        write_private(folder / f"share-{number}.txt", text)
+    if os.path.lexists(folder):
+        raise CommandFailed(f"{folder} exists", hint="shares are only written into a new folder")
+    write_new_files(folder, {f"share-{number}.txt": text.encode() for number, text in enumerate(texts, start=1)})
 
 
 def _in_lines(share: str) -> str:

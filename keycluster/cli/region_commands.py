@@ -1,7 +1,6 @@
 """The commands that make and run nodes: `keycluster node`, `init`, `join`, `recover` and `dev`."""
 
 import argparse
-import json
 import os
 import signal
 import sys
@@ -17,8 +16,6 @@ if TYPE_CHECKING:
     from keycluster.node.system.hardening import Hardening
 
 DEFAULT_ACCOUNT = "123456789012"
-STANDARD_INPUT = 0
-TOKEN_BYTES_MAX = 4096
 
 DEV_DESCRIPTION = (
     "Starts one or more regions of real node processes on this machine and runs until stopped, or until no node lives. "
@@ -213,6 +210,7 @@ def _join(options: argparse.Namespace, output: Output) -> None:
     hardened()
     import trio
 
+    from keycluster.cli.join_tokens import read_token
     from keycluster.node.data_folder import FolderTaken
     from keycluster.node.identity.sealing import SealError
     from keycluster.node.membership.join_token import JoinTokenMalformed, parse_join_token
@@ -220,7 +218,7 @@ def _join(options: argparse.Namespace, output: Output) -> None:
 
     config, environment = config_and_environment(options)
     try:
-        token = parse_join_token(_read_token(options.token_file))
+        token = parse_join_token(read_token(options.token_file))
 
         async def join() -> None:
             await join_region(config, token, environment=environment)
@@ -252,40 +250,6 @@ def check_owner(data: Path) -> None:
     """For commands that write into a node's data folder. Raises CommandFailed if it is another user's."""
     if data.exists() and data.stat().st_uid != os.geteuid():
         raise CommandFailed(f"run this as the user who owns {data}: the node couldn't read your files")
-
-
-def _read_token(path: Path | None) -> str:
-    """Reads the token from a file, or from the first line of standard input. Raises CommandFailed.
-
-    Both may have it as `keycluster token --json` prints it.
-    """
-    from keycluster.cluster.text import read_text
-
-    if path is not None:
-        with path.open("rb") as file:
-            content = file.read(TOKEN_BYTES_MAX)
-    else:
-        if sys.stdin is not None and sys.stdin.isatty():
-            print("join token: ", end="", file=sys.stderr, flush=True)
-        content = _read_until(b"\n")
-        if content.strip() == b"{":
-            content += _read_until(b"}\n")
-    try:
-        text = read_text(content).strip()
-        return str(json.loads(text)["Token"]) if text.startswith("{") else text
-    except (ValueError, KeyError) as error:
-        raise CommandFailed(f"{path or 'standard input'} has no join token: {error}") from None
-
-
-def _read_until(end: bytes) -> bytes:
-    """Reads standard input byte by byte, since the next line may hold the seal's passphrase."""
-    content = b""
-    while len(content) < TOKEN_BYTES_MAX and not content.endswith(end):
-        byte = os.read(STANDARD_INPUT, 1)
-        if not byte:
-            break
-        content += byte
-    return content
 
 
 def _dev(options: argparse.Namespace, output: Output) -> None:

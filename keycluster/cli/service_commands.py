@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from keycluster.cli.connection import region_command, with_client
 from keycluster.cli.new_credentials import NewCredentials, add_file_options, hand_over
-from keycluster.cli.output import Output, when
+from keycluster.cli.output import CommandFailed, Output, when
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -31,28 +31,39 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 
 def _create(options: argparse.Namespace, output: Output) -> None:
+    registered: list[str] = []
+
     async def act(client: "KeyClient") -> Any:
         service = await client.register_service(name=options.name, account=options.account)
+        registered.append(service.account)
         return await client.create_access_key(account=service.account)
 
     def create() -> NewCredentials:
-        answer = with_client(options, act)
-        return NewCredentials(answer, answer.access_key_id, answer.secret_access_key, account=answer.account)
+        return NewCredentials.of_root(with_client(options, act))
 
-    hand_over(options, output, create)
+    try:
+        hand_over(options, output, create)
+    except CommandFailed as failure:
+        if registered:  # A second `service create` would be refused.
+            retry = (
+                f"the service is registered: `keycluster access-key create --account {registered[0]}` gives it a key"
+            )
+            failure.hint = retry if failure.hint is None else f"{failure.hint}; {retry}"
+        raise
+
+
+async def all_services(client: "KeyClient") -> "list[Service]":
+    services: list[Service] = []
+    marker, more = None, True
+    while more:
+        page = await client.list_services(limit=SERVICES_PER_PAGE, marker=marker)
+        services += page.services
+        marker, more = page.next_marker, page.next_marker is not None
+    return services
 
 
 def _list(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> "list[Service]":
-        services: list[Service] = []
-        marker, more = None, True
-        while more:
-            page = await client.list_services(limit=SERVICES_PER_PAGE, marker=marker)
-            services += page.services
-            marker, more = page.next_marker, page.next_marker is not None
-        return services
-
-    services = with_client(options, act)
+    services = with_client(options, all_services)
     rows = [[service.name, service.principal, service.account, when(service.registered)] for service in services]
     output.table(["SERVICE", "PRINCIPAL", "ACCOUNT", "REGISTERED"], rows, value={"Services": services})
 

@@ -18,7 +18,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
 from keycluster.cli.connection import region_command, with_client
+from keycluster.cli.file_kinds import Kind
 from keycluster.cli.key_kinds import add_algorithm_option
+from keycluster.cli.key_names import KEY_HELP
 from keycluster.cli.output import CommandFailed, Output
 from keycluster.cli.progress import byte_progress
 from keycluster.cluster.key_specs import GENERATE_VERIFY_MAC, KEY_SPECS, SIGN_VERIFY
@@ -84,7 +86,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 
 def _add_key(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--key", required=True, metavar="KEY", help="key id, ARN, alias or alias ARN")
+    parser.add_argument("--key", required=True, metavar="KEY", help=KEY_HELP)
 
 
 def _add_key_and_input(parser: argparse.ArgumentParser, what: str) -> None:
@@ -297,8 +299,6 @@ def _result(options: argparse.Namespace, output: Output, *, source: BinaryIO | N
     def check(target: Path) -> None:
         if source is not None and os.path.samestat(target.stat(), os.fstat(source.fileno())):
             raise CommandFailed(f"{options.out} is the input too", hint="choose another name")
-        if not options.force:
-            raise CommandFailed(f"{options.out} is there already", hint="--force replaces it, or choose another name")
 
     if options.out is None:
         if sys.stdout is None:
@@ -306,7 +306,7 @@ def _result(options: argparse.Namespace, output: Output, *, source: BinaryIO | N
         yield lambda answer, content, _: output.result(answer) if output.json else _print_bytes(content)
         return
     done: list[tuple[Any, str]] = []
-    with written(options.out, check=check, is_public=True) as file:
+    with written(options.out, replaces=Kind.EMPTY, force=options.force, check=check, is_public=True) as file:
 
         def deliver(answer: Any, content: bytes, what: str) -> None:
             file.write(content)

@@ -3,7 +3,10 @@
 Binary input (plaintexts, messages, key files) doesn't come here: `files.open_source` opens it unchanged.
 """
 
+import codecs
+import os
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -12,6 +15,10 @@ from keycluster.cluster.text import read_text
 
 BYTES_MAX: Final = 1 << 20
 STANDARD_INPUT: Final = "standard input"
+
+
+class TooLong(CommandFailed):
+    """The input has more bytes than its limit."""
 
 
 def read_text_file(path: Path | None, what: str, *, bytes_max: int = BYTES_MAX) -> str:
@@ -40,5 +47,40 @@ def read_bytes(path: Path | None, what: str, *, bytes_max: int = BYTES_MAX) -> b
     except OSError as error:
         raise CommandFailed(f"{name}: {error.strerror}") from None
     if len(content) > bytes_max:
-        raise CommandFailed(f"{name} is too long for {what}: it has more than {bytes_max:,} bytes")
+        raise TooLong(f"{name} is too long for {what}: it has more than {bytes_max:,} bytes")
     return content
+
+
+def input_lines(*, bytes_max: int = BYTES_MAX) -> Iterator[str]:
+    """The lines of standard input, decoded like a file. Raises CommandFailed.
+
+    Nothing is read beyond the line that was asked for, because the next one may be the passphrase of a seal. The
+    encoding may change from line to line, as in `cat FILE FILE`.
+    """
+    if sys.stdin is None:
+        raise CommandFailed(f"{STANDARD_INPUT} is closed")
+    left, is_little_endian = bytes_max, False
+    while line := _read_line(left + 1):
+        if len(line) > 1:
+            is_little_endian = line.startswith(codecs.BOM_UTF16_LE) or line[1] == 0 != line[0]
+        if is_little_endian and line.endswith(b"\n"):
+            line += os.read(0, 1)  # The second byte of the line feed.
+        left -= len(line)
+        if left < 0:
+            raise TooLong(f"{STANDARD_INPUT} is too long: it has more than {bytes_max:,} bytes")
+        yield ascii_content(line)
+
+
+def ascii_content(content: bytes) -> str:
+    """Decodes text of which only the ASCII characters matter, so that a note in a legacy code page does no harm."""
+    try:
+        return read_text(content)
+    except ValueError:
+        return content.decode(errors="replace")
+
+
+def _read_line(bytes_max: int) -> bytes:
+    line = bytearray()
+    while len(line) < bytes_max and not line.endswith(b"\n") and (byte := os.read(0, 1)):
+        line += byte
+    return bytes(line)

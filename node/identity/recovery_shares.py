@@ -30,6 +30,10 @@ class ShareRefused(Exception):
     """The text is no share, or not one that is of use. Of the words in it the error has at most the wrong one."""
 
 
+class ShareOfOtherSet(ShareRefused):
+    """The share is valid, but belongs to another recovery key than the shares before it."""
+
+
 def split_secret(secret: bytes, *, threshold: int, count: int) -> tuple[str, ...]:
     """`count` shares of which any `threshold` give the secret. Raises ValueError for numbers that make no sense."""
     if not 1 <= threshold <= count <= SHARES_MAX:
@@ -65,16 +69,9 @@ class ShareSet:
     def add(self, text: str) -> None:
         """Takes a share as a person writes it: with the words' numbers or without, whole words or their first four
         letters. Raises `ShareRefused`."""
-        words = _words(text)
-        whole = " ".join(words)
-        try:
-            share = Share.from_mnemonic(whole)
-        except MnemonicError:  # Its text has the words.
-            raise ShareRefused("a word is wrong or at the wrong place: the share's check sum doesn't fit") from None
-        if share.group_count != 1:
-            raise ShareRefused("this share wasn't made by Keycluster")
+        share, whole = _parse(text)
         if any(_set_of(other) != _set_of(share) for other, _ in self._shares.values()):
-            raise ShareRefused("this share is of another recovery key than the ones before")
+            raise ShareOfOtherSet("this share is of another recovery key than the ones before")
         if share.index in self._shares:
             raise ShareRefused("this share was given already")
         self._shares[share.index] = share, whole
@@ -96,13 +93,38 @@ def _set_of(share: Share) -> tuple[int, bool, int, int]:
     return share.identifier, share.extendable, share.iteration_exponent, share.member_threshold
 
 
-def _words(text: str) -> list[str]:
-    """Raises `ShareRefused`."""
-    given = re.findall(r"[^\W\d_]+", text[:TEXT_CHARACTERS_MAX].lower())
-    known = [_BY_PREFIX.get(word[:PREFIX_CHARACTERS], "") for word in given]
-    for place, (word, full) in enumerate(zip(given, known, strict=True), start=1):
-        if not full or not full.startswith(word):
+def words_in(text: str) -> list[str]:
+    """The words of a text in lower case, without numbers and punctuation."""
+    return re.findall(r"[^\W\d_]+", text.lower())
+
+
+def is_share_word(word: str) -> bool:
+    """Whether this is a word of SLIP-0039's list, or at least its first four letters."""
+    return _BY_PREFIX.get(word[:PREFIX_CHARACTERS], "").startswith(word)
+
+
+def is_share(text: str) -> bool:
+    """Whether the text is exactly one share, with the right checksum."""
+    try:
+        _parse(text)
+    except ShareRefused:
+        return False
+    return True
+
+
+def _parse(text: str) -> tuple[Share, str]:
+    """The share, and its words in full. Raises `ShareRefused`."""
+    given = words_in(text[:TEXT_CHARACTERS_MAX])
+    for place, word in enumerate(given, start=1):
+        if not is_share_word(word):
             raise ShareRefused(f"word {place}, {word[:20]!r}, is not one that shares have")
-    if len(known) != WORDS:
-        raise ShareRefused(f"a share has {WORDS} words, and this has {len(known)}")
-    return known
+    if len(given) != WORDS:
+        raise ShareRefused(f"a share has {WORDS} words, and this has {len(given)}")
+    whole = " ".join(_BY_PREFIX[word[:PREFIX_CHARACTERS]] for word in given)
+    try:
+        share = Share.from_mnemonic(whole)
+    except MnemonicError:  # Its text has the words.
+        raise ShareRefused("a word is wrong or at the wrong place: the share's check sum doesn't fit") from None
+    if share.group_count != 1:
+        raise ShareRefused("this share wasn't made by Keycluster")
+    return share, whole

@@ -6,6 +6,7 @@ regular file is refused too: that would be a key file without a key file's stren
 be regular files, because release 0.1.0 took them. Then the node warns.
 """
 
+import codecs
 import getpass
 import os
 import stat
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from keycluster.cluster.environment import Disk, Entropy
+from keycluster.cluster.text import read_text
 from keycluster.node.config import SealConfig, SealKind
 from keycluster.node.identity.sealing import (
     PASSPHRASE_BYTES_MAX,
@@ -69,8 +71,34 @@ def open_seal(config: Sealed, *, disk: Disk) -> Seal:
 def seal_of(config: Sealed, passphrase: bytes, *, disk: Disk, name: str = SEALED_NAME) -> Seal:
     """The configured seal for the sealed file `name`. A key file needs no passphrase. Raises `SealError`."""
     if config.seal.kind is SealKind.PASSPHRASE:
-        return open_passphrase_seal(passphrase, data=config.data, disk=disk, name=name)
+        return _passphrase_seal(config, passphrase, disk=disk, name=name)
     return open_key_file(_key_file(config.seal), data=config.data, disk=disk)
+
+
+def _passphrase_seal(config: Sealed, passphrase: bytes, *, disk: Disk, name: str) -> Seal:
+    """A passphrase is its bytes, a BOM included. If these don't open the file, the line is decoded as text: someone may
+    have typed the passphrase at first, and saved it with Notepad or PowerShell later."""
+    seal = open_passphrase_seal(passphrase, data=config.data, disk=disk, name=name)
+    decoded = _decoded(passphrase)
+    if decoded == passphrase:
+        return seal
+    try:
+        open_bytes(read_sealed(config.data, disk, name), seal)
+    except SealError:
+        return open_passphrase_seal(decoded, data=config.data, disk=disk, name=name)
+    return seal
+
+
+def _decoded(line: bytes) -> bytes:
+    """The line in UTF-8 without a BOM. Unchanged if it has no BOM, or is no text."""
+    if not line.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return line
+    # The line was cut at the byte 0x0A, which in big-endian UTF-16 leaves the first half of the line feed.
+    whole = line[:-1] if line.startswith(codecs.BOM_UTF16_BE) and len(line) % 2 else line
+    try:
+        return read_text(whole).removesuffix("\n").encode()
+    except ValueError:
+        return line
 
 
 def opens(config: Sealed, passphrase: bytes, *, disk: Disk, name: str = SEALED_NAME) -> bool:

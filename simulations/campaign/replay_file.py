@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
 
+from keycluster.cluster.text import read_text
 from keycluster.simulations.campaign.origin import Origin, origin
 from keycluster.simulations.runs import NO_REPLAY_FILE, Failure, RunSpec, SeedReport, SpecMalformed, json_object
 
@@ -39,7 +40,11 @@ class ReplayFile:
     @classmethod
     def read(cls, path: Path) -> Self:
         """Reads the file. A bare `RunSpec` is accepted too. Raises `SpecMalformed` or `OSError`."""
-        value = json_object(path.read_text(errors="replace"))
+        try:
+            text = read_text(path.read_bytes())
+        except ValueError as error:
+            raise SpecMalformed(f"{NO_REPLAY_FILE}: {error}") from None
+        value = json_object(text)
         if "run" not in value:
             return cls(RunSpec.from_json(json.dumps(value)))
         spec = RunSpec.from_json(json.dumps(value["run"]))

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cli import key_commands
+from keycluster.cli import key_names
 from keycluster.cli.main import main
 from tests.region.dev_region import DevRegion, dev_region
 
@@ -102,7 +102,6 @@ def test_awss_empty_errors_get_a_word(shell: Shell, tmp_path: Path, capfd: pytes
     key = shell.says("key", "create", "--alias", "alias/word")
     for words, hint in (
         (("encrypt", "--key", "word", "--in", str(tmp_path / "plain")), "begins with alias/"),
-        (("key", "disable", "alias/word"), "give the key's id"),
         (("alias", "create", "word", key), "as in alias/app"),
     ):
         assert main(list(words)) == 1
@@ -119,7 +118,7 @@ def test_a_list_that_is_cut_says_so(shell: Shell, capfd: pytest.CaptureFixture[s
 
 def test_all_aliases_are_listed(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     """However many pages that takes."""
-    monkeypatch.setattr(key_commands, "ALIASES_PER_PAGE", 2)
+    monkeypatch.setattr(key_names, "ALIASES_PER_PAGE", 2)
     names = [f"alias/page-{number}" for number in range(5)]
     key = shell.says("key", "create", "--alias", names[0])
     for name in names[1:]:

@@ -1,0 +1,110 @@
+"""Finds recovery shares in text as people keep and paste it, and collects them until they give the recovery key.
+
+A share may come with its heading or other notes, on any number of lines. A bad share never costs the next one: a share
+is recognised by its checksum wherever it begins, and shares of different recovery keys are collected separately.
+"""
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from keycluster.node.identity.recovery_key import OpenRecoveryKey, derive_recovery_key, recovery_key_id
+from keycluster.node.identity.recovery_shares import (
+    WORDS,
+    ShareOfOtherSet,
+    ShareRefused,
+    ShareSet,
+    is_share,
+    is_share_word,
+    words_in,
+)
+
+PROSE_WORDS_MIN: Final = 3
+"""A shorter line with unknown words is taken for a typing mistake, not for a heading."""
+_FIRST_WORD: Final = re.compile(r"\W*1\W+[^\W\d_]+\W+2\W")
+"""The start of a share whose words are numbered."""
+
+
+class ShareSplitter:
+    """Splits lines into the texts of shares. A text that it yields may be no valid share."""
+
+    def __init__(self) -> None:
+        self._pending: list[str] = []
+        self._recent: list[str] = []  # The last words since a valid share, including those of rejected texts.
+
+    def __repr__(self) -> str:
+        return f"ShareSplitter({self.word_count} words)"
+
+    @property
+    def word_count(self) -> int:
+        """The words read of the current share."""
+        return len(self._pending)
+
+    def split(self, lines: Iterable[str]) -> Iterator[str]:
+        """Reads no line beyond the one that completes a share."""
+        for line in lines:
+            words = words_in(line)
+            is_prose = len(words) >= PROSE_WORDS_MIN and not _mostly_share_words(words)
+            if is_prose or _FIRST_WORD.match(line):
+                yield from self._end_share()
+            if is_prose or not words:
+                continue
+            self._pending += words
+            self._recent = (self._recent + words)[-WORDS:]
+            if is_share(text := " ".join(self._recent)):
+                self._pending, self._recent = [], []
+                yield text
+            elif len(self._pending) >= WORDS:
+                yield from self._end_share()
+        yield from self._end_share()
+
+    def _end_share(self) -> Iterator[str]:
+        words, self._pending = self._pending, []
+        # Anything else may be a greeting, or a passphrase, of which no error must quote a word.
+        if _mostly_share_words(words):
+            yield " ".join(words)
+
+
+def _mostly_share_words(words: list[str]) -> bool:
+    return 2 * sum(map(is_share_word, words)) > len(words)
+
+
+class ShareCollector:
+    """Collects shares until those of one set give the recovery key with the id `wanted`."""
+
+    def __init__(self, wanted: str) -> None:
+        self._wanted = wanted
+        self._sets: list[ShareSet] = []
+
+    @property
+    def largest(self) -> ShareSet:
+        """The set with the most shares so far."""
+        return max(reversed(self._sets), key=lambda shares: shares.count, default=ShareSet())
+
+    def add(self, text: str) -> OpenRecoveryKey | None:
+        """Returns the key once there are enough shares. Raises `ShareRefused`, after which more may be added."""
+        for shares in self._sets:
+            try:
+                shares.add(text)
+            except ShareOfOtherSet:
+                continue
+            return self._key_if_complete(shares)
+        shares = ShareSet()
+        shares.add(text)
+        self._sets.append(shares)
+        key = self._key_if_complete(shares)
+        if key is None and len(self._sets) > 1:  # It stays: the earlier ones may be the wrong ones.
+            raise ShareOfOtherSet("this share is of another recovery key than the ones before")
+        return key
+
+    def _key_if_complete(self, shares: ShareSet) -> OpenRecoveryKey | None:
+        if not shares.is_complete:
+            return None
+        self._sets = [other for other in self._sets if other is not shares]
+        key = derive_recovery_key(shares.secret())
+        given = recovery_key_id(key.key_pair.public)
+        if given != self._wanted:
+            raise ShareRefused(
+                f"these are shares of recovery key {given}, and the backup needs those of {self._wanted}"
+            )
+        return key
