@@ -15,6 +15,7 @@ from keycluster.node.audit.changes import Changes
 from keycluster.node.audit.delivery import Delivery
 from keycluster.node.audit.digests.newest import NewestDigest
 from keycluster.node.audit.digests.signer import TrailSigner
+from keycluster.node.audit.digests.signing_key import DigestKey
 from keycluster.node.audit.guard import Guard
 from keycluster.node.audit.stores import object_store, place_of
 from keycluster.node.backup.maker import BackupMaker
@@ -58,7 +59,7 @@ class Duties:
         consensus.subscribe(self._connector)
         self._hsm_deletions = HsmDeletions(node=config.node, consensus=consensus, sessions=server.key_stores)
         audit = config.data / AUDIT_FOLDER
-        store, self._store_actors = object_store(config, environment)
+        store, self._store_actors = object_store(config, environment, signing_key=self._signing_key)
         self.signer = TrailSigner(
             folder=audit,
             store=store,
@@ -101,7 +102,13 @@ class Duties:
         )
 
     async def administer(self, operation: str, call: OperatorCall) -> Struct:
+        if operation == "CreateBackup":
+            # A region restored without the key would create another one, and couldn't check its predecessor's trail.
+            await self._signing_key()
         return await self._handlers[operation](call)
+
+    async def _signing_key(self) -> DigestKey | None:
+        return await self.signer.digests.signing_key()
 
     async def admit(self, question: bytes, *, source: str) -> bytes:
         return await self._admitter.admit(question, source=source)

@@ -7,6 +7,7 @@ import argparse
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -21,8 +22,8 @@ if TYPE_CHECKING:
 
     from keycluster import KeyClient
     from keycluster.node.audit.checking.head import Head
+    from keycluster.node.audit.checking.report import Report
     from keycluster.node.audit.checking.serve import TrailServer
-    from keycluster.node.audit.checking.trail import Report
     from keycluster.node.audit.reading.sources import Source
 
 HEADS_PER_PAGE: Final = 1000
@@ -33,7 +34,8 @@ STANDARD_INPUT: Final = "-"
 
 VERIFY_DESCRIPTION: Final = (
     "Checks an audit trail from its files alone: signatures, the files that were signed, and the chain that records "
-    "form. Prints a line for each thing that is wrong. Exit status: 0 sound, 1 broken, 2 wrong command line."
+    "form. Prints a line for each thing that is wrong. Exit status: 0 sound, 1 broken or incomplete, 2 wrong "
+    "command line."
 )
 HEAD_DESCRIPTION: Final = (
     "Prints the newest signed digest of every account, for a witness outside the region to keep. `audit verify --head` "
@@ -54,7 +56,7 @@ def add_to(audit: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None
         "--since",
         type=_day,
         metavar="DAY",
-        help="all files since then must be there: 2026-12-31 (default: all but those that nodes say to have removed)",
+        help="all files since then must be there: 2026-12-31 (default: all but those with a signed removal note)",
     )
     verify.set_defaults(failed=MISTAKEN)
     head = _command(audit, "head", "print the newest digests, for a witness", HEAD_DESCRIPTION, _head)
@@ -101,37 +103,55 @@ def _verify(options: argparse.Namespace, output: Output) -> int:
     if not output.json:
         for finding in report.findings:
             print(printable(str(finding)))
-    is_pinned = options.public_key is not None or head is not None
-    lines = list(_verdict(report, is_pinned=is_pinned, is_noted=head is not None))
-    if options.since is None:
-        lines += [
-            f"left out: files of {region} before {until:%Y-%m-%d %H:%M}, which nodes say to have removed; see --since"
-            for region, until in sorted(files.removed_until.items())
-        ]
-    output.result(_summary(report), lines=lines)
+    is_pinned = options.public_key is not None or (head is not None and bool(head.public_key))
+    is_noted = head is not None and bool(head.digests)
+    output.result(
+        _summary(report), lines=[printable(line) for line in _verdict(report, is_pinned=is_pinned, is_noted=is_noted)]
+    )
     return BROKEN if report.findings else 0
 
 
 def _summary(report: "Report") -> dict[str, Any]:
     return {
         "sound": not report.findings,
+        "verdict": report.verdict,
         "findings": [{"file": finding.file, "problem": finding.problem} for finding in report.findings],
         "digests": report.digests,
         "files": report.logs,
         "records": report.records,
         "unsigned": report.unsigned,
         "keys": sorted(report.fingerprints),
+        "removed": [
+            {"region": region, "account": account or None, "before": until.timestamp()}
+            for (region, account), until in sorted(report.removed.items())
+        ],
+        "left_out": report.left_out,
+        "lost": [
+            {"region": lost.region, "node": lost.node, "removed": lost.removed.timestamp()} for lost in report.lost
+        ],
+        "restores": [{**asdict(restore), "time": restore.time.timestamp()} for restore in report.restores],
     }
 
 
 def _verdict(report: "Report", *, is_pinned: bool, is_noted: bool) -> Iterator[str]:
     """The last lines for people: what was checked, and what no check of these files alone can tell."""
     count = len(report.findings)
-    broken = f"broken: {count} finding{'' if count == 1 else 's'}"
+    findings = f": {count} finding{'' if count == 1 else 's'}" if count else ""
     checked = f"{report.digests:,} digests, {report.logs:,} files, {report.records:,} records"
-    yield f"{broken if count else 'sound'}; {checked}"
+    yield f"{report.verdict}{findings}; {checked}"
     if report.unsigned:
         yield f"not signed yet: {len(report.unsigned):,} new files, which the next digest will name"
+    for restore in report.restores:
+        yield (
+            f"restored: {restore.region} at {restore.time:%Y-%m-%d %H:%M}, confirmed by an operator. The digests of "
+            f"{len(restore.forks):,} accounts fork there; {len(restore.never_signed):,} files from just before it "
+            "aren't signed, and records that the old nodes hadn't delivered are lost"
+        )
+    for (region, account), until in sorted(report.removed.items()):
+        whose = f"account {account} in {region}" if account else region
+        yield f"removed by retention: files of {whose} before {until:%Y-%m-%d %H:%M}; --since insists on them"
+    if report.left_out:
+        yield f"not checked: {len(report.left_out):,} files of a time whose digests were removed"
     if not is_pinned:
         keys = ", ".join(sorted(report.fingerprints)) or "nobody"
         yield f"signed by {keys}; --public-key or --head say whether that is the region's key"

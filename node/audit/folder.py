@@ -33,7 +33,7 @@ class FolderStore:
         return str(self._root)
 
     async def create(self, name: str, content: bytes, *, metadata: Mapping[str, str] = NO_METADATA) -> None:
-        described = json.dumps(dict(sorted(metadata.items()))).encode() if metadata else None
+        described = encode_metadata(metadata) if metadata else None
         try:
             await self._disk.run(partial(self._create, self._root / name, content, described))
         except OSError as error:
@@ -80,3 +80,8 @@ class FolderStore:
 def metadata_path(path: Path) -> Path:
     """Where an object's metadata is."""
     return path.with_name(path.name + METADATA_SUFFIX)
+
+
+def encode_metadata(metadata: Mapping[str, str]) -> bytes:
+    """The content of the file beside an object."""
+    return json.dumps(dict(sorted(metadata.items()))).encode()

@@ -1,10 +1,9 @@
 """Removes the oldest files of an audit trail in a folder, so that it never fills the disk.
 
-Files go in the order of the minute in their names, over all accounts. So one time tells which are gone:
+Files older than `keep_days` go, whoever's they are. If the rest exceeds `keep_bytes`, the largest accounts are cut down
+to a common size. So an account that has no more than an equal share never loses a file to another account's volume.
 
-    removed/<region>_<node>.jsonl    a line for each removal, written before it: what went, and up to which minute
-
-A file that is missing though it is younger than that was not removed here.
+A signed note is written before each removal (`removals.py`). Without the region's key nothing is removed.
 
 Age counts from the newest file, or from this machine's clock if that is behind it: a clock that is wrong removes
 nothing alone. Files of the year 1970 have records whose time wasn't known. They have no age, and are the last to go for
@@ -15,7 +14,8 @@ Nothing is removed whose place and name aren't just as the trail's own.
 
 import re
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
@@ -26,11 +26,15 @@ from typing import Final
 import msgspec
 import structlog
 import trio
-from msgspec import Struct
 
 from keycluster.cluster.environment import Clock, Disk
 from keycluster.cluster.types import SECOND
+from keycluster.node.audit.digests.content import TIME_FORMAT
+from keycluster.node.audit.digests.signing_key import DigestKey
 from keycluster.node.audit.folder import METADATA_SUFFIX
+from keycluster.node.audit.removals import REMOVED, Removal, read_removals, sign_removal
+
+__all__ = ["Removal", "Retention", "SigningKey", "fair_size", "read_removals"]
 
 EVERY_S: Final = 300.0
 SHARE_OF_DISK: Final = 10
@@ -40,11 +44,11 @@ SPARE: Final = 20
 CHANGING_DAYS: Final = 2
 """Files may still come to the last day, and around midnight to the one before."""
 LINES_MAX: Final = 1_000
-"""Of the file about removals. The newest line says up to when files are gone, so older ones may go."""
+"""The removal notes that are kept as history."""
+NO_KEY_S: Final = 10.0
 
 TRAIL: Final = "AWSLogs"
 KINDS: Final = ("CloudTrail", "CloudTrail-Digest")
-REMOVED: Final = "removed"
 TIMELESS: Final = 1970
 _ACCOUNT: Final = re.compile(r"[0-9]{12}", re.ASCII)
 _YEAR: Final = re.compile(r"[0-9]{4}", re.ASCII)
@@ -59,18 +63,12 @@ _FILE: Final = re.compile(
 log = structlog.get_logger(__name__)
 
 
-class Removal(Struct, frozen=True, kw_only=True):
-    """A line of the file about removals."""
+SigningKey = Callable[[], Awaitable[DigestKey | None]]
+"""Returns the region's digest key, or None if it isn't available at the moment."""
 
-    time: str
-    """When, by the clock of the node that removed."""
-    reason: str
-    """The setting: `keep_days` or `keep_bytes`."""
-    files: int
-    bytes: int
-    first: str
-    last: str
-    """The minutes in the names of the first and the last file, as `20260921T1004`."""
+
+class _NoKey(Exception):
+    """A removal can't be signed at the moment."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -81,12 +79,27 @@ class _File:
 
 
 class Retention:
-    """One node's. Several may look after the same folder."""
+    """Deletes old files of a trail. Several nodes may do so in the same directory."""
 
     def __init__(
-        self, root: Path, *, owner: str, disk: Disk, clock: Clock, keep_days: int, keep_bytes: int | None = None
+        self,
+        root: Path,
+        *,
+        owner: str,
+        disk: Disk,
+        clock: Clock,
+        keep_days: int,
+        keep_bytes: int | None = None,
+        region: str = "",
+        signing_key: SigningKey | None = None,
     ) -> None:
-        """`owner` is in the name of the file about removals, which no other node may write."""
+        """`owner` names the file of removal notes, which no other node may write.
+
+        With `region`, other regions' files are neither counted nor removed: this node can't sign for them. Without
+        `signing_key` the notes are unsigned, and `audit verify` doesn't accept them.
+        """
+        self._region = region
+        self._signing_key = signing_key
         self._root = root
         self._notes = root / REMOVED / f"{owner}.jsonl"
         self._disk = disk
@@ -103,13 +116,20 @@ class Retention:
         while True:
             try:
                 await self.sweep()
+            except _NoKey:
+                self._report("the region's digest key isn't available to sign the removal")
+                await trio.sleep(NO_KEY_S)
+                continue
             except OSError as error:
-                if not self._fails:
-                    log.warning("old audit files can't be removed", folder=str(self._root), reason=error.strerror)
-                self._fails = True
+                self._report(error.strerror)
             else:
                 self._fails = False
             await trio.sleep(EVERY_S)
+
+    def _report(self, reason: str | None) -> None:
+        if not self._fails:
+            log.warning("old audit files can't be removed", folder=str(self._root), reason=reason)
+        self._fails = True
 
     async def sweep(self) -> None:
         """Removes what is too old, and then the oldest of what is too much."""
@@ -125,13 +145,23 @@ class Retention:
         if await self._measure(days) <= keep_bytes:
             return
         self._sizes.clear()  # Other nodes may have removed files, too.
-        excess = await self._measure(days) - keep_bytes
-        if excess > 0:
-            excess += keep_bytes // SPARE
+        if await self._measure(days) <= keep_bytes:
+            return
+        sizes = Counter[str]()
+        for folder, size in self._sizes.items():
+            sizes[_account_of(folder)] += size
+        fair = fair_size(sizes.values(), keep_bytes - keep_bytes // SPARE)
+        for account, size in sorted(sizes.items()):
+            if size > fair:
+                await self._cut_down(account, days, size - fair)
+
+    async def _cut_down(self, account: str, days: Mapping[date, Sequence[Path]], excess: int) -> None:
+        """Removes the account's oldest files that have `excess` bytes together."""
         for folders in days.values():
             if excess > 0:
-                files = _first(await self._files_of(folders), excess)
-                await self._remove(files, "keep_bytes")
+                own = [folder for folder in folders if _account_of(folder) == account]
+                files = _first(await self._files_of(own), excess)
+                await self._remove(files, "keep_bytes", account)
                 excess -= sum(file.size for file in files)
 
     def _bytes_max(self) -> int:
@@ -143,7 +173,7 @@ class Retention:
         trail = self._root / TRAIL
         for account in filter(_ACCOUNT.fullmatch, self._names(trail)):
             for kind in KINDS:
-                for region in self._names(trail / account / kind):
+                for region in [self._region] if self._region else self._names(trail / account / kind):
                     for day, folder in self._days_in(trail / account / kind / region):
                         days.setdefault(day, []).append(folder)
         return dict(sorted(days.items(), key=lambda item: (item[0].year == TIMELESS, item[0])))
@@ -187,29 +217,35 @@ class Retention:
         self._sizes[folder] = sum(file.size for file in files)
         return files
 
-    async def _remove(self, files: Sequence[_File], reason: str) -> None:
+    async def _remove(self, files: Sequence[_File], reason: str, account: str = "") -> None:
         """Notes it first: no crash leaves a gap that nobody explains."""
         if files:
             removal = Removal(
-                time=time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(self._clock.wall() // SECOND)),
+                time=time.strftime(TIME_FORMAT, time.gmtime(self._clock.wall() // SECOND)),
                 reason=reason,
                 files=len(files),
                 bytes=sum(file.size for file in files),
                 first=files[0].minute,
                 last=files[-1].minute,
+                region=self._region,
+                account=account,
             )
-            await self._disk.run(partial(self._note, removal))
-            log.info("old audit files are removed", folder=str(self._root), **msgspec.structs.asdict(removal))
+            key = None if self._signing_key is None else await self._signing_key()
+            if key is None and self._signing_key is not None:
+                raise _NoKey
+            await self._disk.run(partial(self._note, removal, key))
+            log.info("old audit files are removed", folder=str(self._root), **msgspec.to_builtins(removal))
         for file in files:
             await self._disk.run(partial(self._disk.remove, file.path))
             self._sizes[file.path.parent] -= file.size
         for folder in dict.fromkeys(file.path.parent for file in files):
             await self._disk.run(partial(self._remove_if_empty, folder))
 
-    def _note(self, removal: Removal) -> None:
-        lines = (self._disk.read(self._notes) or b"").splitlines(keepends=True)[1 - LINES_MAX :]
+    def _note(self, removal: Removal, key: DigestKey | None) -> None:
+        line = msgspec.json.encode(removal if key is None else sign_removal(removal, key))
+        lines = _trimmed([*(self._disk.read(self._notes) or b"").splitlines(), line])
         self._disk.make_folder(self._notes.parent)
-        self._disk.replace(self._notes, b"".join(lines) + msgspec.json.encode(removal) + b"\n")
+        self._disk.replace(self._notes, b"\n".join(lines) + b"\n")
 
     def _remove_if_empty(self, folder: Path) -> None:
         """The day's folder, and those of its month and year."""
@@ -217,9 +253,30 @@ class Retention:
             self._disk.remove_folder(emptied)
 
 
-def read_removals(content: bytes) -> list[Removal]:
-    """The lines of a file about removals. Raises msgspec.MsgspecError for another file's content."""
-    return msgspec.json.Decoder(Removal).decode_lines(content)
+def _account_of(day_folder: Path) -> str:
+    return day_folder.parents[4].name
+
+
+def fair_size(sizes: Collection[int], total: int) -> int:
+    """The largest size to which the accounts can be cut down so that together they have at most `total` bytes."""
+    for smaller, size in enumerate(sorted(sizes)):
+        share = total // (len(sizes) - smaller)
+        if size > share:
+            return share
+        total -= size
+    return max(sizes, default=0)
+
+
+def _trimmed(lines: Sequence[bytes]) -> list[bytes]:
+    """The last `LINES_MAX` lines, and every older one that still says how far an account's files are gone."""
+    furthest: dict[str, tuple[str, int]] = {}
+    for place, line in enumerate(lines):
+        with suppress(msgspec.MsgspecError, UnicodeDecodeError):
+            removal = msgspec.json.decode(line, type=Removal)
+            furthest[removal.account] = max(furthest.get(removal.account, ("", 0)), (removal.last, place))
+    of_all = furthest.get("", ("", 0))[0]
+    needed = {place for last, place in furthest.values() if last >= of_all}
+    return [line for place, line in enumerate(lines) if place in needed or place >= len(lines) - LINES_MAX]
 
 
 def _first(files: Sequence[_File], size: int) -> list[_File]:

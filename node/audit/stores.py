@@ -6,7 +6,7 @@ from keycluster.cluster.environment import Bucket, Environment, ObjectStore
 from keycluster.node.actors import ActorSpec, OnFailure
 from keycluster.node.audit.digests.content import FOLDERS, TrailPlace
 from keycluster.node.audit.folder import FolderStore
-from keycluster.node.audit.retention import Retention
+from keycluster.node.audit.retention import Retention, SigningKey
 from keycluster.node.config import NodeConfig
 
 OBJECTS_FOLDER = "objects"
@@ -19,7 +19,9 @@ def place_of(objects: Path | Bucket | None) -> TrailPlace:
     return TrailPlace(objects.name, f"{objects.prefix}/" if objects.prefix else "")
 
 
-def object_store(config: NodeConfig, environment: Environment) -> tuple[ObjectStore, list[ActorSpec]]:
+def object_store(
+    config: NodeConfig, environment: Environment, *, signing_key: SigningKey | None = None
+) -> tuple[ObjectStore, list[ActorSpec]]:
     """The store, and the actors that keep it in order. Raises `ObjectStoreUnfit`."""
     audit = config.audit
     if isinstance(audit.objects, Bucket):
@@ -33,5 +35,7 @@ def object_store(config: NodeConfig, environment: Environment) -> tuple[ObjectSt
         clock=environment.clock,
         keep_days=audit.keep_days,
         keep_bytes=audit.keep_bytes,
+        region=config.region,
+        signing_key=signing_key,
     )
     return FolderStore(folder, disk), [ActorSpec("audit retention", retention.run, OnFailure.RESTART)]

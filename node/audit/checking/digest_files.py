@@ -88,7 +88,7 @@ def decode_digest(content: bytes) -> DigestFile:
     """Decodes an unpacked digest. Raises `Damaged`."""
     try:
         return _DIGEST.decode(content)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         raise Damaged("isn't a digest") from None
 
 
@@ -111,7 +111,14 @@ def is_signed(digest: DigestFile, content: bytes, signature: str, key: RSAPublic
     place = f"{digest.digest_s3_bucket}/{digest.digest_s3_object}"
     signed = string_to_sign(digest.digest_end_time, place, content, digest.previous_digest_signature)
     try:
-        key.verify(bytes.fromhex(signature), signed, PKCS1v15(), SHA256())
+        return is_signature(bytes.fromhex(signature), signed, key)
+    except ValueError:
+        return False
+
+
+def is_signature(signature: bytes, signed: bytes, key: RSAPublicKey) -> bool:
+    try:
+        key.verify(signature, signed, PKCS1v15(), SHA256())
     except (InvalidSignature, ValueError):
         return False
     return True

@@ -5,30 +5,14 @@ them together are the trail.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from datetime import UTC, date, datetime, timedelta
+from datetime import date, datetime
 from typing import Final
 
-import msgspec
-from msgspec import Struct
-
+from keycluster.node.audit.checking.removal_notes import Note, notes_in
 from keycluster.node.audit.digests.signing_key import PUBLIC_KEYS
 from keycluster.node.audit.reading.sources import DIGESTS, RECORDS, FileTooLarge, Source, Span, spans_of
 
-REMOVED: Final = "removed/"
-"""`REGION_NODE.jsonl` in it has a line for each time that a node removed its oldest files."""
-REMOVALS_BYTES_MAX: Final = 1 << 20
 KEY_BYTES_MAX: Final = 65_536
-
-
-class _Removal(Struct, frozen=True):
-    """A line in which a node says that it has removed old files."""
-
-    last: str
-    """The minute in the name of the newest one."""
-
-
-_REMOVAL: Final = msgspec.json.Decoder(_Removal)
 
 
 class TrailFiles:
@@ -43,9 +27,7 @@ class TrailFiles:
         """
         self._places = sources
         self._sources: dict[str, tuple[Source, ...]] = {}
-        self.removed_until: dict[str, datetime] = {}
-        """By region: up to when nodes have removed files by their own rule. Whoever can write here could have said so,
-        too."""
+        self.notes: list[Note] = []
         for source in sources:
             only = (source,)  # One for all names: there may be millions.
             for kind in (DIGESTS, RECORDS):
@@ -53,9 +35,13 @@ class TrailFiles:
                     before = self._sources.get(name)
                     self._sources[name] = only if before is None else (*before, source)
                     listed(len(self._sources))
-            for region, until in _removals_in(source):
-                self.removed_until[region] = max(until, self.removed_until.get(region, until))
+            self.notes += notes_in(source)
         self.names: Sequence[str] = sorted(self._sources)
+
+    @property
+    def removed_until(self) -> dict[str, datetime]:
+        """By region: the latest time that any removal note claims, signed or not."""
+        return {note.region: note.until for note in sorted(self.notes, key=lambda note: note.until)}
 
     def __contains__(self, name: str) -> bool:
         return name in self._sources
@@ -90,12 +76,3 @@ def public_keys(sources: Iterable[Source]) -> Iterator[tuple[str, bytes]]:
         for name in source.names([Span(f"{PUBLIC_KEYS}/")]):
             if name.endswith(".pem"):
                 yield name, source.read(name, KEY_BYTES_MAX)
-
-
-def _removals_in(source: Source) -> Iterator[tuple[str, datetime]]:
-    for name in source.names([Span(REMOVED)]):
-        if name.endswith(".jsonl"):
-            with suppress(msgspec.DecodeError, ValueError, FileTooLarge):
-                minutes = [removal.last for removal in _REMOVAL.decode_lines(source.read(name, REMOVALS_BYTES_MAX))]
-                until = datetime.strptime(max(minutes), "%Y%m%dT%H%M").replace(tzinfo=UTC) + timedelta(minutes=1)
-                yield name.rpartition("/")[2].partition("_")[0], until

@@ -72,7 +72,7 @@ def pieces_in(name: str, content: bytes) -> tuple[list[Piece], int]:
                 pieces[-1] = before._replace(last=at.number, link=link)
             else:
                 pieces.append(Piece(at.incarnation, at.number, at.number, at.previous, link, at.node, name))
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         raise Damaged("has something else than records") from None
     return pieces, len(records)
 

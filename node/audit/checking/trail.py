@@ -5,99 +5,71 @@
 - that the newest digest is gone, if somebody has noted it (`head.py`);
 - a file that no digest names;
 - a history that was signed anew: a digest that isn't the one which the next digest follows on;
-- records that are missing inside a chain, also those that were lost before delivery.
+- records that are missing inside a chain, also those that were lost before delivery;
+- a node that left the region without draining its spool.
+
+Only signed evidence excuses a finding: a removal note excuses absent files, and a confirmed restore excuses a fork.
+Nothing excuses a file that differs from its digest.
 """
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from bisect import bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
-from keycluster.node.audit.checking.digest_files import (
-    FILE_BYTES_MAX,
-    Damaged,
-    DigestFile,
-    decode_digest,
-    hash_of,
-    is_signed,
-    name_in_trail,
-    unpack,
-)
+from keycluster.node.audit.checking.digest_chain import DIGEST, check_digests, time_of
+from keycluster.node.audit.checking.digest_files import FILE_BYTES_MAX, Damaged, hash_of, name_in_trail, unpack
 from keycluster.node.audit.checking.files import TrailFiles
 from keycluster.node.audit.checking.head import Head, NotedDigest
+from keycluster.node.audit.checking.incidents import Incidents
 from keycluster.node.audit.checking.record_chains import Piece, breaks_in, pieces_in
-from keycluster.node.audit.digests.content import SIGNATURE_MEMBER, TRAIL
+from keycluster.node.audit.checking.removal_notes import EARLIEST, Removals, check_notes
+from keycluster.node.audit.checking.report import Finding, LostNode, Report, Restore
 from keycluster.node.audit.reading.sources import FileTooLarge
+
+__all__ = ["AFTER_RESTORE", "DELIVERED_WITHIN", "EARLIEST", "SIGNED_WITHIN", "Finding", "Report", "check_trail"]
 
 DELIVERED_WITHIN: Final = timedelta(minutes=15)
 """A file whose records are older than this when a digest is made is named by it, unless its node was cut off."""
 SIGNED_WITHIN: Final = timedelta(hours=2)
 """Digests are made each hour."""
 
-EARLIEST: Final = datetime.min.replace(tzinfo=UTC)
+_UNNAMED: Final = "no digest names it"
+_DEAD_END: Final = "no later digest follows on it"
+AFTER_RESTORE: Final = (_UNNAMED, _DEAD_END)
+"""The beginnings of the findings that a restore causes until it is confirmed."""
 
-_DIGEST: Final = re.compile(
-    rf"AWSLogs/([0-9]{{12}})/CloudTrail-Digest/([a-z0-9-]+)/[0-9/]{{10}}/"
-    rf"[0-9]{{12}}_CloudTrail-Digest_[a-z0-9-]+_{TRAIL}_[a-z0-9-]+_([0-9]{{8}}T[0-9]{{6}})Z\.json\.gz"
-)
-_LOG: Final = re.compile(r"AWSLogs/([0-9]{12})/CloudTrail/([a-z0-9-]+)/.+")
-_LOG_TIME: Final = re.compile(r"_([0-9]{8}T[0-9]{4})Z_")
+_LOG: Final = re.compile(r"AWSLogs/([0-9]{12})/CloudTrail/([a-z0-9-]+)/.+", re.DOTALL)
 _UNFINISHED: Final = ".new"
 """The end of a file's name while it is written. A crash may leave one."""
+_PACKED: Final = ".json.gz"
+_LATEST: Final = datetime.max.replace(tzinfo=UTC)
 
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """One thing that is wrong."""
-
-    file: str
-    problem: str
-
-    def __str__(self) -> str:
-        return f"{self.file}: {self.problem}"
-
-
-@dataclass(slots=True)
-class Report:
-    """What a check has found."""
-
-    findings: list[Finding] = field(default_factory=list)
-    digests: int = 0
-    logs: int = 0
-    records: int = 0
-    unsigned: list[str] = field(default_factory=list)
-    """Files that are so new that the next digest will name them."""
-    fingerprints: set[str] = field(default_factory=set)
-    """The keys whose signatures were right."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Signed:
-    """A digest whose signature is right."""
-
-    name: str
-    digest: DigestFile
-    sha256: str
-    signature: str
+Checked = Callable[[str, str | None], object]
+"""Callback for each readable file of records: gets its name, and its SHA-256 if a trusted digest names it."""
 
 
 @dataclass(slots=True)
 class _Chain:
     """One account's trail in one region."""
 
+    region: str
+    account: str
     digests: list[str] = field(default_factory=list)
     logs: list[str] = field(default_factory=list)
     noted: NotedDigest | None = None
-    begin: datetime = EARLIEST
-    """Older files are left out."""
 
-    def __contains__(self, name: str) -> bool:
-        """Whether the file should be there."""
-        time = _time_of(name)
-        return time is None or time >= self.begin
+    # The rest is judged after all chains are read, because another account's records may tell of a restore.
+    signed_at: list[datetime] = field(default_factory=list)
+    """The ends of the trusted digests, and of the noted head, in order."""
+    digest_findings: list[Finding] = field(default_factory=list)
+    dead_ends: list[tuple[str, str]] = field(default_factory=list)
+    unnamed: list[str] = field(default_factory=list)
 
 
 def check_trail(
@@ -107,187 +79,204 @@ def check_trail(
     head: Head | None = None,
     since: datetime | None = None,
     progress: Callable[[int, int], object] = lambda done, total: None,
+    region: str | None = None,
+    checked: Checked = lambda name, sha256: None,
 ) -> Report:
-    """Checks all files. Raises OSError.
+    """Checks all files, or those of one region. Raises OSError.
 
-    `keys`: those that may have signed, by fingerprint. `since`: older files are left out. Without it, those that nodes
-    say to have removed by their own rule. `progress` is told how many files are done, and how many there are.
+    `keys`: those that may have signed, by fingerprint. `since`: older files are left out, and all later ones must be
+    there, whatever retention has removed. `progress` gets the number of files that are done, and of all files.
     """
-    chains = _chains_in(files, head, since)
-    names = [name for chain in chains.values() for name in (*chain.digests, *chain.logs)]
-    newest = max(filter(None, map(_time_of, names)), default=EARLIEST)
-    check = _Check(files, keys, newest=newest, progress=lambda done: progress(done, len(names)))
-    for _, chain in sorted(chains.items(), key=lambda item: item[0]):
-        check.check(chain)
+    chains, strays = _chains_in(files, head, since or EARLIEST)
+    chains = [chain for chain in chains if region in (None, chain.region)]
+    names = [name for chain in chains for name in (*chain.digests, *chain.logs)]
+    removals = check_notes(files.notes, keys) if since is None else Removals()
+    check = _Check(
+        files, keys, removals, since or EARLIEST, checked=checked, progress=lambda done: progress(done, len(names))
+    )
+    for chain in chains:
+        check.read_chain(chain)
+    times = sorted({*filter(None, map(time_of, names))})
+    for chain in chains:
+        check.judge_chain(chain, times)
+    check.finish()
+    check.report.findings += (Finding(name, _UNNAMED) for name in strays)
     return check.report
 
 
-def _chains_in(files: TrailFiles, head: Head | None, since: datetime | None) -> dict[tuple[str, str], _Chain]:
+def _chains_in(files: TrailFiles, head: Head | None, since: datetime) -> tuple[list[_Chain], list[str]]:
+    """All chains, and the files that belong to none although readers of the trail may take them for records."""
     chains: dict[tuple[str, str], _Chain] = {}
+    strays = []
 
     def chain_of(account: str, region: str) -> _Chain:
-        begin = files.removed_until.get(region, EARLIEST) if since is None else since
-        return chains.setdefault((account, region), _Chain(begin=begin))
+        return chains.setdefault((account, region), _Chain(region, account))
 
     for name in files.names:
-        digest, log = _DIGEST.fullmatch(name), _LOG.fullmatch(name)
-        if digest is not None and name in (chain := chain_of(digest[1], digest[2])):
-            chain.digests.append(name)
-        if log is not None and not name.endswith(_UNFINISHED) and name in (chain := chain_of(log[1], log[2])):
-            chain.logs.append(name)
+        if _is_before(name, since) or name.endswith(_UNFINISHED):
+            continue
+        if digest := DIGEST.fullmatch(name):
+            chain_of(digest[1], digest[2]).digests.append(name)
+        elif log := _LOG.fullmatch(name):
+            chain_of(log[1], log[2]).logs.append(name)
+        elif name.endswith(_PACKED):
+            strays.append(name)
     if head is not None:
         for noted in head.digests:
             chain_of(noted.account, head.region).noted = noted
-    return chains
+    return [chain for _, chain in sorted(chains.items())], strays
 
 
 class _Check:
-    """The check of one chain after the other."""
+    """Reads one chain after the other, and then judges what the trail's own records may explain."""
 
     def __init__(
         self,
         files: TrailFiles,
         keys: Mapping[str, RSAPublicKey],
+        removals: Removals,
+        since: datetime,
         *,
-        newest: datetime,
+        checked: Checked,
         progress: Callable[[int], object],
     ) -> None:
-        """`newest`: the time of the trail's newest file, by which this check knows how late others are."""
-        self.report = Report()
+        self.report = Report(fingerprints=set(removals.fingerprints), removed=removals.signed)
         self._files = files
         self._keys = keys
-        self._newest = newest
+        self._removals = removals
+        self._since = since
+        self._checked = checked
         self._progress = progress
-        self._done = 0
+        self._incidents = defaultdict[str, Incidents](Incidents)
+        self._restores: dict[tuple[str, datetime], Restore] = {}
+        self._claimed = Counter[str]()
+        """By region: the absent files that only an unsigned note accounts for."""
+        self._delivered: dict[tuple[str, str], datetime] = {}
+        """By region and node: the minute of its newest file."""
 
-    def check(self, chain: _Chain) -> None:
-        before = len(self.report.findings)
-        signed = list(self._signed_digests(chain))
-        are_all_there = len(self.report.findings) == before
-        self._check_logs(chain, signed, are_all_there=are_all_there)
+    def read_chain(self, chain: _Chain) -> None:
+        digests = check_digests(
+            chain.digests, files=self._files, read=self._read_digest, keys=self._keys, noted=chain.noted
+        )
+        chain.digest_findings = [*self._unexcused(chain, digests.missing), *digests.findings]
+        chain.dead_ends = digests.dead_ends
+        signed = [*digests.trusted, *([] if chain.noted is None else [name_in_trail(chain.noted.name)])]
+        chain.signed_at = sorted(filter(None, map(time_of, signed)))
+        self.report.findings += chain.digest_findings
+        trusted = digests.trusted.values()
+        self.report.fingerprints.update(digest.digest_public_key_fingerprint for digest in trusted)
+        named = {name_in_trail(log.s3_object): log.hash_value for digest in trusted for log in digest.log_files}
+        absent = (Finding(name, "is missing: a digest names it") for name in sorted(named) if name not in self._files)
+        self.report.findings += self._unexcused(chain, absent)
+        self._read_logs(chain, named)
 
-    # Digests
+    def _unexcused(self, chain: _Chain, absent: Iterable[Finding]) -> list[Finding]:
+        """Drops the findings about files that retention has removed, or that are older than the check."""
+        excused = max(self._since, self._removals.signed_until(chain.region, chain.account))
+        left = [finding for finding in absent if not _is_before(finding.file, excused)]
+        claimed = self._removals.claimed_until(chain.region)
+        unclaimed = [finding for finding in left if not _is_before(finding.file, claimed)]
+        self._claimed[chain.region] += len(left) - len(unclaimed)
+        return unclaimed
 
-    def _signed_digests(self, chain: _Chain) -> Iterator[_Signed]:
-        """The chain's digests that can be trusted, newest first: each is known by the one after it."""
-        noted = chain.noted
-        head = "" if noted is None else name_in_trail(noted.name)
-        if head and head in chain and head not in self._files:
-            self._find(head, "is missing: it was the newest digest when the head was noted")
-        followers: dict[str, _Signed] = {}
-        may_stand_alone = True  # The newest does, and each before one that can't be read.
-        self._files.expect(chain.digests[::-1])
-        for name in reversed(chain.digests):
-            follower = followers.pop(name, None)
-            if follower is None and not may_stand_alone:
-                self._find(name, "no later digest follows on it")
-                self._step()
-                continue
-            signed = self._read_digest(name, follower, noted if name == head else None)
-            self.report.digests += 1
-            self._step()
-            may_stand_alone = signed is None
-            if signed is None:
-                continue
-            yield signed
-            previous = signed.digest.previous
-            if previous is None:
-                continue
-            followers[previous] = signed
-            if previous not in self._files:
-                may_stand_alone = True
-                if previous in chain:
-                    self._find(previous, f"is missing: {_short(name)} follows on it")
-
-    def _read_digest(self, name: str, follower: _Signed | None, noted: NotedDigest | None) -> _Signed | None:
-        """Returns None, and notes why, if the digest proves nothing."""
-        try:
-            content = self._read(name)
-            digest = decode_digest(content)
-        except Damaged as error:
-            self._find(name, str(error))
-            return None
-        known = self._files.metadata(name).get(SIGNATURE_MEMBER)
-        if known is None and follower is not None:  # Copies of a bucket lose the metadata.
-            known = follower.digest.previous_digest_signature
-        if known is None and noted is not None:
-            known = noted.signature
-        key = self._keys.get(digest.digest_public_key_fingerprint)
-        signed = _Signed(name, digest, hash_of(content), known or "")
-        problem = ""
-        if name_in_trail(digest.digest_s3_object) != name:
-            problem = f"was moved here from {digest.digest_s3_object}"
-        elif key is None:
-            problem = f"is signed by a key that isn't the region's: {digest.digest_public_key_fingerprint}"
-        elif known is None:
-            problem = "has no signature"
-        elif not is_signed(digest, content, known, key):
-            problem = "was changed: its signature is wrong"
-        elif noted is not None and (noted.sha256, noted.signature) != (signed.sha256, signed.signature):
-            problem = "was signed anew: it isn't the digest that was noted as head"
-        elif follower is not None and _previous_of(follower) != (signed.sha256, signed.signature):
-            problem = f"was signed anew: it isn't the digest that {_short(follower.name)} follows on"
-        if problem:
-            self._find(name, problem)
-            return None
-        self.report.fingerprints.add(digest.digest_public_key_fingerprint)
-        return signed
-
-    # Files with records
-
-    def _check_logs(self, chain: _Chain, signed: list[_Signed], *, are_all_there: bool) -> None:
-        named = {name_in_trail(log.s3_object): log.hash_value for digest in signed for log in digest.digest.log_files}
-        ended = [_time_of(digest.name) for digest in signed[:1]]
-        if chain.noted is not None:
-            ended.append(_time_of(name_in_trail(chain.noted.name)))
-        signed_until = max(filter(None, ended), default=EARLIEST)
+    def _read_logs(self, chain: _Chain, named: Mapping[str, str]) -> None:
+        removals, region = self._removals, chain.region
+        whole_from = max(self._since, removals.signed_until(region, chain.account), removals.claimed_until(region))
         pieces: list[Piece] = []
-        unproven: list[str] = []
-        names = sorted({*chain.logs, *(name for name in named if name in chain)})
-        self._files.expect(names)
-        for name in names:
-            if name not in self._files:
-                self._find(name, "is missing: a digest names it")
-                continue
+        self._files.expect(chain.logs)
+        for name in chain.logs:
             self.report.logs += 1
-            self._step()
             try:
-                inside, count = pieces_in(name, self._read_log(name, named.get(name)))
+                inside = self._read_log(region, name, named.get(name))
             except Damaged as error:
                 self._find(name, str(error))
                 continue
-            pieces += inside
-            self.report.records += count
+            if not _is_before(name, whole_from):
+                pieces += inside
             if name not in named:
-                (self.report.unsigned if self._is_new(name, signed_until) else unproven).append(name)
-        self._tell_unproven(unproven, are_all_there=are_all_there)
-        for name, problem in breaks_in(pieces, is_whole=chain.begin == EARLIEST):
+                (self.report.left_out if _is_before(name, whole_from) else chain.unnamed).append(name)
+        for name, problem in breaks_in(pieces, is_whole=whole_from == EARLIEST):
             self._find(name, problem)
 
-    def _read_log(self, name: str, expected: str | None) -> bytes:
-        """The unpacked file, whose hash must be `expected` if a digest names it. Raises `Damaged` or OSError."""
+    def _read_log(self, region: str, name: str, expected: str | None) -> list[Piece]:
+        """`expected`: its hash, if a trusted digest names it. Raises `Damaged` or OSError."""
         content = self._read(name)
         if expected is not None and hash_of(content) != expected:
             raise Damaged("was changed: it isn't the file that was signed")
-        return content
+        pieces, count = pieces_in(name, content)
+        self.report.records += count
+        self._incidents[region].read(name, content, is_signed=expected is not None)
+        self._checked(name, expected)
+        if pieces and (time := time_of(name)) is not None:
+            writer = region, pieces[0].node
+            self._delivered[writer] = max(time, self._delivered.get(writer, time))
+        return pieces
 
-    def _is_new(self, name: str, signed_until: datetime) -> bool:
-        """Whether the next digest will name the file."""
-        time = _time_of(name)
-        return time is not None and signed_until - time < DELIVERED_WITHIN and self._newest - time < SIGNED_WITHIN
+    def judge_chain(self, chain: _Chain, times: Sequence[datetime]) -> None:
+        """`times`: those in the names of all files of the trail, in order."""
+        incidents = self._incidents[chain.region]
+        for name, later in chain.dead_ends:
+            end, following = time_of(name) or EARLIEST, time_of(later) or EARLIEST
+            restored = min((time for time in incidents.restores if end <= time <= following), default=None)
+            if restored is None:
+                self._find(name, _DEAD_END)
+            elif incidents.is_confirmed(restored):
+                self._restore(chain.region, restored).forks.append(name)
+            else:
+                problem = f"{_DEAD_END}: the restore of {restored:%Y-%m-%d %H:%M} needs `keycluster confirm-restore`"
+                self._find(name, problem, is_damage=False)
+        confirmed = sorted(filter(incidents.is_confirmed, incidents.restores))
+        unproven = []
+        for name in chain.unnamed:
+            restored = next((time for time in confirmed if _awaited_digest(name, chain, times, at=time)), None)
+            if restored is not None:
+                self._restore(chain.region, restored).never_signed.append(name)
+            elif _awaited_digest(name, chain, times, at=_LATEST):
+                self.report.unsigned.append(name)
+            else:
+                unproven.append(name)
+        self._tell_unproven(unproven, chain.digest_findings)
 
-    def _tell_unproven(self, names: list[str], *, are_all_there: bool) -> None:
-        if are_all_there:
+    def _restore(self, region: str, time: datetime) -> Restore:
+        return self._restores.setdefault((region, time), Restore(region, time))
+
+    def _tell_unproven(self, names: Sequence[str], causes: Sequence[Finding]) -> None:
+        """`causes`: what is wrong with the chain's digests."""
+        if not causes:
             for name in names:
-                self._find(name, "no digest names it")
+                self._find(name, _UNNAMED)
         elif names:
             others = f", nor {len(names) - 1} other files" if len(names) > 1 else ""
-            self._find(names[0], f"no digest that can be trusted names it{others}")
+            is_damage = any(cause.is_damage for cause in causes)
+            self._find(names[0], f"no digest that can be trusted names it{others}", is_damage=is_damage)
 
-    # Both
+    def finish(self) -> None:
+        """Reports what concerns whole regions."""
+        for region, note in sorted(self._removals.unsigned.items()):
+            problem = (
+                f"has an unsigned note, as release 0.2.0 wrote them, that files before {note.until:%Y-%m-%d %H:%M} "
+                f"were removed. Anybody could have written it; at least {self._claimed[region]:,} such files are "
+                "missing. If retention removed them, check from a later day with --since"
+            )
+            self._find(note.file, problem, is_damage=False)
+        for region, incidents in sorted(self._incidents.items()):
+            for node, (removed, file) in sorted(incidents.lost.items()):
+                lost = LostNode(region, node, removed, self._delivered.get((region, node)))
+                self.report.lost.append(lost)
+                after = "" if lost.delivered is None else f" after {lost.delivered:%Y-%m-%d %H:%M}"
+                problem = f"gap: {node} was removed at {removed:%Y-%m-%d %H:%M} without draining its spool"
+                self._find(file, f"{problem}: any records that it made{after} are lost", is_damage=False)
+            for time in filter(incidents.is_confirmed, incidents.restores):
+                self._restore(region, time)
+        self.report.restores = [restore for _, restore in sorted(self._restores.items())]
+
+    def _read_digest(self, name: str) -> bytes:
+        self.report.digests += 1
+        return self._read(name)
 
     def _read(self, name: str) -> bytes:
         """The unpacked file. Raises `Damaged` or OSError."""
+        self._progress(self.report.digests + self.report.logs)
         try:
             content = self._files.read(name, bytes_max=FILE_BYTES_MAX)
         except FileTooLarge:
@@ -296,28 +285,23 @@ class _Check:
             self._find(copy, "differs from another copy of the same file")
         return unpack(content)
 
-    def _find(self, file: str, problem: str) -> None:
-        self.report.findings.append(Finding(file, problem))
-
-    def _step(self) -> None:
-        self._done += 1
-        self._progress(self._done)
+    def _find(self, file: str, problem: str, *, is_damage: bool = True) -> None:
+        self.report.findings.append(Finding(file, problem, is_damage))
 
 
-def _previous_of(follower: _Signed) -> tuple[str | None, str | None]:
-    return follower.digest.previous_digest_hash_value, follower.digest.previous_digest_signature
+def _awaited_digest(name: str, chain: _Chain, times: Sequence[datetime], *, at: datetime) -> bool:
+    """Whether the file existed at that time, and was so new that only a later digest would have named it."""
+    time = time_of(name)
+    if time is None or time > at:
+        return False
+    return _latest(chain.signed_at, at) - time < DELIVERED_WITHIN and _latest(times, at) - time < SIGNED_WITHIN
 
 
-def _short(name: str) -> str:
-    return name.rpartition("/")[2]
+def _latest(times: Sequence[datetime], until: datetime) -> datetime:
+    place = bisect_right(times, until)
+    return times[place - 1] if place else EARLIEST
 
 
-def _time_of(name: str) -> datetime | None:
-    """When a digest ends, or the minute of a file's newest record. None if the name doesn't tell."""
-    digest, log = _DIGEST.fullmatch(name), _LOG_TIME.search(name)
-    try:
-        if digest is not None:
-            return datetime.strptime(digest[3], "%Y%m%dT%H%M%S").replace(tzinfo=UTC)
-        return None if log is None else datetime.strptime(log[1], "%Y%m%dT%H%M").replace(tzinfo=UTC)
-    except ValueError:
-        return None
+def _is_before(name: str, limit: datetime) -> bool:
+    time = None if limit == EARLIEST else time_of(name)
+    return time is not None and time < limit

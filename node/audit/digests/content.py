@@ -27,6 +27,11 @@ SIGNATURE_ALGORITHM: Final = "SHA256withRSA"
 HASH_ALGORITHM: Final = "SHA-256"
 SIGNATURE_MEMBER: Final = "signature"
 ALGORITHM_MEMBER: Final = "signature-algorithm"
+TIME_FORMAT: Final = "%Y-%m-%dT%H:%M:%SZ"
+
+GAP: Final = "AuditTrailGap"
+FORK: Final = "AuditTrailFork"
+"""Event names of the records that describe the trail itself."""
 
 _GZIP_HEAD: Final = b"\x1f\x8b\x08" + bytes(6) + b"\xff"
 _BLOCK_BYTES_MAX: Final = 0xFFFF
@@ -57,7 +62,11 @@ class Digest:
 
     @property
     def metadata(self) -> dict[str, str]:
-        return {SIGNATURE_MEMBER: self.signature.hex(), ALGORITHM_MEMBER: SIGNATURE_ALGORITHM}
+        return signature_metadata(self.signature)
+
+
+def signature_metadata(signature: bytes) -> dict[str, str]:
+    return {SIGNATURE_MEMBER: signature.hex(), ALGORITHM_MEMBER: SIGNATURE_ALGORITHM}
 
 
 def make_digest(
@@ -91,7 +100,7 @@ def string_to_sign(end: str, place: str, content: bytes, previous_signature: str
 
 
 def iso_time(cluster_time: int) -> str:
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(cluster_time // SECOND))
+    return time.strftime(TIME_FORMAT, time.gmtime(cluster_time // SECOND))
 
 
 def pack_stored(content: bytes) -> bytes:

@@ -2,8 +2,12 @@
 
 A digest is due when a new period has begun since the first of its files was announced. An account without new files
 gets none. `cluster/state_machine/apply_audit.py` has the steps, and why another node can go on after each of them.
+
+CloudTrail keeps a digest's signature in the object's metadata, which `aws s3 sync` doesn't copy. So a bucket also gets
+it as an object beside the digest, as a folder does.
 """
 
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -12,10 +16,12 @@ import trio
 
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Disk, Entropy, ObjectStore, ObjectStoreFailed, ObjectTaken
-from keycluster.cluster.schema.commands import BeginDigest, CommandBody, EndDigest
+from keycluster.cluster.schema.commands import BeginDigest, CommandBody, CreateDigestKey, EndDigest
 from keycluster.cluster.schema.records import (
+    AuditChainRecord,
     AuditFileRecord,
     DigestRecord,
+    RegionRecord,
     Table,
     account_row,
     decode_record,
@@ -26,7 +32,8 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.state_machine.apply_audit import files_of
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, NodeId
-from keycluster.node.audit.digests.content import TrailPlace, make_digest
+from keycluster.cluster.wire.errors import KMSInternalException
+from keycluster.node.audit.digests.content import FOLDERS, TrailPlace, digest_name, make_digest, signature_metadata
 from keycluster.node.audit.digests.signing_key import (
     DigestKey,
     new_digest_key,
@@ -34,6 +41,7 @@ from keycluster.node.audit.digests.signing_key import (
     public_key_name,
     to_pem,
 )
+from keycluster.node.audit.folder import METADATA_SUFFIX, encode_metadata
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
 
@@ -76,6 +84,11 @@ class DigestMaker:
         self._place = place
         self._every_ns = every_s * SECOND
         self._key: DigestKey | None = None
+        self._is_key_stored = False
+        self._turn = trio.Lock()
+        self._key_turn = trio.Lock()
+        self._heads_copied_to: bytes | None = None
+        """The last account whose newest digest is known to have its signature beside it."""
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Makes what is due, until cancelled."""
@@ -89,12 +102,30 @@ class DigestMaker:
         account = self._next_account(None)
         try:
             while account is not None and self._leads():
-                while self._is_due(account) and await self._make(account):
-                    pass
-                await trio.lowlevel.checkpoint()
+                async with self._turn:
+                    while self._is_due(account) and await self._make(account):
+                        pass
                 account = self._next_account(account)
+            await self._copy_head_signatures()
         except _Later as reason:
             log.info("digests of the audit trail have to wait", reason=str(reason))
+
+    async def sign_now(self, account: AccountId) -> bool:
+        """Makes digests of the account's waiting files before they are due. Returns whether none is left."""
+        try:
+            async with self._turn:
+                while self._leads() and self._oldest_waiting(account) is not None and await self._make(account):
+                    pass
+        except _Later as reason:
+            log.info("digests of the audit trail have to wait", reason=str(reason))
+        return self._oldest_waiting(account) is None
+
+    async def signing_key(self) -> DigestKey | None:
+        """The region's key, which is created if there is none. None if that isn't possible now. Works at any node."""
+        try:
+            return await self._open_key()
+        except (_Later, KMSInternalException):
+            return None
 
     def _leads(self) -> bool:
         return self._consensus.leader == self._node
@@ -105,17 +136,21 @@ class DigestMaker:
         waiting = self._consensus.view.scan(Table.AUDIT_FILES, after=last, limit=1)
         return parse_audit_file_row(waiting[0][0])[0] if waiting else None
 
+    def _oldest_waiting(self, account: AccountId) -> AuditFileRecord | None:
+        waiting = self._consensus.view.scan(Table.AUDIT_FILES, prefix=account_row(account), limit=1)
+        return decode_record(waiting[0][1], AuditFileRecord) if waiting else None
+
     def _is_due(self, account: AccountId) -> bool:
-        view, now = self._consensus.view, self._consensus.cluster_time()
-        waiting = view.scan(Table.AUDIT_FILES, prefix=account_row(account), limit=1)
-        if now is None or not waiting:
+        now, file = self._consensus.cluster_time(), self._oldest_waiting(account)
+        if now is None or file is None:
             return False
-        announced = decode_record(waiting[0][1], AuditFileRecord).announced
-        return announced // self._every_ns < now // self._every_ns or load_audit_chain(view, account).begun is not None
+        is_begun = load_audit_chain(self._consensus.view, account).begun is not None
+        return file.announced // self._every_ns < now // self._every_ns or is_begun
 
     async def _make(self, account: AccountId) -> bool:
         """Makes one digest, or goes on with the one that was begun. Returns False if its name is taken."""
         key = await self._open_key()
+        await self._store_key(key)
         await self._begin(account)
         view = self._consensus.view
         region, chain = load_region(view), load_audit_chain(view, account)
@@ -127,6 +162,7 @@ class DigestMaker:
             partial(make_digest, region.region, account, begun, files, previous=chain.newest, key=key)
         )
         try:
+            await self._put_signature(digest.name, digest.signature)
             await self._put(digest.name, digest.content, digest.metadata)
         except ObjectTaken:
             log.warning("another file has the name of a digest", name=digest.name)
@@ -151,27 +187,54 @@ class DigestMaker:
         except (ObjectStoreFailed, trio.TooSlowError) as failure:
             raise _Later(str(failure) or "the store doesn't answer") from None
 
-    async def _open_key(self) -> DigestKey:
-        """The region's key, which is made if there is none. Its public half is in the store before any signature."""
-        if self._key is not None:
-            return self._key
+    async def _put_signature(self, name: str, signature: bytes) -> None:
+        if self._place != FOLDERS:  # A folder writes this file by itself.
+            await self._put(name + METADATA_SUFFIX, encode_metadata(signature_metadata(signature)), {})
+
+    async def _copy_head_signatures(self) -> None:
+        """Puts the signature beside each account's newest digest, once in a process's life.
+
+        Release 0.2.0 didn't, and an idle account gets no later digest that would carry the signature.
+        """
+        while self._place != FOLDERS and self._leads():
+            rows = self._consensus.view.scan(Table.AUDIT_CHAINS, after=self._heads_copied_to, limit=1)
+            if not rows:
+                return
+            row, newest = rows[0][0], decode_record(rows[0][1], AuditChainRecord).newest
+            if newest is not None and TrailPlace(newest.bucket, newest.prefix) == self._place:
+                name = digest_name(self._region().region, AccountId(row.decode()), newest)
+                with suppress(ObjectTaken):  # `audit verify` reports what is there instead.
+                    await self._put_signature(name, newest.signature)
+            self._heads_copied_to = row
+            await trio.lowlevel.checkpoint()
+
+    def _region(self) -> RegionRecord:
         region = load_region(self._consensus.view)
-        if region is None:
-            raise _Later("there is no region yet")
-        if load_digest_key(self._consensus.view) is None:
-            make = partial(new_digest_key, self._keyring, region.generation, self._entropy)
-            await self._propose(await self._disk.run(make))
-        record = load_digest_key(self._consensus.view)
-        if record is None:
-            raise _Later("another node leads")
-        key = await self._disk.run(partial(open_digest_key, self._keyring, record))
-        name = public_key_name(region.region, key.fingerprint)
-        try:
-            await self._put(name, to_pem(key.public_key), {})
-        except ObjectTaken:
-            log.warning("another file is where the public key of digests belongs", name=name)
-        self._key = key
-        return key
+        if region is None or region.version < CreateDigestKey.since:
+            raise _Later("the region has no digests yet")
+        return region
+
+    async def _open_key(self) -> DigestKey:
+        async with self._key_turn:
+            if self._key is None:
+                if load_digest_key(self._consensus.view) is None:
+                    make = partial(new_digest_key, self._keyring, self._region().generation, self._entropy)
+                    await self._propose(await self._disk.run(make))
+                record = load_digest_key(self._consensus.view)
+                if record is None:
+                    raise _Later("this node hasn't applied the new key yet")
+                self._key = await self._disk.run(partial(open_digest_key, self._keyring, record))
+            return self._key
+
+    async def _store_key(self, key: DigestKey) -> None:
+        """The public key is in the store before any digest."""
+        if not self._is_key_stored:
+            name = public_key_name(self._region().region, key.fingerprint)
+            try:
+                await self._put(name, to_pem(key.public_key), {})
+            except ObjectTaken:
+                log.warning("another file is where the public key of digests belongs", name=name)
+            self._is_key_stored = True
 
     async def _propose(self, body: CommandBody) -> None:
         if not await carry_out(self._consensus, self._node, body):

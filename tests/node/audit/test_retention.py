@@ -7,12 +7,15 @@ from typing import Any
 
 import pytest
 import trio
+from hypothesis import given
+from hypothesis import strategies as st
 
 from keycluster.cluster.types import SECOND, WallTime
 from keycluster.node.audit import retention
-from keycluster.node.audit.retention import LINES_MAX, Removal, Retention, read_removals
+from keycluster.node.audit.retention import LINES_MAX, Removal, Retention, fair_size, read_removals
 from keycluster.node.system.environment import RealClock, RealDisk
 from keycluster.simulations.disk import CrashDisk
+from tests.node.audit.digests.signed_region import SignedRegion
 
 ROOT = Path("/objects")
 NOTES = ROOT / "removed/us-east-1_n1.jsonl"
@@ -77,16 +80,71 @@ async def test_files_go_by_age(autojump_clock: Any) -> None:
 
 
 async def test_oldest_go_for_want_of_room(autojump_clock: Any) -> None:
-    """By the minute, over all accounts, and a twentieth more than needed."""
+    """By the minute, and a twentieth more than needed. Accounts of one size lose the same."""
     minutes = [f"{minute // 60:02}{minute % 60:02}" for minute in range(50)]
     files = [log_path(TODAY, account, minute) for minute in minutes for account in ACCOUNTS]
     disk = filled(*files)
     keeper = retention_on(disk, keep_bytes=80_000)
     await keeper.sweep()
     assert left(disk) == set(files[24:])
-    assert [(one.reason, one.files, one.last) for one in removals(disk)] == [("keep_bytes", 24, "20260921T0011")]
+    assert [(one.reason, one.account, one.files, one.last) for one in removals(disk)] == [
+        ("keep_bytes", account, 12, "20260921T0011") for account in ACCOUNTS
+    ]
     await keeper.sweep()
-    assert len(removals(disk)) == 1
+    assert len(removals(disk)) == 2
+
+
+async def test_large_account_pushes_out_only_its_own_files(autojump_clock: Any) -> None:
+    """Although the small account's files are the oldest."""
+    small = [log_path(TODAY - timedelta(days=age), ACCOUNTS[0]) for age in (9, 8, 7)]
+    large = [log_path(TODAY, ACCOUNTS[1], f"00{minute:02}") for minute in range(50)]
+    disk = filled(*small, *large)
+    await retention_on(disk, keep_bytes=20_000).sweep()
+    assert left(disk) == {*small, *large[34:]}
+    assert [one.account for one in removals(disk)] == [ACCOUNTS[1]]
+
+
+@given(st.lists(st.integers(0, 1000), min_size=1, max_size=8), st.integers(0, 5000))
+def test_no_account_is_cut_below_an_equal_share(sizes: list[int], total: int) -> None:
+    """The rest fits, and nothing more is removed than it takes."""
+    fair = fair_size(sizes, total)
+    assert sum(min(size, fair) for size in sizes) <= total
+    assert fair >= min(max(sizes), total // len(sizes))
+    assert fair == max(sizes) or sum(min(size, fair + 1) for size in sizes) > total
+
+
+async def test_nothing_is_removed_until_it_can_be_signed(autojump_clock: Any, nursery: trio.Nursery) -> None:
+    """Another region's files are never removed: its key isn't here."""
+    new, old = log_path(TODAY), log_path(TODAY - timedelta(days=20))
+    foreign = Path(str(old).replace("us-east-1", "eu-west-1"))
+    disk, key = filled(new, old, foreign), None
+
+    async def signing_key() -> Any:
+        return key
+
+    keeper = Retention(
+        ROOT, owner="us-east-1_n1", disk=disk, clock=Clock(), keep_days=10, region="us-east-1", signing_key=signing_key
+    )
+    await nursery.start(keeper.run)
+    await trio.sleep(retention.EVERY_S + 1)
+    assert left(disk) == {new, old, foreign}
+    key = await SignedRegion().maker().signing_key()
+    await trio.sleep(retention.NO_KEY_S)
+    assert left(disk) == {new, foreign}
+    assert [one.key for one in removals(disk)] == [key.fingerprint]
+
+
+async def test_each_accounts_last_note_is_kept(autojump_clock: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """However many notes about other accounts follow."""
+    monkeypatch.setattr(retention, "LINES_MAX", 2)
+    disk = filled(*(log_path(TODAY, ACCOUNTS[0], f"00{minute:02}") for minute in range(5)))
+    keeper = retention_on(disk, keep_bytes=4000)
+    for minute in range(9):
+        await keeper.sweep()
+        path = log_path(TODAY, ACCOUNTS[1], f"01{minute:02}")
+        disk.make_folder(path.parent)
+        disk.create(path, bytes(1500))
+    assert [one.account for one in removals(disk)] == [ACCOUNTS[0], ACCOUNTS[1], ACCOUNTS[1]]
 
 
 async def test_what_other_nodes_removed_counts_no_more(autojump_clock: Any) -> None:

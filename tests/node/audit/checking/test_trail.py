@@ -124,6 +124,14 @@ def add_log(folder: Path, trail: SmallTrail) -> None:
     path.with_name(path.name.replace("_CloudTrail_", "_CloudTrail_x")).write_bytes(path.read_bytes())
 
 
+def add_stray(folder: Path, trail: SmallTrail) -> None:
+    """`audit query` reads such a file."""
+    path = logs(folder)[0]
+    stray = folder / "AWSLogs/other/CloudTrail/us-east-1" / path.name.replace("_CloudTrail_", "_CloudTrail_x")
+    stray.parent.mkdir(parents=True)
+    stray.write_bytes(path.read_bytes())
+
+
 def change_digest(folder: Path, trail: SmallTrail) -> None:
     path = digests(folder)[1]
     path.write_bytes(gzip.compress(gzip.decompress(path.read_bytes()).replace(b"SHA-256", b"SHA-512")))
@@ -152,6 +160,7 @@ TAMPERINGS: dict[str, tuple[Tampering, str]] = {
         "LOG2: was changed: something was added at its end",
     ),
     "file added": (add_log, "EXTRA: no digest names it"),
+    "file added outside of any account": (add_stray, "EXTRA: no digest names it"),
     "digest deleted": (
         lambda folder, _: digests(folder)[1].unlink(),
         "DIGEST1: is missing: DIGEST2 follows on it",
@@ -220,25 +229,22 @@ def test_several_folders_are_one_trail(copy: Path, capsys: pytest.CaptureFixture
     assert status == 1
 
 
-def test_old_files_may_be_gone(copy: Path, made: SmallTrail, capsys: pytest.CaptureFixture[str]) -> None:
-    """If the nodes say so, or the user does. The user can also insist on them."""
-    old = [*logs(copy)[:3], digests(copy)[0]]
-    for path in old:
-        path.unlink()
-    assert verify(copy, capsys=capsys)[0] == 1
-    (copy / "removed").mkdir()
-    (copy / "removed" / "us-east-1_n1.jsonl").write_text('{"last":"20270115T0902"}\n')
-    status, lines = verify(copy, capsys=capsys)
-    assert (status, lines[0]) == (0, "sound; 2 digests, 4 files, 7 records")
-    assert lines[-1].startswith("left out: files of us-east-1 before 2027-01-15 09:03")
-    assert verify(copy, "--since", "2027-01-01", capsys=capsys)[0] == 1
-
-
 def test_signatures_are_found_without_metadata(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A copy of a bucket has none: each digest has the signature of the one before, and the head the last one."""
     for path in digests(copy):
         metadata_path(path).unlink()
     assert verify(copy, "--head", copy.parent / "head.json", capsys=capsys)[0] == 0
+    status, lines = verify(copy, capsys=capsys)
+    assert status == 1
+    assert "metadata" in lines[0]
+    assert lines[1].startswith("incomplete: 1 finding; 3 digests"), "only the newest digest lacks its signature"
+
+
+def test_head_without_a_key_pins_nothing(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """It was noted before the first digest, so the trail's own key is taken, and the output says so."""
+    (copy.parent / "head.json").write_text('{"region": "us-east-1", "publicKey": "", "digests": []}')
+    _, lines = verify(copy, "--head", copy.parent / "head.json", capsys=capsys)
+    assert lines[2].startswith("signed by ")
 
 
 def test_findings_as_json(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:

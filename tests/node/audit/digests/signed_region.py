@@ -41,7 +41,7 @@ class MemoryStore:
 
     def digests(self) -> list[dict[str, Any]]:
         """All digests, oldest first."""
-        names = sorted(name for name in self.objects if "CloudTrail-Digest" in name)
+        names = sorted(name for name in self.objects if "CloudTrail-Digest" in name and name.endswith(".gz"))
         return [json.loads(gzip.decompress(self.objects[name][0])) for name in names]
 
 

@@ -1,0 +1,70 @@
+"""Finds the records that describe the trail itself: nodes that were lost with their spools, and restores."""
+
+import re
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Any, Final
+
+import msgspec
+from msgspec import Raw, Struct
+
+from keycluster.node.audit.digests.content import FORK, GAP, TIME_FORMAT
+
+_RESTORE: Final = "RestoreRegion"
+_CONFIRM: Final = "ConfirmRestore"
+_WANTED: Final = re.compile(f'"eventName":"(?:{GAP}|{FORK}|{_RESTORE}|{_CONFIRM})"'.encode())
+
+
+class _File(Struct, frozen=True):
+    records: list[Raw] = msgspec.field(name="Records")
+
+
+class _Event(Struct, frozen=True, rename="camel"):
+    event_name: str
+    event_time: str
+    error_code: str | None = None
+    response_elements: dict[str, Any] | None = None
+
+
+@dataclass(slots=True)
+class Incidents:
+    """The incidents of one region."""
+
+    lost: dict[str, tuple[datetime, str]] = field(default_factory=dict)
+    """Nodes that left without draining their spools: when each was removed, and the file that says so."""
+    restores: set[datetime] = field(default_factory=set)
+    confirmed_until: datetime | None = None
+    """An operator has confirmed all restores up to this time."""
+
+    def is_confirmed(self, restore: datetime) -> bool:
+        return self.confirmed_until is not None and restore <= self.confirmed_until
+
+    def read(self, name: str, content: bytes, *, is_signed: bool) -> None:
+        """Adds the incidents in an unpacked file of records. A restore excuses findings, so it needs a signed file."""
+        if _WANTED.search(content) is None:
+            return
+        for text in msgspec.json.decode(content, type=_File).records:
+            with suppress(msgspec.DecodeError, KeyError, TypeError, ValueError):
+                event = msgspec.json.decode(text, type=_Event)
+                if event.error_code is None and (is_signed or event.event_name == GAP):
+                    self._add(name, event)
+
+    def _add(self, name: str, event: _Event) -> None:
+        details = event.response_elements or {}
+        if event.event_name == GAP:
+            self.lost[str(details["nodeId"])] = _time(details["removedAt"]), name
+        elif event.event_name == FORK:
+            self.restores.add(restored := _time(details["restoredAt"]))
+            self._confirm(restored)
+        elif event.event_name == _RESTORE:  # This and the next are all that release 0.2.0 recorded.
+            self.restores.add(_time(event.event_time))
+        elif event.event_name == _CONFIRM:
+            self._confirm(_time(event.event_time))
+
+    def _confirm(self, time: datetime) -> None:
+        self.confirmed_until = max(time, self.confirmed_until or time)
+
+
+def _time(text: str) -> datetime:
+    return datetime.strptime(text, TIME_FORMAT).replace(tzinfo=UTC)

@@ -1,0 +1,66 @@
+"""The result of checking a trail."""
+
+from dataclasses import dataclass, field
+from datetime import datetime
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """One thing that is wrong."""
+
+    file: str
+    problem: str
+    is_damage: bool = True
+    """False if no file contradicts a signature, but records or the proof for them are lacking."""
+
+    def __str__(self) -> str:
+        return f"{self.file}: {self.problem}"
+
+
+@dataclass(frozen=True, slots=True)
+class LostNode:
+    """A node that left the region without draining its spool."""
+
+    region: str
+    node: str
+    removed: datetime
+    delivered: datetime | None
+    """The minute of its newest delivered file. None if no file that was checked is this node's."""
+
+
+@dataclass(slots=True)
+class Restore:
+    """A confirmed restore, and the traces that it left in the trail."""
+
+    region: str
+    time: datetime
+    forks: list[str] = field(default_factory=list)
+    """The last digest of each branch that the old region made after the backup."""
+    never_signed: list[str] = field(default_factory=list)
+    """Files that the old region delivered and didn't live to sign."""
+
+
+@dataclass(slots=True)
+class Report:
+    """Everything that a check has found."""
+
+    findings: list[Finding] = field(default_factory=list)
+    digests: int = 0
+    logs: int = 0
+    records: int = 0
+    unsigned: list[str] = field(default_factory=list)
+    """Files that are so new that the next digest will name them."""
+    fingerprints: set[str] = field(default_factory=set)
+    """The keys whose signatures were right."""
+    removed: dict[tuple[str, str], datetime] = field(default_factory=dict)
+    """By region and account (empty: all): signed notes say that retention has removed older files."""
+    left_out: list[str] = field(default_factory=list)
+    """Files that can't be checked, because retention has removed their digests."""
+    lost: list[LostNode] = field(default_factory=list)
+    restores: list[Restore] = field(default_factory=list)
+
+    @property
+    def verdict(self) -> str:
+        if any(finding.is_damage for finding in self.findings):
+            return "broken"
+        return "incomplete" if self.findings else "sound"

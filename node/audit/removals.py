@@ -1,0 +1,58 @@
+"""Removal notes: a node's signed statements of the files that retention has deleted.
+
+    removed/<region>_<node>.jsonl    one line for each removal, written before it
+
+Files are deleted in the order of the minute in their names, so one minute says which of an account's files are gone.
+Release 0.2.0 wrote the same lines without a signature, always for all accounts.
+"""
+
+from base64 import b64encode
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from keycluster.node.audit.digests.signing_key import DigestKey
+
+REMOVED: Final = "removed"
+MINUTE_FORMAT: Final = "%Y%m%dT%H%M"
+_LABEL: Final = "keycluster/removal/1"
+"""Separates these signatures from those of digests, whose first line is a time."""
+
+
+class Removal(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One line of a node's removal notes."""
+
+    time: str
+    """By the clock of the node that removed the files."""
+    reason: str
+    """The setting that required it: `keep_days` or `keep_bytes`."""
+    files: int
+    bytes: int
+    first: str
+    last: str
+    """The minutes in the names of the first and the last file, as `20260921T1004`."""
+    region: str = ""
+    account: str = ""
+    """Empty: all accounts."""
+    key: str = ""
+    """The fingerprint of the digest key that signed this line."""
+    signature: str = ""
+    """Base64."""
+
+
+def string_to_sign(removal: Removal) -> bytes:
+    """Every field but the signature, one a line."""
+    fields = (removal.region, removal.account, removal.first, removal.last, removal.time, removal.reason)
+    return "\n".join((_LABEL, *fields, str(removal.files), str(removal.bytes), removal.key)).encode()
+
+
+def sign_removal(removal: Removal, key: DigestKey) -> Removal:
+    named = replace(removal, key=key.fingerprint)
+    return replace(named, signature=b64encode(key.sign(string_to_sign(named))).decode())
+
+
+def read_removals(content: bytes) -> list[Removal]:
+    """Decodes a file of removal notes. Raises msgspec.MsgspecError for any other content."""
+    return msgspec.json.Decoder(Removal).decode_lines(content)
