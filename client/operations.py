@@ -83,6 +83,7 @@ _REVOKE_JOIN_TOKEN = changing("RevokeJoinToken", admin.RevokeJoinTokenResponse)
 _REMOVE_NODE = changing("RemoveNode", admin.RemoveNodeResponse)
 _TRANSFER_LEADERSHIP = changing("TransferLeadership", admin.TransferLeadershipResponse)
 _CREATE_ACCESS_KEY = changing("CreateAccessKey", admin.CreateAccessKeyResponse)
+_CREATE_SCOPED_ACCESS_KEY = changing("CreateScopedAccessKey", admin.CreateScopedAccessKeyResponse)
 _DEACTIVATE_ACCESS_KEY = changing("DeactivateAccessKey", admin.DeactivateAccessKeyResponse)
 _LIST_ACCESS_KEYS = reading("ListAccessKeys", admin.ListAccessKeysResponse)
 _DESCRIBE_ACCOUNT = reading("DescribeAccount", admin.DescribeAccountResponse)
@@ -91,6 +92,7 @@ _LIST_AUDIT_HEADS = reading("ListAuditHeads", admin.ListAuditHeadsResponse)
 _CONFIRM_TIME = changing("ConfirmTime", admin.ConfirmTimeResponse)
 _CREATE_BACKUP = reading("CreateBackup", admin.CreateBackupResponse)
 _READ_BACKUP = reading("ReadBackup", admin.ReadBackupResponse)
+_RECORD_BACKUP = changing("RecordBackup", admin.RecordBackupResponse)
 _SET_RECOVERY_KEY = changing("SetRecoveryKey", admin.SetRecoveryKeyResponse)
 _CONFIRM_RESTORE = changing("ConfirmRestore", admin.ConfirmRestoreResponse)
 _ROTATE_DOMAIN_KEY = changing("RotateDomainKey", admin.RotateDomainKeyResponse)
@@ -1010,6 +1012,13 @@ class Operations(Calls):
         request = admin.CreateAccessKeyRequest(account=account, operator=operator)
         return await self._call(_CREATE_ACCESS_KEY, request, timeout)
 
+    async def create_scoped_access_key(
+        self, *, account: str, scope: str, timeout: float | None = None
+    ) -> admin.CreateScopedAccessKeyResponse:
+        """Creates an operator's access key with the scope `read` or `backup`."""
+        request = admin.CreateScopedAccessKeyRequest(account=account, scope=scope)
+        return await self._call(_CREATE_SCOPED_ACCESS_KEY, request, timeout)
+
     async def deactivate_access_key(
         self, *, access_key_id: str, timeout: float | None = None
     ) -> admin.DeactivateAccessKeyResponse:
@@ -1056,9 +1065,11 @@ class Operations(Calls):
         request = admin.ConfirmTimeRequest()
         return await self._call(_CONFIRM_TIME, request, timeout)
 
-    async def create_backup(self, *, timeout: float | None = None) -> admin.CreateBackupResponse:
+    async def create_backup(
+        self, *, with_region_id: bool | None = None, timeout: float | None = None
+    ) -> admin.CreateBackupResponse:
         """Has a node copy the region's state. `read_backup` fetches the copy, encrypted."""
-        request = admin.CreateBackupRequest()
+        request = admin.CreateBackupRequest(with_region_id=with_region_id)
         return await self._call(_CREATE_BACKUP, request, timeout)
 
     async def read_backup(
@@ -1067,6 +1078,13 @@ class Operations(Calls):
         """Returns a part of a backup from the node that made it, as `client.at(node)`."""
         request = admin.ReadBackupRequest(backup_id=backup_id, number=number)
         return await self._call(_READ_BACKUP, request, timeout)
+
+    async def record_backup(
+        self, *, taken: int, recovery_key: str, timeout: float | None = None
+    ) -> admin.RecordBackupResponse:
+        """Records that a backup was stored and verified, for `status` and metrics."""
+        request = admin.RecordBackupRequest(taken=taken, recovery_key=recovery_key)
+        return await self._call(_RECORD_BACKUP, request, timeout)
 
     async def set_recovery_key(
         self, *, public_key: bytes, authentication_key: bytes, replace: bool | None = None, timeout: float | None = None

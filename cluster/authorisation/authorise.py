@@ -13,6 +13,7 @@ Actions on the region itself need an operator's access key (`authorise_operator`
 from collections.abc import Callable
 
 from keycluster.cluster.authorisation.principals import Subject
+from keycluster.cluster.authorisation.scopes import check_scope
 from keycluster.cluster.policies import Context, Policy, Question, Verdict, decide, refusal
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.identities import still_stands
@@ -138,7 +139,9 @@ def check_end(access_key: AccessKeyRecord, now: ClusterTime) -> None:
 
 def authorise_operator(access_key: AccessKeyRecord, action: str) -> None:
     """Raises AccessDeniedException unless the access key is an operator's, which may act on the region itself."""
-    if not access_key.operator:
+    if access_key.scope:
+        check_scope(access_key.scope, action.removeprefix("keycluster:"))
+    elif not access_key.operator:
         raise AccessDeniedException(
             f"User: {access_key.principal} is not authorized to perform: {action} because its access key is not an "
             "operator's"

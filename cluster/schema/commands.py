@@ -72,6 +72,7 @@ class Caller(Part, frozen=True):
     # line: each may have colons.
     identity: Annotated[str, Since(2)] = ""
     secure: Annotated[bool, Since(TLS_SINCE)] = False  # Whether the request came by TLS. Policies may ask.
+    scope: Annotated[str, Since(3)] = ""  # The access key's limited scope, if it has one.
 
     @property
     def is_region(self) -> bool:
@@ -460,6 +461,24 @@ class ConfirmRestore(Body, frozen=True, tag=162):
     """An operator has withdrawn what was withdrawn since the backup. Older access keys work again."""
 
     since: ClassVar[int] = 2
+
+
+class RecordBackup(Body, frozen=True, tag=163):
+    """A client has stored and verified a backup. The fields are from the backup's head."""
+
+    since: ClassVar[int] = 3
+
+    taken: ClusterTime
+    recovery_key: str
+
+
+class CreateScopedAccessKey(Body, frozen=True, tag=164):
+    """Creates an operator's access key that is limited to a scope."""
+
+    since: ClassVar[int] = 3
+
+    access_key: NewAccessKey
+    scope: str
 
 
 if TYPE_CHECKING:

@@ -69,6 +69,7 @@ class Table(IntEnum):
     SERVICES = 46  # name. This and the next are in `services.py`.
     SERVICE_ACCOUNTS = 47  # account 12
     RECOVERY_KEY = 50  # empty: there is only one row.
+    LAST_BACKUP = 51  # empty: there is only one row. It is in `backups.py`. From version 3 on.
     FORGOTTEN = 55  # node id
     ROTATION = 56  # empty: there is only one row. It is in `rotation.py`.
 
@@ -275,6 +276,7 @@ class RegionRecord(Record, frozen=True):
     backup_time: Annotated[ClusterTime, Since(3)] = ClusterTime(0)
     """The time of the last write in the backup that the region was last restored from. 0 if there is none, or if it was
     in version 2."""
+    region_id: Annotated[str, Since(3)] = ""  # 32 hexadecimal digits. Regions with the same name differ in it.
 
 
 class AccountRecord(Record, frozen=True):
@@ -315,6 +317,7 @@ class AccessKeyRecord(Record, frozen=True):
     web_identity: Annotated[WebIdentity | None, Since(2)] = (
         None  # Who took the role, if by an identity token. For audit records.
     )
+    scope: Annotated[str, Since(3)] = ""  # An operator's limited scope (`scopes.py`). `operator` is false with one.
 
     def __repr__(self) -> str:
         return f"AccessKeyRecord({self.access_key_id}, account={self.account}, active={self.active})"

@@ -24,6 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.authorise import authorise_operator, check_confirmed, check_credential
+from keycluster.cluster.authorisation.scopes import check_scope
 from keycluster.cluster.invariant import InvariantBroken, require
 from keycluster.cluster.raft.messages import (
     Entry,
@@ -151,6 +152,8 @@ OPERATORS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     commands.SetAccountQuota: apply_region.set_account_quota,
     commands.SetRecoveryKey: apply_recovery.set_recovery_key,
     commands.ConfirmRestore: apply_recovery.confirm_restore,
+    commands.RecordBackup: apply_recovery.record_backup,
+    commands.CreateScopedAccessKey: apply_region.create_scoped_access_key,
     identity_commands.RegisterIssuer: apply_sessions.register_issuer,
     identity_commands.DeregisterIssuer: apply_sessions.deregister_issuer,
     service_commands.RegisterService: apply_services.register_service,
@@ -293,6 +296,8 @@ def _judge(committed: _Committed, access_key: AccessKeyRecord | None) -> Outcome
     """Carries out a new request and returns its outcome, refusals included. None: the caller has an identity token."""
     body = committed.command.body
     try:
+        if access_key is not None and access_key.scope:
+            check_scope(access_key.scope, type(body).__name__)
         operation, of_identities = None, TOKEN_COMMANDS if access_key is None else IDENTITY_COMMANDS
         handler = of_identities.get(type(body))
         if handler is None and access_key is not None:

@@ -12,6 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from keycluster.cluster.schema import commands
+from keycluster.cluster.schema.backups import LastBackupRecord, load_last_backup, recovery_key_id
 from keycluster.cluster.schema.identities import parse_session_end_row
 from keycluster.cluster.schema.key_stores import ConnectionState, KeyStoreRecord
 from keycluster.cluster.schema.records import (
@@ -43,6 +44,7 @@ OLD_REGIONS: Final = (
     Table.REQUEST_ORDER,
     Table.PRINCIPALS,
     Table.FORGOTTEN,
+    Table.LAST_BACKUP,
 )
 """Tables that a restored region begins without."""
 
@@ -62,6 +64,19 @@ def set_recovery_key(transition: Transition, body: commands.SetRecoveryKey) -> a
     record = RecoveryKeyRecord(body.public_key, body.authentication_sealed, transition.now, body.wraps)
     store(transition.state, Table.RECOVERY_KEY, ONLY_ROW, record)
     return admin.SetRecoveryKeyResponse()
+
+
+def record_backup(transition: Transition, body: commands.RecordBackup) -> admin.RecordBackupResponse:
+    """Keeps the newest backup for the current recovery key."""
+    key = load_recovery_key(transition.state)
+    if key is None or recovery_key_id(key.public_key) != body.recovery_key:
+        raise ConflictException("The backup isn't encrypted to the region's current recovery key")
+    if body.taken > transition.now:  # It would keep the alert for old backups silent.
+        raise ValidationException("The backup's time is later than the region's")
+    last = load_last_backup(transition.state)
+    if last is None or last.recovery_key != body.recovery_key or last.taken < body.taken:
+        store(transition.state, Table.LAST_BACKUP, ONLY_ROW, LastBackupRecord(body.taken, body.recovery_key))
+    return admin.RecordBackupResponse()
 
 
 def restore_region(transition: Transition, body: commands.RestoreRegion) -> None:

@@ -8,11 +8,13 @@ caller opens it. So a repeat under the same request id shows the same secret, ev
 """
 
 import re
+from hashlib import sha256
 from typing import Final
 
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN
+from keycluster.cluster.authorisation.scopes import Scope
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.membership import placement_allows, wanted_voters
 from keycluster.cluster.raft.messages import Membership
@@ -22,6 +24,7 @@ from keycluster.cluster.schema.records import (
     ONLY_ROW,
     SCAN_ROWS,
     AccessKeyRecord,
+    AuthorityRecord,
     ForgottenRecord,
     GenerationRecord,
     GenerationState,
@@ -75,6 +78,8 @@ SEALED_BYTES_MAX = 16_384
 WRAPPED_BYTES_MAX = 1024
 WRAPS_MAX = 64
 WITHOUT_WRAPS: Final = 2  # From this version on no domain key in the state is wrapped by X25519 alone.
+WITH_REGION_ID: Final = 3
+REGION_ID_BYTES: Final = 16
 ADDRESS_CHARACTERS_MAX = 320
 PRINCIPAL_CHARACTERS_MAX = 2048
 
@@ -241,6 +246,13 @@ def create_access_key(
     return _store_access_key(transition.state, transition.now, body.access_key)
 
 
+def create_scoped_access_key(transition: Transition, body: commands.CreateScopedAccessKey) -> AccessKeyRecord:
+    _check(body.scope in (Scope.READ, Scope.BACKUP) and not body.access_key.operator, "scope")
+    scoped = replace(create_access_key(transition, commands.CreateAccessKey(body.access_key)), scope=body.scope)
+    store(transition.state, Table.ACCESS_KEYS, access_key_row(scoped.access_key_id), scoped)
+    return scoped
+
+
 def recover_access_key(transition: Transition, body: commands.RecoverAccessKey) -> None:
     create_access_key(transition, body)
 
@@ -307,11 +319,21 @@ def raise_version(state: StateWriter, version: int) -> None:
     if region is None or not region.version < version <= KNOWN.newest:
         raise InvariantBroken(f"this release knows {KNOWN}, and the region's rises to {version}: install a newer one")
     uses_since = region.uses_since or (ClusterTime(0) if clock is None else clock.time)
+    if region.version < WITH_REGION_ID <= version:
+        region = replace(region, region_id=_new_region_id(state, region))
     store(state, Table.REGION, ONLY_ROW, replace(region, version=version, uses_since=uses_since))
     if region.version < WITHOUT_WRAPS:
         delete_rows(state, Table.WRAPS)
         if any(member.state is MemberState.REMOVED for member in load_members(state)):
             change_rotation(state, generation_due=True)
+
+
+def _new_region_id(state: StateWriter, region: RegionRecord) -> str:
+    """`apply` can't draw random bytes, so this hashes some that the state has: the CAs' randomly generated keys."""
+    digest = sha256(b"keycluster/region-id/1" + region.founded.to_bytes(8, "big"))
+    for _, row in state.scan(Table.AUTHORITIES, limit=SCAN_ROWS):
+        digest.update(decode_record(row, AuthorityRecord).certificate)
+    return digest.digest()[:REGION_ID_BYTES].hex()
 
 
 def apply_membership(state: StateWriter, membership: Membership) -> None:

@@ -49,6 +49,18 @@ class RequestServerStatus(Shape, frozen=True, kw_only=True):
     restarts: int
 
 
+class BackupStatus(Shape, frozen=True, kw_only=True):
+    """The region's recovery key and its newest verified backup."""
+
+    recovery_key: str | None = None
+    """The key's id. Absent if the region has none."""
+    recovery_key_created: UnixSeconds | None = None
+    records_backups: bool
+    """False while the region's version is below 3: `last_backup` is unknown then."""
+    last_backup: UnixSeconds | None = None
+    """The time of the state in the newest verified backup for this recovery key. Absent if there is none."""
+
+
 class NodeStatusResponse(Shape, frozen=True, kw_only=True):
     region: str
     node_id: str
@@ -79,6 +91,10 @@ class NodeStatusResponse(Shape, frozen=True, kw_only=True):
     request_servers: tuple[RequestServerStatus, ...] = ()
     answered_by: int | None = None
     """The number of the request server that has this connection."""
+    region_id: str | None = None
+    """Tells regions with the same name apart, and survives a restore. Absent while the region's version is below 3."""
+    backups: BackupStatus | None = None
+    """Absent from nodes of releases before 0.3.0."""
 
 
 class IssueJoinTokenRequest(Shape, frozen=True, kw_only=True):
@@ -139,6 +155,18 @@ class CreateAccessKeyResponse(Shape, frozen=True, kw_only=True):
         return f"CreateAccessKeyResponse(access_key_id={self.access_key_id!r}, account={self.account!r})"
 
 
+class CreateScopedAccessKeyRequest(Shape, frozen=True, kw_only=True):
+    """Not a field of CreateAccessKey: a node of an older release would ignore it, and create an unlimited key."""
+
+    account: AccountText
+    """The account whose audit trail records the key's calls. The key has no permissions in it."""
+    scope: Annotated[str, OneOf("read", "backup")]
+
+
+class CreateScopedAccessKeyResponse(CreateAccessKeyResponse, frozen=True, kw_only=True):
+    scope: str
+
+
 class DeactivateAccessKeyRequest(Shape, frozen=True, kw_only=True):
     access_key_id: AccessKeyIdText
 
@@ -163,6 +191,8 @@ class AccessKeyEntry(Shape, frozen=True, kw_only=True):
     active: bool
     """False once it was withdrawn: no node accepts it."""
     created: UnixSeconds
+    scope: str | None = None
+    """`read`, `backup` or `all` for an operator's key. Absent from nodes of releases before 0.3.0."""
 
 
 class ListAccessKeysResponse(Shape, frozen=True, kw_only=True):
@@ -216,6 +246,9 @@ class ConfirmTimeResponse(Shape, frozen=True, kw_only=True):
 class CreateBackupRequest(Shape, frozen=True, kw_only=True):
     """Asks for a copy of the whole state, as of now. The node erases the copy a minute after it was last read."""
 
+    with_region_id: bool | None = None
+    """Whether the backup's head shall have the region's id. Release 0.2.0 can't read such a head."""
+
 
 class CreateBackupResponse(Shape, frozen=True, kw_only=True):
     backup_id: str
@@ -234,6 +267,18 @@ class ReadBackupRequest(Shape, frozen=True, kw_only=True):
 
 class ReadBackupResponse(Shape, frozen=True, kw_only=True):
     part: bytes
+
+
+class RecordBackupRequest(Shape, frozen=True, kw_only=True):
+    """The fields are from the backup's head."""
+
+    taken: Annotated[int, Range(0, 2**62)]
+    """Nanoseconds since 1970."""
+    recovery_key: Annotated[str, Pattern(r"^[0-9a-f]{16}$")]
+
+
+class RecordBackupResponse(Shape, frozen=True, kw_only=True):
+    """NodeStatus shows this backup, unless a newer one was recorded."""
 
 
 class SetRecoveryKeyRequest(Shape, frozen=True, kw_only=True):

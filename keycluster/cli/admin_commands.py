@@ -11,7 +11,7 @@ from keycluster.cli.rotation_commands import renewed_lines, rotated_line, until_
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
-    from keycluster.cluster.wire.admin import AccessKeyEntry, AccountQuota
+    from keycluster.cluster.wire.admin import AccessKeyEntry, AccountQuota, CreateAccessKeyResponse
 
 ACCESS_KEYS_PER_PAGE = 1000
 RECOVER = (
@@ -41,6 +41,12 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     create = region_command(access_key, "create", "make an access key; its secret is shown once", _create_access_key)
     create.add_argument("--account", required=True, metavar="DIGITS", help="twelve digits: whose root it is")
     create.add_argument("--operator", action="store_true", help="it may also carry out these commands")
+    create.add_argument(
+        "--scope",
+        choices=["read", "backup", "all"],
+        help="implies --operator. read: only status and lists; backup: only `keycluster backup`; all: the default. "
+        "A read or backup key can't use the account's keys",
+    )
     add_file_options(create)
     region_command(access_key, "list", "list the region's access keys, without their secrets", _list_access_keys)
     deactivate = region_command(
@@ -127,14 +133,15 @@ def _transfer(options: argparse.Namespace, output: Output) -> None:
 
 
 def _create_access_key(options: argparse.Namespace, output: Output) -> None:
+    async def request(client: "KeyClient") -> "CreateAccessKeyResponse":
+        account, scope, timeout = options.account, options.scope, options.timeout
+        if scope not in (None, "all"):
+            return await client.create_scoped_access_key(account=account, scope=scope, timeout=timeout)
+        operator = options.operator or scope == "all"
+        return await client.create_access_key(account=account, operator=operator or None, timeout=timeout)
+
     def create() -> NewCredentials:
-        answer = with_client(
-            options,
-            lambda client: client.create_access_key(
-                account=options.account, operator=options.operator or None, timeout=options.timeout
-            ),
-        )
-        return NewCredentials.of_root(answer)
+        return NewCredentials.of_root(with_client(options, request))
 
     hand_over(options, output, create)
 
@@ -172,7 +179,7 @@ def _list_access_keys(options: argparse.Namespace, output: Output) -> None:
 
 def _whose(key: "AccessKeyEntry") -> str:
     if key.operator:
-        return "operator"
+        return "operator" if key.scope in (None, "all") else f"operator ({key.scope})"
     name = (key.principal or ":root").rpartition(":")[2]
     return "account's root" if name == "root" else name
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
 import keycluster
+from keycluster.cli.backup_status import backup_lines, backup_summary, backup_warning
 from keycluster.cli.connection import client_for, endpoints_file, read_region, refused, region_names
 from keycluster.cli.output import CommandFailed, Output, printable
 
@@ -86,6 +87,8 @@ class RegionView:
             "term": newest.term if newest is not None else None,
             "version": newest.version if newest is not None else None,
             "audit_signed": newest.audit_signed if newest is not None else None,
+            "region_id": newest.region_id if newest is not None else None,
+            "backups": backup_summary(newest),
             "nodes": [
                 self._node(name, members[name].az if name in members else addresses[name].az, name in addresses)
                 for name in names
@@ -130,6 +133,8 @@ def status(options: argparse.Namespace, output: Output) -> int:
             print(printable(view.verdict()))
             if view.newest is not None and view.newest.audit_signed is not None:
                 print(f"its audit trail is signed up to {_minute(view.newest.audit_signed)}")
+            for line in backup_lines(view.newest) if view.newest is not None else ():
+                print(line)
     output.table(
         ["REGION", "NODE", "AZ", "ROLE", "APPLIED", "LEASE", "VERSION", "UNDELIVERED AUDIT", "PROCESSES"],
         [_row(name, region, node) for name, region in summary.items() for node in region["nodes"]],
@@ -138,6 +143,9 @@ def status(options: argparse.Namespace, output: Output) -> int:
     if not output.json:
         for region in summary.values():
             _warn(region["nodes"])
+        for view in views:
+            if view.newest is not None and (warning := backup_warning(view.newest)):
+                print(f"warning: {printable(view.region.region)}: {warning}", file=sys.stderr)
     failed = [view.verdict() for view in views if not view.writes]
     if failed and output.json:
         raise CommandFailed("; ".join(failed))

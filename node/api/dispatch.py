@@ -26,6 +26,7 @@ import trio
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.authorise import Unseen, authorise_operator
+from keycluster.cluster.authorisation.scopes import check_scope
 from keycluster.cluster.environment import Helpers
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.schema.commands import (
@@ -209,6 +210,8 @@ class Dispatch:
                 return Answer(number, "", caller, None, without_trace(refusal))
         request, ask, unseen = None, None, None
         try:
+            if caller.scope:
+                check_scope(caller.scope, route.operation.name)
             if self._room.is_tight:
                 self._check_room(route, caller)
             request = route.decode(content)

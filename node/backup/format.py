@@ -32,6 +32,7 @@ from keycluster.cluster.crypto.hierarchy import Generations
 from keycluster.cluster.environment import Entropy, WrapError
 from keycluster.cluster.raft.messages import SnapshotMeta
 from keycluster.cluster.types import ClusterTime, LogIndex
+from keycluster.cluster.versions import Since, encode
 from keycluster.node.identity.recovery_key import OpenRecoveryKey, RecoveryKey, recovery_key_id
 from keycluster.node.identity.sealing import GenerationKey, GenerationNumber
 
@@ -62,6 +63,7 @@ class BackupHead(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tru
     snapshot_bytes: Annotated[int, Meta(ge=1, le=SNAPSHOT_BYTES_MAX)]
     recovery_key: str  # Its id.
     wrapped: bytes  # `BackupSecrets`.
+    region_id: Annotated[str, Since(3)] = ""  # Empty before version 3, and if release 0.2.0 asked for the backup.
 
     @property
     def parts(self) -> int:
@@ -77,7 +79,6 @@ class BackupSecrets(Struct, frozen=True, array_like=True):
         return f"BackupSecrets(generations={[number for number, _ in self.generations]})"
 
 
-_encode: Final = msgspec.msgpack.Encoder().encode
 _heads: Final = msgspec.msgpack.Decoder(BackupHead)
 _secrets: Final = msgspec.msgpack.Decoder(BackupSecrets)
 
@@ -111,6 +112,7 @@ def begin_backup(
     snapshot_bytes: int,
     generations: Generations,
     entropy: Entropy,
+    region_id: str = "",
 ) -> tuple[bytes, PartCipher]:
     """The file up to the end of its head, and what encrypts its parts."""
     secrets = BackupSecrets(entropy.random_bytes(SECRET_BYTES), generations, snapshot)
@@ -121,9 +123,10 @@ def begin_backup(
         index=snapshot.index,
         snapshot_bytes=snapshot_bytes,
         recovery_key=recovery_key_id(key.public_key),
-        wrapped=entropy.wrap(_encode(secrets), to=key.public_key, info=_wrap_info(region)),
+        wrapped=entropy.wrap(encode(secrets), to=key.public_key, info=_wrap_info(region)),
+        region_id=region_id,
     )
-    encoded = _encode(head)
+    encoded = encode(head)
     beginning = MAGIC + _LENGTH.pack(len(encoded)) + encoded
     return beginning, _cipher(secrets.fresh, key.authentication_key, beginning)
 
@@ -146,7 +149,7 @@ def read_head(beginning: bytes) -> BackupHead:
         head = _heads.decode(beginning[PREFIX_BYTES:])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         raise BackupRefused("its head is damaged") from None
-    if _encode(head) != beginning[PREFIX_BYTES:]:
+    if encode(head) != beginning[PREFIX_BYTES:]:
         raise BackupRefused("its head is damaged")
     return head
 

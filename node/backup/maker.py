@@ -16,7 +16,7 @@ from keycluster.cluster.crypto.token import TokenInvalid
 from keycluster.cluster.environment import Disk, Entropy
 from keycluster.cluster.raft.messages import SnapshotMeta
 from keycluster.cluster.schema.commands import SetRecoveryKey
-from keycluster.cluster.schema.records import StateReader, load_clock, load_recovery_key, region_version
+from keycluster.cluster.schema.records import StateReader, load_clock, load_recovery_key, load_region, region_version
 from keycluster.cluster.schema.rotation import load_generations
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import (
@@ -80,7 +80,7 @@ class BackupMaker:
         generations = tuple(held for held in self._keyring.export() if held[0] in in_use)
         return seal_recovery_key(key, generations, replaces=replaces, keyring=self._keyring, entropy=self._entropy)
 
-    async def begin(self) -> Backup:
+    async def begin(self, *, with_region_id: bool = False) -> Backup:
         """Copies the state as it is now. Raises KmsError."""
         if self._turn.locked() or (self._backup is not None and self._is_fetched(self._backup)):
             raise ConflictException("Another backup is being fetched from this node: try another node, or later")
@@ -90,6 +90,7 @@ class BackupMaker:
                 raise KMSInternalException("This node can't serve at the moment. Try another node of the region.")
             view = self._consensus.view
             key, version, clock = self._recovery_key(view), region_version(view), load_clock(view)
+            region = load_region(view)
             try:
                 snapshot, generations = await self._copy()
             except NoRoomForCopy:
@@ -99,6 +100,7 @@ class BackupMaker:
             head, cipher = begin_backup(
                 key,
                 region=self._region,
+                region_id=region.region_id if with_region_id and region is not None else "",
                 version=version,
                 taken=ClusterTime(0) if clock is None else clock.time,
                 snapshot=snapshot,

@@ -29,6 +29,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from keycluster.cluster.crypto.hierarchy import Generations, Keyring, Purpose
 from keycluster.cluster.crypto.token import NONCE_BYTES, open_secret, seal_secret
 from keycluster.cluster.environment import Entropy, WrapKeyPair
+from keycluster.cluster.schema.backups import recovery_key_id as recovery_key_id  # noqa: PLC0414  # Re-exported.
 from keycluster.cluster.schema.commands import SetRecoveryKey
 from keycluster.cluster.schema.records import RecoveryKeyRecord
 
@@ -38,7 +39,6 @@ MLKEM_SEED_BYTES: Final = 64
 X25519_KEY_BYTES: Final = 32
 SALT: Final = b"keycluster/recovery-key/1"
 WRAP_LABEL: Final = b"keycluster/recovery-wrap/1"
-ID_BYTES: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,11 +82,6 @@ def derive_recovery_key(secret: bytes) -> OpenRecoveryKey:
     curve = X25519PrivateKey.from_private_bytes(private[MLKEM_SEED_BYTES:])
     public = lattice.public_key().public_bytes_raw() + curve.public_key().public_bytes_raw()
     return OpenRecoveryKey(WrapKeyPair(private, public), _derived(secret, b"authentication", AUTHENTICATION_BYTES))
-
-
-def recovery_key_id(public_key: bytes) -> str:
-    """By which people tell recovery keys apart: 16 hexadecimal digits."""
-    return sha256(public_key).digest()[:ID_BYTES].hex()
 
 
 def seal_recovery_key(

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from keycluster.cluster.authorisation.scopes import Scope
 from keycluster.cluster.crypto.hierarchy import Purpose
 from keycluster.cluster.crypto.token import open_secret
 from keycluster.cluster.schema import commands
@@ -46,6 +47,7 @@ from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ConflictException, KMSInternalException
 from keycluster.node.audit.digests.content import digest_name
 from keycluster.node.backup.maker import BackupMaker
+from keycluster.node.backup.status import backup_status
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.identity.access_keys import generate_access_key, new_account, seal_access_key
 from keycluster.node.identity.issuer_keys import read_issuer_keys
@@ -138,6 +140,8 @@ class AdminHandlers:
             audit_signed=None if audit.signed is None else audit.signed / SECOND,
             request_servers=self.servers(),
             answered_by=call.server,
+            region_id=context.region_record.region_id or None,
+            backups=backup_status(context.view),
         )
 
     async def issue_join_token(self, call: OperatorCall) -> msgspec.Struct:
@@ -162,21 +166,36 @@ class AdminHandlers:
         return admin.TransferLeadershipResponse()
 
     async def create_access_key(self, call: OperatorCall) -> msgspec.Struct:
-        context, request = self.context, call.request
-        sealed = seal_access_key(
-            generate_access_key(context.entropy),
-            account=AccountId(request.account),
-            operator=bool(request.operator),
-            keyring=context.keyring,
-            entropy=context.entropy,
-        )
+        sealed = self._new_access_key(call.request.account, operator=bool(call.request.operator))
         record = decode_record(await self._change(call, commands.CreateAccessKey(sealed)), AccessKeyRecord)
-        secret = open_secret(
-            context.keyring, Purpose.ACCESS_KEY, record.secret_sealed, owner=record.access_key_id.encode()
-        )
         return admin.CreateAccessKeyResponse(
-            access_key_id=record.access_key_id, secret_access_key=secret.decode(), account=record.account
+            access_key_id=record.access_key_id, secret_access_key=self._secret_of(record), account=record.account
         )
+
+    async def create_scoped_access_key(self, call: OperatorCall) -> msgspec.Struct:
+        sealed = self._new_access_key(call.request.account, operator=False)
+        body = commands.CreateScopedAccessKey(sealed, call.request.scope)
+        record = decode_record(await self._change(call, body), AccessKeyRecord)
+        return admin.CreateScopedAccessKeyResponse(
+            access_key_id=record.access_key_id,
+            secret_access_key=self._secret_of(record),
+            account=record.account,
+            scope=record.scope,
+        )
+
+    def _new_access_key(self, account: str, *, operator: bool) -> commands.NewAccessKey:
+        keyring, entropy = self.context.keyring, self.context.entropy
+        return seal_access_key(
+            generate_access_key(entropy),
+            account=AccountId(account),
+            operator=operator,
+            keyring=keyring,
+            entropy=entropy,
+        )
+
+    def _secret_of(self, record: AccessKeyRecord) -> str:
+        owner = record.access_key_id.encode()
+        return open_secret(self.context.keyring, Purpose.ACCESS_KEY, record.secret_sealed, owner=owner).decode()
 
     async def deactivate_access_key(self, call: OperatorCall) -> msgspec.Struct:
         if call.request.access_key_id == call.caller.access_key_id:
@@ -264,13 +283,17 @@ class AdminHandlers:
         return admin.ConfirmTimeResponse()
 
     async def create_backup(self, call: OperatorCall) -> msgspec.Struct:
-        backup = await self._maker().begin()
+        backup = await self._maker().begin(with_region_id=bool(call.request.with_region_id))
         return admin.CreateBackupResponse(
             backup_id=backup.id, node_id=self.context.node, head=backup.head, parts=backup.parts
         )
 
     async def read_backup(self, call: OperatorCall) -> msgspec.Struct:
         return admin.ReadBackupResponse(part=await self._maker().read(call.request.backup_id, call.request.number))
+
+    async def record_backup(self, call: OperatorCall) -> msgspec.Struct:
+        await self._change(call, commands.RecordBackup(ClusterTime(call.request.taken), call.request.recovery_key))
+        return admin.RecordBackupResponse()
 
     def _maker(self) -> BackupMaker:
         if self.backups is None:
@@ -335,7 +358,8 @@ def _access_key_entry(key: AccessKeyRecord) -> admin.AccessKeyEntry:
         access_key_id=key.access_key_id,
         account=key.account,
         principal=key.principal,
-        operator=key.operator,
+        operator=key.operator or bool(key.scope),
+        scope=Scope.ALL.value if key.operator else key.scope or None,
         active=key.active,
         created=key.created / SECOND,
     )

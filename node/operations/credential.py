@@ -42,6 +42,7 @@ class Credential:
             source=source,
             identity=record.identity,
             secure=secure,
+            scope=record.scope,
         )
 
     def __repr__(self) -> str:

@@ -1,0 +1,19 @@
+"""Reports whether the region could be restored: its recovery key and its newest verified backup."""
+
+from keycluster.cluster.schema.backups import load_last_backup, recovery_key_id
+from keycluster.cluster.schema.commands import RecordBackup
+from keycluster.cluster.schema.records import StateReader, load_recovery_key, region_version
+from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire.admin import BackupStatus
+
+
+def backup_status(state: StateReader) -> BackupStatus:
+    """A backup for a replaced recovery key doesn't count: its shares may have been destroyed."""
+    key, last = load_recovery_key(state), load_last_backup(state)
+    key_id = None if key is None else recovery_key_id(key.public_key)
+    return BackupStatus(
+        recovery_key=key_id,
+        recovery_key_created=None if key is None else key.created / SECOND,
+        records_backups=region_version(state) >= RecordBackup.since,
+        last_backup=last.taken / SECOND if last is not None and last.recovery_key == key_id else None,
+    )

@@ -1,0 +1,55 @@
+"""Operator access keys with a limited scope, against a real node."""
+
+from pathlib import Path
+
+import pytest
+
+from keycluster import errors
+from keycluster.client.calls import reading
+from keycluster.cluster.authorisation.scopes import LIMITED_SCOPES
+from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.schema.records import region_version
+from keycluster.cluster.wire.shape import Shape
+from keycluster.node.identity.access_keys import AccessKeySecret
+from tests.node.region_in_process import ACCESS_KEY, ACCOUNT, region_in_process
+from tests.node.test_restore import client_of
+
+
+def test_every_operator_operation_has_a_scope() -> None:
+    """A new one needs an entry in `LIMITED_SCOPES`."""
+    operators = {name for name, operation in OPERATIONS.items() if operation.plane is Plane.OPERATOR}
+    assert LIMITED_SCOPES.keys() == operators | {"ListNodes"}
+
+
+def test_a_limited_scope_allows_no_write_but_recording_a_backup() -> None:
+    allowed = {name for name, scopes in LIMITED_SCOPES.items() if scopes}
+    writes = {name for name in allowed if not name.startswith(("List", "Describe"))}
+    assert writes == {"NodeStatus", "CreateBackup", "ReadBackup", "RecordBackup"}
+
+
+@pytest.mark.parametrize("scope", ["read", "backup"])
+async def test_a_scoped_key_is_denied_every_other_operation(tmp_path: Path, scope: str) -> None:
+    """That includes KMS, IAM and STS operations in its own account. It doesn't count as the last operator key."""
+    async with region_in_process(tmp_path) as region:
+        await region.found("n0")
+        await region.until(lambda: region_version(region.node("n0").member.stores.state.view) >= 3)
+        async with client_of(region, "n0") as operator:
+            made = await operator.create_scoped_access_key(account=ACCOUNT, scope=scope)
+            key = (await operator.create_key()).key_metadata.arn
+            listed = {entry.access_key_id: entry.scope for entry in (await operator.list_access_keys()).access_keys}
+            assert listed == {ACCESS_KEY.access_key_id: "all", made.access_key_id: scope}
+            async with client_of(region, "n0", AccessKeySecret(made.access_key_id, made.secret_access_key)) as client:
+                denied = {}
+                for name in OPERATIONS:
+                    try:
+                        await client._call(reading(name, Shape), Shape(), None)
+                    except errors.KmsError as refusal:
+                        if isinstance(refusal, errors.AccessDeniedException):
+                            denied[name] = refusal.message
+                assert all(f"has the scope {scope}" in message for message in denied.values())
+                assert OPERATIONS.keys() - denied == {name for name in LIMITED_SCOPES if scope in LIMITED_SCOPES[name]}
+                with pytest.raises(errors.AccessDeniedException):
+                    await client.encrypt(key_id=key, plaintext=b"x")
+                await operator.deactivate_access_key(access_key_id=made.access_key_id)
+                with pytest.raises(errors.UnrecognizedClientException):
+                    await client.node_status()
