@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, NoReturn, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, Protocol, TypeAlias, TypeVar
 
 from keycluster.cluster.key_specs import KeySpec
 from keycluster.cluster.types import Instant, WallTime
@@ -449,11 +449,25 @@ class Child(Protocol):
         ...
 
 
+class ProcessUsage(NamedTuple):
+    """The resources that one process uses, or several together."""
+
+    cpu_s: float = 0
+    resident_bytes: float = 0
+    virtual_bytes: float = 0
+    open_fds: float = 0
+    max_fds: float = 0
+
+
 class Children(Protocol):
     """Starts the processes of one node's request servers."""
 
     @property
     def own_pid(self) -> int: ...
+
+    def usage(self) -> ProcessUsage:
+        """The total of all children, a few seconds old. CPU time includes children that have exited."""
+        ...
 
     def share_memory(self, size: int) -> memoryview:
         """So many zero bytes, which every child gets as `Parent.memory`. Called once, before `start`."""

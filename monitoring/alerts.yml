@@ -89,7 +89,24 @@ groups:
         expr: min by (job) (keycluster_audit_signed_seconds) > 3 * 3600
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.job }}: the audit trail was last signed {{ $value | humanizeDuration }} ago"}
+        annotations: {summary: "{{ $labels.job }}: audit files have waited {{ $value | humanizeDuration }} for a digest"}
+
+      # The region couldn't be restored, or only to an old state. Nodes that lag behind don't count.
+      - alert: KeyclusterNoRecoveryKey
+        expr: max by (job) (keycluster_recovery_key) == 0
+        for: 1h
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.job }} has no recovery key, so it can't be backed up or restored"}
+      - alert: KeyclusterNoBackup
+        expr: max by (job) (keycluster_backup_verified) == 0 and max by (job) (keycluster_recovery_key) == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.job }} has no verified backup for its current recovery key"}
+      - alert: KeyclusterBackupOld
+        expr: min by (job) (keycluster_backup_age_seconds) > 36 * 3600
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.job }}: the last verified backup is {{ $value | humanizeDuration }} old"}
 
       # Custom key stores.
       - alert: KeyclusterHsmAway

@@ -164,6 +164,7 @@ class Node:
                 others=() if self.pool is None else self.pool.servers,
                 clock=self._clock,
                 restarts=restarts,
+                children=self._children,
             )
 
         listener = MonitoringListener(self.config.metrics, network=self._network, identity=self._identity, look=look)

@@ -171,6 +171,7 @@ def _officers(
 
 def _node(options: argparse.Namespace, output: Output) -> None:
     hardened()
+    from keycluster.cli.exit_status import restartable
     from keycluster.cli.hsm_node import run_hsm_node_process
     from keycluster.cli.server_process import set_up_logging
     from keycluster.node.system.hardening import die_with_parent
@@ -178,7 +179,8 @@ def _node(options: argparse.Namespace, output: Output) -> None:
     if options.parent is not None:
         die_with_parent(options.parent, signal_number=signal.SIGKILL)
     set_up_logging(options.log_level, json=output.json)
-    run_hsm_node_process(options.config)
+    with restartable():
+        run_hsm_node_process(options.config)
 
 
 def _later(module: str, name: str) -> Run:

@@ -2,7 +2,7 @@
 
 The node is opened first, with blocking calls that need the seal; then the event loop starts. A node that must not serve
 (damaged or rolled-back store, removed from the region, wrong seal) ends with one line and status 1. The region goes on
-without it.
+without it. Faults that a restart may fix have other statuses (`exit_status.py`).
 """
 
 import sys

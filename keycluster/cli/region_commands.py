@@ -162,7 +162,7 @@ def config_and_environment(options: argparse.Namespace) -> "tuple[NodeConfig, En
 
 def _node(options: argparse.Namespace, output: Output) -> None:
     hardening = hardened()
-    from keycluster.cli.node_process import run_node_process
+    from keycluster.cli.exit_status import restartable
     from keycluster.cli.server_process import set_up_logging
     from keycluster.node.system.hardening import die_with_parent
 
@@ -170,8 +170,11 @@ def _node(options: argparse.Namespace, output: Output) -> None:
         # SIGKILL works on a paused node too. After SIGTERM that would outlive its parent and keep its ports.
         die_with_parent(options.parent, signal_number=signal.SIGKILL)
     logging = set_up_logging(options.log_level, json=output.json)
-    config, environment = config_and_environment(options)
-    run_node_process(config, environment=environment, hardening=hardening, logging=logging)
+    with restartable():
+        from keycluster.cli.node_process import run_node_process
+
+        config, environment = config_and_environment(options)
+        run_node_process(config, environment=environment, hardening=hardening, logging=logging)
 
 
 def _init(options: argparse.Namespace, output: Output) -> None:

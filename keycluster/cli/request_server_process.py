@@ -28,7 +28,7 @@ def main(release: str, *words: str) -> int:
 
 
 def _serve(log_level: str, log_format: str, inheritance: str) -> int:
-    from keycluster.node.system.children import inherit
+    from keycluster.node.system.children import inherit, inherited_usage
 
     parent, network = inherit(inheritance)  # Before the slow imports: from here on this process ends with its parent.
     from dataclasses import replace
@@ -45,9 +45,16 @@ def _serve(log_level: str, log_format: str, inheritance: str) -> int:
     set_up_logging(log_level, json=log_format == "json")
     sys.setswitchinterval(SWITCH_S)
     learn_struct_types()
+
+    async def serve() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(inherited_usage(inheritance).publish)
+            await serve_for(parent, replace(real_environment(), network=network), lambda _: spare_collector())
+            nursery.cancel_scope.cancel()
+
     status = 0
     try:
-        trio.run(serve_for, parent, replace(real_environment(), network=network), lambda _: spare_collector())
+        trio.run(serve)
     except* (StoreError, OSError) as group:
         print(f"keycluster: a request server stops: {describe(group)}", file=sys.stderr)
         status = 1

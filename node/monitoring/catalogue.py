@@ -231,6 +231,18 @@ METRICS: Final = (
         "How long ago the region last signed its audit trail",
         lambda seen: seen.seconds_since(seen.duties.audit_status().signed),
     ),
+    # Backups.
+    _one(
+        "recovery_key",
+        "1 if the region has a recovery key. Without one it can't be backed up or restored",
+        lambda seen: seen.backups.recovery_key is not None,
+    ),
+    _one(
+        "backup_verified",
+        "1 if there is a verified backup for the current recovery key. Absent while the region's version is below 3",
+        lambda seen: seen.backups.last_backup is not None if seen.backups.records_backups else None,
+    ),
+    _one("backup_age_seconds", "The age of the last verified backup, if there is one", lambda seen: seen.backup_age_s),
     # Custom key stores.
     _each(
         "hsm_links",

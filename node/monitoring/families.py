@@ -3,18 +3,21 @@
 from collections.abc import Iterable
 from enum import StrEnum
 from itertools import accumulate
-from typing import cast
+from typing import Final, cast
 
-from prometheus_client import ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.core import Metric as Family
 from prometheus_client.exposition import generate_latest
 from prometheus_client.openmetrics import exposition as openmetrics
 from prometheus_client.registry import Collector
 
+from keycluster.cluster.environment import ProcessUsage
 from keycluster.node.api.answer_counts import BOUNDS_S
 from keycluster.node.monitoring.catalogue import METRICS, Kind, Metric, Times
 from keycluster.node.monitoring.seen import Seen
+from keycluster.node.system.process_usage import own_usage, start_time, total
+
+NO_CHILDREN: Final = ProcessUsage()
 
 
 def families(seen: Seen) -> list[Family]:
@@ -44,12 +47,20 @@ class _Known(Collector):
         self._known = known
 
     def collect(self) -> Iterable[Family]:
-        yield from self._known
-        yield from _PROCESS.collect()
+        return self._known
 
 
-_PROCESS = ProcessCollector(registry=None)
-"""Processor time, memory and open files, under the names that all programs have for them."""
+def _process_families(children: ProcessUsage) -> list[Family]:
+    """Totals of all the node's processes, under the names that Prometheus' client libraries use."""
+    usage = total([own_usage(), children])
+    return [
+        CounterMetricFamily("process_cpu_seconds_total", "User and system CPU time of all processes", usage.cpu_s),
+        GaugeMetricFamily("process_resident_memory_bytes", "Resident memory of all processes", usage.resident_bytes),
+        GaugeMetricFamily("process_virtual_memory_bytes", "Virtual memory of all processes", usage.virtual_bytes),
+        GaugeMetricFamily("process_open_fds", "Open file descriptors of all processes", usage.open_fds),
+        GaugeMetricFamily("process_max_fds", "Sum of the processes' limits on file descriptors", usage.max_fds),
+        GaugeMetricFamily("process_start_time_seconds", "Start of the main process, in Unix time", start_time()),
+    ]
 
 
 class Format(StrEnum):
@@ -59,7 +70,11 @@ class Format(StrEnum):
     OPENMETRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 
 
-def write(known: Iterable[Family], form: Format) -> bytes:
+def write(known: Iterable[Family], form: Format, children: ProcessUsage = NO_CHILDREN) -> bytes:
     """It takes milliseconds, and reads what the kernel says of the process."""
     encode = openmetrics.generate_latest if form is Format.OPENMETRICS else generate_latest
-    return encode(_Known(known))
+    try:
+        process = _process_families(children)
+    except OSError:  # No /proc, or no free file descriptor: the other metrics matter all the more.
+        process = []
+    return encode(_Known([*known, *process]))

@@ -109,7 +109,8 @@ class MonitoringListener:
         async with self._writes:
             at, text = self._written.get(form, (-inf, b""))
             if trio.current_time() - at > KEPT_S:
-                text = await trio.to_thread.run_sync(write, families(self._look()), form)
+                seen = self._look()
+                text = await trio.to_thread.run_sync(write, families(seen), form, seen.children_usage)
                 self._written[form] = trio.current_time(), text
             return text
 

@@ -4,11 +4,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-from keycluster.cluster.environment import Clock
+from keycluster.cluster.environment import Children, Clock, ProcessUsage
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.types import SECOND, ClusterTime
+from keycluster.cluster.wire.admin import BackupStatus
 from keycluster.node.api.answer_counts import AnswerCounts
 from keycluster.node.audit.delivery import DeliveryStatus
+from keycluster.node.backup.status import backup_status
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.interface import MemberStatus
 from keycluster.node.duties import Duties
@@ -46,6 +48,7 @@ class Seen:
         others: Sequence[SupervisedServer] = (),
         clock: Clock,
         restarts: Callable[[], int],
+        children: Children | None = None,
     ) -> None:
         """`others`: the request servers beside `server`. What they have done is known up to half a second late."""
         self.config = config
@@ -56,6 +59,7 @@ class Seen:
         self.server = server
         self.now = clock.now()
         self.restarts = restarts()
+        self._children = children
 
     def not_ready(self) -> str:
         """Why a load balancer should leave this node out. Empty if it answers and can have changes made."""
@@ -101,6 +105,19 @@ class Seen:
     @cached_property
     def delivery(self) -> DeliveryStatus:
         return self.duties.delivery.status()
+
+    @property
+    def children_usage(self) -> ProcessUsage:
+        return ProcessUsage() if self._children is None else self._children.usage()
+
+    @cached_property
+    def backups(self) -> BackupStatus:
+        return backup_status(self.member.consensus.view)
+
+    @property
+    def backup_age_s(self) -> float | None:
+        taken = self.backups.last_backup
+        return None if taken is None else self.seconds_since(ClusterTime(int(taken * SECOND)))
 
     def seconds_since(self, time: ClusterTime | None) -> float | None:
         """None if it isn't known."""

@@ -21,12 +21,13 @@ from typing import Final, TextIO
 import msgspec
 import trio
 
-from keycluster.cluster.environment import FolderInUse, Parent
+from keycluster.cluster.environment import FolderInUse, Parent, ProcessUsage
 from keycluster.node.system.descriptors import open_memory_file
 from keycluster.node.system.environment import FILE_MODE
 from keycluster.node.system.hand_over import Inlet, Outlet
 from keycluster.node.system.hardening import child_environment, die_with_parent
 from keycluster.node.system.network import RealNetwork
+from keycluster.node.system.process_usage import SHARED_BYTES, SharedUsage, exited_children_usage, total
 from keycluster.node.system.streams import PlainStream
 
 LOCK_NAME: Final = "servers.lock"
@@ -39,6 +40,7 @@ class _Inheritance(msgspec.Struct, frozen=True):
     """Its pid. All other numbers are descriptors."""
     stream: int
     memory: int
+    usage: int
     inlets: dict[str, tuple[int, int]]
 
 
@@ -73,8 +75,16 @@ class RealChildren:
         self._network = network
         self._log = log
         self._memory = self._lock = -1
+        self._usages: dict[subprocess.Popen[bytes], SharedUsage] = {}
         self._opened = ExitStack()
         self.close = self._opened.close
+
+    def usage(self) -> ProcessUsage:
+        self._forget_reaped()
+        return total([exited_children_usage(), *(shared.read() for shared in self._usages.values())])
+
+    def _forget_reaped(self) -> None:
+        self._usages = {process: shared for process, shared in self._usages.items() if process.returncode is None}
 
     def share_memory(self, size: int) -> memoryview:
         self._lock = os.open(self._data / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
@@ -93,7 +103,11 @@ class RealChildren:
             opened.callback(theirs.close)
             outlets = {address: self._outlet(address, takes, opened) for address in addresses}
             inlets = {address: outlet.theirs for address, outlet in outlets.items()}
-            inheritance = _Inheritance(self.own_pid, theirs.fileno(), self._memory, inlets)
+            usage = open_memory_file("keycluster-usage")
+            opened.callback(os.close, usage)
+            os.ftruncate(usage, SHARED_BYTES)
+            shared = SharedUsage(memoryview(mmap.mmap(usage, SHARED_BYTES)))
+            inheritance = _Inheritance(self.own_pid, theirs.fileno(), self._memory, usage, inlets)
             # Not through trio: it starts processes in a thread, and the kernel kills a child when that thread ends. In
             # a group of its own the child doesn't get a terminal's Ctrl-C: the node ends it in order.
             process = subprocess.Popen(  # noqa: S603 (our own words)
@@ -101,10 +115,18 @@ class RealChildren:
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=self._log,
-                pass_fds=[theirs.fileno(), self._memory, self._lock, *(one for two in inlets.values() for one in two)],
+                pass_fds=[
+                    theirs.fileno(),
+                    self._memory,
+                    usage,
+                    self._lock,
+                    *(one for two in inlets.values() for one in two),
+                ],
                 env=dict(child_environment()),
                 process_group=0,
             )
+            self._forget_reaped()
+            self._usages[process] = shared
             theirs.close()
             for outlet in outlets.values():
                 outlet.passed_on()
@@ -124,6 +146,11 @@ def inherit(word: str) -> tuple[Parent, RealNetwork]:
     die_with_parent(given.parent, signal_number=signal.SIGKILL)
     parent = Parent(PlainStream(socket.socket(fileno=given.stream)), memoryview(mmap.mmap(given.memory, 0)))
     return parent, RealNetwork({address: Inlet(descriptors) for address, descriptors in given.inlets.items()})
+
+
+def inherited_usage(word: str) -> SharedUsage:
+    """In a child: the memory in which it publishes its usage."""
+    return SharedUsage(memoryview(mmap.mmap(msgspec.json.decode(word, type=_Inheritance).usage, 0)))
 
 
 def outlive_children(data: Path) -> None:

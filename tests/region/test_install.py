@@ -160,4 +160,4 @@ def test_mistakes_are_one_line(machines: Machines) -> None:
     machines.init("a1")
     machines.start("a1")
     machines.until_serves("a1", "voter")
-    assert fails("node", *machines.config("a1"))  # It runs already.
+    assert "in use" in machines.run("node", *machines.config("a1"), status=75)  # A restart may find it free.

@@ -7,7 +7,7 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster.environment import Environment, Parent
+from keycluster.cluster.environment import Environment, Parent, ProcessUsage
 from keycluster.node.processes.run import serve_for
 from keycluster.node.request_server import RequestServer
 from keycluster.simulations.region.environment.local_stream import LocalStream, local_pair
@@ -67,6 +67,9 @@ class SimChildren:
         self._rng = rng
         self._pid = self.own_pid
         self._memory = memoryview(b"")
+
+    def usage(self) -> ProcessUsage:
+        return ProcessUsage()
 
     def share_memory(self, size: int) -> memoryview:
         self._memory = memoryview(bytearray(size))

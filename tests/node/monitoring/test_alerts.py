@@ -1,0 +1,42 @@
+"""The backup alerts, evaluated by Prometheus' own rule tester."""
+
+import json
+import subprocess
+from pathlib import Path
+
+from tests.region.prometheus import program
+from tests.shipped_monitoring import RULES_FILE
+
+HOUR_S = 3600
+CASES = [
+    ({"recovery_key": 0, "backup_verified": 0}, "KeyclusterNoRecoveryKey"),
+    ({"recovery_key": 1, "backup_verified": 0}, "KeyclusterNoBackup"),
+    ({"recovery_key": 1, "backup_verified": 1, "backup_age_seconds": 37 * HOUR_S}, "KeyclusterBackupOld"),
+    ({"recovery_key": 1, "backup_verified": 1, "backup_age_seconds": 25 * HOUR_S}, None),
+    ({"recovery_key": 1}, None),  # The region is being upgraded.
+]
+
+
+def test_each_unprotected_state_fires_exactly_its_alert(tmp_path: Path) -> None:
+    tests = [
+        {
+            "interval": "1m",
+            "input_series": [
+                {"series": f'keycluster_{name}{{job="keycluster",instance="{node}"}}', "values": f"{value}+0x90"}
+                for name, value in values.items()
+                for node in "abc"
+            ],
+            "promql_expr_test": [
+                {
+                    "expr": 'sum by (alertname) (ALERTS{alertstate="firing"})',
+                    "eval_time": "80m",
+                    "exp_samples": [{"labels": f'{{alertname="{alert}"}}', "value": 1}] if alert else [],
+                }
+            ],
+        }
+        for values, alert in CASES
+    ]
+    (tmp_path / "tests.yml").write_text(json.dumps({"rule_files": [str(RULES_FILE)], "tests": tests}))
+    command = [program("promtool"), "test", "rules", tmp_path / "tests.yml"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
