@@ -2,6 +2,7 @@
 
 import argparse
 import hashlib
+import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
@@ -9,24 +10,25 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from keycluster.cli.connection import endpoints_file, read_region, region_command, with_client
-from keycluster.cli.output import CommandFailed, Output, when
+from keycluster.cli.output import CommandFailed, Output, printable, when
 from keycluster.cli.recovery_shares import add_asking_options, add_share_options
 from keycluster.cli.region_commands import DEFAULT_ACCOUNT, config_and_environment, hardened
 from keycluster.cli.trail_files import parse_place
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
-    from keycluster.cluster.environment import Disk, Environment
+    from keycluster.cluster.environment import Bucket, Environment
     from keycluster.node.backup.file import BackupFile
     from keycluster.node.backup.format import BackupHead
     from keycluster.node.backup.opened import OpenedBackup
     from keycluster.node.config import NodeConfig
-    from keycluster.node.identity.recovery_key import OpenRecoveryKey
+    from keycluster.node.identity.recovery_key import OpenRecoveryKey, RecoveryKey
 
 COPY_S: Final = 300.0
 """The longest that a node may take to copy its state."""
 SECOND_NS: Final = 10**9
 VERIFY: Final = "verify"
+BUCKET_SCHEME: Final = "s3://"
 HOURS_MAX: Final = 24 * 366
 REFUSED: Final = "ConflictException"
 """The region has a recovery key already."""
@@ -49,9 +51,12 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     backup.usage = (
         "keycluster backup [options] FILE\n       keycluster backup [options] --to PLACE [--every HOURS] [--keep N]\n"
-        "       keycluster backup verify FILE [--open]"
+        "       keycluster backup verify FILE [--open] [--record]"
     )
-    backup.add_argument("words", nargs="*", metavar="[verify] FILE", help="the backup")
+    backup.add_argument(
+        "words", nargs="*", metavar="[verify] FILE", help="the backup; verify also takes s3://BUCKET/NAME"
+    )
+    backup.add_argument("--force", action="store_true", help="replace FILE even if it isn't a backup of this region")
     backup.add_argument(
         "--to",
         type=parse_place,
@@ -62,15 +67,22 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "--every", type=_hours, metavar="HOURS", help="with --to: goes on, and makes one whenever the newest is so old"
     )
     backup.add_argument(
-        "--keep", type=_positive, metavar="N", help="with --to: removes the region's oldest ones, so that N are left"
+        "--keep", type=_positive, metavar="N", help="with --to: keep this region's newest N, remove its older ones"
     )
     backup.add_argument(
         "--open", action="store_true", help="with verify: open it with the recovery key, and check that it is authentic"
     )
+    backup.add_argument(
+        "--record",
+        action="store_true",
+        help="with verify: tell the region of this backup, for `status` and alerts. Only needed if it went to a pipe",
+    )
     add_asking_options(backup)
     restore = commands.add_parser("restore", help="make a new region from a backup", description=RESTORE_DESCRIPTION)
     restore.add_argument(
-        "backup", type=Path, metavar="BACKUP", help="a backup, or the data folder of a stopped node whose seal is lost"
+        "backup",
+        metavar="BACKUP",
+        help="a file, s3://BUCKET/NAME, or the data directory of a stopped node whose seal is lost",
     )
     restore.add_argument(
         "--config", type=Path, required=True, metavar="FILE", help="the configuration of the region's first node (TOML)"
@@ -94,6 +106,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     recovery_key = commands.add_parser("recovery-key", help="the key that opens backups").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
+    region_command(
+        recovery_key, "status", "show the recovery key's id and the last verified backup", _recovery_key_status
+    )
     create = region_command(
         recovery_key, "create", "make a recovery key for a region, and show its shares once", _create_recovery_key
     )
@@ -115,91 +130,178 @@ def _backup(options: argparse.Namespace, output: Output) -> None:
         case [] if options.to is not None:
             _keep(options, output)
         case [name] if name != VERIFY and options.to is None:
-            head = _make(Path(name), options)
-            if head is not None:
-                _report(head, Path(name), output, f"backup of region {head.region}: {name}")
+            _write(name, options, output)
         case ["verify", name] if options.to is None:
-            _verify(Path(name), options, output)
+            _verify(name, options, output)
         case _:
             raise CommandFailed("name one file, `backup FILE` or `backup verify FILE`, or a place by --to", status=2)
 
 
-def _make(path: Path, options: argparse.Namespace) -> "BackupHead | None":
-    """Writes a backup and reads it again. None if it went into a pipe or to a device."""
-    from keycluster.node.system.environment import RealDisk
-
-    with_client(options, lambda client: _fetch(client, path, options.timeout))
-    return _read(path, RealDisk()).head if path.is_file() else None
+def _write(name: str, options: argparse.Namespace, output: Output) -> None:
+    if name.startswith(BUCKET_SCHEME):
+        raise CommandFailed("a backup goes into a bucket with --to s3://BUCKET[/PREFIX]", status=2)
+    path = Path(name)
+    with_client(options, lambda client: _fetch(client, path, options, output))
+    if path.is_file():  # A pipe or a device can't be read back.
+        head = _read(path, name).head
+        _record_or_warn(head, options)
+        _report(head, name, output, f"backup of region {head.region}: {name}")
 
 
 def _keep(options: argparse.Namespace, output: Output) -> None:
     from keycluster.cli.backup_places import keep_backups, open_place
+    from keycluster.node.backup.format import BackupOrigin
+
+    def origin() -> BackupOrigin | None:
+        status = with_client(options, lambda client: client.node_status(timeout=options.timeout))
+        if status.backups is None:
+            return None
+        return BackupOrigin(status.region, status.region_id or "", status.backups.recovery_key or "")
 
     def make(path: Path) -> None:
-        _make(path, options)
+        with_client(options, lambda client: _fetch(client, path, options, output))
+        _read(path, str(path))
 
     region = read_region(endpoints_file(options), options.region).region
-    keep_backups(open_place(options.to), region, make, keep=options.keep, every=options.every, output=output)
+    keep_backups(
+        open_place(options.to, output),
+        region,
+        make,
+        keep=options.keep,
+        every=options.every,
+        output=output,
+        origin=origin,
+        record=lambda head: _record_or_warn(head, options),
+    )
 
 
-async def _fetch(client: "KeyClient", path: Path, seconds_max: float) -> None:
+async def _fetch(client: "KeyClient", path: Path, options: argparse.Namespace, output: Output) -> None:
+    from keycluster.cli.file_kinds import Kind
     from keycluster.cli.files import written
+    from keycluster.cli.progress import byte_progress
+    from keycluster.node.backup.format import BackupRefused, read_head
 
-    with written(path) as file:
-        begun = await client.create_backup(timeout=max(seconds_max, COPY_S))
+    head: BackupHead | None = None
+
+    def check_origin(old: Path) -> None:
+        """The writer calls this again before it replaces the file, and then the new head is known."""
+        if head is not None and not options.force and old.stat().st_size:
+            _check_same_region(old, head)
+
+    with written(path, replaces=Kind.BACKUP, force=options.force, check=check_origin) as file:
+        begun = await client.create_backup(with_region_id=True, timeout=max(options.timeout, COPY_S))
+        try:
+            head = read_head(begun.head)
+        except BackupRefused:
+            raise CommandFailed("this release can't read the node's backup: install the nodes' release") from None
         digest = hashlib.sha256(begun.head)
         file.write(begun.head)
-        node = client.at(begun.node_id)
-        for number in range(begun.parts):
-            part = (await node.read_backup(backup_id=begun.backup_id, number=number, timeout=seconds_max)).part
-            digest.update(part)
-            file.write(part)
+        node, done = client.at(begun.node_id), 0
+        with byte_progress("fetching", head.snapshot_bytes, output) as show:
+            for number in range(begun.parts):
+                part = (await node.read_backup(backup_id=begun.backup_id, number=number, timeout=options.timeout)).part
+                digest.update(part)
+                done += file.write(part)
+                show(done)
         file.write(digest.digest())
 
 
-def _verify(path: Path, options: argparse.Namespace, output: Output) -> None:
+def _check_same_region(old: Path, new: "BackupHead") -> None:
+    from keycluster.node.backup.format import START_BYTES_MAX, BackupRefused, head_at_start
+
+    hint = "choose another name, or replace it with --force"
+    try:
+        with old.open("rb") as file:
+            head = head_at_start(file.read(START_BYTES_MAX))
+    except BackupRefused as refusal:
+        raise CommandFailed(f"{old} exists, and {refusal}", hint=hint) from None
+    if not new.origin.made(head):
+        raise CommandFailed(f"{old} exists and is a backup of {head.origin}, not of {new.origin}", hint=hint)
+
+
+def _record(head: "BackupHead", options: argparse.Namespace) -> None:
+    with_client(
+        options,
+        lambda client: client.record_backup(taken=head.taken, recovery_key=head.recovery_key, timeout=options.timeout),
+    )
+
+
+def _record_or_warn(head: "BackupHead", options: argparse.Namespace) -> None:
+    """The backup is good even if the region can't be told of it."""
+    from keycluster.cluster.schema.commands import RecordBackup
+
+    if head.version < RecordBackup.since:
+        return
+    try:
+        _record(head, options)
+    except CommandFailed as failure:
+        print(f"warning: `status` and alerts won't know of this backup: {printable(failure.message)}", file=sys.stderr)
+
+
+def _verify(name: str, options: argparse.Namespace, output: Output) -> None:
     if options.open:
         hardened()
-    from keycluster.node.system.environment import RealDisk
+    from keycluster.cli.backup_places import local_copy
 
-    disk = RealDisk()
-    file = _read(path, disk)
-    if options.open:
-        from keycluster.cli.recovery_shares import ask_for_recovery_key
-        from keycluster.node.backup.format import BackupRefused
-        from keycluster.node.system.environment import RealEntropy
-
-        key = ask_for_recovery_key(options.shares_file, file.head.recovery_key)
-        try:
-            for _part in file.open(key, disk=disk, entropy=RealEntropy()).content():
-                pass
-        except BackupRefused as refusal:
-            raise CommandFailed(f"{path}: {refusal}") from None
+    with local_copy(_address(name), output) as path:
+        file = _read(path, name)
+        if options.open:
+            _open_all(file, name, options)
+    if options.record:
+        _record(file.head, options)
     proven = "whole, authentic, and opens with these shares" if options.open else "whole"
-    _report(file.head, path, output, f"{path} is {proven}: a backup of region {file.head.region}")
+    _report(file.head, name, output, f"{name} is {proven}: a backup of region {file.head.region}")
 
 
-def _read(path: Path, disk: "Disk") -> "BackupFile":
+def _open_all(file: "BackupFile", name: str, options: argparse.Namespace) -> None:
+    from keycluster.cli.recovery_shares import ask_for_recovery_key
+    from keycluster.node.backup.format import BackupRefused
+    from keycluster.node.system.environment import RealDisk, RealEntropy
+
+    key = ask_for_recovery_key(options.shares_file, file.head.recovery_key)
+    try:
+        for _part in file.open(key, disk=RealDisk(), entropy=RealEntropy()).content():
+            pass
+    except BackupRefused as refusal:
+        raise CommandFailed(f"{name}: {refusal}") from None
+
+
+def _address(name: str) -> "Path | Bucket":
+    if not name.startswith(BUCKET_SCHEME):
+        return Path(name)
+    try:
+        return parse_place(name)
+    except argparse.ArgumentTypeError:
+        raise CommandFailed(f"not s3://BUCKET/NAME: {name[:100]!r}", status=2) from None
+
+
+def _read(path: Path, name: str) -> "BackupFile":
+    """Verifies the file. `name` is how the user named it."""
     from keycluster.node.backup.file import BackupFile
     from keycluster.node.backup.format import BackupRefused
+    from keycluster.node.system.environment import RealDisk
 
     try:
-        return BackupFile.read(path, disk)
+        return BackupFile.read(path, RealDisk())
     except BackupRefused as refusal:
-        raise CommandFailed(f"{path}: {refusal}") from None
+        raise CommandFailed(f"{name}: {refusal}") from None
 
 
-def _report(head: "BackupHead", path: Path, output: Output, first: str) -> None:
+def _report(head: "BackupHead", name: str, output: Output, first: str) -> None:
     taken = head.taken / SECOND_NS
+    lines = [first, f"as of {when(taken)}; it opens with the shares of recovery key {head.recovery_key}"]
+    if head.region_id:
+        lines.append(f"region id: {head.region_id}")
     output.result(
         {
-            "File": str(path),
+            "File": name,
             "Region": head.region,
+            "RegionId": head.region_id or None,
             "StateOf": taken,
             "AppliedIndex": head.index,
             "RecoveryKey": head.recovery_key,
         },
-        lines=[first, f"as of {when(taken)}; it opens with the shares of recovery key {head.recovery_key}"],
+        lines=list(map(printable, lines)),
     )
 
 
@@ -222,14 +324,23 @@ def _positive(text: str) -> int:
 
 def _restore(options: argparse.Namespace, output: Output) -> None:
     hardened()
+    from keycluster.cli.backup_places import local_copy
+
+    config, environment = config_and_environment(options)
+    with local_copy(_address(options.backup), output) as path:
+        _restore_from(path, config, environment, options, output)
+
+
+def _restore_from(
+    path: Path, config: "NodeConfig", environment: "Environment", options: argparse.Namespace, output: Output
+) -> None:
     from keycluster.cli.bootstrap import begin_region
     from keycluster.cli.recovery_shares import ask_for_recovery_key
     from keycluster.cluster.types import AccountId
     from keycluster.node.identity.access_keys import AccessKeySecret
     from keycluster.node.membership.restoring import RestoredRegion, restore_region
 
-    config, environment = config_and_environment(options)
-    recovery_key, opened = _source(options.backup, config, environment)
+    recovery_key, opened = _source(path, options.backup, config, environment)
     restored: list[RestoredRegion] = []
 
     def make(access_key: AccessKeySecret) -> RestoredRegion:
@@ -259,7 +370,7 @@ def _restore(options: argparse.Namespace, output: Output) -> None:
 
 
 def _source(
-    path: Path, config: "NodeConfig", environment: "Environment"
+    path: Path, name: str, config: "NodeConfig", environment: "Environment"
 ) -> "tuple[str, Callable[[OpenRecoveryKey], AbstractContextManager[OpenedBackup]]]":
     """The id of the recovery key that opens a backup's file or a node's data folder, and how it does that.
 
@@ -279,11 +390,11 @@ def _source(
         return recovery_key_id(record.public_key), lambda key: opened_folder(
             path, key, region=config.region, environment=environment
         )
-    file = _read(path, disk)
+    file = _read(path, name)
     try:
         file.check_version()
     except BackupRefused as refusal:
-        raise CommandFailed(f"{path}: {refusal}") from None
+        raise CommandFailed(f"{name}: {refusal}") from None
     if file.head.region != config.region:
         raise CommandFailed(
             f"this is a backup of region {file.head.region}, and the configuration is for {config.region}",
@@ -292,9 +403,31 @@ def _source(
     return file.head.recovery_key, lambda key: nullcontext(file.open(key, disk=disk, entropy=entropy))
 
 
+def _recovery_key_status(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.cli.backup_status import backup_lines, backup_warning
+
+    status = with_client(options, lambda client: client.node_status(timeout=options.timeout))
+    if status.backups is None:
+        raise CommandFailed(f"node {status.node_id} runs an older release, which doesn't report its recovery key")
+    output.result(
+        {
+            "Region": status.region,
+            "RegionId": status.region_id,
+            "RecoveryKey": status.backups.recovery_key,
+            "Created": status.backups.recovery_key_created,
+            "LastBackup": status.backups.last_backup,
+        },
+        lines=backup_lines(status),
+    )
+    stale = None if status.serving else f"node {status.node_id} doesn't serve, so this may be out of date"
+    for warning in filter(None, (stale, None if output.json else backup_warning(status))):
+        print(f"warning: {printable(warning)}", file=sys.stderr)
+
+
 def _create_recovery_key(options: argparse.Namespace, output: Output) -> None:
     hardened()
     from keycluster.cli.recovery_shares import can_hand_out, new_recovery_key
+    from keycluster.cli.secret_delivery import uninterrupted
     from keycluster.node.identity.recovery_key import recovery_key_id
     from keycluster.node.system.environment import RealEntropy
 
@@ -305,7 +438,17 @@ def _create_recovery_key(options: argparse.Namespace, output: Output) -> None:
     region = read_region(endpoints_file(options), options.region).region
     made = new_recovery_key(options, region, RealEntropy())
     key = made.key
-    made.hand_out()  # First: a region must not have a recovery key that nobody can put together.
+    with uninterrupted():  # Ctrl-C between the two steps would silently leave shares that open nothing.
+        made.hand_out()  # First: a region must not have a recovery key that nobody can put together.
+        _set_recovery_key(key, options)
+    name = recovery_key_id(key.public_key)
+    output.result(
+        {"Region": region, "RecoveryKey": name},
+        lines=[f"backups of region {region} are encrypted to recovery key {name} from now on"],
+    )
+
+
+def _set_recovery_key(key: "RecoveryKey", options: argparse.Namespace) -> None:
     try:
         with_client(
             options,
@@ -320,11 +463,6 @@ def _create_recovery_key(options: argparse.Namespace, output: Output) -> None:
         failure.hint = (
             "these shares open nothing: destroy them. With --replace the region gets a new recovery key"
             if failure.code == REFUSED
-            else "keep these shares: the region may have got the key. The next `keycluster backup` names the one it has"
+            else "keep these shares: the region may have got the key. See `keycluster recovery-key status`"
         )
         raise
-    name = recovery_key_id(key.public_key)
-    output.result(
-        {"Region": region, "RecoveryKey": name},
-        lines=[f"backups of region {region} are encrypted to recovery key {name} from now on"],
-    )

@@ -47,6 +47,7 @@ HEAD_BYTES_MAX: Final = 65_536
 SNAPSHOT_BYTES_MAX: Final = 2**44
 _LENGTH: Final = struct.Struct(">I")
 PREFIX_BYTES: Final = len(MAGIC) + _LENGTH.size
+START_BYTES_MAX: Final = PREFIX_BYTES + HEAD_BYTES_MAX
 
 
 class BackupRefused(Exception):
@@ -68,6 +69,34 @@ class BackupHead(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tru
     @property
     def parts(self) -> int:
         return -(-self.snapshot_bytes // PART_BYTES)
+
+    @property
+    def origin(self) -> "BackupOrigin":
+        return BackupOrigin(self.region, self.region_id, self.recovery_key)
+
+
+@dataclass(frozen=True, slots=True)
+class BackupOrigin:
+    """Identifies a region by what its backups' heads show."""
+
+    region: str
+    region_id: str
+    recovery_key: str
+
+    def made(self, head: BackupHead) -> bool:
+        """Whether the backup is provably this region's.
+
+        Without ids the recovery key decides: it is random too, and generated for one region.
+        """
+        if head.region != self.region:
+            return False
+        if head.region_id and self.region_id:
+            return head.region_id == self.region_id
+        return head.recovery_key == self.recovery_key
+
+    def __str__(self) -> str:
+        known_by = f"id {self.region_id}" if self.region_id else f"recovery key {self.recovery_key}"
+        return f"the region {self.region} with {known_by}"
 
 
 class BackupSecrets(Struct, frozen=True, array_like=True):
@@ -152,6 +181,11 @@ def read_head(beginning: bytes) -> BackupHead:
     if encode(head) != beginning[PREFIX_BYTES:]:
         raise BackupRefused("its head is damaged")
     return head
+
+
+def head_at_start(start: bytes) -> BackupHead:
+    """Decodes the head from a file's first `START_BYTES_MAX` bytes. Raises `BackupRefused`."""
+    return read_head(start[: PREFIX_BYTES + head_length(start[:PREFIX_BYTES])])
 
 
 def open_backup(beginning: bytes, key: OpenRecoveryKey, *, entropy: Entropy) -> tuple[BackupSecrets, PartCipher]:

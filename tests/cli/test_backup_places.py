@@ -1,15 +1,19 @@
 """Backups on a schedule: a new one when it is due, the oldest removed, and nothing else touched."""
 
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from keycluster.cli import backup_places
-from keycluster.cli.backup_places import BucketPlace, FolderPlace, backups_of, keep_backups
+from keycluster.cli.backup_places import BucketPlace, FolderPlace, backups_of, keep_backups, local_copy
 from keycluster.cli.output import CommandFailed, Output
 from keycluster.cluster.environment import Bucket
-from tests.node.system.s3_server import CREDENTIALS, moto_server, without_proxies
+from keycluster.cluster.versions import encode
+from keycluster.node.backup.format import MAGIC, BackupHead, BackupOrigin
+from tests.node.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
 
 DAY = timedelta(days=1)
 OUTPUT = Output(json=False)
@@ -36,15 +40,19 @@ class Clock:
             raise EndOfTest
 
 
-def write(path: Path) -> None:
-    path.write_bytes(b"a backup")
+def write(path: Path, *, region_id: str = "ours", recovery_key: str = "key", padding: int = 0) -> None:
+    """A backup's beginning, of the region and time that the name says. The schedule reads no further."""
+    region, _, stamp = path.name.partition(".")[0].rpartition("-")
+    taken = int(datetime.strptime(stamp, backup_places.STAMP).replace(tzinfo=UTC).timestamp())
+    head = encode(BackupHead(region, 3, taken, 1, 1, recovery_key, b"", region_id))
+    path.write_bytes(MAGIC + len(head).to_bytes(4) + head + bytes(padding))
 
 
 def test_the_oldest_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One a day, and only this region's own backups go."""
     others = ["on-prem-1-notes.txt", "on-prem-10-20200101T000000Z.kcbackup", "on-prem-1-20200101T000000Z.kcbackup.asc"]
     for name in others:
-        write(tmp_path / name)
+        (tmp_path / name).touch()
     clock = Clock(monkeypatch, days=5)
     with pytest.raises(EndOfTest):
         keep_backups(FolderPlace(tmp_path), "on-prem-1", write, keep=3, every=DAY, output=OUTPUT)
@@ -90,18 +98,81 @@ def test_a_failure_removes_nothing_and_is_tried_again(
     assert len(backups_of("r", FolderPlace(tmp_path).names())) == 1
 
 
-def test_a_bucket_keeps_backups_like_a_folder(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also one that takes several requests."""
-    without_proxies(monkeypatch)
-    content = bytes(9 << 20)
-    with moto_server("backups") as address:
-        for name, value in {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": address}.items():
-            monkeypatch.setenv(name, value)
-        place = BucketPlace(Bucket("backups", "kms"))
-        clock = Clock(monkeypatch, days=9)
-        for _ in range(3):
-            keep_backups(place, "r", lambda path: path.write_bytes(content), keep=2, every=None, output=OUTPUT)
-            clock.sleep(DAY)
-        assert sorted(place.names()) == ["r-20261221T030000Z.kcbackup", "r-20261222T030000Z.kcbackup"]
-        with pytest.raises(CommandFailed, match="s3://none"):
-            BucketPlace(Bucket("none")).names()
+def test_only_backups_that_are_provably_this_regions_are_removed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The id proves it, and for a backup without one the recovery key. The others don't count towards N either."""
+    paths = [tmp_path / f"r-202001{day:02}T000000Z.kcbackup" for day in range(1, 9)]
+    write(paths[0], recovery_key="replaced")
+    write(paths[1], region_id="")
+    write(paths[2])
+    write(paths[3], region_id="theirs")
+    write(paths[4], region_id="", recovery_key="theirs")
+    paths[5].write_bytes(b"not a backup")
+    paths[6].write_bytes(MAGIC + bytes([0, 0, 1, 0]))
+    paths[7].mkdir()
+    keep_backups(FolderPlace(tmp_path), "r", write, keep=2, every=None, output=OUTPUT)
+    assert [path.exists() for path in paths] == [False, False, *[True] * 6]
+    warnings = capsys.readouterr().err
+    assert [path.name in warnings for path in paths[3:7]] == [True] * 4
+    assert "the region r with id theirs" in warnings
+
+
+def test_the_new_backup_stays_and_replaces_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Although one is dated later, and another region has taken the name of this second."""
+    Clock(monkeypatch, days=1)
+    write(tmp_path / "r-20990101T000000Z.kcbackup")
+    write(tmp_path / "r-20261220T030000Z.kcbackup", region_id="theirs")
+    keep_backups(FolderPlace(tmp_path), "r", write, keep=1, every=None, output=OUTPUT)
+    assert sorted(FolderPlace(tmp_path).names()) == ["r-20261220T030000Z.kcbackup", "r-20261220T030001Z.kcbackup"]
+
+
+def test_another_regions_backup_does_not_postpone_ours(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write(tmp_path / "r-20261220T020000Z.kcbackup", region_id="theirs")
+    clock, ours = Clock(monkeypatch, days=1), BackupOrigin("r", "ours", "key")
+    with pytest.raises(EndOfTest):
+        keep_backups(FolderPlace(tmp_path), "r", write, keep=1, every=DAY, output=OUTPUT, origin=lambda: ours)
+    assert clock.slept == [timedelta(), DAY]
+
+
+@pytest.fixture(scope="module")
+def address() -> Iterator[str]:
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        without_proxies(monkeypatch)
+        with moto_server("backups", "versioned") as address:
+            for name, value in {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": address}.items():
+                monkeypatch.setenv(name, value)
+            s3_client(address).put_bucket_versioning(Bucket="versioned", VersioningConfiguration={"Status": "Enabled"})
+            yield address
+
+
+@pytest.mark.parametrize("padding", [0, 9 << 20], ids=["one request", "in parts"])
+@pytest.mark.parametrize("bucket", ["backups", "versioned"])
+def test_a_bucket_keeps_backups_like_a_directory(
+    address: str, bucket: str, padding: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """And says so if removed ones remain as versions."""
+    place, clock = BucketPlace(Bucket(bucket, f"kms/{padding}")), Clock(monkeypatch, days=9)
+    for _ in range(2):
+        keep_backups(place, "r", partial(write, padding=padding), keep=1, every=None, output=OUTPUT)
+        clock.sleep(DAY)
+    name = "r-20261221T030000Z.kcbackup"
+    assert place.names() == [name]
+    assert ("remain as old versions" in capsys.readouterr().err) == (bucket == "versioned")
+    stored = s3_client(address).get_object(Bucket=bucket, Key=f"kms/{padding}/{name}")["Body"].read()
+    with local_copy(Bucket(bucket, f"kms/{padding}/{name}"), OUTPUT) as path:
+        assert path.read_bytes() == stored
+        assert len(stored) > padding
+    assert not path.exists()
+    with (
+        pytest.raises(CommandFailed, match="no such object") as caught,
+        local_copy(Bucket(bucket, f"kms/{padding}"), OUTPUT),
+    ):
+        pass
+    assert caught.value.hint.endswith(f"s3://{bucket}/kms/{padding}/{name}")
+
+
+@pytest.mark.usefixtures("address")
+def test_a_missing_bucket_is_named() -> None:
+    with pytest.raises(CommandFailed, match="s3://none"):
+        BucketPlace(Bucket("none")).names()

@@ -8,11 +8,13 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from keycluster.node.identity.recovery_key import derive_recovery_key, recovery_key_id
 from keycluster.node.identity.recovery_shares import ShareSet
+from tests.node.system.s3_server import CREDENTIALS, moto_server, without_proxies
 from tests.region.machines import Machines
 
 
@@ -70,6 +72,64 @@ def test_a_region_comes_back_from_its_backup(machines: Machines) -> None:
     machines.until_serves("a2", "voter")
     machines.run("backup", "second.backup")
     assert "authentic" in machines.run("backup", "verify", "second.backup", "--open", *shares)
+
+
+def test_a_backup_key_backs_up_into_a_bucket_that_is_restored_from(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`status` follows each step. The restored region has the same id, and another region's backups are left alone."""
+
+    def region() -> dict[str, Any]:
+        return json.loads(machines.run("status", "--json"))["regions"]["on-prem-1"]
+
+    machines.configure("a1", az="room-a", processes=1)
+    machines.init("a1")
+    machines.start("a1")
+    machines.until(lambda _: region_has_id(machines))
+    assert "no recovery key" in region()["backups"]["warning"]
+    machines.run("recovery-key", "create", "--shares", "2/2", "--shares-to", "shares")
+    assert "no verified backup" in region()["backups"]["warning"]
+    machines.run("access-key", "create", "--account", "123456789012", "--scope", "backup", "--save", "backup.json")
+    scoped = ("--endpoints", "backup.json")
+    assert "has the scope backup" in machines.run("key", "list", *scoped, status=1)
+    machines.run("backup", "region.backup", *scoped)
+    without_proxies(monkeypatch)
+    with moto_server("store") as address:
+        for name, value in {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": address}.items():
+            monkeypatch.setenv(name, value)
+        name = json.loads(machines.run("backup", "--to", "s3://store/kms", "--keep", "1", "--json", *scoped))["Name"]
+        verified, before = json.loads(machines.run("backup", "verify", f"s3://store/kms/{name}", "--json")), region()
+        assert verified["RegionId"] == before["region_id"]
+        assert (before["backups"]["last_backup"], before["backups"]["warning"]) == (verified["StateOf"], None)
+        assert f"recovery key: {verified['RecoveryKey']}" in machines.run("recovery-key", "status", *scoped)
+        machines.kill("a1")
+
+        machines.configure("z1", az="room-z", processes=1)
+        machines.endpoints = machines.folder / "other.json"
+        machines.run("init", *machines.config("z1"), "--endpoints", "other.json", "--shares-to", "other-shares")
+        machines.start("z1")
+        machines.until(lambda _: region_has_id(machines))
+        pruned = json.loads(machines.run("backup", "--to", "s3://store/kms", "--keep", "1", "--json"))
+        assert (pruned["Removed"], list(pruned["Skipped"])) == ([], [name])
+        assert before["region_id"] in machines.run("backup", "region.backup", status=1)
+        assert "is an endpoints file" in machines.run("backup", "other.json", status=1)
+        machines.kill("z1")
+
+        machines.configure("b1", az="room-b", processes=1)
+        machines.endpoints = machines.folder / "restored.json"
+        shares = [word for number in (1, 2) for word in ("--shares-file", f"shares/share-{number}.txt")]
+        machines.run(
+            "restore", f"s3://store/kms/{name}", *machines.config("b1"), "--endpoints", "restored.json", *shares
+        )
+    machines.start("b1")
+    machines.until_serves("b1", "voter")
+    assert region()["region_id"] == before["region_id"]
+    machines.run("backup", "verify", "region.backup", "--record")
+    assert region()["backups"]["last_backup"] < verified["StateOf"] + 1
+
+
+def region_has_id(machines: Machines) -> bool:
+    return any(node["lease"] for node in machines.status().values()) and "region id" in machines.run("status")
 
 
 def test_shares_are_shown_to_people_alone(machines: Machines) -> None:
