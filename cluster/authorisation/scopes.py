@@ -44,6 +44,7 @@ LIMITED_SCOPES: Final = {
     "RegisterService": _ONLY_ALL,
     "RemoveNode": _ONLY_ALL,
     "RenewAuthorities": _ONLY_ALL,
+    "RevokeJoinToken": _ONLY_ALL,
     "RotateDomainKey": _ONLY_ALL,
     "SetAccountQuota": _ONLY_ALL,
     "TransferLeadership": _ONLY_ALL,
