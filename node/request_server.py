@@ -157,7 +157,7 @@ class RequestServer:
         )
         session_of = self.context.rights.session
         self.trail = Trail(self.spool, cluster_time=consensus.cluster_time, uses=uses, session_of=session_of)
-        self.gate = Gate(self.trail, recorded=self._recorded, store_refusal=self.context.store_refusal)
+        self.gate = Gate(self.trail, recorded=self._recorded, store_refusal=self.context.store_refusal, room=room)
         self.dispatch = Dispatch(
             self.context,
             clock=clock,

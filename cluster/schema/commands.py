@@ -517,12 +517,23 @@ class Payload(Struct, frozen=True):
     command: Command
 
 
+class Receipt(Part, frozen=True):
+    """Identifies a write that was carried out, for its audit record. A repeated request gets the first one's."""
+
+    event: bytes  # The key of its row in the journal.
+    time: ClusterTime
+    access_key_id: str  # Of the caller whose command was carried out. So is the next.
+    source: str
+    resources: tuple[str, ...] = ()  # ARNs of the keys and roles that it was authorised for or created.
+
+
 class Outcome(Part, frozen=True):
     """The result of applying a command. Exactly one of `ok` and `error_code` is set."""
 
     ok: bytes | None = None  # The operation's response, msgpack.
     error_code: str | None = None
     error_message: str = ""
+    receipt: Annotated[Receipt | None, Since(3)] = None  # Set if the command is in the journal.
 
     def error(self) -> KmsError | None:
         """The refusal as an exception to raise, or None on success."""

@@ -148,6 +148,8 @@ _RECORDED: Final = {
     "RegisterIssuer": ("url", "audiences"),
     "DeregisterIssuer": ("url",),
     "ListIssuers": ("limit", "marker"),
+    "RegisterService": ("name", "account"),
+    "ListServices": ("limit", "marker"),
 }
 """`Operation.recorded` of each operation. One without a row shows nothing of its requests."""
 

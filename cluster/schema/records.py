@@ -386,6 +386,10 @@ class ChangeRecord(Record, frozen=True):
     """The ARN of the key that was changed. Empty if it was none."""
     command: bytes
     """As in the log."""
+    resources: Annotated[tuple[str, ...], Since(3)] = ()
+    """As in `Receipt`."""
+    response: Annotated[bytes, Since(3)] = b""
+    """As in `Outcome.ok`."""
 
 
 class WrapRecord(Record, frozen=True):

@@ -335,8 +335,8 @@ def _run(handler: Handler, transition: Transition, committed: _Committed) -> Out
         response = handler(transition, body)
         if transition.clearances < _clearances(transition, body):  # A fault of ours: fails closed.
             raise KMSInternalException(f"{type(body).__name__} was not authorised")
-        journal.note_change(transition, committed.command, committed.encoded)
-    return Outcome(ok=NOTHING if response is None else encode(response))
+        ok = NOTHING if response is None else encode(response)
+        return Outcome(ok=ok, receipt=journal.note_change(transition, committed.command, committed.encoded, ok))
 
 
 def _clearances(transition: Transition, body: CommandBody) -> int:

@@ -1,6 +1,6 @@
 """The context in which a command's handler works: the transaction, the region, the time and the caller."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
@@ -76,6 +76,7 @@ class Transition:
     changed: str = ""  # The ARN of the key that it is about, for the journal.
     body: Body | None = None  # The command's: conditions may ask what it says.
     known_subject: Subject | None = None  # `subject`, once somebody has asked.
+    authorised: list[str] = field(default_factory=list)  # The resources that were decided on, for the journal.
 
     @property
     def version(self) -> int:
@@ -111,6 +112,7 @@ class Transition:
         if key is None:
             self.authorise_on("*", action)
             return
+        self.authorised.append(self.arn(key))
         if not is_root_by_default(self.caller, key):
             policy = policy_of(key, self.region.partition)
             context = self.context(values_of_key(key))
@@ -123,6 +125,7 @@ class Transition:
     def authorise_on(self, resource: str, action: str) -> None:
         """Raises AccessDeniedException unless the caller may do `action` with what the ARN names in its account: a
         user, a role or an alias."""
+        self.authorised.append(resource)
         authorise_on(self.subject, action, resource, self.context())
         self.clearances += 1
 

@@ -1,5 +1,6 @@
 """What the types of requests and responses in this package are built on."""
 
+import re
 from typing import Any, Final
 
 from msgspec import Struct
@@ -11,6 +12,10 @@ SECRET_TEXTS: Final = frozenset(
     {"key_store_password", "raw_secret_access_key", "secret_access_key", "session_token", "web_identity_token"}
 )
 """Members that are text and secret. No error, log or hash has them."""
+GRANT_TOKENS: Final = frozenset({"grant_token", "grant_tokens"})
+"""Fields that no error, log or audit record quotes. Unlike secrets they count in the hash of a request's parameters."""
+_GRANT_TOKEN: Final = re.compile(r"(?<![\w-])AT[\w-]{128}(?![\w-])", re.ASCII)
+"""The text of a token (`schema/grant_tokens.py`)."""
 
 
 class Shape(Struct, frozen=True, omit_defaults=True, rename="pascal"):
@@ -38,7 +43,12 @@ def without_secrets(shape: Any) -> Any:
     return replace(shape, **changed) if changed else shape
 
 
+def without_grant_tokens(text: str) -> str:
+    """Redacts tokens that a caller has put into the wrong field, such as GrantId."""
+    return _GRANT_TOKEN.sub("<grant token>", text)
+
+
 def _shown(name: str, value: object) -> str:
-    if name in SECRET_TEXTS:
+    if name in SECRET_TEXTS or name in GRANT_TOKENS:
         return "<secret>"
     return f"<{len(value)} bytes>" if isinstance(value, bytes) else repr(value)

@@ -19,7 +19,7 @@ import msgspec
 
 from keycluster.cluster.wire.constraints import Length, OneOf, Pattern, Range
 from keycluster.cluster.wire.errors import ValidationException
-from keycluster.cluster.wire.shape import SECRET_TEXTS
+from keycluster.cluster.wire.shape import GRANT_TOKENS, SECRET_TEXTS
 
 VALUE_CHARACTERS_MAX: Final = 2_100
 """How much of an invalid value is quoted. A key id that is only a little too long is still quoted whole."""
@@ -184,7 +184,8 @@ def _violations(members: tuple[Member, ...], structure: Any, *, prefix: str) -> 
         value = getattr(structure, member.attribute)
         where = prefix + member.told
         if value is not None:
-            shown = _Secret(value) if member.attribute in SECRET_TEXTS else value
+            is_secret = member.attribute in SECRET_TEXTS or member.attribute in GRANT_TOKENS
+            shown = value if not is_secret else _Secrets(value) if isinstance(value, tuple) else _Secret(value)
             yield from _value_violations(member.rule, shown, where)
         elif member.required:
             yield f"Value null at '{where}' failed to satisfy constraint: Member must not be null"
@@ -244,9 +245,15 @@ class _Secret(str):
     __slots__ = ()
 
 
+class _Secrets(tuple[str, ...]):
+    """A list that is never quoted."""
+
+    __slots__ = ()
+
+
 def _shown(value: Any) -> str:
     """The value in quotes. Empty for secrets, and for bytes, which may be a caller's plaintext."""
-    if isinstance(value, bytes | _Secret):
+    if isinstance(value, bytes | _Secret | _Secrets):
         return ""
     text = "[" + ", ".join(map(str, value)) + "]" if isinstance(value, tuple) else str(value)
     return f" '{text if len(text) <= VALUE_CHARACTERS_MAX else text[:VALUE_CHARACTERS_MAX] + '…'}'"

@@ -39,18 +39,22 @@ from keycluster.cluster.schema.commands import (
     encode_command,
     hash_parameters,
 )
+from keycluster.cluster.schema.identity_commands import AssumeRoleWithWebIdentity
 from keycluster.cluster.schema.operations import OPERATIONS, Plane, Service
 from keycluster.cluster.schema.records import is_confirmed
+from keycluster.cluster.state_machine.journal import receipt_of
 from keycluster.cluster.state_machine.transition import DOMAIN_KEY_CHANGED
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND, Instant, LogIndex, RunningTime
 from keycluster.cluster.wire.errors import (
+    AccessDeniedException,
     KmsError,
     KMSInternalException,
     UnknownOperationException,
     UnrecognizedClientException,
     ValidationException,
 )
+from keycluster.cluster.wire.shape import without_grant_tokens
 from keycluster.cluster.wire.strict import StrictDecoder
 from keycluster.node.api.fair_scheduler import FairScheduler
 from keycluster.node.api.query_protocol import FormDecoder
@@ -58,7 +62,8 @@ from keycluster.node.api.refusal_log import RefusalLog
 from keycluster.node.api.route import HeldBack, OperatorHandler, Route, Terms, Waiting
 from keycluster.node.api.slow_work import SlowWork
 from keycluster.node.api.store_calls import StoreCalls, answer_of, logged_as
-from keycluster.node.audit.answer import Answer, without_trace
+from keycluster.node.audit.answer import Answer, CallDetails, without_trace
+from keycluster.node.audit.resources import find_resources, names_other_account
 from keycluster.node.audit.room import SpoolRoom
 from keycluster.node.consensus.interface import NobodyLeads, NotSettledYet
 from keycluster.node.key_stores.sessions import KeyStoreSessions
@@ -207,8 +212,10 @@ class Dispatch:
                 self._check_identity(caller)
             except KmsError as error:  # As for an access key that isn't good: who asks is in question, not what.
                 refusal = error if serving else route.unavailable(NOT_SERVING_TEXT)
-                return Answer(number, "", caller, None, without_trace(refusal))
-        request, ask, unseen = None, None, None
+                return Answer(
+                    number, "", caller, None, without_trace(refusal), details=CallDetails(operation=operation)
+                )
+        request, ask, unseen, details = None, None, None, CallDetails()
         try:
             if caller.scope:
                 check_scope(caller.scope, route.operation.name)
@@ -218,17 +225,20 @@ class Dispatch:
             if route.is_inline:
                 if not serving:
                     return Answer(number, operation, caller, None, route.unavailable(NOT_SERVING_TEXT), request)
-                response = carry_out(route.operation, route.handler, caller, self._context, request)
+                response = carry_out(route.operation, route.handler, caller, self._context, request, details=details)
                 if not isinstance(response, AskStore):
-                    return Answer(number, operation, caller, response, None, request)
+                    return Answer(number, operation, caller, response, None, request, details=details)
                 ask = response
         except (NotSettledYet, NotComputedYet):
             pass
         except Unseen as error:
             unseen = HeldBack(self.refusal(operation, error), self._clock.read_at)
         except Exception as error:  # noqa: BLE001  # Becomes an answer, or ends the node.
-            return Answer(number, operation, caller, None, self.refusal(operation, error), request)
-        return Waiting(route, caller, request, number, ask, unseen)
+            refusal = self.refusal(operation, error)
+            if request is not None and not refusal.retryable:
+                find_resources(self._context.view, route.operation, caller, request, details)
+            return Answer(number, operation, caller, None, refusal, request, details=details)
+        return Waiting(route, caller, request, number, ask, unseen, details=details)
 
     async def perform(self, waiting: Waiting, terms: Terms) -> Answer:
         """Carries out what waits. Returns an answer by the deadline, unless it is cancelled or the node has to stop."""
@@ -255,6 +265,12 @@ class Dispatch:
                 await self._reach(since)
         if isinstance(response, AskStore):  # The handler had to wait for something else first.
             return await self.perform(replace(waiting, ask=response), terms)
+        if isinstance(error, AccessDeniedException) and self._is_write_to_other_account(waiting):
+            return await self._hold_back(waiting, HeldBack(error, self._clock.now()), terms.request_id or b"")
+        receipt = waiting.details.receipt
+        is_decided = error is not None and not error.retryable  # A node without a lease reads no state.
+        if is_decided or (receipt is not None and not receipt.time):  # Version 2's receipts list no resources.
+            find_resources(self._context.view, route.operation, waiting.caller, waiting.request, waiting.details)
         request_id = (terms.request_id if route.operation.plane in _WITH_ID else None) or b""
         needs_hsms = request_id and getattr(waiting.request, "custom_key_store_id", None)
         return Answer(
@@ -266,12 +282,19 @@ class Dispatch:
             waiting.request,
             request_id,
             logged_as=logged_as(request_id) if needs_hsms else "",
+            details=waiting.details,
         )
 
-    async def _hold_back(self, waiting: Waiting, held_back: HeldBack) -> Answer:
-        """Refuses `HELD_BACK_NS` after the request came, whatever it took to find out that it has to be refused."""
+    async def _hold_back(self, waiting: Waiting, held_back: HeldBack, request_id: bytes = b"") -> Answer:
+        """Refuses `HELD_BACK_NS` after the request came, whatever it took to decide and to find the key's owner."""
+        route, caller, request, details = waiting.route, waiting.caller, waiting.request, waiting.details
+        find_resources(self._context.view, route.operation, caller, request, details)
         await self._reach(held_back.since)
-        return Answer(waiting.number, waiting.route.name, waiting.caller, None, held_back.refusal, waiting.request)
+        return Answer(waiting.number, route.name, caller, None, held_back.refusal, request, request_id, details=details)
+
+    def _is_write_to_other_account(self, waiting: Waiting) -> bool:
+        is_write = waiting.route.operation.plane is Plane.WRITE
+        return is_write and names_other_account(waiting.request, waiting.caller, waiting.details)
 
     async def _reach(self, since: Instant) -> None:
         """Waits until a request that came at `since` may be answered without telling how long its answer took."""
@@ -366,6 +389,8 @@ class Dispatch:
         if refusal is not None:
             raise refusal
         response = cast(msgspec.Struct, route.response_decoder.decode(outcome.ok or EMPTY_RESPONSE))
+        caller = caller_answered(response, waiting.caller)
+        waiting.details.receipt = receipt_of(outcome, caller, terms.request_id or NO_REQUEST_ID)
         return with_secret(response, self._context)
 
     def _command(self, waiting: Waiting, terms: Terms) -> bytes | AskStore:
@@ -377,7 +402,12 @@ class Dispatch:
         operation = waiting.route.operation
         check_write(operation, waiting.request)
         call = Invocation(
-            operation, waiting.caller, self._context, request_id=terms.request_id or b"", computed=waiting.computed
+            operation,
+            waiting.caller,
+            self._context,
+            request_id=terms.request_id or b"",
+            computed=waiting.computed,
+            details=waiting.details,
         )
         return cast(CommandBody | AskStore, waiting.route.handler(call, waiting.request))
 
@@ -385,9 +415,15 @@ class Dispatch:
         route, caller, request = waiting.route, waiting.caller, waiting.request
         version = self._context.region_record.version
         check_version(body, version)
+        waiting.details.command = body
+        if isinstance(body, AssumeRoleWithWebIdentity):
+            waiting.details.web_identity = body.web_identity
+        sender = replace(caller_of(body, caller), secure=caller.secure)
+        if self._room.is_tight:  # With an identity token, the record counts towards the share of the role's account.
+            self._check_room(route, sender)
         command = encode_command(
             body,
-            replace(caller_of(body, caller), secure=caller.secure).known_in(version),
+            sender.known_in(version),
             request_id=terms.request_id or NO_REQUEST_ID,
             params_hash=hash_parameters(route.name, request),
             asked=terms.asked,
@@ -402,7 +438,9 @@ class Dispatch:
         authorise_operator(self._current(caller).record, route.operation.action)
         params_hash = hash_parameters(route.name, request)
         call = OperatorCall(request, caller, terms.request_id or NO_REQUEST_ID, params_hash, terms.asked)
-        return cast(msgspec.Struct, await route.handler(call))
+        response = cast(msgspec.Struct, await route.handler(call))
+        waiting.details.receipt = call.receipts[-1] if call.receipts else None
+        return response
 
     def _check_room(self, route: Route, caller: Caller) -> None:
         """Refuses what there is no room to record. Operators get through: they have to see what is wrong."""
@@ -435,7 +473,13 @@ class Dispatch:
     def _carry_out(self, waiting: Waiting) -> msgspec.Struct:
         route = waiting.route
         response = carry_out(
-            route.operation, route.handler, waiting.caller, self._context, waiting.request, computed=waiting.computed
+            route.operation,
+            route.handler,
+            waiting.caller,
+            self._context,
+            waiting.request,
+            computed=waiting.computed,
+            details=waiting.details,
         )
         return cast(msgspec.Struct, response)
 
@@ -451,6 +495,7 @@ class Dispatch:
         if isinstance(error, NODE_STOPS_ON):
             raise error
         refusal = error if isinstance(error, KmsError) else _fault(error)
+        refusal.message = without_grant_tokens(refusal.message)
         self._refusals.note(operation, refusal)
         return without_trace(refusal)
 

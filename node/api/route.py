@@ -9,6 +9,7 @@ from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.operations import Operation, Plane
 from keycluster.cluster.types import Instant, RunningTime
 from keycluster.cluster.wire.errors import KmsError, ValidationException
+from keycluster.node.audit.answer import CallDetails
 from keycluster.node.operations.admin import OperatorCall
 from keycluster.node.operations.ask_store import AskStore
 from keycluster.node.operations.handlers import response_type
@@ -72,6 +73,7 @@ class Waiting(msgspec.Struct, frozen=True, gc=False):
     """It is refused, and is only to wait."""
     computed: dict[Hashable, Any] = {}
     """As in `Invocation`. Each request has its own."""
+    details: CallDetails = msgspec.field(default_factory=CallDetails)
 
     def __repr__(self) -> str:
         """What was computed may be secret."""

@@ -203,6 +203,7 @@ def answer_of(call: StoreCall) -> Answer:
         waiting.request,
         stores=call.stores,
         logged_as=logged_as(call.request_id),
+        details=waiting.details,
     )
 
 

@@ -1,11 +1,46 @@
 """What a server has to say to a caller, as it goes through the gate."""
 
-from typing import Any
+from enum import Enum
+from typing import Any, Final
 
 import msgspec
 
-from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.schema.commands import Caller, CommandBody, Receipt
+from keycluster.cluster.schema.records import WebIdentity
 from keycluster.cluster.wire.errors import KmsError
+
+
+class Audience(Enum):
+    """Whose audit record may list a key or role."""
+
+    BOTH = "both"
+    """The call was authorised for it, or named it by its ARN and it exists. Its owner gets a copy of the record."""
+    CALLER = "caller"
+    """The request names it. It may not exist."""
+    OWNER = "owner"
+    """The call was denied on it, and the caller must not learn that it exists."""
+
+
+BOTH: Final = Audience.BOTH  # For the hot path: a global name is found ten times as fast.
+
+
+class CallDetails(msgspec.Struct, gc=False):
+    """Facts for a call's audit record that neither its request nor its response has. Filled while it is carried out."""
+
+    resources: dict[str, Audience] = {}
+    """Keys and roles, by their ARNs."""
+    denied_reference: str = ""
+    """The key id, ARN or alias on which the call was denied. `resources.py` looks it up."""
+    denied_key_id: str = ""
+    """The same for a key that only a ciphertext names."""
+    command: CommandBody | None = None
+    """A write's command, unless it is an operator's."""
+    receipt: Receipt | None = None
+    """Set once a write was carried out."""
+    web_identity: WebIdentity | None = None
+    """The claims of the caller's identity token, once it is verified."""
+    operation: str = ""
+    """The operation of a request whose answer names none, because its credentials were refused."""
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -31,6 +66,7 @@ class Answer(msgspec.Struct, frozen=True):
     """The custom key stores whose HSMs were asked for it. Unless all are still connected, the answer may not leave."""
     logged_as: str = ""
     """The id by which HSMs have the request in their logs. The trail shows the same."""
+    details: CallDetails | None = None
 
 
 def without_trace(error: KmsError) -> KmsError:

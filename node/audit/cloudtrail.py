@@ -17,11 +17,12 @@ from typing import Any, Final
 import msgspec
 
 from keycluster.cluster.authorisation.resolve import is_key_id
+from keycluster.cluster.authorisation.resources import is_role, owner_of
 from keycluster.cluster.schema.commands import TIME_MAX
-from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane
+from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane, Service
 from keycluster.cluster.state_machine.describe import key_material_id
 from keycluster.cluster.types import SECOND, KeyId
-from keycluster.node.audit.record import DESCRIBE_TRAILS, JOIN, LIST_PUBLIC_KEYS, LOG_IN, REFUSALS, AuditRecord
+from keycluster.node.audit.record import DESCRIBE_TRAILS, JOIN, LIST_PUBLIC_KEYS, LOG_IN, MADE_UP, REFUSALS, AuditRecord
 from keycluster.node.audit.user_identity import user_identity
 
 EVENT_VERSION: Final = "1.11"
@@ -32,7 +33,12 @@ UUID_BYTES: Final = 16
 CLOUDTRAIL: Final = "cloudtrail.amazonaws.com"
 FIRST_LINK: Final = "0" * 64
 MATERIAL_IDS_KEPT: Final = 1_024
+KINDS_KEPT: Final = 1_024
 _EVENT_LABEL: Final = b"keycluster/audit-event/1"
+_COPY_LABEL: Final = b"keycluster/audit-copy/1"
+_UNKNOWN: Final = "Unknown"
+_READING: Final = ("List", "Describe", "Get", "Read", "NodeStatus")
+"""The names of operators' calls that change nothing begin with one of these."""
 _TAGS: Final = "tags"
 _CONSTRAINTS: Final = "constraints"
 _UNSHOWN: Final = frozenset({"GrantToken"})
@@ -43,6 +49,8 @@ _OURS: Final = frozenset(
         REFUSALS,
         "AdmitNode",
         "RemoveNode",
+        "AuditTrailGap",
+        "AuditTrailFork",
         "RecoverRegion",
         "RestoreRegion",
         "RecoverAccessKey",
@@ -69,29 +77,48 @@ def render(record: AuditRecord, writer: Writer, previous: str) -> bytes:
     return _ENCODER.encode(_event(record, writer, previous))
 
 
+def render_minimal(record: AuditRecord, writer: Writer, previous: str) -> bytes:
+    """Who did what and when, for a record that `render` fails on. It uses typed fields only, so it can't fail."""
+    identity = {"type": "Unknown", "accountId": record.shared_by or record.account, "accessKeyId": record.access_key_id}
+    if record.caller is not None and not record.shared_by:
+        identity["arn"] = record.caller.principal
+    event = _envelope(record, writer)
+    event["userIdentity"] = identity
+    event["requestParameters"] = event["responseElements"] = None
+    event["additionalEventData"] = {"keycluster": _chain(record, writer, previous) | {"minimal": True}}
+    return _ENCODER.encode(event)
+
+
 def link(text: bytes) -> str:
     """The hash by which the next record refers to this one."""
     return sha256(text).hexdigest()
 
 
 def _event(record: AuditRecord, writer: Writer, previous: str) -> dict[str, Any]:
-    operation, origin = OPERATIONS.get(record.operation), record.origin
-    is_ours = record.operation in _OURS or (operation is not None and not operation.is_aws)
-    is_of_trail = record.operation in (DESCRIBE_TRAILS, LIST_PUBLIC_KEYS)
+    event = _envelope(record, writer)
+    event["userIdentity"] = _region(record.account) if record.is_region else user_identity(record)
+    event["requestParameters"] = parameters = _parameters(record)
+    event["responseElements"] = _response(record)
+    event["additionalEventData"] = _additional(record, writer, previous)
+    if record.version == 1 and (arn := _inferred_key(record, writer, parameters)):
+        event["resources"] = [_resource(arn)]
+    return event
+
+
+def _envelope(record: AuditRecord, writer: Writer) -> dict[str, Any]:
+    """The fields that don't depend on the types of a request or response."""
+    origin = record.origin
+    name, source, read_only = _kind(record.operation, record.version)
     event: dict[str, Any] = {
         "eventVersion": EVENT_VERSION,
-        "userIdentity": _region(record.account) if record.is_region else user_identity(record),
         "eventTime": _time(record.time // SECOND),
-        "eventSource": OPERATORS if is_ours else CLOUDTRAIL if is_of_trail else _source(operation),
-        "eventName": record.operation.rpartition(":")[2] or "Unknown",
+        "eventSource": source,
+        "eventName": name,
         "awsRegion": writer.region,
         "sourceIPAddress": OPERATORS if record.is_region else origin.source,
         "userAgent": OPERATORS if record.is_region else origin.user_agent,
-        "requestParameters": _parameters(record),
-        "responseElements": _response(record),
-        "additionalEventData": _additional(record, writer, previous),
         "eventID": event_id(record, writer),
-        "readOnly": is_of_trail or (operation is not None and _only_reads(operation)),
+        "readOnly": read_only,
         "eventType": "AwsServiceEvent" if record.is_region else "AwsApiCall",
         "managementEvent": True,
         "recipientAccountId": record.account,
@@ -99,12 +126,12 @@ def _event(record: AuditRecord, writer: Writer, previous: str) -> dict[str, Any]
     }
     if not record.is_region:
         event["requestID"] = _dashed(record.request_id) or None
-    resource = _arn(record.resource) or _named_key(record, writer, event["requestParameters"]) or _arn(record.message)
-    if resource:
-        event["resources"] = [{"accountId": resource.split(":")[4], "type": "AWS::KMS::Key", "ARN": resource}]
+    if record.version > 1 and record.resource:
+        event["resources"] = [_resource(arn) for arn in (record.resource, *record.other_resources)]
     if record.shared_number:
         caller_account = record.shared_by or record.account
-        event["sharedEventID"] = uuid_text(event_at(writer.incarnation, caller_account, record.shared_number))
+        shared = record.event or event_at(writer.incarnation, caller_account, record.shared_number)
+        event["sharedEventID"] = uuid_text(shared)
     if record.error:
         event["errorCode"], event["errorMessage"] = record.error, record.message
     if origin.tls_version:
@@ -112,15 +139,33 @@ def _event(record: AuditRecord, writer: Writer, previous: str) -> dict[str, Any]
     return event
 
 
-def _only_reads(operation: Operation) -> bool:
-    """As at AWS. Three operations go another way through a node than that suggests."""
+@lru_cache(maxsize=KINDS_KEPT)
+def _kind(name: str, version: int) -> tuple[str, str, bool]:
+    """Returns `eventName`, `eventSource` and `readOnly`."""
+    prefix, _, title = name.rpartition(":")
+    if version > 1 and name.startswith(MADE_UP):
+        service = prefix.removeprefix(MADE_UP)
+        return _UNKNOWN, f"{service}.amazonaws.com" if service in (Service.IAM, Service.STS) else KMS, True
+    if name in (DESCRIBE_TRAILS, LIST_PUBLIC_KEYS):
+        return title, CLOUDTRAIL, True
+    operation = OPERATIONS.get(name)
+    if operation is None:
+        changes_nothing = version > 1 and name in ("", LOG_IN, REFUSALS)
+        return title or _UNKNOWN, OPERATORS if name in _OURS else KMS, changes_nothing
+    source = f"{operation.service}.amazonaws.com" if operation.is_aws else OPERATORS
+    return title, source, is_read_only(operation) and (version > 1 or operation.plane is not Plane.OPERATOR)
+
+
+def is_read_only(operation: Operation) -> bool:
+    """CloudTrail's `readOnly`. As at AWS, three operations have another one than their way through a node suggests."""
+    if operation.plane is Plane.OPERATOR:
+        return operation.name.startswith(_READING)
     is_exception = operation.name in ("GetParametersForImport", "ReplicateKey", "UpdatePrimaryRegion")
     return (operation.plane in (Plane.DATA, Plane.READ)) != is_exception
 
 
-def _source(operation: Operation | None) -> str:
-    """AWS's service, as CloudTrail names it. KMS answers for operations that nobody knows."""
-    return KMS if operation is None else f"{operation.service}.amazonaws.com"
+def _resource(arn: str) -> dict[str, str]:
+    return {"accountId": owner_of(arn), "type": "AWS::IAM::Role" if is_role(arn) else "AWS::KMS::Key", "ARN": arn}
 
 
 def _region(account: str) -> dict[str, str]:
@@ -129,6 +174,8 @@ def _region(account: str) -> dict[str, str]:
 
 def event_id(record: AuditRecord, writer: Writer) -> str:
     """The change's, or one of the record's own, which is the same however often it is delivered."""
+    if record.event and record.shared_by:
+        return uuid_text(sha256(_COPY_LABEL + record.event + record.account.encode()).digest()[:UUID_BYTES])
     if record.event:
         return uuid_text(record.event)
     return uuid_text(event_at(writer.incarnation, record.account, record.number))
@@ -137,6 +184,12 @@ def event_id(record: AuditRecord, writer: Writer) -> str:
 def event_at(incarnation: str, account: str, number: int) -> bytes:
     """The event id of a record that is about no change."""
     return sha256(_EVENT_LABEL + f"{incarnation}/{account}/{number}".encode()).digest()[:UUID_BYTES]
+
+
+def _inferred_key(record: AuditRecord, writer: Writer, parameters: dict[str, Any] | None) -> str:
+    """The key of a version 1 record, which may have it only in its parameters or its error message."""
+    arn = _arn(record.resource) or _named_key(record, writer, parameters) or _arn(record.message)
+    return arn if arn.count(":") >= 4 else ""
 
 
 def _named_key(record: AuditRecord, writer: Writer, parameters: dict[str, Any] | None) -> str:
@@ -184,15 +237,15 @@ def _lower(name: str) -> str:
 
 
 def _additional(record: AuditRecord, writer: Writer, previous: str) -> dict[str, Any]:
-    additional: dict[str, Any] = {
-        "keycluster": {
-            "node": writer.node,
-            "incarnation": writer.incarnation,
-            "number": record.number,
-            "previous": previous,
-        }
-    }
-    if record.operation == REFUSALS:
+    ours = _chain(record, writer, previous)
+    if record.is_applied:
+        ours["appliedAt"] = precise_time(record.time)
+    if record.repeat_of:
+        ours["repeatOf"] = uuid_text(record.repeat_of)
+    if record.truncated:
+        ours["truncated"] = [".".join(map(_camel, name.split("."))) for name in record.truncated]
+    additional: dict[str, Any] = {"keycluster": ours}
+    if record.operation == REFUSALS or record.count > 1:
         additional["count"] = record.count
     material = record.material
     if isinstance(material, bytes):
@@ -202,16 +255,22 @@ def _additional(record: AuditRecord, writer: Writer, previous: str) -> dict[str,
     return additional
 
 
+def _chain(record: AuditRecord, writer: Writer, previous: str) -> dict[str, Any]:
+    return {"node": writer.node, "incarnation": writer.incarnation, "number": record.number, "previous": previous}
+
+
 @lru_cache(maxsize=MATERIAL_IDS_KEPT)
 def _material_id(key: str, backing_key_id: bytes) -> str:
     return key_material_id(KeyId(key.rpartition("/")[2]), backing_key_id)
 
 
 def _parameters(record: AuditRecord) -> dict[str, Any] | None:
+    if record.version > 1 and record.operation.startswith(MADE_UP):
+        return {"operation": record.operation.removeprefix(MADE_UP)}
     operation = OPERATIONS.get(record.operation)
     if operation is None or not record.parameters:
         return None
-    named = zip(operation.recorded, record.parameters, strict=True)
+    named = zip(operation.recorded, record.parameters, strict=False)
     return {_camel(name): _lowered(name, value) for name, value in named if value is not None} or None
 
 
@@ -236,6 +295,12 @@ def _camel(name: str) -> str:
 @lru_cache(maxsize=1)
 def _time(seconds: int) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
+
+
+def precise_time(cluster_time: int) -> str:
+    """ISO 8601 with nanoseconds. Such strings sort by time."""
+    seconds, nanoseconds = divmod(cluster_time, SECOND)
+    return f"{_time(seconds).removesuffix('Z')}.{nanoseconds:09}Z"
 
 
 def uuid_text(content: bytes) -> str:

@@ -13,8 +13,9 @@ from dataclasses import dataclass
 from typing import Final
 
 import msgspec
+from msgspec.structs import astuple
 
-from keycluster.node.audit.record import AuditRecord
+from keycluster.node.audit.record import VERSION, AuditRecord, Origin
 
 MAGIC: Final = b"KCS1"
 _HEAD: Final = struct.Struct(">4sII")
@@ -25,6 +26,19 @@ FRAME_BYTES_MAX: Final = 64 << 20
 SUFFIX: Final = ".spool"
 
 _DECODER: Final = msgspec.msgpack.Decoder(list[AuditRecord])
+_UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+
+
+class _RecordStart(msgspec.Struct, frozen=True, array_like=True):
+    """The fields of `AuditRecord` that don't depend on the operation's types."""
+
+    account: str
+    number: int
+    time: int
+    operation: str
+    request_id: str
+    access_key_id: str
+    origin: Origin
 
 
 def segment_name(incarnation: str, number: int) -> str:
@@ -79,4 +93,23 @@ def _frame_at(content: bytes, position: int) -> tuple[list[AuditRecord] | None, 
     body = content[position + _HEAD.size : end]
     if zlib.crc32(body) != check:
         return None, position
-    return _DECODER.decode(body), end
+    try:
+        return _DECODER.decode(body), end
+    except _UNREADABLE:
+        return _salvage(body), end
+
+
+def _salvage(body: bytes) -> list[AuditRecord] | None:
+    """Decodes each record alone, and only the first fields of those that fail. None if even that fails."""
+    try:
+        return [_salvage_one(encoded) for encoded in msgspec.msgpack.decode(body, type=list[msgspec.Raw])]
+    except _UNREADABLE:
+        return None
+
+
+def _salvage_one(encoded: msgspec.Raw) -> AuditRecord:
+    try:
+        return msgspec.msgpack.decode(encoded, type=AuditRecord)
+    except _UNREADABLE:
+        start = msgspec.msgpack.decode(encoded, type=_RecordStart)
+        return AuditRecord(*astuple(start), version=VERSION, is_minimal=True)

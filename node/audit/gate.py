@@ -23,8 +23,9 @@ from keycluster.cluster.wire.errors import (
     ThrottlingException,
 )
 from keycluster.node.audit.answer import Answer
-from keycluster.node.audit.record import Origin
+from keycluster.node.audit.record import LOG_IN, Origin
 from keycluster.node.audit.refusals import Refusals
+from keycluster.node.audit.room import SpoolRoom
 from keycluster.node.audit.spool import NotKept
 from keycluster.node.audit.trail import Trail
 
@@ -55,11 +56,14 @@ class Gate:
         *,
         recorded: Callable[[bytes], None] = _forget,
         store_refusal: Callable[[str], KmsError | None] = _no_store,
+        room: SpoolRoom | None = None,
     ) -> None:
         """`recorded` is called with the event id of each change whose record is on the disk.
 
         `store_refusal`: why nothing may leave that a custom key store's HSMs have done. None if it may.
+        `room`: the spool's. Refusals of an account that has no free space there are only counted.
         """
+        self._room = room or SpoolRoom()
         self._store_refusal = store_refusal
         self._trail = trail
         self._recorded = recorded
@@ -75,6 +79,9 @@ class Gate:
 
     async def record(self, event: str, caller: Caller, origin: Origin) -> None:
         """Returns once the event is on record. Raises KMSInternalException if it can't be."""
+        if event == LOG_IN and not self._room.trouble and self._is_out_of_space(caller):
+            self.small.count(caller.account, origin.source, "")  # Operators must still get in.
+            return
         self._trail.note(Answer(0, event, caller, None, None), caller, origin, "")
         try:
             await self._trail.kept()
@@ -93,8 +100,10 @@ class Gate:
             caller, error = answer.caller, answer.error
             if error is not None:
                 self.refusals[error.code] += 1
-                if caller is None or error.code == _THROTTLED:
+                if caller is None or self._is_only_counted(answer, caller, error):
                     self.small.count("" if caller is None else caller.account, origin.source, error.code)
+                    if caller is None and self._trail.note_denied_token(answer, origin):
+                        waits = True
                     continue
             if caller is None:
                 continue
@@ -107,6 +116,15 @@ class Gate:
             self._trail.when_kept(partial(self._release, answers, events, stores, then))
         else:
             then(Released(answers))
+
+    def _is_only_counted(self, answer: Answer, caller: Caller, error: KmsError) -> bool:
+        """Whether a refusal gets no record of its own. A call that was admitted and reached a key always does."""
+        if error.code == _THROTTLED:
+            return True
+        return self._is_out_of_space(caller) and (answer.details is None or not answer.details.resources)
+
+    def _is_out_of_space(self, caller: Caller) -> bool:
+        return self._room.is_tight and bool(self._room.refusal(caller.account, is_change=False))
 
     def _release(
         self, answers: Sequence[Answer], events: list[bytes], stores: tuple[str, ...], then: Leave, refusal: str

@@ -13,6 +13,7 @@ import sys
 import time
 from base64 import b32encode
 from collections import defaultdict
+from contextlib import suppress
 from hashlib import sha256
 from typing import Final
 
@@ -21,8 +22,9 @@ from msgspec import Struct
 from msgspec.structs import astuple
 
 from keycluster.cluster.types import SECOND
-from keycluster.node.audit.cloudtrail import FIRST_LINK, Writer, link, render
+from keycluster.node.audit.cloudtrail import FIRST_LINK, Writer, link, render, render_minimal
 from keycluster.node.audit.frames import Damage, read_segment
+from keycluster.node.audit.record import AuditRecord
 
 DAY: Final = 86_400 * SECOND
 NOBODY: Final = "000000000000"
@@ -74,12 +76,14 @@ class Packed(Struct, frozen=True, array_like=True):
     heads: dict[str, Head]
     """Of all accounts, as the next segment needs them."""
     damaged_bytes: int = 0
+    minimal_records: int = 0
+    """Records that are delivered in the minimal form."""
 
 
 def pack(question: Question) -> Packed:
     """The files of one segment: one for each account and day, so that readers find records by the days in names."""
     writer = Writer(question.region, question.node, question.incarnation)
-    heads, damaged = dict(question.heads), 0
+    heads, damaged, minimal = dict(question.heads), 0, 0
     texts, times = defaultdict[_Part, list[bytes]](list), defaultdict[_Part, list[int]](list)
     days = dict[str, int]()
     for part in read_segment(question.content):
@@ -91,7 +95,8 @@ def pack(question: Question) -> Packed:
             head = heads.get(account, Head())
             if record.number <= head.number:
                 continue  # Written again, because the spool's first attempt seemed to fail.
-            text = render(record, writer, head.link)
+            text, is_minimal = _render(record, writer, head.link)
+            minimal += is_minimal
             heads[account] = Head(record.number, link(text))
             if record.time:  # A node that doesn't know the time records none. Such a record goes with the one before.
                 days[account] = record.time // DAY
@@ -99,7 +104,15 @@ def pack(question: Question) -> Packed:
             texts[account, day].append(text)
             times[account, day].append(record.time)
     files = tuple(_file(question, account, texts[account, day], times[account, day]) for account, day in sorted(texts))
-    return Packed(files, heads, damaged)
+    return Packed(files, heads, damaged, minimal)
+
+
+def _render(record: AuditRecord, writer: Writer, previous: str) -> tuple[bytes, bool]:
+    """Returns the record's text, and whether it is the minimal form. One record must never hold up its segment."""
+    if not record.is_minimal:
+        with suppress(Exception):
+            return render(record, writer, previous), False
+    return render_minimal(record, writer, previous), True
 
 
 def _file(question: Question, account: str, texts: list[bytes], times: list[int]) -> PackedFile:

@@ -16,10 +16,15 @@ from keycluster.cluster.types import ClusterTime
 BACKING_KEY: Final = slice(19, 35)
 """Where a blob names its backing key (docs/formats.md). The id is public."""
 
+VERSION: Final = 2
+"""Of the records that this release writes."""
+
 LOG_IN: Final = "LogIn"
 JOIN: Final = "JoinRegion"
 REFUSALS: Final = "RefusedRequests"
 """Events of our own, besides the operations that only operators may ask for."""
+MADE_UP: Final = "?"
+"""Precedes the name of an operation that isn't offered, so that a caller can't pass it off as a real event."""
 DESCRIBE_TRAILS: Final = "DescribeTrails"
 LIST_PUBLIC_KEYS: Final = "ListPublicKeys"
 """CloudTrail's operations that the AWS API has."""
@@ -69,9 +74,9 @@ class AuditRecord(Struct, frozen=True, array_like=True, gc=False):
     access_key_id: str
     origin: Origin
     parameters: tuple[Any, ...] = ()
-    """The values of `Operation.recorded`."""
+    """The values of `Operation.recorded`. Spooled records outlive an upgrade, so that list only grows at its end."""
     resource: str = ""
-    """The ARN of the key that was used, or that the caller was refused."""
+    """The ARN of the first key or role that the call was authorised for or denied on."""
     material: Any = ""
     """The key material that was used: AWS's id of it, or the id of our backing key."""
     shown: Any = None
@@ -87,8 +92,21 @@ class AuditRecord(Struct, frozen=True, array_like=True, gc=False):
     caller: RecordedCaller | None = None
     """None: the account's root."""
     shared_by: str = ""
-    """The account that has used a key of this one. It has a record of its own, with the next number in its trail."""
+    """In an owner's copy: the caller's account. Its own record has the number `shared_number`."""
     shared_number: int = 0
+    version: int = 1
+    """Release 0.2.0 wrote version 1, which ends here. Its records are rendered exactly as that release did: it may have
+    delivered a part of their segment already."""
+    other_resources: tuple[str, ...] = ()
+    """ARNs of keys and roles besides `resource`."""
+    is_applied: bool = False
+    """Whether `time` is that of the write's log entry."""
+    repeat_of: bytes = b""
+    """The event id of another caller's write, whose outcome this request got by repeating its request id."""
+    truncated: tuple[str, ...] = ()
+    """The fields that were cut (`truncation.py`)."""
+    is_minimal: bool = False
+    """Whether the details are missing because they couldn't be encoded or decoded."""
 
 
 def _nothing(_request: object) -> tuple[Any, ...]:

@@ -16,7 +16,7 @@ from keycluster.node.audit.trail import Trail
 
 EVERY_S: Final = 60.0
 KINDS_MAX: Final = 4_096
-"""In one minute. All further ones count together, by their codes."""
+"""In one minute. All further ones count together, by their accounts and codes."""
 _PREFIXES: Final = {4: 24, 6: 64}
 
 
@@ -28,10 +28,10 @@ class Refusals:
         self._counts = Counter[tuple[str, str, str]]()
 
     def count(self, account: str, source: str, code: str) -> None:
-        """`account`: empty if nobody knows the caller."""
+        """`account`: empty if nobody knows the caller. `code`: empty for a login that isn't recorded by itself."""
         kind = account, network_of(source), code
         if kind not in self._counts and len(self._counts) >= KINDS_MAX:
-            kind = "", "", code
+            kind = account, "", code
         self._counts[kind] += 1
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -50,6 +50,7 @@ class Refusals:
         counts, self._counts = self._counts, Counter()
         for (account, source, code), count in sorted(counts.items()):
             self._trail.note_refusals(account, source, code, count)
+        self._trail.note_omitted_copies()
         try:
             await self._trail.kept()
         except NotKept:

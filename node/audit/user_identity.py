@@ -7,7 +7,7 @@
 | `AssumedRole` | a role's session; with `invokedBy` if a service acts for the account |
 | `WebIdentityUser` | whoever showed an identity token and asked for a role |
 | `AWSAccount` | somebody of another account, in the trail of the account that has the key |
-| `Unknown` | nobody known |
+| `Unknown` | nobody known; with `accountId` for requests of an account that are counted together |
 
 Source: CloudTrail user guide, "CloudTrail userIdentity element"; IAM User Guide, "Logging IAM and AWS STS API calls".
 """
@@ -29,8 +29,9 @@ def user_identity(record: AuditRecord) -> dict[str, Any]:
     if record.shared_by:
         principal_id = record.shared_by if caller is None else _principal_id(caller)
         return {"type": "AWSAccount", "principalId": principal_id, "accountId": record.shared_by}
-    if not account:
-        return {"type": "Unknown"}
+    is_counted = caller is None and not record.access_key_id and record.version > 1  # They may be any principal's.
+    if not account or is_counted:
+        return {"type": "Unknown", "accountId": account} if account else {"type": "Unknown"}
     if caller is not None and not record.access_key_id:
         return _web_identity(caller, account)
     known = {"accountId": account, "accessKeyId": record.access_key_id}
@@ -55,7 +56,8 @@ def _of_role(caller: RecordedCaller, account: str) -> dict[str, Any]:
     """What is known of the role behind a session, and the service that it belongs to."""
     if caller.session is None:
         return {}
-    service = caller.session.role.partition(LINKED_PATH)[2].partition("/")[0]
+    path = caller.session.role.partition(":role")[2]  # Tenants may put LINKED_PATH anywhere but at a path's start.
+    service = path.split("/")[2] if path.startswith(LINKED_PATH) else ""
     invoked = {"invokedBy": service} if service else {}
     return {"sessionContext": _session_context(caller, caller.session, account), **invoked}
 

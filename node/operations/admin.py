@@ -5,7 +5,7 @@ Unlike other handlers these are asynchronous: they propose their commands and wa
 """
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 import msgspec
@@ -14,7 +14,7 @@ from keycluster.cluster.authorisation.scopes import Scope
 from keycluster.cluster.crypto.hierarchy import Purpose
 from keycluster.cluster.crypto.token import open_secret
 from keycluster.cluster.schema import commands
-from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.schema.commands import Caller, Receipt
 from keycluster.cluster.schema.identities import IssuerRecord, issuers
 from keycluster.cluster.schema.identity_commands import DeregisterIssuer, RegisterIssuer
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
@@ -39,6 +39,7 @@ from keycluster.cluster.schema.records import (
 from keycluster.cluster.schema.rotation_commands import RenewAuthorities, RotateDomainKey
 from keycluster.cluster.schema.service_commands import RegisterService
 from keycluster.cluster.schema.services import ServiceRecord
+from keycluster.cluster.state_machine.journal import receipt_of
 from keycluster.cluster.state_machine.quotas import as_response
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, NodeId, RunningTime
@@ -76,6 +77,8 @@ class OperatorCall:
     asked: RunningTime
     server: int = 1
     """The number of the request server that took the call."""
+    receipts: list[Receipt] = field(default_factory=list)
+    """Filled by the handler: the receipt of its command, for the audit record."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -346,6 +349,7 @@ class AdminHandlers:
         refusal = outcome.error()
         if refusal is not None:
             raise refusal
+        call.receipts.append(receipt_of(outcome, call.caller, call.request_id))
         return outcome.ok or b""
 
 

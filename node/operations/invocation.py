@@ -8,14 +8,16 @@ through. Writes get an invocation too, but `apply` makes their checks.
 from collections.abc import Callable, Hashable
 from typing import Any, Final
 
-from keycluster.cluster.authorisation.resolve import resolve
+from keycluster.cluster.authorisation.resolve import key_arn, resolve
+from keycluster.cluster.authorisation.resources import is_role
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.key_stores import state_in_store
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
 from keycluster.cluster.schema.operations import KeyStates, Operation, check_key, check_key_state
 from keycluster.cluster.schema.records import KeyRecord
 from keycluster.cluster.types import KeyId
-from keycluster.cluster.wire.errors import InvalidArnException
+from keycluster.cluster.wire.errors import AccessDeniedException, InvalidArnException
+from keycluster.node.audit.answer import BOTH, Audience, CallDetails
 from keycluster.node.operations.hot_key import HotKey
 from keycluster.node.operations.node_context import NodeContext
 
@@ -29,7 +31,17 @@ class NotCleared(Exception):
 class Invocation:
     """One call, by whom, of which operation, at which node."""
 
-    __slots__ = ("authorised", "caller", "clearances", "computed", "node", "operation", "request", "request_id")
+    __slots__ = (
+        "authorised",
+        "caller",
+        "clearances",
+        "computed",
+        "details",
+        "node",
+        "operation",
+        "request",
+        "request_id",
+    )
 
     def __init__(
         self,
@@ -40,6 +52,7 @@ class Invocation:
         request_id: bytes = b"",
         request: Any = None,
         computed: dict[Hashable, Any] | None = None,
+        details: CallDetails | None = None,
     ) -> None:
         self.operation = operation
         self.caller = caller
@@ -54,6 +67,8 @@ class Invocation:
         """What is asked for. Conditions in policies may ask what it says."""
         self.computed = computed
         """The results of slow work that earlier runs of the handler have asked for (`slow.py`)."""
+        self.details = CallDetails() if details is None else details
+        """Collects the keys and roles that the call is authorised for or denied on."""
 
     def authorise(self) -> None:
         """For a call on no key in particular. Raises AccessDeniedException unless the caller may make it."""
@@ -63,6 +78,8 @@ class Invocation:
 
     def authorise_on(self, resource: str) -> None:
         """Raises AccessDeniedException unless the caller may ask this about a user or role of its account, by ARN."""
+        if is_role(resource):
+            self.details.resources[resource] = Audience.CALLER
         self.node.rights.check_on(self.caller, self.operation.action, resource, self.request)
         self.clearances += 1
 
@@ -71,15 +88,21 @@ class Invocation:
 
         Raises NotFoundException, InvalidArnException or AccessDeniedException. `check_state` must follow.
         """
-        self.authorised = key = self.node.resolve(
-            reference, self.caller, action=self.operation.action, request=self.request
-        )
+        self.authorised = key = self._authorised(reference, self.operation.action)
         return key
 
     def resolve_destination(self, reference: str) -> HotKey:
         """As `resolve`, for the key that ReEncrypt encrypts under: a policy allows that by an action of its own."""
-        action = self.operation.destination_action or ""
-        self.authorised = key = self.node.resolve(reference, self.caller, action=action, request=self.request)
+        self.authorised = key = self._authorised(reference, self.operation.destination_action or "")
+        return key
+
+    def _authorised(self, reference: str, action: str) -> HotKey:
+        try:
+            key = self.node.resolve(reference, self.caller, action=action, request=self.request)
+        except AccessDeniedException:
+            self.details.denied_reference = reference
+            raise
+        self.details.resources[key.arn] = BOTH
         return key
 
     def claimed_key(self, key_id: KeyId) -> HotKey | None:
@@ -87,6 +110,10 @@ class Invocation:
         self.authorised = key = self.node.claimed_key(
             key_id, self.caller, action=self.operation.action, request=self.request
         )
+        if key is None:
+            self.details.denied_key_id = key_id
+        else:
+            self.details.resources[key.arn] = BOTH
         return key
 
     def check_state(self, key: HotKey) -> None:
@@ -104,7 +131,7 @@ class Invocation:
     def record(self, reference: str) -> KeyRecord:
         """The record of the key that a key id or key ARN names, authorised and in a state that allows the operation."""
         refuse_alias(reference)
-        key = self.node.resolve(reference, self.caller, action=self.operation.action, request=self.request)
+        key = self._authorised(reference, self.operation.action)
         check_key(self.operation, key.record, key.arn, self.node.view)
         self.clearances += 1
         return key.record
@@ -114,7 +141,9 @@ class Invocation:
         caller's account."""
         refuse_alias(reference)
         region = self.node.region_record
-        return resolve(self.node.view, reference, self.caller, region, action=self.operation.action, aliases=False)
+        key = resolve(self.node.view, reference, self.caller, region, action=self.operation.action, aliases=False)
+        self.details.resources[key_arn(region, key.account, key.key_id)] = BOTH
+        return key
 
 
 def refuse_alias(reference: str) -> None:
@@ -142,9 +171,10 @@ def carry_out(
     request: Any,
     *,
     computed: dict[Hashable, Any] | None = None,
+    details: CallDetails | None = None,
 ) -> Any:
     """The handler's response. Raises KmsError, or `NotCleared`."""
-    invocation = Invocation(operation, caller, node, request=request, computed=computed)
+    invocation = Invocation(operation, caller, node, request=request, computed=computed, details=details)
     response = handler(invocation, request)
     if invocation.clearances < operation.clearances:
         raise NotCleared(operation.name)

@@ -66,6 +66,7 @@ class Questions:
                 call = OperatorCall(
                     request, question.caller, question.request_id, question.params_hash, question.asked, self._server
                 )
-                return msgspec.msgpack.encode(await self._host.duties.administer(question.operation, call))
+                response = await self._host.duties.administer(question.operation, call)
+                return msgspec.msgpack.encode((response, call.receipts))
             case Admit():
                 return await self._host.duties.admit(question.question, source=question.source)

@@ -5,6 +5,7 @@ from typing import Final
 
 import msgspec
 
+from keycluster.cluster.schema.commands import Receipt
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.errors import ThrottlingException, error_of
 from keycluster.node.actors import Ask
@@ -52,7 +53,9 @@ class Asking:
     async def administer(self, operation: str, call: OperatorCall) -> msgspec.Struct:
         request = msgspec.msgpack.encode(call.request)
         question = Administer(operation, request, call.caller, call.request_id, call.params_hash, call.asked)
-        return msgspec.msgpack.decode(await self.ask(question), type=response_type(OPERATIONS[operation]))
+        response, receipts = msgspec.msgpack.decode(await self.ask(question), type=tuple[msgspec.Raw, list[Receipt]])
+        call.receipts.extend(receipts)
+        return msgspec.msgpack.decode(response, type=response_type(OPERATIONS[operation]))
 
     async def admit(self, question: bytes, *, source: str) -> bytes:
         return await self.ask(Admit(question, source))

@@ -96,7 +96,7 @@ class Settle(Message, frozen=True):
 
 
 class Administer(Message, frozen=True):
-    """An `OperatorCall`. Its value is the response."""
+    """An `OperatorCall`. Its value is the response and the call's receipts."""
 
     operation: str
     request: bytes

@@ -108,6 +108,8 @@ class AuditWatch:
                 continue
             has_id = command.request_id != NO_REQUEST_ID
             event = _text(event_of(caller.requester, command.request_id) if has_id else event_at(entry.index))
+            if outcome.receipt is not None:
+                event = _text(outcome.receipt.event)
             if entry.index < since:
                 self._before.add(event)
             elif event not in self._before:

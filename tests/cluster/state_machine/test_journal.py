@@ -33,9 +33,9 @@ def test_change_is_kept_until_it_is_forgotten() -> None:
     machine = upgraded()
     key = machine.create_key()
     before = changes(machine).keys()
-    for _ in range(2):
-        machine.ok(DisableKey(key.key_id), request_id=ID, params_hash=bytes(32))
-    event = event_of(machine.caller.principal, ID)
+    first, repeat = (machine.apply(DisableKey(key.key_id), request_id=ID, params_hash=bytes(32)) for _ in range(2))
+    assert first.receipt == repeat.receipt
+    event = first.receipt.event
     assert changes(machine).keys() - before == {event}
     change = changes(machine)[event]
     command = decode_command(change.command)
@@ -43,6 +43,28 @@ def test_change_is_kept_until_it_is_forgotten() -> None:
     assert change.key.endswith(key.key_id)
     machine.ok(ForgetChanges((event, bytes(16))), caller=machine.region_speaks)
     assert changes(machine).keys() == before
+
+
+def test_request_id_that_is_used_again_gives_another_event() -> None:
+    """Readers keep one record of each event id, so the second write would be hidden."""
+    machine = upgraded()
+    key = machine.create_key()
+    events = set()
+    for _ in range(2):
+        events.add(machine.apply(DisableKey(key.key_id), request_id=ID, params_hash=bytes(32)).receipt.event)
+        machine.pass_time(601)
+    assert len(events) == 2
+    assert events <= changes(machine).keys()
+
+
+def test_version_2_has_no_receipts() -> None:
+    """Release 0.2.0 stores other outcomes and rows."""
+    machine = KeyMachine()
+    machine.apply_payload(encode_version(2), EntryKind.VERSION)
+    key = machine.create_key()
+    assert machine.apply(DisableKey(key.key_id), request_id=ID, params_hash=bytes(32)).receipt is None
+    change = changes(machine)[event_of(machine.caller.principal, ID)]
+    assert (change.resources, change.response) == ((), b"")
 
 
 def test_only_what_was_changed_is_kept() -> None:

@@ -92,8 +92,7 @@ def check(request: msgspec.Struct) -> str:
         ),
         (
             EncryptRequest(key_id="k", plaintext=b"p", grant_tokens=("t",) * 11),
-            "Value '[t, t, t, t, t, t, t, t, t, t, t]' at 'grantTokens' failed to satisfy constraint: "
-            "Member must have length less than or equal to 10",
+            "Value at 'grantTokens' failed to satisfy constraint: Member must have length less than or equal to 10",
         ),
     ],
 )

@@ -126,7 +126,7 @@ async def test_many_changes_are_reported_in_the_order_of_their_rows(autojump_clo
 
 
 async def test_large_changes_take_several_reports(autojump_clock: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(changes, "BYTES_AT_ONCE", 20_000)
+    monkeypatch.setattr(changes, "BYTES_AT_ONCE", 40_000)
     region = Region()
     for _ in range(5):
         region.changes.recorded(region.change(description=8_000 * "x"))

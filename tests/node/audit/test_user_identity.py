@@ -106,7 +106,8 @@ class Spool:
         self.records: dict[str, AuditRecord] = {}
 
     def put(self, account: str, content: bytes) -> None:
-        self.records[account] = msgspec.msgpack.decode(content, type=AuditRecord)
+        record = msgspec.msgpack.decode(content, type=AuditRecord)
+        self.records[record.account] = record
 
 
 def test_use_of_a_shared_key_is_on_record_in_both_accounts() -> None:

@@ -16,13 +16,14 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.records import ChangeRecord, Table, decode_record
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError, ValidationException
-from keycluster.node.audit.answer import Answer
+from keycluster.node.audit.answer import Answer, CallDetails
 from keycluster.node.audit.cloudtrail import FIRST_LINK, Writer, render
 from keycluster.node.audit.reading.files import list_files
 from keycluster.node.audit.reading.lifecycles import Month
 from keycluster.node.audit.reading.sources import Folder
 from keycluster.node.audit.reading.usage import count_usage
 from keycluster.node.audit.record import AuditRecord, Origin
+from keycluster.node.audit.resources import find_resources
 from keycluster.node.audit.trail import Trail
 from keycluster.node.operations.handlers import request_type
 from keycluster.simulations.benchmarks.trail_search import deliver
@@ -76,7 +77,10 @@ class RecordingRegion(KindsRegion):
             response, error = self.ask(operation, **msgspec.structs.asdict(request)), None
         except KmsError as refusal:
             response, error = None, refusal
-        answer = Answer(1, operation, caller, response, error, request)
+        details = CallDetails()
+        if error is not None:
+            find_resources(self.machine.state, OPERATIONS[operation], caller, request, details)
+        answer = Answer(1, operation, caller, response, error, request, details=details)
         self.trail.note(answer, caller, Origin("192.0.2.1"), "0" * 32)
         return answer
 

@@ -1,0 +1,27 @@
+"""ARNs of the resources that audit records list: keys and roles."""
+
+import re
+from typing import Final
+
+from keycluster.cluster.authorisation.resolve import MULTI_REGION_PATTERN, UUID_PATTERN
+from keycluster.cluster.schema.identities import NAME_CHARACTERS_MAX, PATH_CHARACTERS_MAX
+
+_KEY: Final = rf"kms:[^:]{{1,64}}:[0-9]{{12}}:key/(?:{UUID_PATTERN.pattern}|{MULTI_REGION_PATTERN.pattern})"
+_PATH: Final = rf"/(?:[!-~]{{1,{PATH_CHARACTERS_MAX}}}/)?"
+_ROLE: Final = rf"iam::[0-9]{{12}}:role{_PATH}[\w+=,.@-]{{1,{NAME_CHARACTERS_MAX}}}"
+_RESOURCE: Final = re.compile(rf"arn:[a-z-]{{1,32}}:(?:{_KEY}|{_ROLE})", re.ASCII)
+
+
+def is_resource(text: str) -> bool:
+    """Whether the text is the well-formed ARN of a key or role."""
+    return _RESOURCE.fullmatch(text) is not None
+
+
+def is_role(text: str) -> bool:
+    """Whether the text is the well-formed ARN of a role."""
+    return ":iam:" in text and is_resource(text) and text.split(":", 3)[2] == "iam"
+
+
+def owner_of(arn: str) -> str:
+    """The account in an ARN. Empty if the text has none."""
+    return "".join(arn.split(":", 5)[4:5])

@@ -1,0 +1,131 @@
+"""Finds the keys and roles of a failed call, for its audit record.
+
+A successful call has its resources from the code that authorised it (`Invocation`, `Receipt`). A refusal may come
+before the key was looked up, and for another account's key it must (security.md, 10). So they are looked up here, after
+the decision and, for other accounts, while the refusal is held back.
+
+The caller's own record lists only what the request spelled out, what it was authorised for, and its own account's keys.
+So it is the same whether or not another account's key or role exists.
+"""
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgspec
+
+from keycluster.cluster.authorisation.resolve import key_arn, parse_reference
+from keycluster.cluster.authorisation.resources import is_role, owner_of
+from keycluster.cluster.authorisation.sharing import owns_key
+from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.schema.grant_commands import RetireGrant
+from keycluster.cluster.schema.identities import load_role, role_arn
+from keycluster.cluster.schema.operations import Operation, Plane
+from keycluster.cluster.schema.records import (
+    AliasRecord,
+    RegionRecord,
+    StateReader,
+    Table,
+    alias_row,
+    key_row,
+    load,
+    load_region,
+)
+from keycluster.cluster.types import AccountId, KeyId
+from keycluster.cluster.wire.errors import KmsError
+from keycluster.node.audit.answer import Audience, CallDetails
+
+_KEY_FIELDS: Final = ("key_id", "destination_key_id", "source_key_id", "target_key_id")
+_ON_EXISTING_ALIAS: Final = frozenset({"UpdateAlias", "DeleteAlias"})
+
+
+class _KeyOwner(msgspec.Struct, frozen=True, array_like=True):
+    """The first fields of `KeyRecord`."""
+
+    key_id: KeyId
+    account: AccountId
+
+
+def find_resources(
+    state: StateReader, operation: Operation, caller: Caller, request: Any, details: CallDetails
+) -> None:
+    """Completes `details.resources`."""
+    region = load_region(state)
+    if region is None:
+        return
+    found, is_write = details.resources, operation.plane is Plane.WRITE
+    references = list(_key_references(request, details))
+    if operation.name in _ON_EXISTING_ALIAS:
+        references.append(request.alias_name)
+    named = [*_named_keys(state, region, caller, references), *_named_roles(state, region, caller, request)]
+    for arn in named:
+        # Writes name other accounts' resources by their ARNs only, and `apply` doesn't say how far a refusal got.
+        found.setdefault(arn, Audience.BOTH if is_write and _exists(state, region, arn) else Audience.CALLER)
+    denied = _denied_key(state, region, caller, details)
+    if denied and found.get(denied) is not Audience.BOTH:
+        is_known = denied in named or owner_of(denied) == caller.account
+        found[denied] = Audience.BOTH if is_known else Audience.OWNER
+
+
+def names_other_account(request: Any, caller: Caller, details: CallDetails) -> bool:
+    """Whether a write names a key or role of another account."""
+    texts = (*_key_references(request, details), getattr(request, "role_arn", None) or "")
+    return any(owner_of(text) not in ("", caller.account) for text in texts)
+
+
+def _key_references(request: Any, details: CallDetails) -> Iterator[str]:
+    if isinstance(details.command, RetireGrant):  # The request may have a token only.
+        return iter((details.command.key,))
+    return filter(None, (getattr(request, name, None) for name in _KEY_FIELDS))
+
+
+def _named_keys(state: StateReader, region: RegionRecord, caller: Caller, references: list[str]) -> Iterator[str]:
+    """The ARNs that follow from the references and the aliases of the caller's own account."""
+    for text in references:
+        try:
+            named = parse_reference(text, caller, region, aliases=True)
+        except KmsError:
+            continue
+        if not named.is_alias:
+            yield key_arn(region, named.account, named.name)
+        elif named.account == caller.account and (arn := _aliased_key(state, region, named.account, named.name)):
+            yield arn
+
+
+def _named_roles(state: StateReader, region: RegionRecord, caller: Caller, request: Any) -> Iterator[str]:
+    if is_role(arn := getattr(request, "role_arn", None) or ""):
+        yield arn
+    if name := getattr(request, "role_name", None):
+        role = load_role(state, caller.account, name)
+        path = getattr(request, "path", None) or "/"
+        if role is not None:
+            yield role_arn(region.partition, role)
+        elif is_role(arn := f"arn:{region.partition}:iam::{caller.account}:role{path}{name}"):
+            yield arn
+
+
+def _exists(state: StateReader, region: RegionRecord, arn: str) -> bool:
+    account, name = AccountId(owner_of(arn)), arn.rpartition("/")[2]
+    if not is_role(arn):
+        return owns_key(state, account, KeyId(name))
+    role = load_role(state, account, name)
+    return role is not None and role_arn(region.partition, role) == arn
+
+
+def _aliased_key(state: StateReader, region: RegionRecord, account: AccountId, name: str) -> str:
+    alias = load(state, Table.ALIASES, alias_row(account, name), AliasRecord)
+    return "" if alias is None else key_arn(region, account, alias.key_id)
+
+
+def _denied_key(state: StateReader, region: RegionRecord, caller: Caller, details: CallDetails) -> str:
+    """The ARN of the key that a read or a use was denied on. Empty if there is no such key."""
+    if details.denied_key_id:
+        row = state.get(Table.KEYS, key_row(KeyId(details.denied_key_id)))
+        key = None if row is None else msgspec.msgpack.decode(row, type=_KeyOwner)
+        return "" if key is None else key_arn(region, key.account, key.key_id)
+    if not details.denied_reference:
+        return ""
+    reference = parse_reference(details.denied_reference, caller, region, aliases=True)  # It was parsed before.
+    if reference.is_alias:
+        return _aliased_key(state, region, reference.account, reference.name)
+    is_there = owns_key(state, reference.account, KeyId(reference.name))
+    return key_arn(region, reference.account, reference.name) if is_there else ""

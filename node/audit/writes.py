@@ -1,0 +1,181 @@
+"""The parameters and the response in a write's audit record.
+
+The node that answers has the request. A node that records the write from the journal has only the command, whose fields
+have other names. Both must show enough to repeat the write, and no secret.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from hashlib import sha256
+from typing import Any, Final
+
+import msgspec
+
+from keycluster.cluster.schema import commands, identity_commands, key_store_commands, rotation_commands
+from keycluster.cluster.schema import service_commands as services
+from keycluster.cluster.schema.commands import Command, CommandBody
+from keycluster.cluster.schema.identities import IssuerKey
+from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane
+from keycluster.cluster.wire.shape import GRANT_TOKENS, SECRET_TEXTS
+from keycluster.node.audit.cloudtrail import precise_time
+from keycluster.node.identity.issuer_keys import read_issuer_keys
+
+_EVENT_NAMES: Final = {
+    "CompleteKeyDeletion": "DeleteKey",
+    "RotateKeyAutomatically": "RotateKey",
+    "AdmitMember": "AdmitNode",
+    "BeginRemoveMember": "RemoveNode",
+}
+"""Commands whose events have other names."""
+
+_COMMAND_FIELDS: Final = {
+    "key_id": "key",
+    "target_key_id": "key",
+    "alias_name": "alias",
+    "pending_window_in_days": "window_days",
+    "rotation_period_in_days": "period_days",
+    "bypass_policy_lockout_safety_check": "bypasses_lockout_check",
+    "node_id": "node",
+    "custom_key_store_name": "name",
+    "new_custom_key_store_name": "name",
+    "cloud_hsm_cluster_id": "cluster_id",
+    "user_name": "user",
+    "role_name": "role",
+    "policy_document": "document",
+    "assume_role_policy_document": "trust_policy",
+    "max_session_duration": "session_seconds_max",
+    "role_session_name": "session",
+    "duration_seconds": "seconds",
+    "aws_service_name": "service",
+}
+"""Fields of requests that have other names in commands."""
+
+_CONVERTED: Final[dict[str, Callable[[Any], Any]]] = {
+    "tags": lambda body: [{"TagKey": key, "TagValue": value} for key, value in body.tags] or None,
+    "status": lambda body: "Active" if body.active else "Inactive",
+    "replace": lambda body: bool(body.replaces),
+    "external_id": lambda body: body.external_id or None,
+}
+"""Fields of requests that have another form in commands."""
+
+_IMPLIED: Final = frozenset({"key_id", "grant_id", "user_name"})
+"""Fields that a request may leave out although they say what is changed: a grant token or the caller implies them."""
+
+_UNSHOWN: Final = frozenset(name.title().replace("_", "") for name in SECRET_TEXTS | GRANT_TOKENS)
+
+OPERATOR_RESPONSES: Final[dict[str, tuple[str, ...]]] = {
+    "CreateAccessKey": ("AccessKeyId", "Account"),
+    "CreateScopedAccessKey": ("AccessKeyId", "Account", "Scope"),
+    "CreateBackup": ("BackupId", "NodeId"),
+    "IssueJoinToken": ("Expires",),
+    "RegisterService": ("Name", "Account"),
+    "SetAccountQuota": ("Account", "KeysMax", "AliasesMax", "BytesMax"),
+}
+"""The fields of operators' responses that records show. Others may be secret, such as a join token."""
+
+
+def event_name(body: CommandBody) -> str:
+    """The name of a command's operation, or of its event if no caller asks for it."""
+    name: str = getattr(body, "operation", type(body).__name__)
+    return _EVENT_NAMES.get(name, name)
+
+
+def parameters_of_command(body: CommandBody) -> tuple[Any, ...]:
+    """`AuditRecord.parameters` of the request that the command came from, with its defaults filled in."""
+    operation = OPERATIONS.get(event_name(body))
+    return () if operation is None else tuple(_field(body, name) for name in operation.recorded)
+
+
+def with_implied(operation: Operation, parameters: tuple[Any, ...], body: CommandBody) -> tuple[Any, ...]:
+    """A request's parameters, completed from its command."""
+    named = zip(operation.recorded, parameters, strict=True)
+    return tuple(_field(body, name) if value is None and name in _IMPLIED else value for name, value in named)
+
+
+def _field(body: CommandBody, name: str) -> Any:
+    if name in _CONVERTED:
+        return _CONVERTED[name](body)
+    source = body.access_key if isinstance(body, commands.CreateAccessKey) else body
+    return getattr(source, _COMMAND_FIELDS.get(name, name), getattr(source, name, None))
+
+
+def shown_of_answer(operation: Operation, request: Any, response: Any, body: CommandBody | None) -> Any:
+    """`AuditRecord.shown` of a successful write or operator's call."""
+    if operation.plane is Plane.WRITE:
+        fields = msgspec.to_builtins(response, builtin_types=(bytes,))
+        return _public(operation, fields) | ({} if body is None else _effects(body))
+    if operation.name == "SetRecoveryKey":
+        return _recovery_key(request.public_key)
+    if operation.name == "RegisterIssuer":
+        return _issuer(request.url, request.audiences, read_issuer_keys(request.keys))
+    names = OPERATOR_RESPONSES.get(operation.name, ())
+    fields = msgspec.to_builtins(response) if names else {}
+    return {name: fields[name] for name in names if name in fields}
+
+
+def shown_of_command(command: Command, response: bytes) -> dict[str, Any]:
+    """The same from the journal. `response` is empty in rows of version 2."""
+    operation, shown = OPERATIONS.get(event_name(command.body)), _effects(command.body)
+    if operation is not None and operation.plane is Plane.WRITE and response:
+        return _public(operation, msgspec.msgpack.decode(response) or {}) | shown
+    if isinstance(command.body, commands.RecoverAccessKey):
+        shown["NodeId"] = command.caller.source
+    return shown
+
+
+def _public(operation: Operation, response: Mapping[str, Any]) -> dict[str, Any]:
+    """As at AWS, the response of GetParametersForImport isn't shown: it is an import token."""
+    return {} if operation.name == "GetParametersForImport" else _without_secrets(response)
+
+
+def _without_secrets(fields: Mapping[str, Any]) -> dict[str, Any]:
+    kept = ((name, value) for name, value in fields.items() if name not in _UNSHOWN)
+    return {name: _without_secrets(value) if isinstance(value, Mapping) else value for name, value in kept}
+
+
+def _effects(body: CommandBody) -> dict[str, Any]:
+    """What a command created or changed, beyond the parameters and the response of a tenant's call."""
+    describe = _EFFECTS.get(type(body))
+    return {} if describe is None else describe(body)
+
+
+def _access_key(body: Any) -> dict[str, Any]:
+    return {"AccessKeyId": body.access_key.access_key_id, "Account": body.access_key.account}
+
+
+def _member(body: Any) -> dict[str, Any]:
+    return {"NodeId": body.member.node, "Az": body.member.az, "Role": body.member.wanted}
+
+
+def _restore(body: commands.RestoreRegion) -> dict[str, Any]:
+    backup_time = precise_time(body.backup_time) if body.backup_time else None
+    return _member(body) | _access_key(body) | {"BackupTime": backup_time}
+
+
+def _issuer(url: str, audiences: Sequence[str], keys: Sequence[IssuerKey]) -> dict[str, Any]:
+    hashes = [sha256(key.public_key).hexdigest() for key in keys]
+    return {"Url": url, "Audiences": audiences, "KeyIds": [key.key_id for key in keys], "KeySha256": hashes}
+
+
+def _recovery_key(public_key: bytes) -> dict[str, Any]:
+    return {"PublicKeySha256": sha256(public_key).hexdigest()}
+
+
+def _hsms(body: key_store_commands.RegisterHsmCluster) -> dict[str, Any]:
+    return {"Hsms": [{"NodeId": hsm.node, "Az": hsm.az, "Address": hsm.address} for hsm in body.members]}
+
+
+_EFFECTS: Final[dict[type[CommandBody], Callable[[Any], dict[str, Any]]]] = {
+    commands.CreateAccessKey: _access_key,
+    commands.RecoverAccessKey: _access_key,
+    commands.AdmitMember: _member,
+    commands.RestoreRegion: _restore,
+    commands.RecoverRegion: lambda body: {"NodeId": body.node},
+    commands.SetRecoveryKey: lambda body: _recovery_key(body.public_key),
+    identity_commands.RegisterIssuer: lambda body: _issuer(body.url, body.audiences, body.keys),
+    services.RegisterService: lambda body: {"Name": body.name, "Account": body.account},
+    key_store_commands.RegisterHsmCluster: _hsms,
+    key_store_commands.UpdateCustomKeyStore: lambda body: {"PasswordChanged": body.password_sealed is not None},
+    rotation_commands.ActivateDomainKey: lambda body: {"Generation": body.generation},
+    rotation_commands.RetireDomainKey: lambda body: {"Generation": body.generation},
+    rotation_commands.ActivateAuthorities: lambda body: {"Authorities": [new.name for new in body.authorities]},
+}
