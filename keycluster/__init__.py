@@ -5,10 +5,11 @@
 Names are imported on first use, so that a node or `keycluster --help` doesn't wait for the client.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+TYPE_CHECKING = False  # Not typing's: Ctrl-C during any import here would print a traceback (__main__.py).
 
 if TYPE_CHECKING:
+    from typing import Any
+
     from keycluster.client import errors
     from keycluster.client.endpoints import Credentials, Endpoints, NodeAddress, read_endpoints
     from keycluster.client.envelope.data_keys import DataKeyCacheLimits
@@ -56,7 +57,9 @@ _HOMES = {
 }
 
 
-def __getattr__(name: str) -> Any:
+def __getattr__(name: str) -> "Any":
+    from importlib import import_module  # noqa: PLC0415
+
     if name == "errors":
         return import_module("keycluster.client.errors")
     if name in _HOMES:

@@ -1,21 +1,54 @@
-"""The command line: `keycluster …` and `python -m keycluster …`."""
+"""The command line: `keycluster …` and `python -m keycluster …`.
 
-import signal
+Ctrl-C prints no traceback from the first line of `main` on. So this module and the package import only what the
+interpreter has loaded already.
+"""
+
+import _signal  # type: ignore[import-not-found]  # `signal` takes milliseconds to load.
 import sys
 
 
 def main() -> int:
-    """Runs one command and returns its exit status. Ctrl-C is quiet also while modules load, and after the command."""
-    is_caught = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-    if is_caught:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)
+    """Runs one command and returns its exit status."""
+    if _signal.getsignal(_signal.SIGINT) is not _signal.default_int_handler:  # Ignored, as in a background job.
+        return _run(catch_interrupts=False)
+    _signal.signal(_signal.SIGINT, _signal.SIG_DFL)
+    sys.unraisablehook = _report_unraisable
+    try:
+        try:
+            return _run(catch_interrupts=True)
+        finally:
+            _signal.signal(_signal.SIGINT, _signal.SIG_DFL)
+    except BaseException as error:  # It came while an error was being reported, or a library wrapped it.
+        if _is_interrupt(error):
+            _exit_interrupted()
+        raise
+
+
+def _run(*, catch_interrupts: bool) -> int:
     from keycluster.cli.main import main as run  # noqa: PLC0415
 
-    try:
-        return run(catch_interrupts=is_caught)
-    finally:
-        if is_caught:
-            signal.signal(signal.SIGINT, signal.SIG_DFL)
+    return run(catch_interrupts=catch_interrupts)
+
+
+def _is_interrupt(error: BaseException | None) -> bool:
+    if isinstance(error, BaseExceptionGroup) and any(map(_is_interrupt, error.exceptions)):
+        return True
+    return error is not None and (
+        isinstance(error, KeyboardInterrupt) or _is_interrupt(error.__cause__ or error.__context__)
+    )
+
+
+def _report_unraisable(unraisable: "sys.UnraisableHookArgs") -> None:
+    """Python would print a Ctrl-C that hits a finalizer or a weakref callback, and then ignore it."""
+    if _is_interrupt(unraisable.exc_value):
+        _exit_interrupted()
+    sys.__unraisablehook__(unraisable)
+
+
+def _exit_interrupted() -> None:
+    _signal.signal(_signal.SIGINT, _signal.SIG_DFL)
+    _signal.raise_signal(_signal.SIGINT)
 
 
 if __name__ == "__main__":
