@@ -103,6 +103,8 @@ _DEREGISTER_ISSUER = changing("DeregisterIssuer", admin.DeregisterIssuerResponse
 _REGISTER_SERVICE = changing("RegisterService", admin.RegisterServiceResponse)
 _LIST_SERVICES = reading("ListServices", admin.ListServicesResponse)
 _LIST_ISSUERS = reading("ListIssuers", admin.ListIssuersResponse)
+_LIST_ROLE_SESSIONS = reading("ListRoleSessions", access.ListRoleSessionsResponse)
+_REVOKE_ROLE_SESSIONS = changing("RevokeRoleSessions", access.RevokeRoleSessionsResponse)
 
 
 class Operations(Calls):
@@ -1125,7 +1127,7 @@ class Operations(Calls):
         return await self._call(_REGISTER_ISSUER, request, timeout)
 
     async def deregister_issuer(self, *, url: str, timeout: float | None = None) -> admin.DeregisterIssuerResponse:
-        """Forgets an issuer of identity tokens. Sessions that it began go on to their end."""
+        """Removes an issuer of identity tokens, and revokes its tokens' sessions."""
         request = admin.DeregisterIssuerRequest(url=url)
         return await self._call(_DEREGISTER_ISSUER, request, timeout)
 
@@ -1149,3 +1151,22 @@ class Operations(Calls):
         """Lists the issuers of identity tokens by pages, with the ids of their keys."""
         request = admin.ListIssuersRequest(limit=limit, marker=marker)
         return await self._call(_LIST_ISSUERS, request, timeout)
+
+    async def list_role_sessions(
+        self,
+        *,
+        role_name: str | None = None,
+        limit: int | None = None,
+        marker: str | None = None,
+        timeout: float | None = None,
+    ) -> access.ListRoleSessionsResponse:
+        """Lists the sessions of one role or all, by pages."""
+        request = access.ListRoleSessionsRequest(role_name=role_name, limit=limit, marker=marker)
+        return await self._call(_LIST_ROLE_SESSIONS, request, timeout)
+
+    async def revoke_role_sessions(
+        self, *, role_name: str | None = None, access_key_id: str | None = None, timeout: float | None = None
+    ) -> access.RevokeRoleSessionsResponse:
+        """Revokes one session or all of a role, and those chained from them. On return, no node accepts them."""
+        request = access.RevokeRoleSessionsRequest(role_name=role_name, access_key_id=access_key_id)
+        return await self._call(_REVOKE_ROLE_SESSIONS, request, timeout)

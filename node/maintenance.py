@@ -41,6 +41,7 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED
 from keycluster.cluster.state_machine.quotas import SINCE as QUOTAS_SINCE
+from keycluster.cluster.state_machine.session_rows import needs_cleanup
 from keycluster.cluster.state_machine.timekeeping import destruction_held
 from keycluster.cluster.types import ClusterTime, NodeId
 from keycluster.cluster.wire.errors import KmsError
@@ -98,7 +99,8 @@ class Maintenance:
         if now is None:
             return []
         ended = [ForgetImportTokens(key.key_id) for _, key in self._due_keys(DueKind.IMPORT_TOKEN, now)]
-        return [*self._deletions(now), *self._rotations(now), *ended]
+        ticks = [Tick()] if needs_cleanup(self._consensus.view) else []  # Each deletes a batch of sessions.
+        return [*self._deletions(now), *self._rotations(now), *ended, *ticks]
 
     def _leads(self) -> bool:
         return self._consensus.leader == self._node

@@ -1,4 +1,4 @@
-"""Users, roles and sessions on the key state machine, in a region in version 2.
+"""Users, roles and sessions on the key state machine, in a region in the newest version.
 
 machine = IdentityMachine()
 alice = machine.create_user("alice")
@@ -48,7 +48,7 @@ def trust_policy(principal: dict[str, Any], action: str = "sts:AssumeRole", **co
     return json.dumps({"Version": "2012-10-17", "Statement": [statement]})
 
 
-def web_trust_policy(subject: str = SUBJECT) -> str:
+def web_trust_policy(subject: str | list[str] = SUBJECT) -> str:
     """Who trusts one service account of a Kubernetes cluster."""
     name = URL.removeprefix("https://")
     provider = {"Federated": f"arn:aws:iam::{ACCOUNT}:oidc-provider/{name}"}
@@ -56,9 +56,9 @@ def web_trust_policy(subject: str = SUBJECT) -> str:
 
 
 class IdentityMachine(KeyMachine):
-    def __init__(self, state: StateWriter | None = None) -> None:
+    def __init__(self, state: StateWriter | None = None, *, version: int = KNOWN.newest) -> None:
         super().__init__(state)
-        self.apply_payload(encode_version(KNOWN.newest), EntryKind.VERSION)
+        self.apply_payload(encode_version(version), EntryKind.VERSION)
 
     # What proposers make
 

@@ -26,6 +26,7 @@ from keycluster.cluster.schema.records import (
     decode_record,
     load,
 )
+from keycluster.cluster.schema.sessions import is_revoked
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime
 from keycluster.cluster.wire.errors import ExpiredTokenException, InvalidIdentityTokenException
 
@@ -240,8 +241,10 @@ def owner_of(state: StateReader, access_key: AccessKeyRecord) -> UserRecord | Ro
 
 
 def still_stands(state: StateReader, access_key: AccessKeyRecord) -> bool:
-    """Whether the user or role that the access key acts for is still there."""
-    return not access_key.identity or load_identity(state, access_key.identity) is not None
+    """Whether the user or role that the access key acts for still exists, and a session hasn't been revoked."""
+    if not access_key.identity:
+        return True
+    return load_identity(state, access_key.identity) is not None and not is_revoked(state, access_key)
 
 
 def unique_id_of(state: StateReader, account: AccountId, name: str, path: str | None, kind: IdentityKind) -> str | None:

@@ -7,6 +7,7 @@ name: IAM's CreateAccessKey isn't that of the region's operators.
 
 from typing import ClassVar
 
+from keycluster.cluster.schema import sessions
 from keycluster.cluster.schema.command_parts import Body, Part
 from keycluster.cluster.schema.identities import SINCE, IssuerKey
 from keycluster.cluster.schema.records import WebIdentity
@@ -170,8 +171,17 @@ class RegisterIssuer(Body, frozen=True, tag=124):
 
 
 class DeregisterIssuer(Body, frozen=True, tag=125):
-    """An operator's. Sessions that were begun by the issuer's tokens go on to their end."""
+    """An operator's. From version 3 on it revokes the sessions that the issuer's tokens started."""
 
     since: ClassVar[int] = SINCE
 
     url: str
+
+
+class RevokeRoleSessions(Body, frozen=True, tag=126):
+    """Revokes one session, or all current sessions of a role. Exactly one of the fields isn't empty."""
+
+    since: ClassVar[int] = sessions.SINCE
+
+    role: str
+    access_key_id: str

@@ -57,6 +57,12 @@ def _sts(
     )
 
 
+def _own(name: str, plane: Plane, summary: str, recorded: tuple[str, ...]) -> Operation:
+    """An operation that AWS lacks. Its action is among IAM's, so that `iam:*` allows and denies it."""
+    action, own = f"iam:{name}", Service.KEYCLUSTER
+    return Operation(name, plane, None, KMSInternalException, summary, action, recorded=recorded, service=own)
+
+
 IDENTITY_OPERATIONS: Final = (
     # Whoever has an access key may ask whose it is, whatever policies say.
     _sts("GetCallerIdentity", _READ, "Says whose access key the caller uses.", clearances=0),
@@ -125,4 +131,11 @@ IDENTITY_OPERATIONS: Final = (
     _iam("ListAccessKeys", _READ, "Lists a user's access keys, without their secrets.", (*_USER, *_PAGE)),
     _iam("UpdateAccessKey", _WRITE, "Switches a user's access key off or on again.", (*_USER, *_KEY, "status")),
     _iam("DeleteAccessKey", _WRITE, "Deletes a user's access key. On return, no node accepts it.", (*_USER, *_KEY)),
+    _own("ListRoleSessions", _READ, "Lists the sessions of one role or all, by pages.", (*_ROLE, "limit", "marker")),
+    _own(
+        "RevokeRoleSessions",
+        _WRITE,
+        "Revokes one session or all of a role, and those chained from them. On return, no node accepts them.",
+        (*_ROLE, *_KEY),
+    ),
 )

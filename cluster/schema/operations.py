@@ -423,7 +423,7 @@ _CATALOGUE: Final = (
     _operators("RenewAuthorities", "Has the region extend its two certificate authorities, or give them new keys."),
     _operators("DescribeRotation", "Describes the region's domain keys and authorities, and what is left to do."),
     _operators("RegisterIssuer", "Lets an issuer's identity tokens take roles that trust them, or replaces its keys."),
-    _operators("DeregisterIssuer", "Forgets an issuer of identity tokens. Sessions that it began go on to their end."),
+    _operators("DeregisterIssuer", "Removes an issuer of identity tokens, and revokes its tokens' sessions."),
     _operators("RegisterService", "Registers a service, which accounts may then let in."),
     _operators("ListServices", "Lists the services of the region by pages."),
     _operators("ListIssuers", "Lists the issuers of identity tokens by pages, with the ids of their keys."),

@@ -60,6 +60,10 @@ class Table(IntEnum):
     IDENTITY_COUNTS = 33  # account 12
     SESSION_ENDS = 34  # end u64 ‖ access key id; the row is empty. Sessions, the one that ends first at the front.
     ISSUERS = 35  # URL
+    SOURCE_SESSIONS = 36  # source hash 16 ‖ log index u64 ‖ access key id; the row is empty. See `sessions.py`.
+    REVOCATIONS = 37  # source hash 16
+    SESSION_COUNTS = 38  # account 12 ‖ hash 16 of a role's unique id or of a caller
+    ACCOUNT_SESSIONS = 39  # account 12 ‖ role's unique id ‖ access key id; the row is empty.
     GRANTS = 40  # key id ‖ grant id 32. This and the next are in `grants.py`.
     KEY_GRANTS = 41  # 1 u8, or 0 if the key is gone ‖ key id
     GRANTEES = 42  # key id ‖ principal hash 16. What a request looks at to know whether a grant may be for it.
@@ -68,6 +72,7 @@ class Table(IntEnum):
     SHARED_KEYS = 45  # account 12 or `*` ‖ key id; the row is empty. Whom other accounts' key policies may allow.
     SERVICES = 46  # name. This and the next are in `services.py`.
     SERVICE_ACCOUNTS = 47  # account 12
+    SESSION_MIGRATION = 48  # empty: there is at most one row. It is in `sessions.py`.
     RECOVERY_KEY = 50  # empty: there is only one row.
     LAST_BACKUP = 51  # empty: there is only one row. It is in `backups.py`. From version 3 on.
     FORGOTTEN = 55  # node id
@@ -300,6 +305,16 @@ class WebIdentity(Record, frozen=True):
         return dict(self.claims).get(claim, ())
 
 
+class SessionOrigin(Record, frozen=True):
+    """The credentials that a role session came from (`sessions.py`). One from before version 3 names only its role."""
+
+    index: LogIndex  # The log entry that started the session; 0 if it is from before version 3.
+    sources: tuple[str, ...]  # Access key ids, roles' unique ids and issuers' URLs. Revoking one revokes the session.
+    holder: str = ""  # The caller whose quota the session uses.
+    started_by: str = ""  # For display: a user's ARN, another account's number, or a token's issuer and subject.
+    access_key_id: str = ""  # For display: the long-term access key that started the chain, if it is the account's.
+
+
 class AccessKeyRecord(Record, frozen=True):
     """A credential of an account's root, of a user, or of a role's session. Its secret is generated, shown once and
     stored sealed."""
@@ -318,6 +333,7 @@ class AccessKeyRecord(Record, frozen=True):
         None  # Who took the role, if by an identity token. For audit records.
     )
     scope: Annotated[str, Since(3)] = ""  # An operator's limited scope (`scopes.py`). `operator` is false with one.
+    origin: Annotated[SessionOrigin | None, Since(3)] = None  # Set only for a session.
 
     def __repr__(self) -> str:
         return f"AccessKeyRecord({self.access_key_id}, account={self.account}, active={self.active})"

@@ -77,6 +77,7 @@ from keycluster.cluster.state_machine import (
     apply_sessions,
     apply_uses,
     journal,
+    session_rows,
 )
 from keycluster.cluster.state_machine.requests import check_age, forget_some, is_remembered, make_room, recall, remember
 from keycluster.cluster.state_machine.timekeeping import advance_clock
@@ -91,7 +92,7 @@ NOTHING: Final = msgspec.msgpack.encode(None)  # The response to entries that no
 def _tick(transition: Transition, body: commands.Tick) -> None:
     after = forget_some(transition.state, transition.clock.forgot_until, transition.clock.running_ns)
     store(transition.state, Table.CLOCK, ONLY_ROW, replace(transition.clock, forgot_until=after))
-    apply_sessions.end_sessions(transition, apply_sessions.ENDED_PER_TICK)
+    session_rows.clean_up(transition)
     apply_grants.drop_left_grants(transition)
 
 
@@ -99,7 +100,7 @@ Handler = Callable[[Transition, Any], msgspec.Struct | None]
 
 
 def _handler_of(operation: Operation) -> Handler:
-    modules = (apply_keys, apply_aliases, apply_grants, apply_imports, apply_key_stores)
+    modules = (apply_keys, apply_aliases, apply_grants, apply_imports, apply_key_stores, apply_sessions)
     found = [getattr(module, operation.function, None) for module in modules]
     handler: Handler | None = next(filter(None, found), None)
     if handler is None:

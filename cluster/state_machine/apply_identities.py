@@ -24,7 +24,6 @@ from keycluster.cluster.schema.identities import (
     USER_ACCESS_KEYS_MAX,
     USER_KEY_PREFIX,
     USERS_MAX,
-    IdentityCountsRecord,
     IdentityKind,
     IdentityRecord,
     PolicyRecord,
@@ -44,6 +43,7 @@ from keycluster.cluster.schema.identities import (
 from keycluster.cluster.schema.limits import check_length, check_range
 from keycluster.cluster.schema.records import AccessKeyRecord, Table, access_key_row, load_access_key, store
 from keycluster.cluster.state_machine.describe_identities import new_access_key, role_description, user_description
+from keycluster.cluster.state_machine.session_rows import revoke_source
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import iam
@@ -124,10 +124,15 @@ def create_access_key(transition: Transition, body: commands.CreateUserAccessKey
 
 
 def update_access_key(transition: Transition, body: commands.UpdateUserAccessKey) -> iam.UpdateAccessKeyResponse:
-    """Switches an access key off or on. Its version rises, so that commands already under way are refused."""
+    """Switches an access key off or on. Its version rises, so that commands in flight are refused.
+
+    Switching it off revokes the sessions that it started. They stay revoked when it is switched on again.
+    """
     access_key = _access_key(transition, _user(transition, body.user, body.operation), body.access_key_id)
     if access_key.active is not body.active:
         _put_access_key(transition, replace(access_key, active=body.active, version=access_key.version + 1))
+        if not body.active:
+            revoke_source(transition, access_key.access_key_id)
     return iam.UpdateAccessKeyResponse()
 
 
@@ -138,13 +143,14 @@ def delete_access_key(transition: Transition, body: commands.DeleteUserAccessKey
 
 
 def drop_access_key(transition: Transition, access_key: AccessKeyRecord) -> None:
-    """Deletes a user's access key, and the user's note of it."""
+    """Deletes a user's access key, and revokes the sessions that it started."""
     identity = load_identity(transition.state, access_key.identity)
     user = None if identity is None else load_user(transition.state, identity.account, identity.name)
     if user is not None:
         left = tuple(other for other in user.access_keys if other != access_key.access_key_id)
         _put_user(transition, replace(user, access_keys=left))
     transition.state.delete(Table.ACCESS_KEYS, access_key_row(access_key.access_key_id))
+    revoke_source(transition, access_key.access_key_id)
 
 
 def check_new_credential(transition: Transition, new: commands.NewCredential, prefix: str) -> None:
@@ -187,7 +193,6 @@ def create_role(transition: Transition, body: commands.CreateRole) -> iam.Create
 
 
 def delete_role(transition: Transition, body: commands.DeleteRole) -> iam.DeleteRoleResponse:
-    """Its sessions are good for nothing from now on. Their rows go when they would have ended."""
     role = _role(transition, body.role, body.operation)
     _check_without_policies(role)
     transition.state.delete(Table.ROLES, role_row(role.account, role.name))
@@ -286,9 +291,11 @@ def add_identity(transition: Transition, new: UserRecord | RoleRecord, kind: Ide
 
 
 def drop_identity(transition: Transition, gone: UserRecord | RoleRecord) -> None:
-    """From now on nothing that rests on the unique id is good any more."""
+    """Invalidates everything that names the unique id. For a role that includes sessions chained from its own."""
     transition.state.delete(Table.IDENTITIES, gone.unique_id.encode())
     _count(transition, gone, -1)
+    if isinstance(gone, RoleRecord):
+        revoke_source(transition, gone.unique_id)
 
 
 def _count(transition: Transition, identity: UserRecord | RoleRecord, change: int) -> None:
@@ -297,11 +304,7 @@ def _count(transition: Transition, identity: UserRecord | RoleRecord, change: in
         counts = replace(counts, users=counts.users + change)
     else:
         counts = replace(counts, roles=counts.roles + change)
-    put_identity_counts(transition, identity.account, counts)
-
-
-def put_identity_counts(transition: Transition, account: AccountId, counts: IdentityCountsRecord) -> None:
-    store(transition.state, Table.IDENTITY_COUNTS, account.encode(), counts)
+    store(transition.state, Table.IDENTITY_COUNTS, identity.account.encode(), counts)
 
 
 # Policies.

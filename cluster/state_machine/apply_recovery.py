@@ -29,7 +29,7 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.schema.rotation import WRAPPED_BYTES, change_rotation, load_generations
 from keycluster.cluster.state_machine.apply_region import HYBRID_KEY_BYTES, check_first, store_first
-from keycluster.cluster.state_machine.apply_sessions import drop_session
+from keycluster.cluster.state_machine.session_rows import drop_session
 from keycluster.cluster.state_machine.timekeeping import held_for_a_day, held_until_confirmed
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import ClusterTime

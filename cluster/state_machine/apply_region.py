@@ -18,7 +18,7 @@ from keycluster.cluster.authorisation.scopes import Scope
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.membership import placement_allows, wanted_voters
 from keycluster.cluster.raft.messages import Membership
-from keycluster.cluster.schema import commands
+from keycluster.cluster.schema import commands, sessions
 from keycluster.cluster.schema.commands import TOKEN_ID_BYTES
 from keycluster.cluster.schema.records import (
     ONLY_ROW,
@@ -52,9 +52,8 @@ from keycluster.cluster.schema.records import (
     wrap_row,
 )
 from keycluster.cluster.schema.rotation import Renewal, change_rotation, load_generations
-from keycluster.cluster.state_machine import quotas
+from keycluster.cluster.state_machine import quotas, session_rows
 from keycluster.cluster.state_machine.apply_identities import drop_access_key
-from keycluster.cluster.state_machine.apply_sessions import drop_session
 from keycluster.cluster.state_machine.timekeeping import confirmed
 from keycluster.cluster.state_machine.transition import DOMAIN_KEY_CHANGED, Transition
 from keycluster.cluster.types import SECOND, ClusterTime, NodeId
@@ -271,7 +270,7 @@ def deactivate_access_key(
     if access_key is None:
         raise NotFoundException(f"There is no access key {body.access_key_id}")
     if access_key.expires:
-        drop_session(transition, access_key)
+        session_rows.revoke_session(transition, access_key)
     elif access_key.identity:
         drop_access_key(transition, access_key)
     elif access_key.active:
@@ -281,6 +280,7 @@ def deactivate_access_key(
             _count_operators(transition, -1)
         inactive = replace(access_key, active=False, version=access_key.version + 1)
         store(transition.state, Table.ACCESS_KEYS, access_key_row(body.access_key_id), inactive)
+        session_rows.revoke_source(transition, body.access_key_id)
     return admin.DeactivateAccessKeyResponse()
 
 
@@ -318,6 +318,8 @@ def raise_version(state: StateWriter, version: int) -> None:
     region, clock = load_region(state), load_clock(state)
     if region is None or not region.version < version <= KNOWN.newest:
         raise InvariantBroken(f"this release knows {KNOWN}, and the region's rises to {version}: install a newer one")
+    if region.version < sessions.SINCE <= version:
+        session_rows.begin_migration(state)
     uses_since = region.uses_since or (ClusterTime(0) if clock is None else clock.time)
     if region.version < WITH_REGION_ID <= version:
         region = replace(region, region_id=_new_region_id(state, region))

@@ -1,14 +1,11 @@
-"""The commands that take a role, and those on the issuers whose identity tokens may do so.
+"""The commands that assume a role or revoke sessions, and those on the issuers of identity tokens.
 
-A session is an access key with an end. Its row goes some time after that, a few with each new session and each Tick, so
-that no single entry is slow to apply.
+A session is an access key that expires. `session_rows.py` stores and deletes its rows.
 
 Texts are those that AWS sends.
 """
 
 from typing import Final, cast
-
-from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.principals import (
     compiled,
@@ -17,7 +14,6 @@ from keycluster.cluster.authorisation.principals import (
     request_context,
     token_context,
 )
-from keycluster.cluster.invariant import require
 from keycluster.cluster.policies import (
     NOT_FOR_ROOTS,
     Policy,
@@ -31,6 +27,8 @@ from keycluster.cluster.policies import (
     web_identity,
 )
 from keycluster.cluster.schema import identity_commands as commands
+from keycluster.cluster.schema import sessions
+from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.identities import (
     HOUR_S,
     ISSUER_AUDIENCES_MAX,
@@ -53,42 +51,46 @@ from keycluster.cluster.schema.identities import (
     load_issuer,
     load_role,
     owner_of,
-    parse_session_end_row,
     role_arn,
     session_arn,
-    session_end_row,
+    still_stands,
     unknown_issuer,
 )
 from keycluster.cluster.schema.limits import check_range, constraint_broken
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.records import (
-    EMPTY_ROW,
     AccessKeyRecord,
+    RegionRecord,
+    SessionOrigin,
+    StateReader,
     Table,
     WebIdentity,
-    access_key_row,
     load_access_key,
     store,
 )
 from keycluster.cluster.schema.services import service_of
-from keycluster.cluster.state_machine.apply_identities import check_new_credential, put_identity_counts
+from keycluster.cluster.state_machine import session_rows
+from keycluster.cluster.state_machine.apply_identities import check_new_credential, find_role
 from keycluster.cluster.state_machine.describe_identities import new_session, new_web_session
+from keycluster.cluster.state_machine.session_origin import origin_of_access_key, origin_of_token
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime
 from keycluster.cluster.wire import sts
+from keycluster.cluster.wire.access import RevokeRoleSessionsResponse
 from keycluster.cluster.wire.errors import (
     AccessDeniedException,
     LimitExceededException,
+    NoSuchEntityException,
     NotFoundException,
     ThrottlingException,
     ValidationException,
 )
 
-ENDED_PER_SESSION: Final = 3  # More than the one that is added, so that the number of rows can fall.
-ENDED_PER_TICK: Final = 128
 WEB_IDENTITY_CHARACTERS_MAX: Final = 8_192
 ISSUER_KEY_BYTES_MAX: Final = 2_048
 ISSUER_KEY_ID_CHARACTERS_MAX: Final = 255
 
+_REVOKE: Final = OPERATIONS["RevokeRoleSessions"].action
 _Asks = commands.AssumeRole | commands.AssumeRoleWithWebIdentity
 
 
@@ -104,7 +106,7 @@ def assume_role(transition: Transition, body: commands.AssumeRole) -> sts.Assume
     _check_session(body)
     also = {"sts:ExternalId": (body.external_id,) if body.external_id else (), "sts:RoleSessionName": (body.session,)}
     context = request_context(region, transition.now, caller, access_key, also)
-    account, role = _named_role(transition, body.role_arn)
+    account, role = _named_role(transition.state, region, body.role_arn)
     policies = policies_of(owner_of(transition.state, access_key))
     question = Question(principal, body.operation, body.role_arn, account, context)
     verdict = _decide(role, question, policies)
@@ -115,58 +117,84 @@ def assume_role(transition: Transition, body: commands.AssumeRole) -> sts.Assume
         raise ValidationException(
             "The requested DurationSeconds exceeds the 1 hour session limit for roles assumed by role chaining"
         )
-    return new_session(_begin_session(transition, role, body, None))
+    return new_session(_begin_session(transition, role, body))
 
 
 def assume_role_with_web_identity(
     transition: Transition, body: commands.AssumeRoleWithWebIdentity
 ) -> sts.AssumeRoleWithWebIdentityResponse:
-    """Whoever has a good identity token takes a role. Its trust policy alone decides."""
-    region, caller, shown = transition.region, transition.caller, body.web_identity
+    """The holder of a valid identity token assumes a role. Its trust policy alone decides."""
+    region, shown = transition.region, body.web_identity
+    role = authorise_token(transition.state, region, transition.now, transition.caller, body)
+    transition.clearances += 1
+    return new_web_session(region.partition, _begin_session(transition, role, body), shown)
+
+
+def authorise_token(
+    state: StateReader,
+    region: RegionRecord,
+    now: ClusterTime,
+    caller: Caller,
+    body: commands.AssumeRoleWithWebIdentity,
+) -> RoleRecord:
+    """Returns the role if it trusts the identity token, and raises KmsError otherwise.
+
+    The node calls this before it proposes the command, and `apply` calls it again.
+    """
+    shown = body.web_identity
     _check_session(body)
     claimed = sum(len(name) + sum(map(len, values)) for name, values in shown.claims)
     is_whole = len(shown.values("sub")) == len(shown.values("aud")) == 1
     _check(is_whole and claimed <= WEB_IDENTITY_CHARACTERS_MAX, "identity token")
-    if transition.now >= body.token_expires + TOKEN_SKEW_S * SECOND:
-        raise expired_token(transition.now, body.token_expires)
-    if load_issuer(transition.state, shown.issuer) is None:
+    if now >= body.token_expires + TOKEN_SKEW_S * SECOND:
+        raise expired_token(now, body.token_expires)
+    if load_issuer(state, shown.issuer) is None:
         raise unknown_issuer(shown.issuer)
-    context = request_context(region, transition.now, caller, None, {"sts:RoleSessionName": (body.session,)})
-    _, role = _named_role(transition, body.role_arn)
+    context = request_context(region, now, caller, None, {"sts:RoleSessionName": (body.session,)})
+    _, role = _named_role(state, region, body.role_arn)
     principal = web_identity(issuer_arn(region.partition, caller.account, shown.issuer))
     question = Question(principal, body.operation, body.role_arn, caller.account, token_context(shown, context))
     if role is None or role.account != caller.account or not _decide(role, question).allowed:
         raise AccessDeniedException(f"Not authorized to perform {body.operation}")
-    transition.clearances += 1
-    return new_web_session(region.partition, _begin_session(transition, role, body, shown), shown)
+    return role
 
 
-def end_sessions(transition: Transition, most: int) -> None:
-    """Deletes up to `most` sessions whose time is over, of whatever account."""
-    for row, _ in transition.state.scan(Table.SESSION_ENDS, limit=most):
-        expires, access_key_id = parse_session_end_row(row)
-        if expires > transition.now:
-            return
-        access_key = load_access_key(transition.state, access_key_id)
-        require(access_key is not None, f"session {access_key_id} has an end and no row")
-        drop_session(transition, cast(AccessKeyRecord, access_key))
+def revoke_role_sessions(transition: Transition, body: commands.RevokeRoleSessions) -> RevokeRoleSessionsResponse:
+    """The caller needs the permission on the role, also to revoke a single session."""
+    if bool(body.role) == bool(body.access_key_id):
+        raise ValidationException("Give either a RoleName or the AccessKeyId of a session")
+    if body.role:
+        role = find_role(transition, body.role, _REVOKE)
+        session_rows.revoke_source(transition, role.unique_id)
+    else:
+        role, session = _find_session(transition, body.access_key_id)
+        session_rows.revoke_session(transition, session)
+    return RevokeRoleSessionsResponse(role_arn=role_arn(transition.region.partition, role))
 
 
-def drop_session(transition: Transition, access_key: AccessKeyRecord) -> None:
-    transition.state.delete(Table.ACCESS_KEYS, access_key_row(access_key.access_key_id))
-    transition.state.delete(Table.SESSION_ENDS, session_end_row(access_key.expires, access_key.access_key_id))
-    counts = load_identity_counts(transition.state, access_key.account)
-    put_identity_counts(transition, access_key.account, replace(counts, sessions=counts.sessions - 1))
+def _find_session(transition: Transition, access_key_id: str) -> tuple[RoleRecord, AccessKeyRecord]:
+    """A session of the caller's account, with its role, if the caller may revoke it."""
+    state, partition, account = transition.state, transition.region.partition, transition.caller.account
+    session = load_access_key(state, access_key_id)
+    if session is not None and session.account == account and session.expires > transition.now:
+        role = owner_of(state, session)
+        if isinstance(role, RoleRecord) and still_stands(state, session):
+            transition.authorise_on(role_arn(partition, role), _REVOKE)
+            return role, session
+    transition.authorise_on(f"arn:{partition}:iam::{account}:role/", _REVOKE)
+    raise NoSuchEntityException(
+        f"The account has no session with the access key id {access_key_id}. It may have expired or been revoked."
+    )
 
 
-def _named_role(transition: Transition, arn: str) -> tuple[AccountId, RoleRecord | None]:
+def _named_role(state: StateReader, region: RegionRecord, arn: str) -> tuple[AccountId, RoleRecord | None]:
     """The account that the ARN names, and its role if there is such a one."""
     parts = arn.split(":", 5)
     if len(parts) != 6 or not parts[-1].startswith("role/"):
         raise ValidationException(f"{arn} is invalid")
     account = AccountId(parts[4])
-    role = load_role(transition.state, account, parts[-1].rpartition("/")[2])
-    return account, role if role is not None and role_arn(transition.region.partition, role) == arn else None
+    role = load_role(state, account, parts[-1].rpartition("/")[2])
+    return account, role if role is not None and role_arn(region.partition, role) == arn else None
 
 
 def _decide(role: RoleRecord | None, question: Question, policies: tuple[Policy, ...] = ()) -> Verdict:
@@ -180,14 +208,11 @@ def _decide(role: RoleRecord | None, question: Question, policies: tuple[Policy,
     return decide(question, resource_policy=trust_policy, identity_policies=policies)
 
 
-def _begin_session(transition: Transition, role: RoleRecord, body: _Asks, shown: WebIdentity | None) -> AccessKeyRecord:
+def _begin_session(transition: Transition, role: RoleRecord, body: _Asks) -> AccessKeyRecord:
     if body.seconds > role.session_seconds_max:
         raise ValidationException("The requested DurationSeconds exceeds the MaxSessionDuration set for this role.")
     check_new_credential(transition, body.credential, SESSION_KEY_PREFIX)
-    end_sessions(transition, ENDED_PER_SESSION)
-    counts = load_identity_counts(transition.state, role.account)
-    if counts.sessions >= SESSIONS_MAX:
-        raise ThrottlingException(f"The account has {SESSIONS_MAX:,} sessions, as many as it may have at a time")
+    shown = body.web_identity if isinstance(body, commands.AssumeRoleWithWebIdentity) else None
     begun = AccessKeyRecord(
         access_key_id=body.credential.access_key_id,
         account=role.account,
@@ -200,11 +225,37 @@ def _begin_session(transition: Transition, role: RoleRecord, body: _Asks, shown:
         identity=role.unique_id,
         expires=ClusterTime(transition.now + body.seconds * SECOND),
         web_identity=shown,
+        origin=_origin(transition, role, shown),
     )
-    put_identity_counts(transition, role.account, replace(counts, sessions=counts.sessions + 1))
-    store(transition.state, Table.ACCESS_KEYS, access_key_row(begun.access_key_id), begun)
-    transition.state.put(Table.SESSION_ENDS, session_end_row(begun.expires, begun.access_key_id), EMPTY_ROW)
+    session_rows.make_room(transition, begun)
+    _check_quotas(transition.state, role, begun.origin)
+    session_rows.add_session(transition, begun)
     return begun
+
+
+def _origin(transition: Transition, role: RoleRecord, shown: WebIdentity | None) -> SessionOrigin | None:
+    if transition.version < sessions.SINCE:
+        return None
+    if shown is not None:
+        return origin_of_token(transition, role, shown)
+    return origin_of_access_key(transition, role, cast(AccessKeyRecord, transition.access_key))
+
+
+def _check_quotas(state: StateReader, role: RoleRecord, origin: SessionOrigin | None) -> None:
+    """Raises ThrottlingException, which SDKs retry: sessions expire."""
+    if load_identity_counts(state, role.account).sessions >= SESSIONS_MAX:
+        raise ThrottlingException(f"The account has {SESSIONS_MAX:,} sessions, as many as it may have at a time")
+    if origin is None:
+        return
+    if sessions.count_sessions(state, role.account, origin.holder) >= sessions.CALLER_SESSIONS_MAX:
+        raise ThrottlingException(
+            f"The caller has {sessions.CALLER_SESSIONS_MAX:,} sessions in account {role.account}, the limit for one "
+            "caller. Reuse a session until it expires."
+        )
+    if sessions.count_sessions(state, role.account, role.unique_id) >= sessions.ROLE_SESSIONS_MAX:
+        raise ThrottlingException(
+            f"The role {role.name} has {sessions.ROLE_SESSIONS_MAX:,} sessions, the limit for one role"
+        )
 
 
 # Issuers.
@@ -233,6 +284,7 @@ def deregister_issuer(transition: Transition, body: commands.DeregisterIssuer) -
     if load_issuer(transition.state, body.url) is None:
         raise NotFoundException(f"There is no issuer {body.url}")
     transition.state.delete(Table.ISSUERS, body.url.encode())
+    session_rows.revoke_source(transition, body.url)
 
 
 # Checks.

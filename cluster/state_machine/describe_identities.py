@@ -11,7 +11,7 @@ from keycluster.cluster.schema.identities import (
 )
 from keycluster.cluster.schema.records import AccessKeyRecord, WebIdentity
 from keycluster.cluster.state_machine.describe import unix_seconds
-from keycluster.cluster.wire import iam, sts
+from keycluster.cluster.wire import access, iam, sts
 
 
 def user_description(partition: str, user: UserRecord) -> iam.User:
@@ -43,6 +43,20 @@ def access_key_description(user: UserRecord, access_key: AccessKeyRecord) -> iam
         access_key_id=access_key.access_key_id,
         status="Active" if access_key.active else "Inactive",
         create_date=unix_seconds(access_key.created),
+    )
+
+
+def session_description(session: AccessKeyRecord) -> access.RoleSession:
+    _, role_name, session_name = session.principal.split("/")
+    origin = session.origin
+    return access.RoleSession(
+        access_key_id=session.access_key_id,
+        role_name=role_name,
+        session_name=session_name,
+        created=unix_seconds(session.created),
+        expires=unix_seconds(session.expires),
+        started_by=None if origin is None else origin.started_by or None,
+        source_access_key_id=None if origin is None else origin.access_key_id or None,
     )
 
 

@@ -1,14 +1,15 @@
-"""Requests and responses by which somebody finds out why a call is allowed or refused.
+"""Requests and responses about access: why a call is allowed or refused, and the sessions of roles.
 
 They exist only at the native API. Members are named and encoded like those in operations.py.
 """
 
 from typing import Annotated
 
-from keycluster.cluster.wire.constraints import Length, Pattern
-from keycluster.cluster.wire.shape import Shape
+from keycluster.cluster.wire.constraints import Length, Pattern, Range
+from keycluster.cluster.wire.shape import Shape, UnixSeconds
 
 ReferenceText = Annotated[str, Length(1, 2_048)]
+RoleNameText = Annotated[str, Length(1, 64), Pattern(r"^[A-Za-z0-9_+=,.@-]+$")]
 
 
 class ConditionKeyValues(Shape, frozen=True, kw_only=True):
@@ -64,3 +65,46 @@ class SimulateAccessResponse(Shape, frozen=True, kw_only=True):
     """The type of the policy that lacks a statement, as in `Statement`."""
     near_misses: tuple[Statement, ...] = ()
     """Statements that allow the action on another resource, or under conditions that aren't met."""
+
+
+class ListRoleSessionsRequest(Shape, frozen=True, kw_only=True):
+    role_name: RoleNameText | None = None
+    """If absent, all roles of the caller's account."""
+    limit: Annotated[int, Range(1, 1000)] | None = None
+    """A page has at most 100 sessions. It may have fewer than `limit`, or none, and still not be the last."""
+    marker: Annotated[str, Length(1, 64), Pattern(r"^[A-Z2-7]+$")] | None = None
+    """The previous response's `next_marker`."""
+
+
+class RoleSession(Shape, frozen=True, kw_only=True):
+    """A session that is neither expired nor revoked."""
+
+    access_key_id: str
+    role_name: str
+    session_name: str
+    created: UnixSeconds
+    expires: UnixSeconds
+    started_by: str | None = None
+    """The caller that started the session or its chain: a user's ARN, another account's number, or an identity token's
+    issuer and subject. Absent for sessions from release 0.2.0."""
+    source_access_key_id: str | None = None
+    """The long-term access key that the caller used, if it is a user of this account."""
+
+
+class ListRoleSessionsResponse(Shape, frozen=True, kw_only=True):
+    sessions: tuple[RoleSession, ...]
+    next_marker: str | None = None
+    """Absent on the last page."""
+
+
+class RevokeRoleSessionsRequest(Shape, frozen=True, kw_only=True):
+    """Takes exactly one of its members."""
+
+    role_name: RoleNameText | None = None
+    """Revokes all current sessions of this role."""
+    access_key_id: Annotated[str, Length(16, 128), Pattern(r"^[A-Za-z0-9_]+$")] | None = None
+    """Revokes this session."""
+
+
+class RevokeRoleSessionsResponse(Shape, frozen=True, kw_only=True):
+    role_arn: str

@@ -1,14 +1,14 @@
 """`keycluster iam …`: users, roles, their policies and access keys, and why a call is allowed or refused.
 
-What a command does is in `iam_identities.py`, `iam_policies.py`, `iam_credentials.py`, `iam_issuers.py` and
-`iam_simulate.py`.
+What a command does is in `iam_identities.py`, `iam_policies.py`, `iam_credentials.py`, `iam_sessions.py`,
+`iam_issuers.py` and `iam_simulate.py`.
 """
 
 import argparse
 from pathlib import Path
 from typing import Final
 
-from keycluster.cli import iam_credentials, iam_identities, iam_issuers, iam_policies, iam_simulate
+from keycluster.cli import iam_credentials, iam_identities, iam_issuers, iam_policies, iam_sessions, iam_simulate
 from keycluster.cli.connection import region_command
 from keycluster.cli.new_credentials import add_file_options
 
@@ -17,6 +17,10 @@ WHO: Final = "an ARN, or its end, as in user/alice, role/backup or service/objec
 SIMULATE_DESCRIPTION: Final = (
     "Says whether somebody may do something, and which statement or grant decides, or which statement is missing. "
     "Nothing is done. Exit status: 0 allowed, 1 not allowed, 2 can't say."
+)
+REVOKE_DESCRIPTION: Final = (
+    "Revokes sessions, and all sessions chained from them. When the command returns, no node accepts them. To keep a "
+    "caller from starting new ones, deactivate its access key or change the role's trust policy."
 )
 ROLE_DESCRIPTION: Final = (
     "A role has rights that others take for a while. Say who may take it: by --trusts, by --issuer and --subject, or "
@@ -29,9 +33,10 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     parser = commands.add_parser("iam", help="users, roles, their rights and access keys", description=DESCRIPTION)
     group = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     _add_users(_group(group, "user", "people and programs with access keys that last"))
-    _add_roles(_group(group, "role", "rights that are taken for a while"))
+    _add_roles(_group(group, "role", "manage IAM roles"))
     _add_policies(_group(group, "policy", "what a user or role may do"))
     _add_access_keys(_group(group, "access-key", "a user's access keys: two at most"))
+    _add_sessions(_group(group, "session", "list and revoke the temporary credentials of roles"))
     _add_issuers(_group(group, "issuer", "operators: whose identity tokens may take roles"))
     region_command(group, "whoami", "say whose access key this is", iam_credentials.whoami)
     assume = region_command(
@@ -143,15 +148,26 @@ def _add_access_keys(keys: "argparse._SubParsersAction[argparse.ArgumentParser]"
     others = [
         region_command(keys, name, help_text, run)
         for name, help_text, run in (
-            ("deactivate", "switch an access key off, everywhere at once", iam_credentials.deactivate_access_key),
-            ("activate", "switch an access key on again", iam_credentials.activate_access_key),
-            ("delete", "delete an access key: it works nowhere any more", iam_credentials.delete_access_key),
+            ("deactivate", "deactivate an access key, and revoke its sessions", iam_credentials.deactivate_access_key),
+            ("activate", "reactivate an access key, but not its sessions", iam_credentials.activate_access_key),
+            ("delete", "delete an access key, and revoke its sessions", iam_credentials.delete_access_key),
         )
     ]
     for parser in others:
         parser.add_argument("access_key_id", metavar="ID")
     for parser in (create, listed, *others):
         parser.add_argument("--user", metavar="NAME", help="(default: whoever calls)")
+
+
+def _add_sessions(sessions: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    listed = region_command(sessions, "list", "list sessions, and who started them", iam_sessions.list_sessions)
+    listed.add_argument("--role", metavar="NAME", help="(default: all roles of the account)")
+    revoke = region_command(
+        sessions, "revoke", "revoke one session, or all of a role", iam_sessions.revoke, description=REVOKE_DESCRIPTION
+    )
+    which = revoke.add_mutually_exclusive_group(required=True)
+    which.add_argument("access_key_id", nargs="?", metavar="ID", help="the session's access key id (ASIA…)")
+    which.add_argument("--role", metavar="NAME", help="revoke all current sessions of this role")
 
 
 def _add_issuers(issuers: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -169,7 +185,9 @@ def _add_issuers(issuers: "argparse._SubParsersAction[argparse.ArgumentParser]")
         help="whom its tokens are for (default: sts.amazonaws.com); may be given several times",
     )
     region_command(issuers, "list", "list the region's issuers", iam_issuers.list_issuers)
-    deregister = region_command(issuers, "deregister", "accept an issuer's tokens no more", iam_issuers.deregister)
+    deregister = region_command(
+        issuers, "deregister", "reject an issuer's tokens, and revoke their sessions", iam_issuers.deregister
+    )
     deregister.add_argument("url", metavar="URL")
 
 

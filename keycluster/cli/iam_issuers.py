@@ -47,4 +47,4 @@ def list_issuers(options: argparse.Namespace, output: Output) -> None:
 
 def deregister(options: argparse.Namespace, output: Output) -> None:
     with_client(options, lambda client: client.deregister_issuer(url=options.url))
-    output.result({"Url": options.url}, lines=[f"no token of {options.url} takes a role any more"])
+    output.result({"Url": options.url}, lines=[f"deregistered {options.url}: its tokens are rejected"])

@@ -298,6 +298,7 @@ class _Connection(Conversation):
             access_key_id=record.access_key_id,
             is_operator=record.operator,
             withdrawn=self._withdrawn,
+            sources=credential.sources,
         )
         self._account = record.account
         self._idle_seconds = self._limits.idle_seconds

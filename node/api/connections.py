@@ -115,6 +115,7 @@ class _Known:
     holder: str
     """Whose share it counts towards."""
     access_key_id: str
+    sources: tuple[bytes, ...]
     withdrawn: Callable[[], None]
 
 
@@ -131,6 +132,7 @@ class Connections:
         self._unauthenticated: dict[trio.CancelScope, None] = {}  # In order of arrival.
         self._known: dict[trio.CancelScope, _Known] = {}
         self._by_access_key: dict[str, set[trio.CancelScope]] = {}
+        self._by_source: dict[bytes, set[trio.CancelScope]] = {}
         self._quota = AccountQuota(limits.connections_max, tally)
         self._full = limits.connections_max + min(NEWCOMERS_MAX, max(1, limits.connections_max // RESERVE_PART))
         self.count = 0
@@ -176,14 +178,18 @@ class Connections:
         access_key_id: str = "",
         is_operator: bool = False,
         withdrawn: Callable[[], None] = _nothing,
+        sources: tuple[bytes, ...] = (),
     ) -> None:
         """Counts a connection as `account`'s, once its client has authenticated.
 
         Raises ThrottlingException if the account has its share of connections already. The connection then stays among
-        the unauthenticated ones. `withdrawn` is called when the access key is withdrawn.
+        the unauthenticated ones. `withdrawn` is called when the access key is withdrawn. `sources` are the hashed
+        ids that the access key depends on (`Credential.sources`).
         """
         holder = self._quota.enter(account, operator=access_key_id if is_operator else "")
-        self._known[scope] = _Known(holder, access_key_id, withdrawn)
+        self._known[scope] = _Known(holder, access_key_id, sources, withdrawn)
+        for source in sources:
+            self._by_source.setdefault(source, set()).add(scope)
         self._by_access_key.setdefault(access_key_id, set()).add(scope)
         self._unauthenticated.pop(scope, None)
 
@@ -191,6 +197,10 @@ class Connections:
     def access_keys(self) -> list[str]:
         """Those that clients have authenticated with."""
         return list(self._by_access_key)
+
+    def access_keys_from(self, source: bytes) -> set[str]:
+        """The access keys of open connections that depend on `source`."""
+        return {self._known[scope].access_key_id for scope in self._by_source.get(source, ())}
 
     def withdraw(self, access_key_id: str) -> None:
         """Takes all that connections of this access key hold, and tells each of them. From now on they count as
@@ -212,6 +222,10 @@ class Connections:
         if known is None:
             return
         self._quota.leave(known.holder)
+        for source in known.sources:
+            self._by_source[source].remove(scope)
+            if not self._by_source[source]:
+                del self._by_source[source]
         self._by_access_key[known.access_key_id].remove(scope)
         if not self._by_access_key[known.access_key_id]:
             del self._by_access_key[known.access_key_id]

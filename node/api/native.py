@@ -204,6 +204,7 @@ class _Connection(Conversation):
             access_key_id=record.access_key_id,
             is_operator=record.operator,
             withdrawn=self._withdrawn,
+            sources=credential.sources,
         )
         self._line = operator or record.account
         self._in_flight = InFlight(

@@ -15,6 +15,8 @@ from typing import Final, Generic, TypeVar
 
 import trio
 
+from keycluster.cluster.schema.commands import Caller, caller_of
+
 Item = TypeVar("Item")
 
 UNITS_IN_LOG: Final = 32
@@ -29,6 +31,24 @@ BURST_S: Final = 4.0
 WAIT_S_MAX: Final = 4.0
 """Whoever would wait longer is refused. That is less than callers wait, and than nodes that forward commands do."""
 IDLE_LINES_MAX: Final = 1_000
+TOKENS: Final = "identity tokens"
+
+
+def share_of(caller: Caller) -> str:
+    """The holder of the quota that a caller's commands use (`node/quota.py`).
+
+    A caller with an identity token belongs to no account: `Caller.account` is only the one that it asks for a role. All
+    such callers have one share together, as they have at the AWS API (`node/api/unsigned.py`).
+    """
+    return TOKENS if caller.is_web_identity else caller.account
+
+
+def line_of(holder: str, command: bytes, *, operators: bool) -> str:
+    """The queue in which a command waits. Operators' commands, and requests for an account's roles by identity tokens,
+    don't queue with the account's other commands."""
+    if holder == TOKENS and (caller := caller_of(command)) is not None:
+        return f"{caller.account}, {TOKENS}"
+    return f"{holder}, operators" if operators else holder
 
 
 @dataclass(slots=True, eq=False)

@@ -40,7 +40,7 @@ from keycluster.cluster.wire.errors import (
     ValidationException,
 )
 from keycluster.node.actors import Ask, Mailbox
-from keycluster.node.consensus.account_lines import WAIT_S_MAX, AccountLines
+from keycluster.node.consensus.account_lines import WAIT_S_MAX, AccountLines, line_of, share_of
 from keycluster.node.consensus.command_cost import cost_of
 from keycluster.node.consensus.interface import MemberStatus, NobodyLeads, NoRoomForCopy, StateCache
 from keycluster.node.consensus.region_room import NO_ROOM_TEXT
@@ -259,7 +259,7 @@ class Proposals:
     def _enter(self, quota: AccountQuota, command: bytes, amount: int = 1) -> str:
         """Counts the command for its account, or within the reserve if it is an operator's. Returns what to leave."""
         caller = caller_of(command)
-        account = "" if caller is None else caller.account
+        account = "" if caller is None else share_of(caller)
         try:
             return quota.enter(account, amount)
         except ThrottlingException:
@@ -339,7 +339,7 @@ class Proposals:
         except ThrottlingException:
             deliver(ProposalFailure.THROTTLED)
             return
-        line = f"{holder}, operators" if cost.operators else holder
+        line = line_of(holder, command, operators=cost.operators)
         if self._lines.wait_of(line) > WAIT_S_MAX:
             self._proposed.leave(holder, cost.units)
             deliver(ProposalFailure.THROTTLED)

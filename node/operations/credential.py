@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.records import AccessKeyRecord
+from keycluster.cluster.schema.sessions import source_row, sources_of
 from keycluster.node.identity.session_token import is_temporary, session_token
 
 
@@ -22,6 +23,11 @@ class Credential:
     def operator(self) -> str:
         """The access key's id if it is an operator's, else empty. By it quotas know who may use their reserve."""
         return self.record.access_key_id if self.record.operator else ""
+
+    @property
+    def sources(self) -> tuple[bytes, ...]:
+        """The hashed ids of the user or role that the access key acts for, and of a session's other sources."""
+        return tuple(map(source_row, sources_of(self.record)))
 
     @property
     def session_token(self) -> str:

@@ -18,6 +18,7 @@ from keycluster.node.operations import (
     macs,
     multi_region,
     reads,
+    role_sessions,
     simulated_access,
     store_writes,
     writes,
@@ -28,8 +29,8 @@ from keycluster.node.operations.invocation import Handler
 _IDENTITY: Final = {Service.IAM: iam, Service.STS: sts}
 _MODULES: Final = {
     Plane.DATA: (data, asymmetric, macs),
-    Plane.READ: (reads, grants, simulated_access, multi_region),
-    Plane.WRITE: (writes, store_writes, grants, imports),
+    Plane.READ: (reads, grants, simulated_access, multi_region, role_sessions),
+    Plane.WRITE: (writes, store_writes, grants, imports, role_sessions),
 }
 
 

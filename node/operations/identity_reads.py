@@ -59,7 +59,7 @@ def list_users(call: Invocation, request: iam.ListUsersRequest) -> iam.ListUsers
 
 
 def get_role(call: Invocation, request: iam.GetRoleRequest) -> iam.GetRoleResponse:
-    return iam.GetRoleResponse(role=role_description(_partition(call), _role(call, request.role_name)))
+    return iam.GetRoleResponse(role=role_description(_partition(call), find_role(call, request.role_name)))
 
 
 def list_roles(call: Invocation, request: iam.ListRolesRequest) -> iam.ListRolesResponse:
@@ -81,7 +81,7 @@ def get_user_policy(call: Invocation, request: iam.GetUserPolicyRequest) -> iam.
 
 
 def get_role_policy(call: Invocation, request: iam.GetRolePolicyRequest) -> iam.GetRolePolicyResponse:
-    role = _role(call, request.role_name)
+    role = find_role(call, request.role_name)
     policy = _policy(role.policies, request.policy_name, "role")
     return iam.GetRolePolicyResponse(role_name=role.name, policy_name=policy.name, policy_document=policy.document)
 
@@ -93,7 +93,7 @@ def list_user_policies(call: Invocation, request: iam.ListUserPoliciesRequest) -
 
 
 def list_role_policies(call: Invocation, request: iam.ListRolePoliciesRequest) -> iam.ListRolePoliciesResponse:
-    names = [policy.name for policy in _role(call, request.role_name).policies]
+    names = [policy.name for policy in find_role(call, request.role_name).policies]
     shown, marker = _page(names, request.marker, request.max_items)
     return iam.ListRolePoliciesResponse(policy_names=tuple(shown), is_truncated=marker is not None, marker=marker)
 
@@ -123,7 +123,7 @@ def _user(call: Invocation, name: str) -> UserRecord:
     return user
 
 
-def _role(call: Invocation, name: str) -> RoleRecord:
+def find_role(call: Invocation, name: str) -> RoleRecord:
     role = load_role(call.node.view, call.caller.account, name)
     beginning = f"arn:{_partition(call)}:iam::{call.caller.account}"
     call.authorise_on(f"{beginning}:role/{name}" if role is None else role_arn(_partition(call), role))

@@ -17,9 +17,10 @@ from keycluster.cluster.schema import identity_commands as commands
 from keycluster.cluster.schema.commands import Caller, CommandBody, web_identity_caller
 from keycluster.cluster.schema.identities import HOUR_S, IdentityKind, load_issuer
 from keycluster.cluster.schema.records import WebIdentity
+from keycluster.cluster.state_machine.apply_sessions import authorise_token
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import iam, sts
-from keycluster.cluster.wire.errors import KMSInternalException, ValidationException
+from keycluster.cluster.wire.errors import KmsError, KMSInternalException, ValidationException
 from keycluster.node.identity.access_keys import generate_access_key, generate_unique_id, seal_credential
 from keycluster.node.identity.session_token import session_token
 from keycluster.node.identity.web_identity import verify_token
@@ -104,12 +105,16 @@ def assume_role(call: Invocation, request: sts.AssumeRoleRequest) -> commands.As
 def assume_role_with_web_identity(
     call: Invocation, request: sts.AssumeRoleWithWebIdentityRequest
 ) -> commands.AssumeRoleWithWebIdentity:
-    """Verifies the token. The command has what it claims, and no token."""
+    """Verifies the token, and that the role trusts it. The command has the token's claims, not the token.
+
+    Anybody with a token can name any role. A command that `apply` would refuse must not reach the log, where it would
+    delay the commands of the role's account.
+    """
     now = call.node.consensus.cluster_time()
     if now is None:
         raise KMSInternalException("This node doesn't know the time yet. Try another node of the region.")
     token = verify_token(request.web_identity_token, lambda url: load_issuer(call.node.view, url), now)
-    return commands.AssumeRoleWithWebIdentity(
+    body = commands.AssumeRoleWithWebIdentity(
         role_arn=request.role_arn,
         session=request.role_session_name,
         seconds=request.duration_seconds or HOUR_S,
@@ -117,6 +122,15 @@ def assume_role_with_web_identity(
         web_identity=token.identity,
         token_expires=token.expires,
     )
+    serving = call.node.consensus.may_serve()  # Rule L3: before the state is read.
+    caller = replace(caller_of(body, call.caller), secure=call.caller.secure)
+    try:
+        authorise_token(call.node.view, call.node.region_record, now, caller, body)
+    except KmsError:
+        if not serving:  # The role may be newer than this node's state.
+            raise KMSInternalException("This node can't serve at the moment. Try another node of the region.") from None
+        raise
+    return body
 
 
 def user_asked_for(call: Invocation, name: str | None) -> str:

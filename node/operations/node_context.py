@@ -33,6 +33,7 @@ from keycluster.cluster.schema.records import (
     key_row,
     load_region,
 )
+from keycluster.cluster.schema.sessions import is_revoked
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, NodeId
 from keycluster.cluster.wire.errors import (
@@ -51,6 +52,7 @@ from keycluster.node.operations.row_cache import Row, RowCache, oldest_of
 
 CACHE_BYTES_MAX = 40 * 1024 * 1024  # Unless told otherwise: 10,000 keys in use at once.
 CACHE_BYTES_A_RESOLUTION = 2_560  # Less than a key's: the names of cached keys must not have to be looked up again.
+UNREVOKED_MAX = 16_384  # Ids of sessions that are known not to be revoked: 2 MB.
 RESOLUTION_CHARS_MAX = 400  # Longer than any ARN of ours, so a longer text names nothing that exists.
 
 # What a cached row takes in memory, measured and rounded up: objects, their table entry, and OpenSSL's context of an
@@ -97,6 +99,7 @@ class NodeContext:
         # Key ids by account and by the text that named the key. Only an alias ever names another key later.
         self._resolutions: dict[str, KeyId] = {}
         self._resolutions_max = cache_bytes_max // CACHE_BYTES_A_RESOLUTION
+        self._unrevoked: set[str] = set()  # Sessions that were checked since the last revocation.
         # Does a real key's work for blobs that name no key of the caller's (`data.py`).
         self.decoy = BlobKey(NO_KEY, bytes(16), entropy.random_bytes(32))
 
@@ -247,18 +250,21 @@ class NodeContext:
         return None
 
     def credential(self, access_key_id: str) -> Credential | None:
-        """The access key with its secret, active or not.
+        """The access key with its secret, active or not. None if there is none, or it is a revoked session.
 
         Raises KeyUnavailableException if this node lacks the domain key generation that the secret is sealed under.
         """
         row = (_ACCESS_KEYS, access_key_row(access_key_id))
         kept: Credential | None = self.cache.get(row)
         if kept is not None:
-            return kept
+            is_valid = not kept.record.expires or access_key_id in self._unrevoked or self._check_session(kept.record)
+            return kept if is_valid else None
         stored = self.view.get(*row)
         if stored is None:
             return None
         record = decode_record(stored, AccessKeyRecord)
+        if record.expires and not self._check_session(record):
+            return None
         try:
             secret = open_secret(self.keyring, Purpose.ACCESS_KEY, record.secret_sealed, owner=row[1])
         except (GenerationUnknown, TokenInvalid) as error:
@@ -268,16 +274,28 @@ class NodeContext:
         self.cache.keep(row, credential, weight, account=record.account)
         return credential
 
+    def _check_session(self, session: AccessKeyRecord) -> bool:
+        """Returns False if the session is revoked. Otherwise caches that it isn't."""
+        if is_revoked(self.view, session):
+            return False
+        if len(self._unrevoked) >= UNREVOKED_MAX:
+            self._unrevoked.clear()
+        self._unrevoked.add(session.access_key_id)
+        return True
+
     def invalidate(self, touched: Iterable[Row]) -> None:
         """Forgets what was made of rows that were written or deleted. Called in the step that moves the view."""
         for row in touched:
             self.cache.drop(row)
             if row[0] == Table.ALIASES:
                 self._resolutions.clear()
+            elif row[0] == Table.REVOCATIONS:
+                self._unrevoked.clear()
 
     def clear(self) -> None:
         """Forgets everything: a snapshot has replaced the whole state."""
         self.cache.clear()
+        self._unrevoked.clear()
         self._resolutions.clear()
 
 

@@ -16,16 +16,14 @@ from keycluster.cluster.schema.identities import (
 )
 from keycluster.cluster.schema.identity_commands import (
     DeleteRole,
-    DeleteRolePolicy,
     DeleteUser,
     DeregisterIssuer,
-    PutRolePolicy,
     PutUserPolicy,
     RegisterIssuer,
     UpdateAssumeRolePolicy,
 )
 from keycluster.cluster.schema.records import AccessKeyRecord, Table, WebIdentity, load_access_key, store
-from keycluster.cluster.state_machine.apply_sessions import ENDED_PER_TICK
+from keycluster.cluster.state_machine.session_rows import BATCH
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.cluster.wire.sts import AssumeRoleWithWebIdentityResponse
 from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
@@ -140,12 +138,12 @@ def test_ended_sessions_go_in_small_steps() -> None:
     machine = IdentityMachine()
     caller = machine.traveller()
     machine.create_role("backup")
-    for _ in range(ENDED_PER_TICK + 10):
+    for _ in range(BATCH + 10):
         machine.made(machine.new_session("backup"), caller=caller)
-    assert load_identity_counts(machine.state, ACCOUNT).sessions == ENDED_PER_TICK + 10
+    assert load_identity_counts(machine.state, ACCOUNT).sessions == BATCH + 10
     machine.pass_time(900)
     machine.made(machine.new_session("backup"), caller=caller)
-    assert load_identity_counts(machine.state, ACCOUNT).sessions == ENDED_PER_TICK + 8
+    assert load_identity_counts(machine.state, ACCOUNT).sessions == BATCH + 8
     machine.ok(Tick(), caller=machine.region_speaks)
     machine.ok(Tick(), caller=machine.region_speaks)
     assert load_identity_counts(machine.state, ACCOUNT).sessions == machine.state.count(Table.SESSION_ENDS) == 1
@@ -325,17 +323,3 @@ def test_region_has_a_limited_number_of_issuers() -> None:
         machine.state.put(Table.ISSUERS, f"https://{number}".encode(), b"")
     assert machine.code(replace(body, url="https://example.com/more")) == "LimitExceededException"
     machine.ok(body)
-
-
-def test_session_outlives_its_users_key() -> None:
-    """As at AWS: what was lent is good until its end, or until the role is gone."""
-    machine = IdentityMachine()
-    caller = machine.traveller()
-    machine.create_role("backup")
-    machine.ok(PutRolePolicy("backup", "p", MAY_TAKE_ROLES))
-    session = machine.made(machine.new_session("backup"), caller=caller)
-    machine.ok(DeactivateAccessKey(caller.access_key_id))
-    assert code_with(machine, session) == DENIED
-    machine.ok(DeleteRolePolicy("backup", "p"))
-    machine.ok(DeleteRole("backup"))
-    assert code_with(machine, session) == "UnrecognizedClientException"

@@ -53,6 +53,7 @@ class IdentityLifecycle(RuleBasedStateMachine):
         self.users: dict[str, ModelUser] = {}
         self.roles: dict[str, str] = {}
         self.ended: set[str] = set()
+        self.started_with: dict[str, AccessKeyRecord] = {}
         self.made: list[AccessKeyRecord] = []
         self.probe = self.machine.new_create_key()
 
@@ -171,6 +172,7 @@ class IdentityLifecycle(RuleBasedStateMachine):
         may = self.refusal(by) is None and owner is not None and owner.has_policy and is_named
         assert (outcome.error_code is None) is may, (name, by, outcome)
         if may:
+            self.started_with[body.credential.access_key_id] = by
             self.note(body.credential.access_key_id)
 
     # Time
@@ -190,6 +192,8 @@ class IdentityLifecycle(RuleBasedStateMachine):
         unknown = "UnrecognizedClientException"
         if made.expires:
             if made.access_key_id in self.ended or made.identity not in self.roles.values():
+                return unknown
+            if self.refusal(self.started_with[made.access_key_id]):
                 return unknown
             is_there = load_access_key(self.machine.state, made.access_key_id) is not None
             return None if self.machine.time < made.expires else "ExpiredTokenException" if is_there else unknown

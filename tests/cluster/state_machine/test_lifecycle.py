@@ -46,7 +46,6 @@ from keycluster.cluster.schema.records import (
     key_row,
 )
 from keycluster.cluster.state_machine.apply import apply_entry
-from keycluster.cluster.state_machine.apply_sessions import ENDED_PER_TICK
 from keycluster.cluster.state_machine.requests import PRINCIPALS_PER_TICK
 from keycluster.cluster.types import ClusterTime, KeyId
 from tests.context_on_memory import ACCOUNT, MemoryState
@@ -69,7 +68,7 @@ class ModelKey:
     deletion_at: int | None = None
 
 
-SCANNED = {Table.PRINCIPALS: PRINCIPALS_PER_TICK, Table.SESSION_ENDS: ENDED_PER_TICK, Table.KEY_GRANTS: 1}
+SCANNED = {Table.PRINCIPALS: PRINCIPALS_PER_TICK, Table.SESSION_ENDS: 1, Table.REVOCATIONS: 1, Table.KEY_GRANTS: 1}
 """How many rows one entry may look through: `Tick` forgets requests, ends sessions and drops deleted keys' grants."""
 
 

@@ -460,6 +460,21 @@ async def test_a_leaders_log_takes_no_more_of_an_account_than_its_share(nursery:
     assert bench.replica.proposed[-1] == [command_of("1", 10), command_of("1", 11)]
 
 
+async def test_identity_tokens_use_neither_the_share_nor_the_queue_of_the_roles_account(nursery: trio.Nursery) -> None:
+    bench = Bench(waiting_max=64)
+    await nursery.start(bench.proposals.run)
+    bench.lead(ME, 1)
+    token = Caller(AccountId("1"), "issuer:audience:subject", "", 0, "192.0.2.1", identity="issuer\naudience\nsubject")
+    for number in range(65):  # One more than a share, and more than a queue lets into the log.
+        command = encode_command(UpdateKeyDescription("k", ""), token, request_id=number.to_bytes(16, "big"))
+        bench.proposals.take_forward(N2, Forward(number, command))
+    await trio.testing.wait_all_tasks_blocked()
+    bench.proposals.take_forward(N2, Forward(65, command_of("1", 65)))
+    await trio.testing.wait_all_tasks_blocked()
+    assert bench.replies == [(N2, ForwardReply(64, None, throttled=True))]
+    assert bench.replica.proposed[-1] == [command_of("1", 65)]
+
+
 async def test_a_cancelled_caller_leaves_nothing_behind(bench: Bench, nursery: trio.Nursery) -> None:
     """Wherever its command is at that moment; what is in the log goes its way without it."""
     for leader in (None, N2, ME):

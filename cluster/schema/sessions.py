@@ -1,0 +1,92 @@
+"""Origins, revocations and quotas of role sessions. From version 3 on (docs/decisions/users-and-sessions.md).
+
+A session names its *sources*: its role, the access key or issuer that started its chain, and the roles and sessions in
+between. Revoking a source writes one row with the log index of the revocation. Every older session with that source is
+invalid from then on, however many there are. Their rows are deleted later, in batches, and the revocation's row last.
+"""
+
+from hashlib import sha256
+from typing import Final
+
+from keycluster.cluster.schema.records import ONLY_ROW, AccessKeyRecord, Record, StateReader, Table, load
+from keycluster.cluster.types import AccountId, LogIndex
+
+SINCE: Final = 3
+
+ROLE_SESSIONS_MAX: Final = 25_000
+"""Half of an account's sessions."""
+CALLER_SESSIONS_MAX: Final = 12_500
+"""A quarter of an account's sessions, in all its roles together. So one caller can't use up a role's either."""
+SOURCES_MAX: Final = 32
+"""Enough for a chain of 16 different roles, or for a session that renews itself every two minutes."""
+
+SOURCE_BYTES: Final = 16
+
+
+class RevocationRecord(Record, frozen=True):
+    """Revokes the sessions with one source that started before the log entry `index`."""
+
+    index: LogIndex
+
+
+class SessionCountRecord(Record, frozen=True):
+    """The number of stored sessions of a role or caller. There is no row for zero."""
+
+    sessions: int
+
+
+class SessionMigrationRecord(Record, frozen=True):
+    """Exists until all sessions from before version 3 are in the indexes."""
+
+    after: bytes  # The last row of SESSION_ENDS that was migrated.
+
+
+def source_row(source: str) -> bytes:
+    """Hashes an access key id, a role's unique id or an issuer's URL to a row key of fixed length."""
+    return sha256(source.encode()).digest()[:SOURCE_BYTES]
+
+
+def source_session_row(source: str, started: LogIndex, access_key_id: str) -> bytes:
+    return source_row(source) + started.to_bytes(8, "big") + access_key_id.encode()
+
+
+def parse_source_session_row(row: bytes) -> tuple[LogIndex, str]:
+    return LogIndex(int.from_bytes(row[SOURCE_BYTES : SOURCE_BYTES + 8], "big")), row[SOURCE_BYTES + 8 :].decode()
+
+
+def account_session_row(account: AccountId, role_id: str = "", access_key_id: str = "") -> bytes:
+    """Without the later arguments, the prefix of an account's or a role's rows."""
+    return f"{account}{role_id}{access_key_id}".encode()
+
+
+def session_count_row(account: AccountId, holder: str) -> bytes:
+    """`holder` is a role's unique id, or `SessionOrigin.holder`."""
+    return account.encode() + source_row(holder)
+
+
+def count_sessions(state: StateReader, account: AccountId, holder: str) -> int:
+    count = load(state, Table.SESSION_COUNTS, session_count_row(account, holder), SessionCountRecord)
+    return 0 if count is None else count.sessions
+
+
+def load_migration(state: StateReader) -> SessionMigrationRecord | None:
+    return load(state, Table.SESSION_MIGRATION, ONLY_ROW, SessionMigrationRecord)
+
+
+def sources_of(access_key: AccessKeyRecord) -> tuple[str, ...]:
+    """The ids whose revocation or deletion invalidates the access key, other than its own."""
+    if access_key.origin is not None:
+        return access_key.origin.sources
+    return (access_key.identity,) if access_key.identity else ()
+
+
+def is_revoked(state: StateReader, access_key: AccessKeyRecord) -> bool:
+    """Whether the access key is a session, and one of its sources was revoked after it started."""
+    if not access_key.expires:
+        return False
+    started = 0 if access_key.origin is None else access_key.origin.index
+    for source in sources_of(access_key):
+        revocation = load(state, Table.REVOCATIONS, source_row(source), RevocationRecord)
+        if revocation is not None and revocation.index > started:
+            return True
+    return False
