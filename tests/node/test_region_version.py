@@ -154,7 +154,8 @@ async def test_snapshot_of_a_newer_version_is_noted_before_it_is_installed(tmp_p
         await region.join("n1", az="b", role=MemberRole.LEARNER)
         await region.all_serve(voters=1)
         assert region.node("n1").member.stores.state.installed_index > 0
-        assert version_at(region, "n1") == region.node("n1").member.region_version() == noted(region, "n1") == 2
+        assert version_at(region, "n1") == region.node("n1").member.region_version() == noted(region, "n1")
+        assert noted(region, "n1") == KNOWN.newest
 
 
 async def test_a_node_in_the_new_version_has_its_own_log_and_key(tmp_path: Path) -> None:

@@ -71,6 +71,8 @@ class UpgradeRegion:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.endpoints = folder / "region.json"
+        self.settings = ""
+        """More tables for the configuration of each node that is configured from now on."""
         self.runs: dict[str, list[Run]] = {}
         """Of each node, the newest last."""
 
@@ -84,7 +86,7 @@ class UpgradeRegion:
         (folder / "node.toml").write_text(
             f'region = "on-prem-1"\nnode = "{name}"\naz = "room-{name}"\nrole = "voter"\ndata = "data"\n'
             '[seal]\nkind = "key-file"\npath = "seal.key"\n'
-            f'[peer]\nlisten = "{peer}"\n[native]\nlisten = "{native}"\n[aws]\nlisten = "{aws}"\n'
+            f'[peer]\nlisten = "{peer}"\n[native]\nlisten = "{native}"\n[aws]\nlisten = "{aws}"\n{self.settings}'
         )
         if self.endpoints.exists():
             content = json.loads(self.endpoints.read_text())
