@@ -11,6 +11,7 @@ from keycluster.cluster.text import read_text
 TEXT_BYTES_MAX: Final = 1 << 20
 """Longer files are none of the text kinds."""
 KEY_FILE_BYTES: Final = 32
+CONFIG_DIRECTORY: Final = Path("/etc/keycluster")
 BACKUP_MAGIC: Final = b"KCBACK\x00"
 SEALED_MAGIC: Final = b"KCSEAL\x00"
 DATA_ENTRIES: Final = {
@@ -115,10 +116,10 @@ def _is_in_data_directory(path: Path) -> bool:
 
 
 def _is_named_as_seal(path: Path) -> bool:
-    """Whether a configuration beside the file, or in the working directory, mentions it. A key file is 32 random bytes,
-    so its content doesn't show what it is."""
+    """Whether a configuration beside the file, in the working directory or in the usual place mentions it. A key file
+    is 32 random bytes, so its content doesn't show what it is."""
     named = re.compile(rf"""["'/]{re.escape(path.name)}["']""")
-    for config in (*path.parent.glob("*.toml"), *Path().glob("*.toml")):
+    for config in (file for place in (path.parent, Path(), CONFIG_DIRECTORY) for file in place.glob("*.toml")):
         with suppress(OSError, ValueError):
             if config.is_file() and config.stat().st_size <= TEXT_BYTES_MAX:
                 text = read_text(config.read_bytes())

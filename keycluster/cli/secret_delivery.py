@@ -73,6 +73,10 @@ def revoked_unless_delivered(what: str, revoke: Callable[[], object], *, by_hand
             message = f"{cause}; {what} wasn't delivered and is STILL VALID: revoking it failed ({failure})"
             raise CommandFailed(message, hint=by_hand) from None
         raise CommandFailed(f"{cause}; {what} wasn't delivered and has been revoked") from None
+    except BaseException:
+        with suppress(OSError, CommandFailed):
+            revoke()
+        raise
 
 
 def _discard_stdout() -> None:
