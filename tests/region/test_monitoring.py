@@ -97,3 +97,25 @@ def test_prometheus_finds_what_dashboard_and_alerts_ask_for(region: DevRegion, t
                 running.ask("query", query=query)  # Raises HTTPError if it can't be evaluated.
         [group] = running.ask("rules")["groups"]
         assert {rule["health"] for rule in group["rules"]} <= {"ok", "unknown"}
+
+
+def test_no_alert_is_active_once_an_idle_region_is_backed_up(region: DevRegion, tmp_path: Path) -> None:
+    """Pending ones count too. Those that depend on the test's machine don't."""
+    of_machine = "Keycluster(DiskFull|Elections|LeasesLapse|Slow|CallsFail)"
+    active = f'ALERTS{{alertname!~"{of_machine}",about!~"swap|disk"}}'
+    targets = [node.metrics.removeprefix("http://").removesuffix("/metrics") for node in region.nodes()]
+    with prometheus(tmp_path, targets, RULES_FILE) as running:
+
+        def until_active(*names: str) -> None:
+            deadline = time.monotonic() + 3 * ANSWER_S_MAX
+            while (found := {one["metric"]["alertname"] for one in running.ask("query", query=active)["result"]}) != {
+                *names
+            }:
+                assert time.monotonic() < deadline, found
+                time.sleep(0.2)
+
+        until_active("KeyclusterNoRecoveryKey")
+        assert region.operate("recovery-key", "create", "--shares-to", str(tmp_path / "shares")).returncode == 0
+        until_active("KeyclusterNoBackup")
+        assert region.operate("backup", str(tmp_path / "backup")).returncode == 0
+        until_active()

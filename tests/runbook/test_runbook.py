@@ -13,6 +13,7 @@ import pytest
 from keycluster.node.monitoring.seen import NO_RECORDS
 from tests.full import FULL
 from tests.runbook.machine import Machine, lacking
+from tests.runbook.page import ROOT
 from tests.runbook.reader import TRAIL, Reader, node_of, section, until
 from tests.runbook.wheels import build_release
 
@@ -47,6 +48,20 @@ def test_install(reader: Reader) -> None:
     reader.check_ciphertexts("billing.json")
     assert "arn:" in reader.desk.run("keycluster key list --json")
     assert "arn:" not in reader.desk.run("keycluster key list --json --endpoints payments.json")
+
+
+def test_nightly_backup(reader: Reader) -> None:
+    """The unit's user makes a backup that `status` knows of, with a key that can't use KMS keys."""
+    desk, machine = reader.desk, reader.rooms["c"]
+    with section("Back up every night") as step:
+        step(desk)
+        assert "has the scope backup" in desk.run("keycluster key list --endpoints backup.json || true")
+        shutil.move(desk.file("backup.json"), machine.file("backup.json"))
+        for path in (desk.file("region.ca.pem"), *ROOT.glob("deploy/keycluster-backup.*")):
+            shutil.copy(path, machine.file("."))
+        step(machine)
+    [taken] = re.findall(r"as of (.*? UTC)", machine.run("keycluster backup verify /var/lib/keycluster-backup/*"))
+    assert f"last verified backup: {taken}" in desk.run("keycluster status")
 
 
 def test_restore(reader: Reader) -> None:
