@@ -74,7 +74,7 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }}: parts of the node fail again and again"}
 
-      # The audit trail.
+      # The audit trail. Raise the limits on age if `deliver_seconds` is over 1800, or `digest_seconds` over 7200.
       - alert: KeyclusterAuditStops
         expr: keycluster_audit_spool_failing == 1 or keycluster_audit_spool_bytes / keycluster_audit_spool_max_bytes > 0.5
         for: 1m

@@ -102,15 +102,16 @@ def test_prometheus_finds_what_dashboard_and_alerts_ask_for(region: DevRegion, t
 def test_no_alert_is_active_once_an_idle_region_is_backed_up(region: DevRegion, tmp_path: Path) -> None:
     """Pending ones count too. Those that depend on the test's machine don't."""
     of_machine = "Keycluster(DiskFull|Elections|LeasesLapse|Slow|CallsFail)"
-    active = f'ALERTS{{alertname!~"{of_machine}",about!~"swap|disk"}}'
+    query = f'ALERTS{{alertname!~"{of_machine}",about!~"swap|disk"}}'
     targets = [node.metrics.removeprefix("http://").removesuffix("/metrics") for node in region.nodes()]
     with prometheus(tmp_path, targets, RULES_FILE) as running:
 
+        def active() -> set[str]:
+            return {alert["metric"]["alertname"] for alert in running.ask("query", query=query)["result"]}
+
         def until_active(*names: str) -> None:
             deadline = time.monotonic() + 3 * ANSWER_S_MAX
-            while (found := {one["metric"]["alertname"] for one in running.ask("query", query=active)["result"]}) != {
-                *names
-            }:
+            while (found := active()) != set(names):
                 assert time.monotonic() < deadline, found
                 time.sleep(0.2)
 
