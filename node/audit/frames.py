@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 import msgspec
-from msgspec.structs import astuple
+from msgspec.structs import asdict
 
 from keycluster.node.audit.record import VERSION, AuditRecord, Origin
 
@@ -112,4 +112,4 @@ def _salvage_one(encoded: msgspec.Raw) -> AuditRecord:
         return msgspec.msgpack.decode(encoded, type=AuditRecord)
     except _UNREADABLE:
         start = msgspec.msgpack.decode(encoded, type=_RecordStart)
-        return AuditRecord(*astuple(start), version=VERSION, is_minimal=True)
+        return AuditRecord(**asdict(start), version=VERSION, is_minimal=True)

@@ -83,7 +83,7 @@ class Trail:
         details = answer.details or _NO_DETAILS
         self._numbers[account] = number = self._numbers.get(account, 0) + 1
         get, request = PARAMETERS.get(operation), answer.request
-        key = getattr(response, "key_id", None) or getattr(getattr(response, "key_metadata", None), "arn", "")
+        key: Any = getattr(response, "key_id", None) or getattr(getattr(response, "key_metadata", None), "arn", "")
         material: Any = getattr(response, "key_material_id", None)
         if operation == "Encrypt" and getattr(response, "encryption_algorithm", "") == SYMMETRIC_DEFAULT:
             material = getattr(response, "ciphertext_blob", b"")[BACKING_KEY]

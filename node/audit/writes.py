@@ -4,6 +4,7 @@ The node that answers has the request. A node that records the write from the jo
 have other names. Both must show enough to repeat the write, and no secret.
 """
 
+from base64 import urlsafe_b64decode
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import sha256
 from typing import Any, Final
@@ -53,6 +54,7 @@ _CONVERTED: Final[dict[str, Callable[[Any], Any]]] = {
     "tags": lambda body: [{"TagKey": key, "TagValue": value} for key, value in body.tags] or None,
     "status": lambda body: "Active" if body.active else "Inactive",
     "replace": lambda body: bool(body.replaces),
+    "token_id": lambda body: body.token_id.hex(),
     "external_id": lambda body: body.external_id or None,
 }
 """Fields of requests that have another form in commands."""
@@ -66,7 +68,6 @@ OPERATOR_RESPONSES: Final[dict[str, tuple[str, ...]]] = {
     "CreateAccessKey": ("AccessKeyId", "Account"),
     "CreateScopedAccessKey": ("AccessKeyId", "Account", "Scope"),
     "CreateBackup": ("BackupId", "NodeId"),
-    "IssueJoinToken": ("Expires",),
     "RegisterService": ("Name", "Account"),
     "SetAccountQuota": ("Account", "KeysMax", "AliasesMax", "BytesMax"),
 }
@@ -94,8 +95,9 @@ def with_implied(operation: Operation, parameters: tuple[Any, ...], body: Comman
 def _field(body: CommandBody, name: str) -> Any:
     if name in _CONVERTED:
         return _CONVERTED[name](body)
-    source = body.access_key if isinstance(body, commands.CreateAccessKey) else body
-    return getattr(source, _COMMAND_FIELDS.get(name, name), getattr(source, name, None))
+    if name in ("account", "operator") and isinstance(body, commands.CreateAccessKey | commands.CreateScopedAccessKey):
+        return getattr(body.access_key, name)
+    return getattr(body, _COMMAND_FIELDS.get(name, name), getattr(body, name, None))
 
 
 def shown_of_answer(operation: Operation, request: Any, response: Any, body: CommandBody | None) -> Any:
@@ -105,6 +107,8 @@ def shown_of_answer(operation: Operation, request: Any, response: Any, body: Com
         return _public(operation, fields) | ({} if body is None else _effects(body))
     if operation.name == "SetRecoveryKey":
         return _recovery_key(request.public_key)
+    if operation.name == "IssueJoinToken":
+        return {"TokenId": _join_token_id(response.token), "Expires": response.expires}
     if operation.name == "RegisterIssuer":
         return _issuer(request.url, request.audiences, read_issuer_keys(request.keys))
     names = OPERATOR_RESPONSES.get(operation.name, ())
@@ -142,6 +146,11 @@ def _access_key(body: Any) -> dict[str, Any]:
     return {"AccessKeyId": body.access_key.access_key_id, "Account": body.access_key.account}
 
 
+def _join_token_id(token: str) -> str:
+    """The public start of a join token (docs/formats.md). Its secret follows."""
+    return urlsafe_b64decode(token.partition(".")[2][:24])[: commands.TOKEN_ID_BYTES].hex()
+
+
 def _member(body: Any) -> dict[str, Any]:
     return {"NodeId": body.member.node, "Az": body.member.az, "Role": body.member.wanted}
 
@@ -166,8 +175,10 @@ def _hsms(body: key_store_commands.RegisterHsmCluster) -> dict[str, Any]:
 
 _EFFECTS: Final[dict[type[CommandBody], Callable[[Any], dict[str, Any]]]] = {
     commands.CreateAccessKey: _access_key,
+    commands.CreateScopedAccessKey: lambda body: _access_key(body) | {"Scope": body.scope},
     commands.RecoverAccessKey: _access_key,
-    commands.AdmitMember: _member,
+    commands.IssueJoinToken: lambda body: {"TokenId": body.token_id.hex()},
+    commands.AdmitMember: lambda body: _member(body) | {"TokenId": body.token_id.hex()},
     commands.RestoreRegion: _restore,
     commands.RecoverRegion: lambda body: {"NodeId": body.node},
     commands.SetRecoveryKey: lambda body: _recovery_key(body.public_key),

@@ -1,0 +1,181 @@
+"""For every operation, allowed and denied, within an account and across accounts: who gets a record, listing what."""
+
+import json
+from base64 import b64encode
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+from keycluster.cluster.policies import BETWEEN_ACCOUNTS
+from keycluster.cluster.schema.operations import OPERATIONS, Plane, Service
+from keycluster.node.api.unsigned import anonymous_caller
+from keycluster.node.audit.writes import OPERATOR_RESPONSES
+from tests.node.audit.audited_node import GUEST, OWNER, SOURCE, Call, arns, audited_node
+from tests.node.audit.calls import CALLS, Prepared, Scene, web_identity_request
+
+DENIED = "AccessDeniedException"
+WEB_IDENTITY = "sts:AssumeRoleWithWebIdentity"
+FAILS_ANYWAY = {
+    "ReplicateKey": "UnsupportedOperationException",
+    "UpdatePrimaryRegion": "UnsupportedOperationException",
+    "TransferLeadership": "ConflictException",  # The region has one voter.
+}
+SECRETS = {"SecretAccessKey", "SessionToken", "Token", "GrantToken", "KeyStorePassword", "WebIdentityToken"}
+WITHOUT_COMMAND = {"TransferLeadership", "CreateBackup"}
+READ_ONLY_AT_AWS = {"GetParametersForImport": True, "ReplicateKey": False, "UpdatePrimaryRegion": False}
+OPERATORS_READS = {
+    "NodeStatus",
+    "ListAccessKeys",
+    "DescribeAccount",
+    "ListAuditHeads",
+    "ReadBackup",
+    "DescribeRotation",
+    "ListServices",
+    "ListIssuers",
+}
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with audited_node(tmp_path_factory.mktemp("region")) as running:
+        yield running
+
+
+def test_every_operation_has_a_call() -> None:
+    """Whoever adds an operation adds its request to calls.py."""
+    assert CALLS.keys() == OPERATIONS.keys()
+
+
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_allowed_in_its_own_account(node, name: str) -> None:
+    operation = OPERATIONS[name]
+    caller = node.operator if operation.plane is Plane.OPERATOR else node.admin(OWNER)
+    prepared = CALLS[name](Scene(node))
+    call = node.call(caller if operation.is_signed else anonymous_caller(SOURCE), name, **prepared.request)
+    assert call.code == FAILS_ANYWAY.get(name, ""), call.answer.error
+    assert call.records.keys() == {OWNER}
+    record = call.records[OWNER]
+    assert sorted(arns(record)) == sorted({*prepared.resources, *created_by(node, call)})
+    check_form(name, prepared, call)
+    if not call.code and not record["readOnly"] and name not in WITHOUT_COMMAND:
+        check_journal(call)
+    if not call.code and operation.plane is Plane.OPERATOR and not record["readOnly"] and call.response:
+        assert record["responseElements"], f"add {name} to OPERATOR_RESPONSES: {sorted(OPERATOR_RESPONSES)}"
+
+
+@pytest.mark.parametrize("name", [name for name, operation in OPERATIONS.items() if operation.clearances])
+def test_denied_in_its_own_account(node, name: str) -> None:
+    """The two operations that are left out need no permission."""
+    if name == WEB_IDENTITY:
+        prepared, caller = web_identity_request(Scene(node), is_trusted=False), anonymous_caller(SOURCE)
+    elif name == "RemoveNode":  # Saves starting one.
+        prepared, caller = Prepared({"NodeId": "n0"}), node.nobody(OWNER)
+    else:
+        prepared, caller = CALLS[name](Scene(node)), node.nobody(OWNER)
+    call = node.call(caller, name, **prepared.request)
+    assert call.code == DENIED, call.answer.error
+    assert call.records.keys() == {OWNER}
+    assert call.records[OWNER]["errorCode"] == "AccessDenied"
+    assert sorted(arns(call.records[OWNER])) == sorted(prepared.resources)
+    check_form(name, prepared, call)
+
+
+@pytest.mark.parametrize("is_shared", [True, False], ids=["shared", "not shared"])
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_called_by_another_account(node, name: str, is_shared: bool) -> None:
+    """The guest sends the request that the owner would. The owner gets a copy exactly if it names the owner's ARNs."""
+    scene = Scene(node, (GUEST,) if is_shared else ())
+    if name == WEB_IDENTITY:
+        prepared = web_identity_request(scene, is_trusted=False)  # A trusted token's holder is the owner's principal.
+    else:
+        prepared = Prepared({"NodeId": "n0"}) if name == "RemoveNode" else CALLS[name](scene)
+    named = [arn for arn in prepared.resources if arn in prepared.request.values()]
+    if name == "CreateKey":
+        del prepared.request["Policy"]
+    node.trail.note_omitted_copies()  # Begins a new period of the limit on copies.
+    call = node.call(node.admin(GUEST), name, **prepared.request)
+    own = call.records[GUEST]
+    assert {account for account, _ in call.charges} == {GUEST}
+    if not named:
+        assert call.records.keys() == {GUEST}
+        assert not any(OWNER in arn for arn in arns(own))
+        return
+    is_allowed = is_shared and OPERATIONS[name].action in BETWEEN_ACCOUNTS and name != WEB_IDENTITY
+    assert (call.code == "") is is_allowed, call.answer.error
+    assert sorted(arns(own)) == sorted(named)
+    if name == "ListAliases":  # It is about the caller's own account, whatever key it names.
+        assert call.records.keys() == {GUEST}
+        return
+    assert call.records.keys() == {GUEST, OWNER}
+    copy = call.records[OWNER]
+    assert copy["userIdentity"] == {"type": "AWSAccount", "accountId": GUEST, "principalId": node.admin(GUEST).identity}
+    assert copy["sharedEventID"] == own["sharedEventID"] == own["eventID"] != copy["eventID"]
+    for field in ("eventName", "resources", "requestParameters", "responseElements", "errorCode"):
+        assert copy.get(field) == own.get(field)
+    check_form(name, prepared, call)
+    if is_allowed and not own["readOnly"]:
+        check_journal(call)
+    if not is_allowed:
+        missing = named[0].rpartition("/")[0] + "/" + str(uuid4())
+        request = json.loads(json.dumps(prepared.request, default=repr).replace(named[0], missing))
+        request |= {field: value for field, value in prepared.request.items() if isinstance(value, bytes)}
+        if "CiphertextBlob" not in request:
+            other = node.call(node.admin(GUEST), name, **request)
+            assert other.records.keys() == {GUEST}
+            assert comparable(other.records[GUEST], missing) == comparable(own, named[0])
+
+
+def comparable(record: dict[str, Any], arn: str) -> str:
+    """The record without what differs between any two calls."""
+    varying = dict.fromkeys(record.keys() & {"eventID", "sharedEventID", "requestID", "eventTime"})
+    chain = {"additionalEventData": sorted(record["additionalEventData"]["keycluster"])}
+    return json.dumps(record | varying | chain).replace(arn, "ARN")
+
+
+def created_by(node, call: Call) -> list[str]:
+    if call.answer.operation == "CreateKey":
+        return [call.response["KeyMetadata"]["Arn"]]
+    if call.answer.operation == "iam:CreateServiceLinkedRole":
+        alias = f"alias/aws/{call.answer.request.aws_service_name.partition('.')[0]}"
+        return [call.response["Role"]["Arn"], node.ask(node.root(OWNER), "DescribeKey", KeyId=alias)["KeyMetadata"]["Arn"]]
+    return []
+
+
+def check_form(name: str, prepared: Prepared, call: Call) -> None:
+    operation = OPERATIONS[name]
+    source = "keycluster" if operation.service is Service.KEYCLUSTER else f"{operation.service}.amazonaws.com"
+    only_reads = READ_ONLY_AT_AWS.get(name, operation.plane in (Plane.DATA, Plane.READ) or name in OPERATORS_READS)
+    secrets = list(secrets_in(prepared.request | ({} if call.code else call.response)))
+    for record in (*call.records.values(), *call.from_journal.values()):
+        assert (record["eventSource"], record["eventName"], record["readOnly"]) == (source, operation.title, only_reads)
+        for resource in record.get("resources", ()):
+            kind = "AWS::IAM::Role" if ":iam::" in resource["ARN"] else "AWS::KMS::Key"
+            assert (resource["type"], resource["accountId"]) == (kind, OWNER)
+        text = json.dumps(record)
+        assert not [secret for secret in secrets if secret in text]
+
+
+def secrets_in(fields: dict[str, Any]):
+    for name, value in fields.items():
+        if isinstance(value, dict):
+            yield from secrets_in(value)
+        elif isinstance(value, bytes) and name != "PublicKey":
+            yield b64encode(value).decode()
+        elif name in SECRETS:
+            yield value
+
+
+def check_journal(call: Call) -> None:
+    """The records that another node would write are the same events, and say the same."""
+    assert call.from_journal.keys() == call.records.keys()
+    for account, record in call.records.items():
+        other = call.from_journal[account]
+        for field in ("eventID", "sharedEventID", "eventTime", "userIdentity", "sourceIPAddress"):
+            assert other.get(field) == record.get(field), field
+        assert sorted(arns(other)) == sorted(arns(record))
+        assert (record["requestParameters"] or {}).items() <= (other["requestParameters"] or {}).items()
+        if OPERATIONS[call.answer.operation].plane is Plane.WRITE:
+            assert other["responseElements"] == record["responseElements"]
+        else:
+            assert (other["responseElements"] or {}).items() <= (record["responseElements"] or {}).items()
