@@ -11,6 +11,7 @@ them, so all of it sees one state: the view moves only between two steps of the 
   caller's deadline. A read waits until what it saw is applied everywhere (rule L10). A write is proposed and waits
   until it may be acknowledged (rule L5).
 - A refusal that must not say whether there is such a key is held back: it always comes the same time after the request.
+  Meanwhile the key's owner is looked up for the audit trail.
 - Both share the event loop with heartbeats and leases, so both take turns under load (`fair_scheduler.py`).
 
 The caller's access key is looked up for each request in applied state (security.md, 7): a connection remembers a
@@ -47,7 +48,6 @@ from keycluster.cluster.state_machine.transition import DOMAIN_KEY_CHANGED
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND, Instant, LogIndex, RunningTime
 from keycluster.cluster.wire.errors import (
-    AccessDeniedException,
     KmsError,
     KMSInternalException,
     UnknownOperationException,
@@ -265,10 +265,10 @@ class Dispatch:
                 await self._reach(since)
         if isinstance(response, AskStore):  # The handler had to wait for something else first.
             return await self.perform(replace(waiting, ask=response), terms)
-        if isinstance(error, AccessDeniedException) and self._is_write_to_other_account(waiting):
+        is_decided = error is not None and not error.retryable  # A node without a lease reads no state.
+        if error is not None and is_decided and self._is_write_to_other_account(waiting):
             return await self._hold_back(waiting, HeldBack(error, self._clock.now()), terms.request_id or b"")
         receipt = waiting.details.receipt
-        is_decided = error is not None and not error.retryable  # A node without a lease reads no state.
         if is_decided or (receipt is not None and not receipt.time):  # Version 2's receipts list no resources.
             find_resources(self._context.view, route.operation, waiting.caller, waiting.request, waiting.details)
         request_id = (terms.request_id if route.operation.plane in _WITH_ID else None) or b""

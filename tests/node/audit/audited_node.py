@@ -1,8 +1,8 @@
 """A whole node in a thread, for tests of what its audit records say. Calls enter at dispatch and leave by a gate.
 
-    with audited_node(folder) as node:
-        call = node.call(node.root(OWNER), "DescribeKey", KeyId=key)
-        call.records[OWNER]["resources"]
+with audited_node(folder) as node:
+    call = node.call(node.root(OWNER), "DescribeKey", KeyId=key)
+    call.records[OWNER]["resources"]
 """
 
 import json
@@ -86,6 +86,7 @@ class AuditedNode:
         self.server = region.node("n0").request_server
         self._token = trio.lowlevel.current_trio_token()
         self._names = count(1)
+        self.last_responses: dict[str, Any] = {}
         self._known: dict[tuple[str, str], Caller] = {}
         self.operator = self._caller(ACCESS_KEY.access_key_id)
         self.begin_trail()
@@ -114,10 +115,14 @@ class AuditedNode:
     async def _call(self, caller: Caller, operation: str, content: bytes, request_id: bytes | None) -> Call:
         dispatch, consensus = self.server.dispatch, self.server.context.consensus
         await self.region.until(consensus.may_serve)
-        answer = dispatch.begin(dispatch.native_routes, operation, content, number=1, caller=caller, serving=Serving(True))
+        answer = dispatch.begin(
+            dispatch.native_routes, operation, content, number=1, caller=caller, serving=Serving(True)
+        )
         if isinstance(answer, Waiting):
             terms = Terms(trio.current_time() + 20, dispatch.running_time, request_id or os.urandom(16))
             answer = await dispatch.perform(answer, terms)
+        if answer.error is None:
+            self.last_responses[operation] = answer.response
         await pass_out(self.gate, [on_record(answer)], Origin(caller.source))
         charges, records = list(self.spool.charges), self.take()
         receipt = answer.details and answer.details.receipt

@@ -191,8 +191,10 @@ def _with_recovery_key(scene: Scene) -> Prepared:
 
 
 def _backup(scene: Scene) -> Prepared:
+    """A node holds one backup at a time. If it refuses another, that of an earlier test is still there."""
     _with_recovery_key(scene)
-    return Prepared({"BackupId": scene.operate("CreateBackup")["BackupId"], "Number": 0})
+    scene.node.call(scene.node.operator, "CreateBackup")
+    return Prepared({"BackupId": scene.node.last_responses["CreateBackup"].backup_id, "Number": 0})
 
 
 def _stored_backup(scene: Scene) -> Prepared:

@@ -19,7 +19,7 @@ WEB_IDENTITY = "sts:AssumeRoleWithWebIdentity"
 FAILS_ANYWAY = {
     "ReplicateKey": "UnsupportedOperationException",
     "UpdatePrimaryRegion": "UnsupportedOperationException",
-    "TransferLeadership": "ConflictException",  # The region has one voter.
+    "TransferLeadership": "ValidationException",  # The region has one voter.
 }
 SECRETS = {"SecretAccessKey", "SessionToken", "Token", "GrantToken", "KeyStorePassword", "WebIdentityToken"}
 WITHOUT_COMMAND = {"TransferLeadership", "CreateBackup"}
@@ -138,7 +138,10 @@ def created_by(node, call: Call) -> list[str]:
         return [call.response["KeyMetadata"]["Arn"]]
     if call.answer.operation == "iam:CreateServiceLinkedRole":
         alias = f"alias/aws/{call.answer.request.aws_service_name.partition('.')[0]}"
-        return [call.response["Role"]["Arn"], node.ask(node.root(OWNER), "DescribeKey", KeyId=alias)["KeyMetadata"]["Arn"]]
+        return [
+            call.response["Role"]["Arn"],
+            node.ask(node.root(OWNER), "DescribeKey", KeyId=alias)["KeyMetadata"]["Arn"],
+        ]
     return []
 
 

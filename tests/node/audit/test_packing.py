@@ -65,7 +65,11 @@ def test_record_that_cannot_be_rendered_is_minimal_and_counted() -> None:
     assert minimal == 1
     assert [event["additionalEventData"]["keycluster"].get("minimal") for event in events] == [None, True, None]
     [event] = decode_events(json.dumps({"Records": events[1:2]}).encode())
-    assert (event.event_name, event.error_code, event.user_identity.arn) == ("TagResource", "TagException", caller.principal)
+    assert (event.event_name, event.error_code, event.user_identity.arn) == (
+        "TagResource",
+        "TagException",
+        caller.principal,
+    )
 
 
 def test_record_that_cannot_be_decoded_does_not_take_its_frame_along() -> None:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from keycluster.cluster.authorisation.resources import is_resource
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.node.api.unsigned import anonymous_caller
-from keycluster.node.audit.copies import COPIES_MAX
+from keycluster.node.audit import copies
 from keycluster.node.audit.reading.events import decode_event
 from keycluster.node.audit.record import LOG_IN, Origin
 from keycluster.node.audit.room import SpoolRoom
@@ -123,9 +123,9 @@ def test_re_encrypt_reaches_both_owners_and_hides_one_from_the_other(node) -> No
     source, destination, closed = node.key(OWNER, GUEST), node.key(THIRD, GUEST), node.key(THIRD)
     blob = node.ask(node.root(OWNER), "Encrypt", KeyId=source, Plaintext=b"x")["CiphertextBlob"]
     call = node.call(node.admin(GUEST), "ReEncrypt", CiphertextBlob=blob, DestinationKeyId=destination)
-    assert {account: arns(one) for account, one in call.records.items()} == dict.fromkeys(
-        (GUEST, OWNER, THIRD), [destination, source]
-    )
+    assert {account: arns(one) for account, one in call.records.items()} == {
+        account: [destination, source] for account in (GUEST, OWNER, THIRD)
+    }
     node.ask(node.root(THIRD), "CreateAlias", AliasName="alias/closed", TargetKeyId=closed)
     alias = f"arn:aws:kms:us-east-1:{THIRD}:alias/closed"
     call = node.call(node.admin(GUEST), "ReEncrypt", CiphertextBlob=blob, DestinationKeyId=alias)
@@ -203,7 +203,9 @@ def test_error_message_does_not_become_a_resource(node) -> None:
 
 def test_role_path_does_not_pass_for_a_service(node) -> None:
     role = {"RoleName": node.name(), "AssumeRolePolicyDocument": trust_policy({"AWS": OWNER})}
-    arn = node.ask(node.root(OWNER), "iam:CreateRole", **role, Path="/x/aws-service-role/s3.amazonaws.com/")["Role"]["Arn"]
+    arn = node.ask(node.root(OWNER), "iam:CreateRole", **role, Path="/x/aws-service-role/s3.amazonaws.com/")["Role"][
+        "Arn"
+    ]
     session = node.ask(node.admin(OWNER), "sts:AssumeRole", RoleArn=arn, RoleSessionName="session")["Credentials"]
     caller = node.caller(session["AccessKeyId"])
     identity = node.call(caller, "ListKeys").records[OWNER]["userIdentity"]
@@ -219,7 +221,9 @@ def test_refused_credentials_keep_the_name_of_their_call(node) -> None:
 
 def test_grant_tokens_are_never_quoted(node) -> None:
     key, root = node.key(), node.root(OWNER)
-    token = node.ask(root, "CreateGrant", KeyId=key, GranteePrincipal=root.principal, Operations=["Decrypt"])["GrantToken"]
+    token = node.ask(root, "CreateGrant", KeyId=key, GranteePrincipal=root.principal, Operations=["Decrypt"])[
+        "GrantToken"
+    ]
     for operation, request in (
         ("DescribeKey", {"KeyId": key, "GrantTokens": 11 * [token + "x"]}),
         ("DescribeKey", {"KeyId": key, "GrantTokens": [token + "x", ""]}),
@@ -253,17 +257,22 @@ def test_successful_calls_are_whole(node) -> None:
         assert (written["requestParameters"]["policy"], ours(written).get("truncated")) == (document, None)
 
 
-def test_stranger_cannot_flood_the_trail_of_an_owner(node) -> None:
+def test_stranger_cannot_flood_the_trail_of_an_owner(node, monkeypatch) -> None:
     """Beyond the limit the owner gets a count. The stranger's own records go on."""
+    monkeypatch.setattr(copies, "COPIES_MAX", 5)
     key = node.key()
     request = {"KeyId": key, "Plaintext": b"x"}
-    calls = [node.call(node.admin(GUEST), "Encrypt", **request).records.keys() for _ in range(COPIES_MAX + 3)]
-    assert calls == COPIES_MAX * [{GUEST, OWNER}] + 3 * [{GUEST}]
+    calls = [node.call(node.admin(GUEST), "Encrypt", **request).records.keys() for _ in range(8)]
+    assert calls == 5 * [{GUEST, OWNER}] + 3 * [{GUEST}]
     assert OWNER in node.call(node.admin(THIRD), "Encrypt", **request).records
     node.run(node.gate.small.record)
     assert [account for account, _ in node.spool.charges] == [GUEST]
     counted = node.take()[OWNER]
-    assert (counted["eventName"], counted["additionalEventData"]["count"], arns(counted)) == ("RefusedRequests", 3, [key])
+    assert (counted["eventName"], counted["additionalEventData"]["count"], arns(counted)) == (
+        "RefusedRequests",
+        3,
+        [key],
+    )
     assert (counted["userIdentity"]["accountId"], counted["errorCode"]) == (GUEST, "AccessDenied")
     assert OWNER in node.call(node.admin(GUEST), "Encrypt", **request).records
 
