@@ -40,6 +40,8 @@ def assume_role(options: argparse.Namespace, output: Output) -> None:
             session_token=given.session_token,
             expires=given.expiration,
             account=answer.assumed_role_user.arn.split(":")[4],
+            revoke=lambda client: client.revoke_role_sessions(access_key_id=given.access_key_id),
+            revoke_command=f"iam session revoke {given.access_key_id}",
         )
 
     hand_over(options, output, create)

@@ -154,13 +154,16 @@ class _Progress:
 
 def _leave(folder: Path, torture: "Torture") -> None:
     """Writes the run's files and removes those of an earlier run."""
+    from keycluster.cli.file_kinds import Kind
+    from keycluster.cli.files import write_file
     from keycluster.simulations.timeline import draw
 
     for name in ("torture.txt", "torture.html", "torture.json"):
         (folder / name).unlink(missing_ok=True)
     report = torture.report
     if report.failures:
-        (folder / "torture.json").write_text((report.drawn or report.spec).to_json() + "\n")
+        spec = (report.drawn or report.spec).to_json() + "\n"
+        write_file(folder / "torture.json", spec.encode(), replaces=Kind.EMPTY, is_public=True)
         draw.write(folder / "torture", report, torture.trace.records())
 
 

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+import keycluster
+
 ENCRYPT_FILE = """
 import sys
 from types import SimpleNamespace
@@ -94,6 +96,39 @@ def test_ctrl_c_is_quiet_from_the_start(changes: int, status: int, tmp_path: Pat
     process.send_signal(signal.SIGINT)
     assert process.communicate(timeout=60) == (b"", b"")
     assert process.returncode == status
+
+
+def test_nothing_is_imported_before_ctrl_c_is_quiet() -> None:
+    """Each import before `main` runs would be a time in which Ctrl-C prints a traceback."""
+    code = "import sys; old = set(sys.modules); import keycluster.__main__; print(*sorted(set(sys.modules) - old))"
+    root = Path(keycluster.__file__).parent.parent
+    done = subprocess.run([sys.executable, "-S", "-c", code], cwd=root, capture_output=True, text=True, check=True)
+    assert done.stdout.split() == ["keycluster", "keycluster.__main__"]
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "type('Finalized', (), {'__del__': interrupt})()",
+        "type('Owner', (), {'field': type('Field', (), {'__set_name__': interrupt})()})",
+        "output.error = interrupt; raise CommandFailed('x')",
+    ],
+    ids=["in a finalizer", "wrapped in another error", "while an error is reported"],
+)
+def test_ctrl_c_is_quiet_in_odd_places(body: str) -> None:
+    code = f"""
+import signal, sys
+from keycluster import __main__
+from keycluster.cli import admin_commands
+from keycluster.cli.output import CommandFailed
+def interrupt(*_): signal.raise_signal(signal.SIGINT)
+def command(options, output): {body}
+admin_commands._status = command
+sys.exit(__main__.main())
+"""
+    done = subprocess.run([sys.executable, "-c", code, "status"], capture_output=True, check=False)
+    assert done.stderr == b""
+    assert done.returncode in (130, -signal.SIGINT)
 
 
 def catches_ctrl_c(pid: int) -> bool:

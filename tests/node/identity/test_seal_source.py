@@ -6,12 +6,21 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from keycluster.node.config import NodeConfig, SealConfig, SealKind, parse_config
 from keycluster.node.identity.seal_source import new_seal, open_seal, read_passphrase, seal_warning
-from keycluster.node.identity.sealing import PENDING_NAME, SealError, SealTag, seal_bytes
+from keycluster.node.identity.sealing import (
+    PENDING_NAME,
+    SEALED_NAME,
+    SealError,
+    SealTag,
+    open_passphrase_seal,
+    seal_bytes,
+)
 from keycluster.node.system.environment import RealDisk, RealEntropy
 
 DISK, ENTROPY = RealDisk(), RealEntropy()
@@ -137,6 +146,21 @@ def test_pending_join_is_opened_by_the_same_passphrase(tmp_path: Path) -> None:
     config = config_with(f'kind = "passphrase"\ndescriptor = {again}', tmp_path)
     assert new_seal(config, disk=DISK, entropy=ENTROPY) == seal
     os.close(again)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_passphrase_with_a_byte_order_mark(encoding: str, tmp_path: Path) -> None:
+    """It opens a seal that was made from the same bytes, and also one whose passphrase was typed."""
+    typed, saved = "a long pässphrase\n".encode(), "\ufeffa long pässphrase\r\n".encode(encoding)
+
+    def given(content: bytes) -> Any:
+        return SimpleNamespace(data=tmp_path, seal=SealConfig(kind=PASSPHRASE, descriptor=pipe_with(content)))
+
+    for first in (typed, saved):
+        seal = new_seal(given(first), disk=DISK, entropy=ENTROPY)
+        (tmp_path / SEALED_NAME).write_bytes(seal_bytes(b"secrets", seal, entropy=ENTROPY))
+        assert open_seal(given(saved), disk=DISK) == seal
+    assert open_passphrase_seal(saved.partition(b"\n")[0].removesuffix(b"\r"), data=tmp_path, disk=DISK) == seal
 
 
 def test_a_seal_that_others_can_read_is_told(tmp_path: Path) -> None:
