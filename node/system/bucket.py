@@ -1,10 +1,14 @@
 """A bucket as an object store: S3, or what speaks its protocol.
 
 Only nodes that deliver to a bucket import this module, and only they need `obstore`.
+
+Objects are created with a conditional put. If the store ignores or rejects the condition, each object is read first.
 """
 
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
+from http import HTTPStatus
 from typing import Any, Final
 
 import obstore
@@ -13,7 +17,7 @@ import trio
 from obstore.exceptions import AlreadyExistsError
 
 from keycluster.cluster.environment import NO_METADATA, Bucket, ObjectStoreFailed, ObjectTaken
-from keycluster.node.system.s3_client import REQUEST_S_MAX, ask, open_store, reason_of, run_in_thread
+from keycluster.node.system.s3_client import REQUEST_S_MAX, RequestRefused, ask, open_store, reason_of, run_in_thread
 
 THREADS_MAX: Final = 4
 """A request that hangs keeps its thread until its deadline. Others then wait here, not in threads of the disk."""
@@ -24,6 +28,9 @@ GRACE_S: Final = 5.0
 PROBE_NAME: Final = "keycluster/create-only"
 PROBE: Final = b"Keycluster tries to create this object twice, to see whether this store overwrites objects.\n"
 CONTENT_TYPE: Final = "application/gzip"
+UNKNOWN_CONDITION: Final = frozenset({"NotImplemented", "InvalidArgument", "InvalidRequest", "UnsupportedArgument"})
+"""Error codes with which a store may reject `If-None-Match`, besides status 501."""
+DENIED: Final = frozenset({"AccessDenied", "403 Forbidden"})
 
 log = structlog.get_logger(__name__)
 
@@ -38,6 +45,10 @@ class S3Bucket:
         self._limiter = trio.CapacityLimiter(THREADS_MAX)
         self._keeps_objects: bool | None = None
         """Whether the store refuses to overwrite when told so. None until it was tried."""
+        self._mode = "create"
+        """`overwrite` if the store rejects conditional puts."""
+        self._may_read = False
+        """Whether the credentials are known to allow s3:GetObject."""
         self._store: Any = open_store(bucket, environment, request_s_max=request_s_max)
 
     def __str__(self) -> str:
@@ -47,7 +58,8 @@ class S3Bucket:
     def warning(self) -> str | None:
         if self._keeps_objects is not False:
             return None
-        return f"{self._bucket} overwrites objects though told not to: give it versions or a lock, or use another store"
+        fault = "overwrites objects though told not to" if self._mode == "create" else "has no conditional puts"
+        return f"{self._bucket} {fault}: give it versions or a lock, or use another store"
 
     async def create(self, name: str, content: bytes, *, metadata: Mapping[str, str] = NO_METADATA) -> None:
         seconds = LARGE_REQUESTS * self._request_s_max + GRACE_S
@@ -68,13 +80,26 @@ class S3Bucket:
 
     def _probe(self) -> bool:
         """Tries to create one object twice. It is there for good, so a later start needs one request."""
-        return not (self._put(PROBE_NAME, PROBE, NO_METADATA) and self._put(PROBE_NAME, PROBE, NO_METADATA))
+        try:
+            is_created = self._put(PROBE_NAME, PROBE, NO_METADATA) and self._put(PROBE_NAME, PROBE, NO_METADATA)
+        except RequestRefused as refusal:
+            if refusal.status != HTTPStatus.NOT_IMPLEMENTED and str(refusal) not in UNKNOWN_CONDITION:
+                raise
+            # Only if this works was it the condition that the store rejected.
+            self._put(PROBE_NAME, PROBE, NO_METADATA, mode="overwrite")
+            self._mode = "overwrite"
+            return False
+        return not is_created
 
-    def _put(self, name: str, content: bytes, metadata: Mapping[str, str]) -> bool:
+    def _put(self, name: str, content: bytes, metadata: Mapping[str, str], *, mode: str = "") -> bool:
         """Returns False if there is such an object: perhaps by an earlier try whose answer was lost."""
         attributes = {"Content-Type": CONTENT_TYPE, **metadata}
+        options: dict[str, Any] = {"mode": mode or self._mode, "attributes": attributes}
         try:
-            ask(partial(obstore.put, self._store, name, content, mode="create", attributes=attributes))
+            # A multipart upload would need more permissions.
+            ask(partial(obstore.put, self._store, name, content, use_multipart=False, **options))
+        except RequestRefused as refusal:
+            raise _naming_permission(refusal, "s3:PutObject") from None
         except AlreadyExistsError:
             return False
         except FileNotFoundError as error:  # There is no such bucket.
@@ -87,7 +112,26 @@ class S3Bucket:
             found = ask(partial(obstore.get, self._store, name))
         except FileNotFoundError:
             return False
+        except RequestRefused as refusal:
+            # Without s3:ListBucket, S3 denies the request for an object that isn't there.
+            if str(refusal) in DENIED and not self._keeps_objects and self._can_read():
+                return False
+            raise _naming_permission(refusal, "s3:GetObject") from None
         is_same = found.meta["size"] == len(content) and metadata.items() <= found.attributes.items()
         if not is_same or bytes(ask(found.bytes)) != content:
             raise ObjectTaken(name)
         return True
+
+    def _can_read(self) -> bool:
+        """Tries to read the probe, which is known to exist."""
+        if not self._may_read:
+            with suppress(RequestRefused, FileNotFoundError):
+                ask(ask(partial(obstore.get, self._store, PROBE_NAME)).bytes)
+                self._may_read = True
+        return self._may_read
+
+
+def _naming_permission(refusal: RequestRefused, permission: str) -> RequestRefused:
+    if str(refusal) not in DENIED:
+        return refusal
+    return RequestRefused(f"{refusal}: the credentials need {permission}", refusal.status)

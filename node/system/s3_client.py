@@ -18,6 +18,7 @@ from obstore.exceptions import AlreadyExistsError, BaseError
 from obstore.store import S3Store
 
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectStoreUnfit
+from keycluster.cluster.text import read_text
 
 T = TypeVar("T")
 
@@ -27,12 +28,41 @@ REQUEST_S_MAX: Final = 50.0
 
 _CODE = re.compile(r"<Code>(\w{1,100})</Code>")
 _STATUS = re.compile(r"status code: (\d{3}[ \w]{0,50})")
-_KIND = re.compile(r"\bkind: (Timeout|Connect)\b")
-_KINDS = {"Timeout": "no answer in time", "Connect": "no connection"}
+_CERTIFICATE = re.compile(r"InvalidCertificate\(\s*(\w{1,50})")
+_CERTIFICATE_FAULTS = {
+    "UnknownIssuer": "is issued by an unknown CA: name that CA's file in AWS_CA_BUNDLE",
+    "NotValidForName": "is for another host name",
+    "Expired": "has expired",
+    "NotValidYet": "isn't valid yet",
+}
+_CAUSES = tuple(
+    (re.compile(pattern), text)
+    for pattern, text in (
+        (r"\bkind: Timeout\b", "no answer in time"),
+        (r'"dns error"', "no connection: DNS doesn't resolve the endpoint's host name"),
+        (r"\bInvalidMessage\(", "no connection: TLS: the endpoint doesn't speak TLS; it may need http://"),
+        (r"\b(?:AlertReceived|PeerIncompatible)\(\s*(\w{1,50})", "no connection: TLS: the handshake failed ({})"),
+        (r"\bTunnel\w+", "no connection: the proxy in HTTPS_PROXY refuses it"),
+        (r'(?s)\bkind: Connect\b.*\bmessage: "([\w ]{1,80})"', "no connection: {}"),
+        (r"\bkind: Connect\b", "no connection"),
+        (r"\bBareRedirect\b", "the bucket is in another region than AWS_REGION says"),
+        (r"\bParse\(\s*Version", "the endpoint doesn't speak plain HTTP; it may need https://"),
+        (r"\b(?:IncompleteMessage|ConnectionReset|BrokenPipe)\b", "the store closed the connection without a response"),
+    )
+)
+"""Patterns in the debug text of `obstore`'s errors, which have no other form. The first that matches counts."""
 REASON_CHARS_MAX: Final = 200
 
 _ENDPOINT = re.compile(r"https?://[A-Za-z0-9.:\[\]_-]+(?:/[!-~]*)?", re.ASCII)
 _VALUE = re.compile(r"[!-~]+", re.ASCII)
+
+
+class RequestRefused(ObjectStoreFailed):
+    """The store responded with an error."""
+
+    def __init__(self, reason: str, status: int) -> None:
+        super().__init__(reason)
+        self.status = status
 
 
 def open_store(bucket: Bucket, environment: Mapping[str, str], *, request_s_max: float, retries: int = 0) -> Any:
@@ -61,7 +91,7 @@ def open_store(bucket: Bucket, environment: Mapping[str, str], *, request_s_max:
     retry_config = {"max_retries": retries, "retry_timeout": timedelta(seconds=request_s_max)}
     try:
         if authorities := environment.get("AWS_CA_BUNDLE"):
-            client_options["root_certificate"] = Path(authorities).read_bytes()
+            client_options["root_certificate"] = read_text(Path(authorities).read_bytes()).encode()
         return S3Store(
             bucket.name,
             prefix=bucket.prefix or None,
@@ -92,16 +122,22 @@ def ask(request: Callable[[], T]) -> T:
     except (AlreadyExistsError, FileNotFoundError):
         raise
     except BaseException as error:  # noqa: BLE001  # A panic in Rust is no Exception. It mustn't end the node.
+        if found := _STATUS.search(str(error)):
+            raise RequestRefused(reason_of(error), int(found[1][:3])) from None
         raise ObjectStoreFailed(reason_of(error)) from None
 
 
 def reason_of(error: BaseException) -> str:
-    """What S3 or HTTP calls the error. The rest of the text has addresses and whole answers."""
+    """S3's error code, the HTTP status, or the network's fault. The rest has addresses and whole responses."""
     text = str(error)
     if found := _CODE.search(text):
         return found[1]
     if found := _STATUS.search(text):
         return found[1]
-    if found := _KIND.search(text):
-        return _KINDS[found[1]]
+    if found := _CERTIFICATE.search(text):
+        fault = _CERTIFICATE_FAULTS.get(found[1].removesuffix("Context"), f"is invalid ({found[1]})")
+        return f"no connection: TLS: the store's certificate {fault}"
+    for pattern, cause in _CAUSES:
+        if found := pattern.search(text):
+            return cause.format(*found.groups())
     return text.partition("\n")[0][:REASON_CHARS_MAX]

@@ -61,6 +61,9 @@ class Misbehaving(BaseHTTPRequestHandler):
 
     protocol_version = "HTTP/1.1"
     does = ""
+    conditional_put: tuple[int, bytes] | None = None
+    """The response to a PUT with `If-None-Match`."""
+    may_list = may_get = True
     objects: dict[str, bytes]
     requests: list[str]
     checksums: set[str]
@@ -69,7 +72,9 @@ class Misbehaving(BaseHTTPRequestHandler):
         content = self.rfile.read(int(self.headers["Content-Length"]))
         self.requests.append(f"PUT {self.path}")
         self.checksums.add(self.headers["x-amz-checksum-sha256"])
-        if not self.misbehaves():
+        if self.conditional_put is not None and "If-None-Match" in self.headers:
+            self.answer(*self.conditional_put)
+        elif not self.misbehaves():
             self.objects[self.path] = content
             self.answer(200, b"")
 
@@ -77,7 +82,9 @@ class Misbehaving(BaseHTTPRequestHandler):
         self.requests.append(f"GET {self.path}")
         if self.misbehaves():
             return
-        if self.path in self.objects:
+        if not self.may_get or not (self.may_list or self.path in self.objects):
+            self.answer(403, b"<Error><Code>AccessDenied</Code></Error>")
+        elif self.path in self.objects:
             self.answer(200, self.objects[self.path])
         else:
             self.answer(404, b"<Error><Code>NoSuchKey</Code></Error>")
@@ -91,6 +98,8 @@ class Misbehaving(BaseHTTPRequestHandler):
                 for byte in b"HTTP/1.1 200 OK\r\n":
                     time.sleep(0.1)
                     self.wfile.write(bytes([byte]))
+            self.close_connection = True
+        elif self.does == "closes":
             self.close_connection = True
         elif self.does == "without ETag":
             self.send_response(200)

@@ -16,6 +16,7 @@ from structlog.testing import capture_logs
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectStoreUnfit, ObjectTaken
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.system.bucket import PROBE_NAME, THREADS_MAX, S3Bucket
+from keycluster.node.system.s3_client import reason_of
 from tests.node.system.s3_server import CREDENTIALS, SECRET, misbehaving, moto_server, s3_client, without_proxies
 from tests.node.system.tls_parties import new_parties
 
@@ -83,12 +84,59 @@ async def test_store_that_overwrites_is_told_loudly() -> None:
     assert [(one["log_level"], one["event"]) for one in logs] == [("warning", store.warning)]
 
 
+@pytest.mark.parametrize("may_list", [True, False])
+@pytest.mark.parametrize("refusal", [None, (501, b""), (400, b"<Error><Code>NotImplemented</Code></Error>")])
+async def test_store_without_conditional_puts_needs_only_put_and_get(refusal: Any, may_list: bool) -> None:
+    """Whether it ignores or rejects the condition, and whether it answers 404 or 403 for a missing object."""
+    large = bytes(6 << 20)  # The library would upload it in parts.
+    with misbehaving() as (address, state):
+        state.conditional_put, state.may_list = refusal, may_list
+        store = bucket_at(address)
+        for _ in range(2):
+            await store.create(NAME, large)
+        with pytest.raises(ObjectTaken):
+            await store.create(NAME, b"another")
+        assert state.requests.count(f"PUT /trail/kms/audit/{NAME}") == 1
+        assert state.objects[f"/trail/kms/audit/{NAME}"] == large
+    assert ("overwrites objects" if refusal is None else "has no conditional puts") in store.warning
+
+
+async def test_store_that_overwrites_gets_nothing_without_the_permission_to_read() -> None:
+    """A 403 may then hide an object that is there."""
+    with misbehaving() as (address, state):
+        state.may_get = False
+        with pytest.raises(ObjectStoreFailed, match=r"^AccessDenied: the credentials need s3:GetObject$"):
+            await bucket_at(address).create(NAME, b"content")
+        assert list(state.objects) == ["/trail/kms/audit/keycluster/create-only"]
+
+
+async def test_endpoint_without_tls_is_named() -> None:
+    with misbehaving() as (address, _), pytest.raises(ObjectStoreFailed, match="doesn't speak TLS"):
+        await bucket_at(address.replace("http", "https"), request_s_max=5).create(NAME, b"content")
+
+
+@pytest.mark.parametrize(
+    ("source", "reason"),
+    [
+        ('ConnectError(\n "dns error",\n Custom { error: "failed to lookup address information" })', "DNS doesn't"),
+        ("InvalidCertificate(\n NotValidForNameContext { expected: DnsName(..) })", "is for another host name"),
+        ("InvalidCertificate(\n ExpiredContext { time: UnixTime(1) })", "certificate has expired"),
+        ("AlertReceived(\n ProtocolVersion,\n)", "the handshake failed (ProtocolVersion)"),
+    ],
+)
+def test_other_causes_are_found_in_the_text(source: str, reason: str) -> None:
+    """These texts are written after the library's: a real DNS failure would send a query beyond loopback."""
+    assert reason in reason_of(OSError(f"Generic S3 error\nHttpError {{\n kind: Connect,\n source: {source} }}"))
+
+
 @pytest.mark.parametrize(
     ("does", "reason"),
     [
         ("403 InvalidAccessKeyId", "InvalidAccessKeyId"),
         ("400 ExpiredToken", "ExpiredToken"),
-        ("403 AccessDenied", "AccessDenied"),
+        ("403 AccessDenied", "AccessDenied: the credentials need s3:PutObject"),
+        ("301 ", "the bucket is in another region than AWS_REGION says"),
+        ("closes", "the store closed the connection without a response"),
         ("507 QuotaExceeded", "QuotaExceeded"),
         ("503 SlowDown", "SlowDown"),
         ("500 ", "500 Internal Server Error"),
@@ -115,7 +163,7 @@ async def test_refusals_are_named_in_a_word(does: str, reason: str) -> None:
 async def test_server_that_is_away_is_named() -> None:
     with misbehaving() as (address, _):
         pass
-    with pytest.raises(ObjectStoreFailed, match=r"^no connection$"):
+    with pytest.raises(ObjectStoreFailed, match=r"^no connection: Connection refused$"):
         await bucket_at(address).create(NAME, b"content")
 
 
@@ -147,10 +195,14 @@ async def test_own_authority_is_trusted_where_it_is_named(tmp_path: Path) -> Non
     context.load_cert_chain(tmp_path / "chain", tmp_path / "key")
     with misbehaving(tls=context) as (address, state):
         environment = {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": address}
-        with pytest.raises(ObjectStoreFailed, match="no connection"):
+        with pytest.raises(ObjectStoreFailed, match=r"TLS: .* unknown CA: .* AWS_CA_BUNDLE"):
             await S3Bucket(BUCKET, environment).create(NAME, b"content")
         await S3Bucket(BUCKET, {**environment, "AWS_CA_BUNDLE": str(tmp_path / "ca")}).create(NAME, b"content")
         assert f"/trail/kms/audit/{NAME}" in state.objects
+        with pytest.raises(ObjectStoreFailed, match=r"may need https://|closed the connection"):
+            await bucket_at(address.replace("https", "http")).create(NAME, b"content")
+        (tmp_path / "ca").write_text(files["ca"], encoding="utf-16", newline="\r\n")
+        await S3Bucket(BUCKET, {**environment, "AWS_CA_BUNDLE": str(tmp_path / "ca")}).create(NAME, b"content")
     for name, reason in (("absent", "No such file"), ("key", "names no file of certificates")):
         with pytest.raises(ObjectStoreUnfit, match=f"AWS_CA_BUNDLE.* {reason}"):
             S3Bucket(BUCKET, {**CREDENTIALS, "AWS_CA_BUNDLE": str(tmp_path / name)})
