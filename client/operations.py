@@ -82,6 +82,7 @@ _ISSUE_JOIN_TOKEN = changing("IssueJoinToken", admin.IssueJoinTokenResponse)
 _REVOKE_JOIN_TOKEN = changing("RevokeJoinToken", admin.RevokeJoinTokenResponse)
 _REMOVE_NODE = changing("RemoveNode", admin.RemoveNodeResponse)
 _TRANSFER_LEADERSHIP = changing("TransferLeadership", admin.TransferLeadershipResponse)
+_DELIVER_AUDIT_RECORDS = changing("DeliverAuditRecords", admin.DeliverAuditRecordsResponse)
 _CREATE_ACCESS_KEY = changing("CreateAccessKey", admin.CreateAccessKeyResponse)
 _CREATE_SCOPED_ACCESS_KEY = changing("CreateScopedAccessKey", admin.CreateScopedAccessKeyResponse)
 _DEACTIVATE_ACCESS_KEY = changing("DeactivateAccessKey", admin.DeactivateAccessKeyResponse)
@@ -1006,6 +1007,11 @@ class Operations(Calls):
         """Has the leader hand over, to the given voter or to one of its choice."""
         request = admin.TransferLeadershipRequest(node_id=node_id)
         return await self._call(_TRANSFER_LEADERSHIP, request, timeout)
+
+    async def deliver_audit_records(self, *, timeout: float | None = None) -> admin.DeliverAuditRecordsResponse:
+        """Has one node deliver its audit spool now. `client.at(node)` chooses the node."""
+        request = admin.DeliverAuditRecordsRequest()
+        return await self._call(_DELIVER_AUDIT_RECORDS, request, timeout)
 
     async def create_access_key(
         self, *, account: str, operator: bool | None = None, timeout: float | None = None

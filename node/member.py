@@ -50,6 +50,7 @@ from keycluster.node.identity.sealing import SealedFile
 from keycluster.node.maintenance import Maintenance
 from keycluster.node.membership.actor import MembershipActor
 from keycluster.node.membership.address_updater import AddressUpdater
+from keycluster.node.membership.departures import Departures
 from keycluster.node.membership.directory import Directory
 from keycluster.node.membership.forgotten import ForgottenMembers
 from keycluster.node.membership.key_registrar import KeyRegistrar
@@ -155,6 +156,7 @@ class Member:
             may_grow=self._room.may_grow,
             copy_state=self._copy_state,
         )
+        self._departures = Departures(node=config.node, consensus=self.consensus)
         self._membership = MembershipActor(
             node=config.node,
             replica=self.replica,
@@ -162,6 +164,7 @@ class Member:
             clock=environment.clock,
             pump=self.driver.pump,
             until_leading=self.consensus.this_leads,
+            may_leave=self._departures.may_leave,
         )
         self.consensus.subscribe(self._membership.alarm)
         self._versions = VersionRaiser(
@@ -242,6 +245,7 @@ class Member:
             ActorSpec("large commands", self.consensus.keep_pace, OnFailure.STOP_NODE),
             ActorSpec("peers", self.peers.run, OnFailure.STOP_NODE),
             ActorSpec("membership", self._membership.run, OnFailure.RESTART),
+            ActorSpec("departures", self._departures.run, OnFailure.RESTART),
             ActorSpec("region's version", self._versions.run, OnFailure.RESTART),
             ActorSpec("forgotten members", self._forgotten.run, OnFailure.RESTART),
             ActorSpec("address updater", updater.run, OnFailure.RESTART),

@@ -104,34 +104,62 @@ class Node:
             server=self.request_server,
             other_spools=dict if self.pool is None else self.pool.open_segments,
             servers=self._servers,
+            cut_other_spools=None if self.pool is None else self.pool.cut_spools,
         )
 
     async def run(self, stop: trio.Event, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serves until `stop` is set, then hands over and ends. Raises what a part raises that must not fail."""
+        """Serves until `stop` is set, then hands over and ends. Raises what a part raises that must not fail.
+
+        A node that is about to be removed stops serving earlier, and goes on as a member until it is turned away.
+        """
         async with trio.open_nursery() as nursery:
-            supervisor = Supervisor(nursery, fatal=FATAL)
-            for actor in (*self._actors(), *self._monitoring(lambda: supervisor.restarts)):
+            supervisor, listeners = Supervisor(nursery, fatal=FATAL), Supervisor(nursery, fatal=FATAL)
+            serves = not self.duties.drain.is_requested
+            for actor in self._actors(serves=serves):
+                await supervisor.start(actor)
+            for actor in self.request_server.listeners() if serves else ():
+                await listeners.start(actor)
+            for actor in self._monitoring(lambda: supervisor.restarts):
                 await supervisor.start(actor)
             log.info("node is up", node=self.config.node, region=self.config.region, az=self.config.az)
             task_status.started()
+            await self._until_last_request(stop)
+            await self._stop_serving(listeners)
+            await self.duties.drain.drain(stop)
             await stop.wait()
-            await self.request_server.use_reports.finish()  # While there is a leader: all nodes may be stopping.
-            if self.pool is not None:
-                await self.pool.report_uses()
-            await self.member.retire()
-            if self.pool is not None:
-                await self.pool.finish()
-            await self.request_server.finish()
             await supervisor.stop()
         log.info("node has stopped", node=self.config.node)
 
-    def _actors(self) -> list[ActorSpec]:
-        actors = [*self.member.actors(), *self.request_server.actors(), *self.duties.actors()]
+    async def _until_last_request(self, stop: trio.Event) -> None:
+        async def until_removal() -> None:
+            await self.duties.drain.until_requested()
+            log.info("this node is being removed: it stops serving and drains its audit spool")
+            waits.cancel_scope.cancel()
+
+        async with trio.open_nursery() as waits:
+            waits.start_soon(until_removal)
+            await stop.wait()
+            waits.cancel_scope.cancel()
+
+    async def _stop_serving(self, listeners: Supervisor) -> None:
+        """Afterwards every record of this node's responses is in a spool."""
+        await self.request_server.use_reports.finish()  # While there is a leader: all nodes may be stopping.
         if self.pool is not None:
+            await self.pool.report_uses()
+        await self.member.retire()
+        if self.pool is not None:
+            await self.pool.finish()
+        await self.request_server.finish()
+        await listeners.stop()
+        await self.request_server.gate.small.record()
+
+    def _actors(self, *, serves: bool) -> list[ActorSpec]:
+        actors = [*self.member.actors(), *self.request_server.actors(), *self.duties.actors()]
+        if self.pool is not None and serves:
             host = Host(self.member.consensus, self.duties, self.request_server)
             run = partial(self.pool.run, host, self.member.driver.state.renew)
             actors.append(ActorSpec("request servers", run, OnFailure.STOP_NODE))
-        return [*actors, *self.request_server.listeners()]
+        return actors
 
     def _secrets(self) -> NodeSecrets:
         return self.member.secrets()

@@ -45,6 +45,7 @@ LIMITED_SCOPES: Final = {
     "RemoveNode": _ONLY_ALL,
     "RenewAuthorities": _ONLY_ALL,
     "RevokeJoinToken": _ONLY_ALL,
+    "DeliverAuditRecords": _ONLY_ALL,
     "RotateDomainKey": _ONLY_ALL,
     "SetAccountQuota": _ONLY_ALL,
     "TransferLeadership": _ONLY_ALL,

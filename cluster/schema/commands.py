@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, SYMMETRIC_DEFAULT
 from keycluster.cluster.schema import (  # `CommandBody` has these.
+    audit_spools,  # noqa: F401
     grant_commands,  # noqa: F401
     identity_commands,  # noqa: F401
     import_commands,  # noqa: F401

@@ -406,6 +406,7 @@ _CATALOGUE: Final = (
     _operators("RevokeJoinToken", "Revokes a join token that no node has used."),
     _operators("RemoveNode", "Begins a node's removal. `node_status` shows when it is out."),
     _operators("TransferLeadership", "Has the leader hand over, to the given voter or to one of its choice."),
+    _operators("DeliverAuditRecords", "Has one node deliver its audit spool now. `client.at(node)` chooses the node."),
     _operators("CreateAccessKey", "Makes an access key for an account. Its secret is shown once."),
     _operators("CreateScopedAccessKey", "Creates an operator's access key with the scope `read` or `backup`."),
     _operators("DeactivateAccessKey", "Withdraws an access key. On return, no node accepts it."),

@@ -77,6 +77,8 @@ class Table(IntEnum):
     LAST_BACKUP = 51  # empty: there is only one row. It is in `backups.py`. From version 3 on.
     FORGOTTEN = 55  # node id
     ROTATION = 56  # empty: there is only one row. It is in `rotation.py`.
+    AUDIT_SPOOLS = 65  # node id. From version 3 on. This and the next are in `audit_spools.py`.
+    AUDIT_INCIDENTS = 66  # time u64 ‖ node id
 
 
 class KeyState(StrEnum):

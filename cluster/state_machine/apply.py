@@ -34,6 +34,7 @@ from keycluster.cluster.raft.messages import (
     decode_version,
 )
 from keycluster.cluster.schema import (
+    audit_spools,
     commands,
     identity_commands,
     import_commands,
@@ -75,6 +76,7 @@ from keycluster.cluster.state_machine import (
     apply_rotation,
     apply_services,
     apply_sessions,
+    apply_spools,
     apply_uses,
     journal,
     session_rows,
@@ -181,6 +183,9 @@ REGIONS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     commands.CreateDigestKey: apply_audit.create_digest_key,
     commands.BeginDigest: apply_audit.begin_digest,
     commands.EndDigest: apply_audit.end_digest,
+    audit_spools.RequestDrain: apply_spools.request_drain,
+    audit_spools.ReportSpool: apply_spools.report_spool,
+    audit_spools.ForgetIncident: apply_spools.forget_incident,
     commands.NoteKeyUses: apply_uses.note_key_uses,
     key_store_commands.ChooseKeyStorePassword: apply_key_stores.choose_key_store_password,
     key_store_commands.EndConnecting: apply_key_stores.end_connecting,

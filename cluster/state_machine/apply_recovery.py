@@ -29,6 +29,7 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.schema.rotation import WRAPPED_BYTES, change_rotation, load_generations
 from keycluster.cluster.state_machine.apply_region import HYBRID_KEY_BYTES, check_first, store_first
+from keycluster.cluster.state_machine.apply_spools import note_confirmed_restore
 from keycluster.cluster.state_machine.session_rows import drop_session
 from keycluster.cluster.state_machine.timekeeping import held_for_a_day, held_until_confirmed
 from keycluster.cluster.state_machine.transition import Transition
@@ -44,6 +45,7 @@ OLD_REGIONS: Final = (
     Table.REQUEST_ORDER,
     Table.PRINCIPALS,
     Table.FORGOTTEN,
+    Table.AUDIT_SPOOLS,
     Table.LAST_BACKUP,
 )
 """Tables that a restored region begins without."""
@@ -98,6 +100,7 @@ def restore_region(transition: Transition, body: commands.RestoreRegion) -> None
 def confirm_restore(transition: Transition, body: commands.ConfirmRestore) -> admin.ConfirmRestoreResponse:
     """Repeating it changes nothing."""
     if transition.region.held_before:
+        note_confirmed_restore(transition.state, transition.region.held_before)
         store(transition.state, Table.REGION, ONLY_ROW, replace(transition.region, held_before=ClusterTime(0)))
         store(transition.state, Table.CLOCK, ONLY_ROW, held_for_a_day(transition.clock))
     return admin.ConfirmRestoreResponse()

@@ -54,6 +54,7 @@ from keycluster.cluster.schema.records import (
 from keycluster.cluster.schema.rotation import Renewal, change_rotation, load_generations
 from keycluster.cluster.state_machine import quotas, session_rows
 from keycluster.cluster.state_machine.apply_identities import drop_access_key
+from keycluster.cluster.state_machine.apply_spools import note_removal
 from keycluster.cluster.state_machine.timekeeping import confirmed
 from keycluster.cluster.state_machine.transition import DOMAIN_KEY_CHANGED, Transition
 from keycluster.cluster.types import SECOND, ClusterTime, NodeId
@@ -383,6 +384,7 @@ def _remove(state: StateWriter, member: MemberRecord) -> None:
         hybrid_key=b"",
     )
     _put_member(state, removed)
+    note_removal(state, member)
     _shut_out(state, member)
     for generation in load_generations(state):
         wrap = wrap_row(generation.number, member.node)

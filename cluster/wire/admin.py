@@ -91,6 +91,8 @@ class NodeStatusResponse(Shape, frozen=True, kw_only=True):
     request_servers: tuple[RequestServerStatus, ...] = ()
     answered_by: int | None = None
     """The number of the request server that has this connection."""
+    audit_drained: tuple[str, ...] = ()
+    """Nodes that have stopped or left, and delivered all of their audit records first."""
     region_id: str | None = None
     """Tells regions with the same name apart, and survives a restore. Absent while the region's version is below 3."""
     backups: BackupStatus | None = None
@@ -137,6 +139,21 @@ class TransferLeadershipRequest(Shape, frozen=True, kw_only=True):
 
 class TransferLeadershipResponse(Shape, frozen=True, kw_only=True):
     """The hand-over has begun. NodeStatus shows the current leader."""
+
+
+class DeliverAuditRecordsRequest(Shape, frozen=True, kw_only=True):
+    """Asks a node to deliver its audit spool now. It responds within five seconds, and goes on if it isn't done."""
+
+
+class DeliverAuditRecordsResponse(Shape, frozen=True, kw_only=True):
+    is_delivered: bool
+    """Whether all records from before the request are in the object store."""
+    records: int
+    """The number of records that are still in the spool, newer ones included."""
+    trouble: str | None = None
+    """Why delivery fails. Absent if it works, or is only slow."""
+    directory: str | None = None
+    """The directory that the node delivers to. Absent if it delivers to a bucket."""
 
 
 class CreateAccessKeyRequest(Shape, frozen=True, kw_only=True):

@@ -1,11 +1,13 @@
 """The operators' commands: `keycluster token`, `remove`, `access-key`, … They need an operator's access key."""
 
 import argparse
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from keycluster.cli.connection import region_command, with_client
 from keycluster.cli.new_credentials import NewCredentials, add_file_options, hand_over
+from keycluster.cli.node_removal import DRAIN_S, check_records, is_drained
 from keycluster.cli.output import CommandFailed, Output, when
 from keycluster.cli.rotation_commands import renewed_lines, rotated_line, until_rotated
 
@@ -33,6 +35,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         action="store_true",
         help="somebody has its disk and seal: also replace both authorities, and list the access keys to replace",
     )
+    remove.add_argument("--yes", action="store_true", help="don't ask, even if audit records would be lost")
     transfer = region_command(commands, "transfer", "let another voter lead", _transfer)
     transfer.add_argument("node", metavar="NODE", nargs="?", help="(default: the one whose log is the longest)")
     access_key = commands.add_parser("access-key", help="credentials for callers and operators").add_subparsers(
@@ -87,16 +90,24 @@ def _remove(options: argparse.Namespace, output: Output) -> None:
     """Returns once the node has left the membership: until then it may hold a lease."""
     import trio
 
-    async def act(client: "KeyClient") -> None:
+    async def act(client: "KeyClient") -> bool | None:
         await client.remove_node(node_id=options.node, stolen=options.stolen or None, timeout=options.timeout)
-        with trio.move_on_after(options.timeout) as scope:
-            while any(m.node_id == options.node for m in (await client.node_status()).members):
+        with trio.move_on_after(options.timeout + DRAIN_S):
+            while True:
+                status = await client.node_status()
+                if all(member.node_id != options.node for member in status.members):
+                    return is_drained(status, options.node)
                 await trio.sleep(0.1)
-        if scope.cancelled_caught:
-            raise CommandFailed(f"{options.node} is not out yet; the region goes on with it by itself")
+        raise CommandFailed(f"{options.node} is not out yet; the region goes on with it by itself")
 
-    with_client(options, act)
+    check_records(options, output)
+    drained = with_client(options, act)
     is_out = f"{options.node} is out of the region; its id is never used again"
+    if drained is False:
+        print(
+            f"{options.node} didn't drain its audit spool: `audit verify` reports a gap if it has served",
+            file=sys.stderr,
+        )
     if not options.stolen:
         output.result({"NodeId": options.node}, lines=[is_out])
         return

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from keycluster.cli.connection import add_connection_options, endpoints_file, read_region, with_client
-from keycluster.cli.files import open_source
 from keycluster.cli.output import CommandFailed, Output, printable, when
+from keycluster.cli.text_files import read_text_file
 from keycluster.cli.trail_files import MISTAKEN, add_places, listing, open_sources
 
 if TYPE_CHECKING:
@@ -164,13 +164,9 @@ def _read_head(file: str | None) -> "Head | None":
 
     if file is None:
         return None
-    if file == STANDARD_INPUT:
-        content = sys.stdin.buffer.read(HEAD_BYTES_MAX)
-    else:
-        with open_source(Path(file)) as source:
-            content = source.read(HEAD_BYTES_MAX)
+    text = read_text_file(None if file == STANDARD_INPUT else Path(file), "a head", bytes_max=HEAD_BYTES_MAX)
     try:
-        return decode_head(content)
+        return decode_head(text.encode())
     except HeadMalformed as error:
         raise CommandFailed(f"{'standard input' if file == STANDARD_INPUT else file}: {error}") from None
 
@@ -184,8 +180,8 @@ def _public_keys(
 
     named: dict[str, bytes] = {}
     if options.public_key is not None:
-        with open_source(options.public_key) as source:
-            named[str(options.public_key)] = source.read(KEY_BYTES_MAX)
+        text = read_text_file(options.public_key, "a public key", bytes_max=KEY_BYTES_MAX)
+        named[str(options.public_key)] = text.encode()
     elif head is not None and head.public_key:
         named["--head"] = head.public_key.encode()
     else:

@@ -35,7 +35,7 @@ from msgspec import Struct
 from keycluster.cluster.environment import Disk, HelperFailed, Helpers, ObjectStore, ObjectStoreFailed, ObjectTaken
 from keycluster.cluster.types import ClusterTime
 from keycluster.node.audit import packing
-from keycluster.node.audit.frames import Damage, parse_segment_name, read_segment, segment_name
+from keycluster.node.audit.frames import Damage, parse_segment_name, read_segment, records_in, segment_name
 from keycluster.node.audit.packing import Head, Packed, PackedFile, Question
 from keycluster.node.audit.spool import Spool
 
@@ -86,6 +86,8 @@ class DeliveryStatus:
     """The time of the oldest of them; None if there are none, or if it isn't known."""
     trouble: str | None
     """What is wrong, in a line; None if nothing is."""
+    minimal_records: int = 0
+    """Records since the node's start that couldn't be rendered, and were delivered in a minimal form."""
 
 
 class _Heads(Struct, frozen=True, array_like=True):
@@ -134,8 +136,11 @@ class Delivery:
         self._announce = announce
         self._every_s = every_s
         self._turn = trio.Lock()
+        self._hurry, self._round_ended = trio.Event(), trio.Event()
+        """Somebody waits for a round that hasn't begun yet, and the end of that round."""
+        self._is_hurried = False
         self._trouble: str | None = None
-        self._spooled_bytes = 0
+        self._spooled_bytes = self._minimal_records = 0
         self._begins: dict[Segment, int] = {}
         """The first record's time in the first segment of each incarnation."""
         self._packed: dict[str, Packed] = {}
@@ -144,14 +149,21 @@ class Delivery:
     def status(self) -> DeliveryStatus:
         """As of a few seconds ago."""
         known = [ClusterTime(time) for time in self._begins.values() if time]
-        return DeliveryStatus(self._spooled_bytes, min(known, default=None), self._trouble or self._store.warning)
+        trouble = self._trouble or self._store.warning
+        return DeliveryStatus(self._spooled_bytes, min(known, default=None), trouble, self._minimal_records)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Delivers until cancelled. What earlier lives of this node left comes first."""
         task_status.started()
         pause = RETRY_FIRST_S
         while True:
-            if await self._deliver_before(self._spool.opened):
+            ended, self._is_hurried = self._round_ended, self._hurry.is_set()
+            self._hurry, self._round_ended = trio.Event(), trio.Event()
+            try:
+                is_delivered = await self._deliver_before(self._spool.opened)
+            finally:
+                ended.set()
+            if is_delivered:
                 pause = RETRY_FIRST_S
                 await self._until_due()
             else:
@@ -162,12 +174,32 @@ class Delivery:
         """Delivers all records that are on the disk by now. Returns whether that worked."""
         return await self._deliver_before(self._spool.cut())
 
+    async def flush(self) -> bool:
+        """As `deliver`, but `run` does the work, without waiting for idle time. Cancelling doesn't stop it."""
+        await self._spool.close_segment()
+        self._hurry.set()
+        await self._round_ended.wait()
+        return self._trouble is None
+
+    @property
+    def failure(self) -> str | None:
+        """Why the last round failed; None if it didn't."""
+        return self._trouble
+
+    async def count_records(self) -> int:
+        """The records in all spools of the node. Reads all of their segments. Raises OSError."""
+
+        def count(segment: Segment) -> int:
+            return records_in(self._disk.read(self._folder / segment_name(*segment)) or b"")
+
+        return sum([await self._disk.run(partial(count, segment)) for segment in await self._look()])
+
     async def _until_due(self) -> None:
         """Returns once a segment is closed: because it is full, or here because of its age."""
         if self._cut_at[0] != self._spool.opened:
             self._cut_at = self._spool.opened, trio.current_time() + self._every_s
         opened, until = self._cut_at
-        while self._spool.opened == opened and self._others() == self._others_delivered:
+        while self._spool.opened == opened and self._others() == self._others_delivered and not self._hurry.is_set():
             left = until - trio.current_time()
             if left <= 0:
                 self._spool.cut()
@@ -176,10 +208,12 @@ class Delivery:
             await self._look_for(min(left, LOOK_S))
 
     async def _look_for(self, seconds: float) -> None:
-        """Waits so long, and keeps the facts for `status` up to date."""
+        """Waits this long or until `flush` is called, and keeps the facts for `status` up to date."""
         until = trio.current_time() + seconds
         while (left := until - trio.current_time()) > 0:
-            await trio.sleep(min(left, LOOK_S))
+            with trio.move_on_after(min(left, LOOK_S)):
+                await self._hurry.wait()
+                return
             with suppress(OSError):  # The next round names it.
                 await self._look()
 
@@ -271,6 +305,9 @@ class Delivery:
             await self._tell(await self._store_files(packed.files))
             await run(partial(disk.replace, place, _encode_heads(_Heads(number, packed.heads))))
             self._packed.pop(segment.name, None)
+            if packed.minimal_records:
+                self._minimal_records += packed.minimal_records
+                log.warning("audit records were delivered in a minimal form", records=packed.minimal_records)
         await run(partial(disk.remove, segment))
         self._spool.room.give_back(segment.name)
 
@@ -298,14 +335,17 @@ class Delivery:
 
     async def _pack_when_idle(self, question: bytes) -> bytes | None:
         """None if there isn't enough idle time, or if it has failed."""
-        answer, room = None, self._spool.room
+        answer = None
+
+        def can_wait() -> bool:
+            return self._spool.room.total <= BEHIND_BYTES and not self._is_hurried and not self._hurry.is_set()
 
         async def give_up_when_behind(scope: trio.CancelScope) -> None:
-            while room.total <= BEHIND_BYTES:  # noqa: ASYNC110  # To be told would cost each write something.
+            while can_wait():  # noqa: ASYNC110  # To be told would cost each write something.
                 await trio.sleep(BEHIND_LOOK_S)
             scope.cancel()
 
-        if room.total <= BEHIND_BYTES:
+        if can_wait():
             with trio.move_on_after(IDLE_PACKING_S_MAX) as scope:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(give_up_when_behind, scope)

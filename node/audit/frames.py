@@ -83,6 +83,15 @@ def read_segment(content: bytes) -> Iterator[list[AuditRecord] | Damage]:
         yield Damage(begin, position)
 
 
+def records_in(content: bytes) -> int:
+    """Counts a segment's records by the heads of its frames, without checking or decoding them."""
+    count, position = 0, content.find(MAGIC)
+    while 0 <= position <= len(content) - _HEAD.size - _ARRAY.size:
+        count += _ARRAY.unpack_from(content, position + _HEAD.size)[1]
+        position = content.find(MAGIC, position + _HEAD.size + _HEAD.unpack_from(content, position)[1])
+    return count
+
+
 def _frame_at(content: bytes, position: int) -> tuple[list[AuditRecord] | None, int]:
     if position + _HEAD.size > len(content):
         return None, position

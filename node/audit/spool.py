@@ -248,6 +248,14 @@ class Spool:
                 self._begin_segment()
         return self._segment
 
+    async def close_segment(self) -> None:
+        """Returns once all records that were on the disk before are in closed segments, unless the disk hangs."""
+        opened = self.cut()
+        if self._is_writing and self._under_way is not None:
+            await self._under_way[0].judged.wait()
+            if self._segment == opened:
+                self.cut()
+
     def _begin_segment(self) -> None:
         self._segment, self._offset, self._size, self._is_cut = self._segment + 1, 0, 0, False
         self._name = segment_name(self.incarnation, self._segment)

@@ -106,8 +106,10 @@ class MembershipActor:
         clock: Clock,
         pump: Pump,
         until_leading: Callable[[], Awaitable[None]],
+        may_leave: Callable[[MemberRecord, int | None], bool] = lambda member, silent_ns: True,
     ) -> None:
-        """`until_leading` returns once this node leads."""
+        """`until_leading` returns once this node leads. `may_leave`: as in `Departures`."""
+        self._may_leave = may_leave
         self._node = node
         self._until_leading = until_leading
         self._replica = replica
@@ -177,10 +179,19 @@ class MembershipActor:
             return
         if self._node not in leaving or not self._hand_over(ready - leaving, tenure, now):
             target = next_membership(membership, rows, leader=self._node, ready=ready, awaited=awaited)
-            if target is not None:
+            if target is not None and self._may_all_leave(set(membership.members) - set(target.members), rows, now):
                 self._replica.propose_membership(target, now)
                 self._pump()
                 log.info("membership changes", voters=target.voters, learners=target.learners)
+
+    def _may_all_leave(self, nodes: Set[NodeId], rows: Mapping[NodeId, MemberRecord], now: Instant) -> bool:
+        """Asks about every node, so that all of them drain their spools concurrently."""
+        allowed = []
+        for node in sorted(nodes):
+            progress = self._replica.core.progress.get(node)
+            heard_at = None if progress is None else progress.heard_at
+            allowed.append(self._may_leave(rows[node], None if heard_at is None else now - heard_at))
+        return all(allowed)
 
     def _lacking_domain_keys(self, rows: Mapping[NodeId, MemberRecord], learners: Iterable[NodeId]) -> set[NodeId]:
         """Those that may have missed a generation. If they took the voters' places, it could be lost."""

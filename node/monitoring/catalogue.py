@@ -224,12 +224,17 @@ METRICS: Final = (
     _one(
         "audit_delivery_failing",
         "1 if the place for the audit trail takes no records",
-        lambda seen: seen.delivery.trouble is not None,
+        lambda seen: seen.duties.delivery.failure is not None,
+    ),
+    _count(
+        "audit_minimal_records_total",
+        "Audit records that couldn't be rendered, and were delivered in a minimal form",
+        lambda seen: seen.delivery.minimal_records,
     ),
     _one(
         "audit_signed_seconds",
-        "How long ago the region last signed its audit trail",
-        lambda seen: seen.seconds_since(seen.duties.audit_status().signed),
+        "How long the oldest delivered file has waited for a digest. 0 if none waits",
+        lambda seen: seen.seconds_since(since) if (since := seen.duties.unsigned_since()) else 0,
     ),
     # Backups.
     _one(

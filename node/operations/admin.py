@@ -14,6 +14,7 @@ from keycluster.cluster.authorisation.scopes import Scope
 from keycluster.cluster.crypto.hierarchy import Purpose
 from keycluster.cluster.crypto.token import open_secret
 from keycluster.cluster.schema import commands
+from keycluster.cluster.schema.audit_spools import drained_nodes
 from keycluster.cluster.schema.commands import Caller, Receipt
 from keycluster.cluster.schema.identities import IssuerRecord, issuers
 from keycluster.cluster.schema.identity_commands import DeregisterIssuer, RegisterIssuer
@@ -104,6 +105,7 @@ class AdminHandlers:
     backups: BackupMaker | None = None
     """None: this node makes none."""
     servers: Callable[[], tuple[admin.RequestServerStatus, ...]] = tuple
+    deliver: Callable[[], Awaitable[admin.DeliverAuditRecordsResponse]] | None = None
 
     def by_name(self) -> dict[str, Callable[[OperatorCall], Awaitable[msgspec.Struct]]]:
         """The handlers, by the names of their operations."""
@@ -143,6 +145,7 @@ class AdminHandlers:
             audit_signed=None if audit.signed is None else audit.signed / SECOND,
             request_servers=self.servers(),
             answered_by=call.server,
+            audit_drained=tuple(drained_nodes(context.view)),
             region_id=context.region_record.region_id or None,
             backups=backup_status(context.view),
         )
@@ -167,6 +170,11 @@ class AdminHandlers:
     async def transfer_leadership(self, call: OperatorCall) -> msgspec.Struct:
         self.consensus.transfer_leadership(NodeId(call.request.node_id) if call.request.node_id else None)
         return admin.TransferLeadershipResponse()
+
+    async def deliver_audit_records(self, call: OperatorCall) -> msgspec.Struct:
+        if self.deliver is None:
+            raise KMSInternalException("", detail="this node delivers no audit records")
+        return await self.deliver()
 
     async def create_access_key(self, call: OperatorCall) -> msgspec.Struct:
         sealed = self._new_access_key(call.request.account, operator=bool(call.request.operator))

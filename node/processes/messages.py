@@ -60,11 +60,15 @@ class ReportUses(Message, frozen=True):
     """The node is about to stop. `UsesReported` answers it."""
 
 
+class CutSpool(Message, frozen=True):
+    """The server closes its spool's open segment, so that it can be delivered. `SpoolCut` answers it."""
+
+
 class Finish(Message, frozen=True):
     """The server lets its last answers leave, and ends."""
 
 
-ToServer = Begin | Follow | Answered | RoomTaken | ReportUses | Finish
+ToServer = Begin | Follow | Answered | RoomTaken | ReportUses | CutSpool | Finish
 
 
 # From a server.
@@ -162,10 +166,14 @@ class UsesReported(Message, frozen=True):
     pass
 
 
+class SpoolCut(Message, frozen=True):
+    pass
+
+
 class Damaged(Message, frozen=True):
     """The server has read a row that isn't authentic. That ends the whole node."""
 
     what: str
 
 
-ToMember = Hello | Ready | Followed | Asked | GivenUp | Report | UsesReported | Damaged
+ToMember = Hello | Ready | Followed | Asked | GivenUp | Report | UsesReported | SpoolCut | Damaged

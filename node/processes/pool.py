@@ -18,7 +18,7 @@ from keycluster.node.consensus.state_work import Touched
 from keycluster.node.identity.sealing import NodeSecrets
 from keycluster.node.processes.asked import Host
 from keycluster.node.processes.board import ASKED_AT, SERVE_UNTIL, SETTLED, TIME_OFFSET, Board
-from keycluster.node.processes.messages import Finish, ReportUses
+from keycluster.node.processes.messages import CutSpool, Finish, ReportUses
 from keycluster.node.processes.supervised import Life, ServerState, Shared, SupervisedServer
 from keycluster.node.request_server import FIRST_SERVER, LAST_RECORDS_S, ServerConfig
 from keycluster.node.system.suspension import WatchedClock
@@ -151,6 +151,15 @@ class ServerPool:
         with trio.move_on_after(REPORT_USES_S):
             for life in lives:
                 await life.uses_reported.wait()
+
+    async def cut_spools(self) -> None:
+        """As `Spool.close_segment`, in all processes. The caller sets the deadline."""
+        lives = self._running()
+        answers = [life.spool_cut for life in lives]
+        for life in lives:
+            life.link.send(CutSpool())
+        for answer in answers:
+            await answer.wait()
 
     async def finish(self) -> None:
         """As `RequestServer.finish`. The processes end then; those that haven't are killed when `run` is cancelled."""

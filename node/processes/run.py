@@ -22,6 +22,7 @@ from keycluster.node.processes.messages import (
     ApiLoad,
     Begin,
     Condition,
+    CutSpool,
     Damaged,
     Finish,
     Follow,
@@ -31,6 +32,7 @@ from keycluster.node.processes.messages import (
     Report,
     ReportUses,
     RoomTaken,
+    SpoolCut,
     ToMember,
     ToServer,
     UsesReported,
@@ -118,6 +120,8 @@ class _Process:
                         self.server.room.be_told(message.sums)
                     case ReportUses():
                         nursery.start_soon(self._report_uses)
+                    case CutSpool():
+                        nursery.start_soon(self._cut_spool)
                     case Finish():
                         self._finishes.set()
         nursery.cancel_scope.cancel()
@@ -125,6 +129,11 @@ class _Process:
     async def _report_uses(self) -> None:
         await self.server.use_reports.finish()
         self._link.send(UsesReported())
+
+    async def _cut_spool(self) -> None:
+        await self.server.spool.close_segment()
+        self._report()
+        self._link.send(SpoolCut())
 
     async def _look(self) -> None:
         cut_at = trio.current_time() + self._cut_every_s

@@ -38,6 +38,7 @@ from keycluster.node.processes.messages import (
     Ready,
     Report,
     RoomTaken,
+    SpoolCut,
     ToMember,
     ToServer,
     UsesReported,
@@ -112,6 +113,7 @@ class Life:
     alive_at: int = 0
     silent_looks: int = 0
     uses_reported: trio.Event = field(default_factory=trio.Event)
+    spool_cut: trio.Event = field(default_factory=trio.Event)
     gone: trio.Event = field(default_factory=trio.Event)
 
 
@@ -215,6 +217,9 @@ class SupervisedServer:
                 shared.wants_renewal()
             case UsesReported():
                 life.uses_reported.set()
+            case SpoolCut():
+                life.spool_cut.set()
+                life.spool_cut = trio.Event()
             case Damaged():
                 raise StoreDamaged(shared.config.data / STATE_FOLDER / FILE_NAME, message.what)
 

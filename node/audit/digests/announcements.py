@@ -45,6 +45,7 @@ class Announcements:
         self._node = node
         self._consensus = consensus
         self._comes = trio.Event()
+        self._turn = trio.Lock()
         self._told: Path | None = None
         """An announcement that the region knows, until it is removed. Told again, it would name its files twice."""
 
@@ -76,9 +77,10 @@ class Announcements:
         """Returns whether the region knows all files by now. Raises OSError."""
         if region_version(self._consensus.view) < AnnounceFiles.since:
             return False
-        for name in await self._disk.run(partial(self._disk.list, self._folder)):
-            if name.endswith(SUFFIX) and not await self._tell_of(self._folder / name):
-                return False
+        async with self._turn:
+            for name in await self._disk.run(partial(self._disk.list, self._folder)):
+                if name.endswith(SUFFIX) and not await self._tell_of(self._folder / name):
+                    return False
         return True
 
     async def _tell_of(self, path: Path) -> bool:

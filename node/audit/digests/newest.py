@@ -3,10 +3,11 @@
 from collections.abc import Iterable
 from typing import Final
 
-from keycluster.cluster.schema.records import AuditChainRecord, StateReader, Table, decode_record
+from keycluster.cluster.schema.records import AuditChainRecord, AuditFileRecord, StateReader, Table, decode_record
 from keycluster.cluster.types import ClusterTime
 
 SCANNED: Final = 1_000
+SAMPLED: Final = 64
 
 
 class NewestDigest:
@@ -35,6 +36,14 @@ class NewestDigest:
                 self._learn(chain)
             self._is_known = len(rows) < SCANNED
         return self._end
+
+    def waiting_since(self) -> ClusterTime | None:
+        """When the oldest file that waits for a digest was announced. None if no file waits.
+
+        Only the first rows are read. Accounts are signed in the order of their rows, so these wait as long as any.
+        """
+        rows = self._view.scan(Table.AUDIT_FILES, limit=SAMPLED)
+        return min((decode_record(file, AuditFileRecord).announced for _, file in rows), default=None)
 
     def _learn(self, chain: bytes | None) -> None:
         newest = None if chain is None else decode_record(chain, AuditChainRecord).newest

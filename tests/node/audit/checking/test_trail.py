@@ -271,7 +271,7 @@ def test_mistakes_have_a_status_of_their_own(
 ) -> None:
     """One line on stderr and exit status 2, so that a script doesn't take them for a broken trail."""
     monkeypatch.chdir(copy.parent)
-    (copy.parent / "garbage").write_bytes(b"\xff{")
+    (copy.parent / "garbage").write_bytes(b"{")
     if arguments == ["."]:
         monkeypatch.chdir(copy / "keycluster")
     assert main(["audit", "verify", *arguments]) == 2

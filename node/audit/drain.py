@@ -1,0 +1,108 @@
+"""Drains the spool of a node that stops or is removed, and keeps the region informed of whether it is drained.
+
+The region takes every node's spool for non-empty, unless the node has reported otherwise after its last response. So a
+node that dies and is then removed leaves a gap in the trail (`incidents.py`), and one that was stopped doesn't.
+"""
+
+from contextlib import suppress
+from typing import Final
+
+import structlog
+import trio
+
+from keycluster.cluster.schema.audit_spools import SINCE, ReportSpool, load_spool
+from keycluster.cluster.schema.records import MemberRole, Table, load_members, region_version
+from keycluster.cluster.types import NodeId
+from keycluster.node.audit.delivery import Delivery
+from keycluster.node.audit.digests.announcements import Announcements
+from keycluster.node.consensus.alarm import Alarm
+from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.proposing import carry_out
+
+DELIVER_S_MAX: Final = 15.0
+ATTEMPTS: Final = 3
+RETRY_S: Final = 0.5
+AGAIN_S: Final = 3.0
+REPORT_S_MAX: Final = 4.0
+"""Enough for an election, and for the lease of a dead node to run out."""
+QUORUM_POLL_S: Final = 0.1
+IDLE_S: Final = 3600.0
+
+log = structlog.get_logger(__name__)
+
+
+class SpoolDrain:
+    """`run` is an actor for as long as the node serves. `drain` follows the node's last response."""
+
+    def __init__(self, *, node: NodeId, consensus: Consensus, delivery: Delivery, announcements: Announcements) -> None:
+        self._node = node
+        self._consensus = consensus
+        self._delivery = delivery
+        self._announcements = announcements
+        self._is_draining = False
+        self._stale, self._requested = Alarm(Table.AUDIT_SPOOLS), Alarm(Table.AUDIT_SPOOLS)
+        consensus.subscribe(self._stale)
+        consensus.subscribe(self._requested)
+
+    @property
+    def is_requested(self) -> bool:
+        """Whether the leader waits for this node's spool in order to remove the node."""
+        return load_spool(self._consensus.view, self._node).must_drain
+
+    async def until_requested(self) -> None:
+        while not self.is_requested:
+            await self._requested.wait(IDLE_S)
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Withdraws the report of an earlier stop, which may also reach the log late."""
+        task_status.started()
+        while not self._is_draining:
+            spool = load_spool(self._consensus.view, self._node)
+            if spool.is_drained and not spool.must_drain:
+                await carry_out(self._consensus, self._node, ReportSpool(self._node, is_drained=False))
+                await self._stale.wait(RETRY_S)
+            else:
+                await self._stale.wait(IDLE_S)
+
+    async def drain(self, stop: trio.Event) -> None:
+        """Delivers and announces all records. Once `stop` is set it gives up at a deadline; the rest stays on disk."""
+        self._is_draining = True
+        while not (await self._deliver() and await self._report_soon()):
+            with trio.move_on_after(AGAIN_S):
+                await stop.wait()
+                return
+
+    async def _report_soon(self) -> bool:
+        is_reported = False
+        async with trio.open_nursery() as nursery:
+            nursery.cancel_scope.relative_deadline = REPORT_S_MAX
+            nursery.start_soon(self._cancel_without_quorum, nursery.cancel_scope)
+            while not (is_reported := await self._report()):  # noqa: ASYNC110  # A retry, with nothing to wait for.
+                await trio.sleep(RETRY_S)
+            nursery.cancel_scope.cancel()
+        return is_reported
+
+    async def _deliver(self) -> bool:
+        with trio.move_on_after(DELIVER_S_MAX), suppress(OSError):
+            for attempt in range(ATTEMPTS):
+                await trio.sleep(RETRY_S if attempt else 0)
+                await self._delivery.flush()
+                if not await self._delivery.count_records():
+                    return True
+        reason = self._delivery.failure or f"delivery takes more than {DELIVER_S_MAX:.0f} s"
+        log.warning("the audit spool isn't drained: its records stay on this node's disk", reason=reason)
+        return False
+
+    async def _report(self) -> bool:
+        version = region_version(self._consensus.view)
+        with suppress(OSError):
+            if await self._announcements.tell() and version >= SINCE:
+                return await carry_out(self._consensus, self._node, ReportSpool(self._node, is_drained=True))
+        return version < SINCE
+
+    async def _cancel_without_quorum(self, scope: trio.CancelScope) -> None:
+        """When a whole region stops, the last nodes have nobody to report to. They announce at their next start."""
+        voters = {member.node for member in load_members(self._consensus.view) if member.role is MemberRole.VOTER}
+        while 2 * len(voters & self._consensus.status().versions.keys()) > len(voters):  # noqa: ASYNC110
+            await trio.sleep(QUORUM_POLL_S)
+        scope.cancel()

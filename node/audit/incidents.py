@@ -1,0 +1,85 @@
+"""Records the incidents that affect the trail itself, and has them signed without waiting for the next digest.
+
+`apply` notes them (`cluster/state_machine/apply_spools.py`); `audit verify` reads them (`checking/incidents.py`).
+"""
+
+from hashlib import sha256
+from typing import Final
+
+import trio
+
+from keycluster.cluster.schema.audit_spools import (
+    ForgetIncident,
+    IncidentKind,
+    IncidentRecord,
+    incident_row,
+    oldest_incident,
+)
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.state_machine.journal import EVENT_ID_BYTES
+from keycluster.cluster.types import AccountId, NodeId
+from keycluster.node.audit.delivery import Delivery
+from keycluster.node.audit.digests.content import FORK, GAP, iso_time
+from keycluster.node.audit.digests.signer import TrailSigner
+from keycluster.node.audit.packing import NOBODY
+from keycluster.node.audit.spool import NotKept
+from keycluster.node.audit.trail import Trail
+from keycluster.node.consensus.alarm import Alarm
+from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.proposing import carry_out
+
+RETRY_S: Final = 10.0
+IDLE_S: Final = 3600.0
+POLL_S: Final = 0.05
+_LABEL: Final = b"keycluster/event/1/incident"
+
+
+class IncidentRecorder:
+    """Runs at every node, and acts at the leader. If two leaders record an incident, it has the same event id."""
+
+    def __init__(
+        self, *, node: NodeId, consensus: Consensus, trail: Trail, delivery: Delivery, signer: TrailSigner
+    ) -> None:
+        self._node = node
+        self._consensus = consensus
+        self._trail = trail
+        self._delivery = delivery
+        self._signer = signer
+        self._noted: IncidentRecord | None = None
+        """The incident whose record is in this node's spool already."""
+        self._alarm = Alarm(Table.AUDIT_INCIDENTS)
+        consensus.subscribe(self._alarm)
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        task_status.started()
+        while True:
+            incident = oldest_incident(self._consensus.view)
+            if incident is not None and self._consensus.leader == self._node:
+                await self._record(incident)
+            await self._alarm.wait(IDLE_S if incident is None else RETRY_S)
+
+    async def until_recorded(self, seconds_max: float) -> None:
+        """Waits until no incident is left, or the time is up."""
+        with trio.move_on_after(seconds_max):
+            while oldest_incident(self._consensus.view) is not None:  # noqa: ASYNC110  # Rare, and brief.
+                await trio.sleep(POLL_S)
+
+    async def _record(self, incident: IncidentRecord) -> None:
+        now = self._consensus.cluster_time()
+        if now is None:
+            return
+        if incident != self._noted:
+            self._noted = incident
+            event = sha256(_LABEL + incident_row(incident)).digest()[:EVENT_ID_BYTES]
+            if incident.kind is IncidentKind.GAP:
+                name, shown = GAP, {"NodeId": incident.node, "RemovedAt": iso_time(incident.time)}
+            else:
+                name, shown = FORK, {"RestoredAt": iso_time(incident.time)}
+            self._trail.note_region_event(name, event=event, time=now, shown=shown)
+        try:
+            await self._trail.kept()
+            is_announced = await self._delivery.flush() and await self._signer.announcements.tell()
+        except (NotKept, OSError):
+            return
+        if is_announced and await self._signer.digests.sign_now(AccountId(NOBODY)):
+            await carry_out(self._consensus, self._node, ForgetIncident(incident))
