@@ -39,8 +39,10 @@ from keycluster.cluster.schema.records import (
     load_region,
     parse_due_row,
 )
+from keycluster.cluster.state_machine import row_charges
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED
 from keycluster.cluster.state_machine.quotas import SINCE as QUOTAS_SINCE
+from keycluster.cluster.state_machine.requests import has_expired
 from keycluster.cluster.state_machine.session_rows import needs_cleanup
 from keycluster.cluster.state_machine.timekeeping import destruction_held
 from keycluster.cluster.types import ClusterTime, NodeId
@@ -50,6 +52,7 @@ from keycluster.node.consensus.interface import Consensus
 
 LOOK_EVERY_S = 5.0  # A deletion or rotation is late by up to this.
 COUNTS_MAX = 200  # How many times keys are counted at one look: other work is due too.
+TICKS_MAX = 100  # Further ticks at one look, while remembered requests expire faster than one tick drops them.
 BATCH = 32  # Commands of one kind proposed at a time, so that maintenance doesn't crowd out callers.
 PROPOSAL_S = 10.0  # How long to wait for one command's outcome before it is left to the next look.
 
@@ -78,16 +81,30 @@ class Maintenance:
         if not self._leads():
             return
         await self._carry_out([Tick()])
+        await self._forget_requests()
         await self._count_keys()
         while self._leads() and (commands := self.due()):
             if not await self._carry_out(commands):
                 return
 
+    async def _forget_requests(self) -> None:
+        """Only ticks drop the requests of principals that have gone quiet, and a tenant can create any number."""
+        for _ in range(TICKS_MAX):
+            view = self._consensus.view
+            clock = load_clock(view)
+            if clock is None or not has_expired(view, clock.forgot_until, clock.running_ns):
+                return
+            if not self._leads() or not await self._carry_out([Tick()]):
+                return
+
     async def _count_keys(self) -> None:
-        """Has keys counted that are older than quotas, some thousand at each look."""
+        """Has rows counted that are older than their quotas, some thousand at each look."""
         for _ in range(COUNTS_MAX):
-            region = load_region(self._consensus.view)
-            if region is None or region.version < QUOTAS_SINCE or region.counted == ALL_COUNTED:
+            view = self._consensus.view
+            region = load_region(view)
+            if region is None or region.version < QUOTAS_SINCE:
+                return
+            if region.counted == ALL_COUNTED and (region.version < row_charges.SINCE or row_charges.is_surveyed(view)):
                 return
             if not self._leads() or not await self._carry_out([CountKeys()]):
                 return

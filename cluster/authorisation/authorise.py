@@ -11,11 +11,13 @@ Actions on the region itself need an operator's access key (`authorise_operator`
 """
 
 from collections.abc import Callable
+from typing import Final
 
 from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.scopes import check_scope
 from keycluster.cluster.policies import Context, Policy, Question, Verdict, decide, refusal
-from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.schema.command_parts import Body
+from keycluster.cluster.schema.commands import Caller, CreateKey
 from keycluster.cluster.schema.identities import still_stands
 from keycluster.cluster.schema.records import (
     AccessKeyRecord,
@@ -27,6 +29,9 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import AccessDeniedException, ExpiredTokenException, UnrecognizedClientException
+
+TAGGING_SINCE: Final = 3
+"""The region version from which CreateKey with tags needs `kms:TagResource`."""
 
 
 class Unseen(AccessDeniedException):
@@ -52,7 +57,7 @@ def judge_on_key(
 
     `grant` finds a grant that allows it (`grants.py`).
     """
-    question = Question(subject.principal, action, arn, key.account, context)
+    question = Question(subject.principal, action, arn, key.account, context, subject.steps_max)
     return question, decide(question, resource_policy=policy, identity_policies=subject.policies, grant=grant)
 
 
@@ -81,7 +86,7 @@ def authorise_on_key(
 def judge_on(subject: Subject, action: str, resource: str, context: Context) -> tuple[Question, Verdict]:
     """Whether `action` is allowed on what the ARN `resource` names in the caller's own account. `*` stands for nothing
     in particular."""
-    question = Question(subject.principal, action, resource, subject.principal.account, context)
+    question = Question(subject.principal, action, resource, subject.principal.account, context, subject.steps_max)
     return question, decide(question, resource_policy=None, identity_policies=subject.policies)
 
 
@@ -90,6 +95,16 @@ def authorise_on(subject: Subject, action: str, resource: str, context: Context)
     question, verdict = judge_on(subject, action, resource, context)
     if not verdict.allowed:
         raise AccessDeniedException(refusal(question, verdict))
+
+
+def further_actions(body: Body | None, version: int) -> tuple[str, ...]:
+    """The actions that a command on no key needs in identity policies, besides its own.
+
+    Source: AWS KMS API Reference, "Required permissions". The other operations that name a second permission ask for
+    it on a second key or an alias.
+    """
+    needs_tagging = isinstance(body, CreateKey) and body.tags and version >= TAGGING_SINCE
+    return ("kms:TagResource",) if needs_tagging else ()
 
 
 def unseen(principal: str, action: str) -> Unseen:

@@ -16,18 +16,17 @@ from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
 from typing import Final
 
-from keycluster.cluster.policies import Principal
+from keycluster.cluster.policies import Principal, fold
 from keycluster.cluster.policies.principal_element import InvalidPrincipal, read_named
 from keycluster.cluster.schema.grant_commands import CreateGrant
 from keycluster.cluster.schema.grants import (
+    CONTEXT_CHARACTERS_MAX,
     CREATE_GRANT,
     IN_CONTEXT,
     OPERATIONS,
-    Folded,
     GranteeRecord,
     GrantForm,
     GrantPrincipal,
-    folded,
     grant_id_in,
     grantee_row,
     load_grantee,
@@ -46,7 +45,7 @@ _ACTIONS: Final = {f"kms:{name}": 1 << place for place, name in enumerate(OPERAT
 class Wanted:
     """What a grant would have to allow."""
 
-    __slots__ = ("_folded", "context", "exact", "operations")
+    __slots__ = ("_by_name", "context", "exact", "operations")
 
     def __init__(self, operations: int, context: Iterable[tuple[str, str]] | None, *, exact: bool) -> None:
         """`context`: pairs of the encryption context; None if constraints on it don't matter. `exact` is false if there
@@ -54,23 +53,27 @@ class Wanted:
         self.operations = operations
         self.exact = exact
         self.context = context
-        self._folded: Folded | None = None  # Few grants have a constraint, so this is made when it is asked for.
+        self._by_name: dict[str, list[str]] | None = None  # Few grants have a constraint, so it is built on demand.
 
     def values_for(self, form: GrantForm) -> tuple[str, ...] | None:
         """The values that a grant of this form needs in its constraint. None if none can be right.
 
         Two names that differ in case alone are two pairs. A constraint on one of them doesn't fit both.
         """
-        if self._folded is None:
-            self._folded = folded(self.context or ())
-        pairs = self._folded
-        if not form.exact:
-            pairs = tuple(pair for pair in pairs if pair[0] in form.names)
-        elif not self.exact:
+        if self._by_name is None:
+            self._by_name = {}
+            for name, value in self.context or ():
+                self._by_name.setdefault(fold(name), []).append(value)
+        names = dict.fromkeys(form.names)
+        if form.exact and not (self.exact and len(self._by_name) == len(names)):
             return None
-        if tuple(name for name, _ in pairs) != form.names:
-            return None
-        return tuple(value for _, value in pairs)
+        values: list[str] = []
+        for name in names:
+            found = self._by_name.get(name, ())
+            if len(found) != form.names.count(name):
+                return None
+            values += sorted(found)
+        return tuple(values) if sum(map(len, values)) <= CONTEXT_CHARACTERS_MAX else None
 
 
 def use(action: str, encryption_context: Mapping[str, str] | None = None) -> Wanted:

@@ -13,11 +13,10 @@ Source: AWS KMS developer guide, "Default key policy"; IAM User Guide, "Grammar 
 """
 
 import json
-from functools import lru_cache
 from typing import Any, Final
 
-from keycluster.cluster.authorisation.principals import compiled
-from keycluster.cluster.policies import Policy, PolicyKind, compile_policy, read_policy
+from keycluster.cluster.authorisation.stored_policies import compiled
+from keycluster.cluster.policies import Policy, PolicyKind
 from keycluster.cluster.schema.limits import check_policy_size
 from keycluster.cluster.schema.records import KeyRecord
 from keycluster.cluster.types import AccountId
@@ -28,8 +27,6 @@ DEPTH_MAX = 16  # IAM's grammar needs seven levels.
 VERSIONS = ("2012-10-17", "2008-10-17")
 POLICIES_SINCE: Final = 2
 """The region's version in which policies count."""
-DEFAULTS_MAX: Final = 4_096
-"""Accounts whose default policies are kept compiled."""
 
 
 def default_policy(account: AccountId, partition: str) -> str:
@@ -61,12 +58,7 @@ def policy_of(key: KeyRecord, partition: str) -> Policy:
             return compiled(key.policy, PolicyKind.KEY, key.policy_names)
         except MalformedPolicyDocumentException:
             check_policy(key.policy, key.account, partition)
-    return _default(key.account, partition)
-
-
-@lru_cache(maxsize=DEFAULTS_MAX)
-def _default(account: AccountId, partition: str) -> Policy:
-    return compile_policy(read_policy(default_policy(account, partition), PolicyKind.KEY), {})
+    return compiled(default_policy(key.account, partition), PolicyKind.KEY)
 
 
 def check_policy(policy: str, account: AccountId, partition: str) -> None:

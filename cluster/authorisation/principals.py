@@ -9,28 +9,22 @@ from functools import lru_cache
 from typing import Final
 
 from keycluster.cluster.authorisation.request_context import Sender, context_of, session_begin
+from keycluster.cluster.authorisation.stored_policies import identity_policies
 from keycluster.cluster.policies import (
     Context,
     Policy,
-    PolicyKind,
     Principal,
-    compile_policy,
     fold,
-    read_policy,
     root,
     session,
     user,
 )
+from keycluster.cluster.policies.budget import DECISION_STEPS_MAX
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.identities import RoleRecord, UserRecord, issuer_name, owner_of, role_arn, user_arn
 from keycluster.cluster.schema.records import AccessKeyRecord, RegionRecord, StateReader, WebIdentity
 from keycluster.cluster.types import ClusterTime
 
-COMPILED_MAX: Final = 512
-LONG_COMPILED_MAX: Final = 16
-"""Policies that are kept compiled: short ones, and others. They are found by their text, so none is ever out of date.
-At worst, full of wildcards, one takes a hundred times the room of its text, and all together take 150 MB."""
-LONG_CHARACTERS: Final = 2_048
 PRINCIPALS_MAX: Final = 4_096
 
 _user: Final = lru_cache(maxsize=PRINCIPALS_MAX)(user)
@@ -44,16 +38,20 @@ class Subject:
     principal: Principal
     policies: tuple[Policy, ...] = ()
     """Those that are written into the user, or into the session's role."""
+    steps_max: int = DECISION_STEPS_MAX
+    """The budget of each decision."""
 
 
-def subject_of(state: StateReader, partition: str, access_key: AccessKeyRecord) -> Subject | None:
+def subject_of(
+    state: StateReader, partition: str, access_key: AccessKeyRecord, steps_max: int = DECISION_STEPS_MAX
+) -> Subject | None:
     """Whoever the access key acts for. None if its user or role is gone."""
     if not access_key.identity:
-        return Subject(root(access_key.account, partition))
+        return Subject(root(access_key.account, partition), (), steps_max)
     owner = owner_of(state, access_key)
     if owner is None:
         return None
-    return Subject(principal_for(owner, partition, access_key.principal), policies_of(owner))
+    return Subject(principal_for(owner, partition, access_key.principal), policies_of(owner), steps_max)
 
 
 def principal_for(owner: UserRecord | RoleRecord, partition: str, arn: str) -> Principal:
@@ -73,25 +71,7 @@ def principal_of(state: StateReader, partition: str, access_key: AccessKeyRecord
 
 def policies_of(owner: UserRecord | RoleRecord | None) -> tuple[Policy, ...]:
     """The policies that are written into a user or role, compiled."""
-    if owner is None:
-        return ()
-    return tuple(compiled(policy.document, PolicyKind.IDENTITY, name=policy.name) for policy in owner.policies)
-
-
-def compiled(
-    text: str, kind: PolicyKind, unique_ids: tuple[tuple[str, str], ...] = (), *, name: str = "default"
-) -> Policy:
-    """A stored policy, compiled. `unique_ids` are those that are stored with it."""
-    find = _short_one if len(text) <= LONG_CHARACTERS else _long_one
-    return find(text, kind, unique_ids, name)
-
-
-def _compile(text: str, kind: PolicyKind, unique_ids: tuple[tuple[str, str], ...], name: str) -> Policy:
-    return compile_policy(read_policy(text, kind), dict(unique_ids), name=name)
-
-
-_short_one: Final = lru_cache(maxsize=COMPILED_MAX)(_compile)
-_long_one: Final = lru_cache(maxsize=LONG_COMPILED_MAX)(_compile)
+    return () if owner is None else identity_policies(owner.policies)
 
 
 def request_context(

@@ -7,6 +7,7 @@ Source: AWS KMS developer guide, "AWS KMS condition keys"; IAM User Guide, "AWS 
 
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from keycluster.cluster.key_specs import RAW, SYMMETRIC_DEFAULT
@@ -103,6 +104,7 @@ def session_begin(access_key: AccessKeyRecord | None) -> ClusterTime | None:
     return access_key.created if access_key is not None and access_key.expires else None
 
 
+@lru_cache(maxsize=4)  # Every condition on a time asks again.
 def _iso(time: ClusterTime) -> str:
     return datetime.fromtimestamp(time // SECOND, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
@@ -149,8 +151,9 @@ def values_of_request(action: str, request: Any) -> dict[tuple[str, str], tuple[
         values["kms:EncryptionContextKeys", ""] = tuple(encryption_context)
         for name, value in encryption_context.items():
             at = ("kms:EncryptionContext", fold(name))
-            known = values.get(at)
-            values[at] = (value,) if known is None else (*known, value)
+            if at in values:  # One name in several spellings.
+                return values | _named("kms:EncryptionContext", encryption_context.items())
+            values[at] = (value,)
     return values
 
 
@@ -230,7 +233,7 @@ def _bypass(bypasses: bool) -> Values:
     return {("kms:BypassPolicyLockoutSafetyCheck", ""): ("true" if bypasses else "false",)}
 
 
-def _named(key: str, pairs: Iterable[tuple[str, str]]) -> Values:
+def _named(key: str, pairs: Iterable[tuple[str, str]]) -> dict[tuple[str, str], tuple[str, ...]]:
     """Values by their names, in which conditions ignore case: so one may have several."""
     found: dict[tuple[str, str], list[str]] = {}
     for name, value in pairs:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from keycluster.cluster.authorisation.authorise import Unseen, judge_on, judge_on_key
 from keycluster.cluster.authorisation.grants import allowing_grant, given_by, grantee_in, use
 from keycluster.cluster.authorisation.policy import policy_of
-from keycluster.cluster.authorisation.principals import Subject, compiled, policies_of, principal_for, token_context
+from keycluster.cluster.authorisation.principals import Subject, policies_of, principal_for, token_context
 from keycluster.cluster.authorisation.request_context import (
     NO_VALUES,
     Sender,
@@ -30,6 +30,7 @@ from keycluster.cluster.authorisation.request_context import (
 )
 from keycluster.cluster.authorisation.resolve import NO_KEY, alias_arn, key_arn, resolve
 from keycluster.cluster.authorisation.simulated_conditions import Conditions
+from keycluster.cluster.authorisation.stored_policies import compiled
 from keycluster.cluster.policies import (
     KEYS,
     Context,

@@ -16,9 +16,11 @@ on Unicode's tables, on the stack that is left, or on anything else of the machi
 | `document.py` | the strict reader, with `strict_json.py`, `elements.py`, `principal_element.py`, `conditions.py` |
 | `condition_keys.py`, `operators.py` | the catalogues: what conditions can ask of a request, and how |
 | `patterns.py`, `arns.py` | wildcards and variables, matched in bounded time |
+| `budget.py` | the limits on the steps of a decision, and of a policy that is stored |
 | `compiling.py`, `deciding.py`, `explaining.py` | `Policy`, `decide`, and a refusal in AWS's words |
 """
 
+from keycluster.cluster.policies.budget import decision_steps_max
 from keycluster.cluster.policies.compiling import Policy, compile_policy
 from keycluster.cluster.policies.condition_keys import CLAIMS, KEYS, ConditionKey, Source, fold
 from keycluster.cluster.policies.deciding import BETWEEN_ACCOUNTS, LOCKED_OUT, decide, keeps_access
@@ -58,6 +60,7 @@ __all__ = [
     "as_service",
     "compile_policy",
     "decide",
+    "decision_steps_max",
     "fold",
     "keeps_access",
     "near_misses",

@@ -5,98 +5,150 @@ Only the last part may have colons of its own.
 Source: IAM User Guide, "Amazon Resource Name (ARN) condition operators", "IAM JSON policy elements: Resource".
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
+from keycluster.cluster.policies.budget import Meter
 from keycluster.cluster.policies.patterns import (
+    EVERYTHING,
+    Glob,
     Match,
+    Matcher,
+    Pattern,
     Template,
     Token,
-    Wildcard,
-    has_variables,
+    ValueOf,
+    Variable,
+    glob,
     joined,
     literal,
-    matcher,
+    matches,
     matches_any,
+    pattern_of,
+    pattern_steps,
     resolve,
 )
-from keycluster.cluster.policies.question import Question
 
 PARTS: Final = 6  # arn:PARTITION:SERVICE:REGION:ACCOUNT:RESOURCE
-_ANY: Final = (Wildcard.ANY,)
+SPLIT_STEPS: Final = 700
+PARTS_STEPS: Final = 500
+"""For one pattern with a wildcard before its last part: comparing the parts without wildcards."""
+RESOLVE_STEPS: Final = 8_000
+
+_TOO_FEW: Final = "an ARN has six parts"
+
+_Parts = tuple[list[tuple[int, str]], list[tuple[int, Pattern]]]
+"""A pattern's parts with their positions: the literal ones, and those with wildcards. A lone `*` is left out."""
 
 
 def split(template: Template) -> list[Template]:
     """The six parts of an ARN's pattern. Raises ValueError if there are fewer."""
     parts: list[list[Token]] = [[]]
     for token in template:
-        if isinstance(token, str):
-            first, *others = token.split(":", PARTS - len(parts))
-            parts[-1].append(first)
-            parts += [[text] for text in others]
-        else:
+        if isinstance(token, Variable):
             parts[-1].append(token)
+            continue
+        texts = (token if isinstance(token, str) else token.text).split(":", PARTS - len(parts))
+        first, *others = texts if isinstance(token, str) else map(glob, texts)
+        if first:
+            parts[-1].append(first)
+        parts += [[other] if other else [] for other in others]
     if len(parts) < PARTS:
-        raise ValueError("an ARN has six parts")
-    return [tuple(token for token in part if token) for part in parts]
+        raise ValueError(_TOO_FEW)
+    return list(map(tuple, parts))
 
 
-def resolve_arn(template: Template, question: Question) -> Template | None:
-    """Puts values in the place of an ARN's variables, part by part: a colon in a value begins no new part."""
-    *parts, last = (resolve(part, question) for part in split(template))
-    tokens: list[Token] = []
-    for part in parts:
-        if part is None or any(":" in token for token in part if isinstance(token, str)):
-            return None
-        tokens += (*part, ":")
-    return None if last is None else joined([*tokens, *last])
+def check_arn(template: Template) -> None:
+    """Raises ValueError if the pattern has fewer than six parts."""
+    text = _as_written(template)
+    if text is None:
+        split(template)
+    elif text.count(":") < PARTS - 1:
+        raise ValueError(_TOO_FEW)
 
 
-def matches_arn(templates: Sequence[Template]) -> Match:
-    """A function that says whether an ARN matches one of these patterns. Raises what `split` does."""
-    matches = tuple(map(_one, templates))
-    return matches[0] if len(matches) == 1 else lambda arn: any(match(arn) for match in matches)
+def _as_written(template: Template) -> str | None:
+    """The string of a template that has one token and no variable."""
+    token = template[0] if len(template) == 1 else None
+    return token.text if isinstance(token, Glob) else token if isinstance(token, str) else None
 
 
-def _one(template: Template) -> Match:
-    parts = split(template)
-    fixed = next((place for place, part in enumerate(parts) if literal(part) is None), PARTS)
-    if fixed >= PARTS - 1:
-        return matches_any([template])  # All colons are in the text before the first wildcard.
-    beginning = "".join(f"{literal(part)}:" for part in parts[:fixed])
-    tests = tuple((place, matcher(part)) for place, part in enumerate(parts) if place >= fixed and part != _ANY)
-
-    def matches(arn: str) -> bool:
-        if not arn.startswith(beginning):
-            return False
-        found = arn.split(":", PARTS - 1)
-        if len(found) < PARTS:
-            return False
-        for place, test in tests:  # noqa: SIM110  # A generator costs more than most tests.
-            if not test(found[place]):
-                return False
-        return True
-
-    return matches
-
-
-def matches_resource(templates: Sequence[Template]) -> Callable[[Question], bool] | None:
-    """A function that says whether a question's resource matches one of these patterns. None if every resource does.
-
-    Each is `*` or an ARN's pattern.
-    """
-    if _ANY in templates:
+def resolve_arn(template: Template, value_of: ValueOf, meter: Meter) -> Template | None:
+    """Substitutes values for an ARN's variables, part by part: a colon in a value begins no new part."""
+    meter.spend(RESOLVE_STEPS)
+    resolved = resolve(template, value_of, meter)
+    if resolved is None:
         return None
-    fixed = [template for template in templates if not has_variables(template)]
-    variable = [template for template in templates if has_variables(template)]
-    matches = matches_arn(fixed) if fixed else None
-    if matches is not None and not variable:
-        return lambda question: matches(question.resource)
+    colons = 0
+    for token in template:
+        if not isinstance(token, Variable):
+            colons += (token if isinstance(token, str) else token.text).count(":")
+        elif colons < PARTS - 1 and ":" in (value_of(token) or ""):
+            return None
+    return resolved
 
-    def matches_now(question: Question) -> bool:
-        if matches is not None and matches(question.resource):
-            return True
-        resolved = (resolve_arn(template, question) for template in variable)
-        return any(_one(template)(question.resource) for template in resolved if template is not None)
 
-    return matches_now
+def matches_arn(templates: Sequence[Template]) -> Matcher:
+    """Matches an ARN with any of these patterns, which have six parts and no variables."""
+    whole: list[Template] = []
+    by_parts: list[_Parts] = []
+    steps = per_character = 0
+    for template in templates:
+        parts = None if isinstance(template[0], str) and len(template) == 1 else _parts_of(template)
+        if parts is None:
+            whole.append(template)
+            continue
+        by_parts.append(parts)
+        steps += PARTS_STEPS
+        for _, pattern in parts[1]:
+            more, more_per_character = pattern_steps(pattern)
+            steps, per_character = steps + more, per_character + more_per_character
+    as_strings = matches_any(whole)
+    if not by_parts:
+        return as_strings
+    return Matcher(
+        partial(_matches_parts, as_strings.matches, by_parts),
+        as_strings.steps + SPLIT_STEPS + steps,
+        as_strings.steps_per_character + 2 + per_character,
+    )
+
+
+def _parts_of(template: Template) -> _Parts | None:
+    """None if all wildcards are in the last part: then the ARN can be matched as one string."""
+    text = _as_written(template)
+    if text is not None and "?" not in text:  # The usual case, which needs no tokens.
+        written = text.split(":", PARTS - 1)
+        if text.index("*") >= len(text) - len(written[-1]):
+            return None
+        return (
+            [(place, part) for place, part in enumerate(written) if "*" not in part],
+            [(place, part.split("*")) for place, part in enumerate(written) if "*" in part and part != "*"],
+        )
+    parts = [joined(part) for part in split(template)]
+    texts = list(map(literal, parts))
+    if None not in texts[:-1]:
+        return None
+    return (
+        [(place, text) for place, text in enumerate(texts) if text is not None],
+        [(place, pattern_of(part)) for place, part in enumerate(parts) if texts[place] is None and part != EVERYTHING],
+    )
+
+
+def _matches_parts(matches_whole: Match, by_parts: list[_Parts], arn: str) -> bool:
+    if matches_whole(arn):
+        return True
+    found = arn.split(":", PARTS - 1)
+    if len(found) < PARTS:
+        return False
+    for texts, patterns in by_parts:
+        for place, text in texts:
+            if found[place] != text:
+                break
+        else:
+            for place, pattern in patterns:
+                if not matches(pattern, found[place]):
+                    break
+            else:
+                return True
+    return False

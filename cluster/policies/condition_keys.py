@@ -15,7 +15,6 @@ keys".
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum
-from functools import lru_cache
 from typing import Final
 
 from keycluster.cluster.policies.question import Question
@@ -236,13 +235,7 @@ def fold(text: str) -> str:
 
     Python's own `lower` changes with Unicode's tables, and so from one release of Python to the next.
     """
-    return text.lower() if text.isascii() else _fold_slowly(text)
-
-
-@lru_cache(maxsize=64)
-def _fold_slowly(text: str) -> str:
-    """Kept, because the next condition asks for the same."""
-    return text.translate(_LOWER)
+    return text.lower() if text.isascii() else text.translate(_LOWER)
 
 
 def find_key(written: str, issuers: Iterable[str] = ()) -> tuple[ConditionKey, str]:

@@ -10,19 +10,36 @@ condition looks for one that matches.
 Source: IAM User Guide, "Condition operators", "Creating a condition with multiple keys or values".
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
-from keycluster.cluster.policies.condition_keys import ConditionKey, Source, find_key, fold
+from msgspec import Struct
+
+from keycluster.cluster.policies.budget import (
+    ORDINARY_CHARACTERS,
+    ORDINARY_LIST_CHARACTERS,
+    ORDINARY_LIST_VALUES,
+    Meter,
+)
+from keycluster.cluster.policies.condition_keys import ConditionKey, ValueType, find_key, fold
 from keycluster.cluster.policies.operators import OPERATORS, Operator
-from keycluster.cluster.policies.patterns import Match, Template, has_variables, parse
+from keycluster.cluster.policies.patterns import (
+    Matcher,
+    Template,
+    ValueOf,
+    Variable,
+    has_variables,
+    parse,
+    pattern_read_steps,
+)
 from keycluster.cluster.policies.question import Question
 
-Test = Callable[[Question], bool]
-"""Whether one condition holds."""
-
-_Values = Callable[[Question], tuple[str, ...]]
+TEST_STEPS: Final = 1_500
+VALUE_STEPS: Final = 100
+"""For each of a request's values, in addition to its comparison."""
+COMPILE_STEPS: Final = 3_000
+READ_CONDITION_STEPS: Final = 7_000
 
 ALL: Final = "ForAllValues:"
 ANY: Final = "ForAnyValue:"
@@ -40,52 +57,167 @@ class Unkeepable(ValueError):
     """A condition that is written rightly and would never do what it says. The text is for the caller."""
 
 
+class Test(Protocol):
+    """One condition of a statement, or its resources."""
+
+    def holds(self, question: Question, meter: Meter) -> bool:
+        """Raises OverBudget."""
+        ...
+
+
+class Operands(Struct, frozen=True, gc=False):
+    """The strings that a policy lists for one key, or as a statement's resources."""
+
+    operator: Operator
+    fixed: Matcher
+    """Matches the strings without variables."""
+    variable: tuple[Template, ...]
+
+    @classmethod
+    def compile(cls, operator: Operator, templates: Sequence[Template], *, with_variables: bool) -> "Operands":
+        """Raises ValueError for a string that isn't of the operator's type."""
+        if not with_variables:
+            return cls(operator, operator.compare(templates), ())
+        fixed = [template for template in templates if not has_variables(template)]
+        return cls(operator, operator.compare(fixed), tuple(filter(has_variables, templates)))
+
+    def matcher(self, question: Question, meter: Meter) -> Matcher:
+        if not self.variable:
+            return self.fixed
+        return self._substituted(lambda variable: variable.value(question), meter)
+
+    def ordinary_steps(self, values: int, characters: int, reading: Meter) -> int:
+        """The steps of a test of this many values, if no variable is longer than an ordinary request has it."""
+        before = reading.used
+        matcher = self._substituted(_ordinary_value, reading) if self.variable else self.fixed
+        return TEST_STEPS + reading.used - before + matcher.cost(values, characters)
+
+    def _substituted(self, value_of: ValueOf, meter: Meter) -> Matcher:
+        meter.spend(COMPILE_STEPS)
+        resolved = [self.operator.resolve(template, value_of, meter) for template in self.variable]
+        fixed, now = self.fixed, self.operator.compare([template for template in resolved if template is not None])
+        return Matcher(
+            lambda value: fixed.matches(value) or now.matches(value),
+            fixed.steps + now.steps,
+            fixed.steps_per_character + now.steps_per_character,
+        )
+
+
+def _ordinary_value(variable: Variable) -> str:
+    return "x" * max(ORDINARY_CHARACTERS, len(variable.default or ""))
+
+
+class _Comparison(Struct, frozen=True, gc=False):
+    key: ConditionKey
+    part: str
+    operands: Operands
+    quantifier: str
+    if_exists: bool
+    steps_per_value: int
+
+    def holds(self, question: Question, meter: Meter) -> bool:
+        values, operands = self.key.values(question, self.part), self.operands
+        negated = operands.operator.is_negated
+        meter.spend(TEST_STEPS + self.steps_per_value * len(values))
+        if not (any(values) if self.quantifier else values):
+            return self.if_exists or (self.quantifier == ALL if self.quantifier else negated)
+        matcher = operands.matcher(question, meter)
+        meter.spend(matcher.cost(len(values), sum(map(len, values))))
+        outcomes = map(matcher.matches, values)
+        if self.quantifier == ALL:
+            return negated not in outcomes
+        if self.quantifier == ANY:
+            return (not negated) in outcomes
+        return any(outcomes) != negated
+
+
+class _Absence(Struct, frozen=True, gc=False):
+    """The operator `Null`."""
+
+    key: ConditionKey
+    part: str
+    wanted: frozenset[str]
+
+    def holds(self, question: Question, meter: Meter) -> bool:
+        values = self.key.values(question, self.part)
+        meter.spend(TEST_STEPS + VALUE_STEPS * len(values))
+        return ("false" if any(values) else "true") in self.wanted
+
+
+class Resources(Struct, frozen=True, gc=False):
+    """A statement's `Resource` or `NotResource`."""
+
+    operands: Operands
+    are_excluded: bool
+
+    def holds(self, question: Question, meter: Meter) -> bool:
+        matcher = self.operands.matcher(question, meter)
+        meter.spend(TEST_STEPS + matcher.cost(1, len(question.resource)))
+        return matcher.matches(question.resource) != self.are_excluded
+
+
 class ConditionReader:
     """Reads the conditions of one policy."""
 
-    def __init__(self, *, on_key: bool, has_variables: bool, issuers: frozenset[str] = frozenset()) -> None:
+    def __init__(
+        self, *, on_key: bool, has_variables: bool, reading: Meter, issuers: frozenset[str] = frozenset()
+    ) -> None:
         """`on_key` says that it is a key policy. `issuers` are those that a trust policy names, folded."""
         self._on_key = on_key
+        self._reading = reading
         self._find_key = partial(find_key, issuers=issuers)
         self.find_variable = self._find_key if has_variables else None
         """What `parse` needs. None: the policy's version has no variables."""
         self._searches = 0
 
-    def read(self, block: Mapping[str, Mapping[str, Sequence[str]]]) -> tuple[Test, ...]:
-        """Raises ValueError for what isn't in the grammar, and UnknownKey or Unkeepable."""
-        return tuple(
-            self._test(operator, key, values) for operator, keys in block.items() for key, values in keys.items()
-        )
+    def read(self, block: Mapping[str, Mapping[str, Sequence[str]]]) -> tuple[list[Test], int]:
+        """Returns the tests, and their steps for an ordinary request.
 
-    def _test(self, written: str, key_name: str, values: Sequence[str]) -> Test:
+        Raises ValueError for what isn't in the grammar, and UnknownKey, Unkeepable or OverBudget.
+        """
+        tests, steps = [], 0
+        for operator, keys in block.items():
+            for key, values in keys.items():
+                test, more = self._test(operator, key, values)
+                tests.append(test)
+                steps += more
+        return tests, steps
+
+    def _test(self, written: str, key_name: str, values: Sequence[str]) -> tuple[Test, int]:
         if not values:
             raise ValueError("a condition needs a value")
+        self._reading.spend(READ_CONDITION_STEPS)
         key, part = self._find_key(key_name)
         if self._on_key and key.name == "kms:ResourceAliases":
             raise Unkeepable(f"{key.name} counts in identity policies only")
+        count = ORDINARY_LIST_VALUES if key.is_multi_valued else 1
         if written == "Null":
-            return _absence(_values_of(key, part), values)
-        quantifier = next((prefix for prefix in (ALL, ANY) if written.startswith(prefix)), "")
+            wanted = frozenset(map(fold, set(values)))
+            if not wanted <= {"true", "false"}:
+                raise ValueError("Null is true or false")
+            return _Absence(key, part, wanted), TEST_STEPS + VALUE_STEPS * count
+        quantifier = ALL if written.startswith(ALL) else ANY if written.startswith(ANY) else ""
         name = written.removeprefix(quantifier)
         operator = OPERATORS.get(name.removesuffix(IF_EXISTS))
         if operator is None:
             raise ValueError(f"{written} is not an operator")
         self._check(key, operator, quantifier, values=len(values))
-        make = partial(
-            _quantified,
-            values_of=_values_of(key, part),
-            quantifier=quantifier,
-            negated=operator.is_negated,
-            if_exists=name.endswith(IF_EXISTS),
-        )
-        find_variable = self.find_variable if operator.has_variables else None
+        operands = self._operands(operator, list(dict.fromkeys(values)))
+        per_value = VALUE_STEPS + (operator.parse_steps if key.type is ValueType.STRING else 0)
+        characters = count * ORDINARY_LIST_CHARACTERS if key.is_multi_valued else ORDINARY_CHARACTERS
+        steps = count * per_value + operands.ordinary_steps(count, characters, self._reading)
+        return _Comparison(key, part, operands, quantifier, name.endswith(IF_EXISTS), per_value), steps
+
+    def _operands(self, operator: Operator, values: Sequence[str]) -> Operands:
+        text = "".join(values)
+        steps = len(values) * operator.read_steps + text.count(":") * operator.read_colon_steps
+        self._reading.spend(steps + pattern_read_steps([text]))
+        find_variable = self.find_variable if operator.has_variables and "${" in text else None
         templates = [parse(value, wildcards=operator.has_wildcards, find_variable=find_variable) for value in values]
         if operator.check is not None:
             for template in templates:
                 operator.check(template)
-        fixed = [template for template in templates if not has_variables(template)]
-        matches = operator.compare(fixed)  # Checks them too.
-        return make(matches) if len(fixed) == len(templates) else _test_now(operator, templates, make)
+        return Operands.compile(operator, templates, with_variables=find_variable is not None)
 
     def _check(self, key: ConditionKey, operator: Operator, quantifier: str, *, values: int) -> None:
         """Raises Unkeepable if the operator would never match this key, or match too much or for too long."""
@@ -104,50 +236,3 @@ class ConditionReader:
                 f"matches requests without the specified {wanted} or with an unspecified {wanted}. To fix, remove "
                 "ForAllValues."
             )
-
-
-def _values_of(key: ConditionKey, part: str) -> _Values:
-    name = key.name
-    if key.source is Source.REQUEST:
-        return lambda question: question.context(name, part)
-    return lambda question: key.values(question, part)
-
-
-def _absence(values_of: _Values, wanted: Sequence[str]) -> Test:
-    allowed = frozenset(map(fold, wanted))
-    if not allowed <= {"true", "false"}:
-        raise ValueError("Null is true or false")
-    return lambda question: ("false" if any(values_of(question)) else "true") in allowed
-
-
-def _test_now(operator: Operator, templates: Sequence[Template], make: Callable[[Match], Test]) -> Test:
-    """A condition whose values have variables: they are put in for each question."""
-
-    def test(question: Question) -> bool:
-        resolved = [operator.resolve(template, question) for template in templates]
-        return make(operator.compare([template for template in resolved if template is not None]))(question)
-
-    return test
-
-
-def _quantified(matches: Match, *, values_of: _Values, quantifier: str, negated: bool, if_exists: bool) -> Test:
-    if quantifier == ALL:
-        return lambda question: not any(values := values_of(question)) or all(matches(v) != negated for v in values)
-    if quantifier == ANY:
-
-        def test_any(question: Question) -> bool:
-            values = values_of(question)
-            return any(matches(value) != negated for value in values) if any(values) else if_exists
-
-        return test_any
-
-    def test(question: Question) -> bool:
-        values = values_of(question)
-        if not values:
-            return negated or if_exists
-        for value in values:
-            if matches(value):
-                return not negated
-        return negated
-
-    return test

@@ -11,6 +11,10 @@
 A resource without a policy of its own is its account's alone: there the root may do everything, and others what their
 identity policies allow.
 
+A decision that would exceed its budget (`budget.py`) is a denial, because a Deny may be among the statements that were
+not reached. An older release may have stored a key policy that is too costly to let anybody replace it: then the root
+of the key's account may.
+
 Sources: IAM User Guide, "Policy evaluation logic", "Cross-account policy evaluation logic"; AWS STS API reference,
 "AssumeRole"; AWS KMS developer guide, "Default key policy", "Allowing users in other accounts to use a KMS key",
 "Grants in AWS KMS".
@@ -20,6 +24,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
+from keycluster.cluster.policies.budget import POLICY_STEPS_MAX, UNLIMITED, Meter, OverBudget
 from keycluster.cluster.policies.compiling import Policy
 from keycluster.cluster.policies.principals import SERVICE
 from keycluster.cluster.policies.question import Question
@@ -58,6 +63,10 @@ BETWEEN_ACCOUNTS: Final = frozenset(
 LOCKED_OUT: Final = "The new key policy will not allow you to update the key policy in the future."
 """AWS's text, of a MalformedPolicyDocumentException, where `keeps_access` is false."""
 
+_REPAIRS: Final = frozenset({"kms:GetKeyPolicy", "kms:PutKeyPolicy"})
+
+_OVER_BUDGET: Final = Verdict(False, Reason.OVER_BUDGET)
+_OWNER_REPAIRS: Final = Verdict(True, Reason.OWNER_REPAIRS)
 _ROOT: Final = Verdict(True, Reason.ROOT)
 _ROOT_TAKES_NO_ROLE: Final = Verdict(False, Reason.ROOT_TAKES_NO_ROLE)
 _NO_RESOURCE_POLICY: Final = Verdict(False, Reason.NO_RESOURCE_POLICY)
@@ -70,19 +79,27 @@ def decide(
     resource_policy: Policy | None,
     identity_policies: Sequence[Policy] = (),
     grant: Callable[[], str] | None = None,
+    meter: Meter | None = None,
 ) -> Verdict:
     """Decides as AWS does.
 
     `resource_policy` is the key policy, or the role's trust policy. None: the resource has none (an alias, a user), or
     there is no resource. `identity_policies` are those of the user, or of the session's role. `grant` finds a grant
     that allows what is asked, and returns its id, or "" if there is none. It is called only if it could matter.
+    `meter` replaces the question's budget, for a caller that wants to know the steps.
     """
-    denied = _denial(question, resource_policy, identity_policies)
-    if denied is not None:
-        return denied
-    if question.principal.account != question.account and question.action not in BETWEEN_ACCOUNTS:
-        return _NO_RESOURCE_POLICY
-    verdict = _permission(question, resource_policy, identity_policies)
+    if question.action in _REPAIRS and resource_policy is not None and _needs_repair(question, resource_policy):
+        return _OWNER_REPAIRS
+    meter = meter or Meter(question.steps_max)
+    try:
+        denied = _denial(question, resource_policy, identity_policies, meter)
+        if denied is not None:
+            return denied
+        if question.principal.account != question.account and question.action not in BETWEEN_ACCOUNTS:
+            return _NO_RESOURCE_POLICY
+        verdict = _permission(question, resource_policy, identity_policies, meter)
+    except OverBudget:
+        return _OVER_BUDGET
     if not verdict.allowed and grant is not None:
         grant_id = grant()
         if grant_id:
@@ -90,23 +107,35 @@ def decide(
     return verdict
 
 
-def _denial(question: Question, resource_policy: Policy | None, identity_policies: Sequence[Policy]) -> Verdict | None:
+def _needs_repair(question: Question, policy: Policy) -> bool:
+    """Whether the key's root asks, and the budget could keep everybody from replacing the policy."""
+    principal = question.principal
+    if not principal.is_root or principal.account != question.account or question.steps_max == UNLIMITED:
+        return False
+    return sum(rule.steps for rules in policy.rules["kms:PutKeyPolicy"] for rule in rules) > POLICY_STEPS_MAX
+
+
+def _denial(
+    question: Question, resource_policy: Policy | None, identity_policies: Sequence[Policy], meter: Meter
+) -> Verdict | None:
     """The verdict of the first Deny that holds. One for an account is for everybody in it."""
     if resource_policy is not None:
         chain = question.principal.chain
         for rule in resource_policy.rules[question.action][0]:
             # NotPrincipal: AWS looks at the account, the role and the session one after the other. All must be named.
             is_meant = not rule.names.issuperset(chain[1:]) if rule.is_exception else not rule.names.isdisjoint(chain)
-            if is_meant and rule.holds(question):
+            if is_meant and rule.holds(question, meter):
                 return rule.verdict
     for policy in identity_policies:
         for rule in policy.rules[question.action][0]:
-            if rule.holds(question):
+            if rule.holds(question, meter):
                 return rule.verdict
     return None
 
 
-def _permission(question: Question, resource_policy: Policy | None, identity_policies: Sequence[Policy]) -> Verdict:
+def _permission(
+    question: Question, resource_policy: Policy | None, identity_policies: Sequence[Policy], meter: Meter
+) -> Verdict:
     principal = question.principal
     account = principal.account
     if principal.is_root and question.action == "sts:AssumeRole":
@@ -114,24 +143,24 @@ def _permission(question: Question, resource_policy: Policy | None, identity_pol
     if resource_policy is None:
         if account != question.account:
             return _NO_RESOURCE_POLICY
-        return _ROOT if principal.is_root else _identity_permission(question, identity_policies)
+        return _ROOT if principal.is_root else _identity_permission(question, identity_policies, meter)
     needs_nothing_more = account == question.account or not account or principal.is_root or principal.type == SERVICE
     passes_on = False
     for rule in resource_policy.rules[question.action][1]:
         if not rule.names.isdisjoint(principal.itself):
-            if rule.holds(question):
+            if rule.holds(question, meter):
                 if needs_nothing_more:
                     return rule.verdict
                 passes_on = True
         elif not passes_on and account in rule.names:
-            passes_on = rule.holds(question)
-    return _identity_permission(question, identity_policies) if passes_on else _NO_RESOURCE_POLICY
+            passes_on = rule.holds(question, meter)
+    return _identity_permission(question, identity_policies, meter) if passes_on else _NO_RESOURCE_POLICY
 
 
-def _identity_permission(question: Question, identity_policies: Sequence[Policy]) -> Verdict:
+def _identity_permission(question: Question, identity_policies: Sequence[Policy], meter: Meter) -> Verdict:
     for policy in identity_policies:
         for rule in policy.rules[question.action][1]:
-            if rule.holds(question):
+            if rule.holds(question, meter):
                 return rule.verdict
     return _NO_IDENTITY_POLICY
 

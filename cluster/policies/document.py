@@ -8,20 +8,28 @@ Sources: IAM User Guide, "Grammar of the IAM JSON policy language"; AWS KMS deve
 """
 
 import re
-from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final
 
+from msgspec import Struct
+
 from keycluster.cluster.policies import strict_json
-from keycluster.cluster.policies.arns import matches_resource
+from keycluster.cluster.policies.budget import (
+    ORDINARY_CHARACTERS,
+    POLICY_STEPS_MAX,
+    READ_STEPS_MAX,
+    UNLIMITED,
+    Meter,
+    OverBudget,
+)
 from keycluster.cluster.policies.condition_keys import UnknownKey, fold
-from keycluster.cluster.policies.conditions import ConditionReader, Test, Unkeepable
+from keycluster.cluster.policies.conditions import ConditionReader, Operands, Resources, Test, Unkeepable
 from keycluster.cluster.policies.elements import Malformed, condition_values, read_actions, read_resources, strings
-from keycluster.cluster.policies.patterns import BadVariable, Match, Template, has_variables
+from keycluster.cluster.policies.operators import OPERATORS
+from keycluster.cluster.policies.patterns import BadVariable, Matcher, pattern_read_steps
 from keycluster.cluster.policies.principal_element import InvalidPrincipal, Named, issuer, read_named
 from keycluster.cluster.policies.principals import NamedIdentity
-from keycluster.cluster.policies.question import Question
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
 
 MESSAGE_CHARACTERS_MAX: Final = 1_000
@@ -33,6 +41,19 @@ CURRENT: Final = "2012-10-17"
 OLD: Final = "2008-10-17"
 """Also that of a policy that names none."""
 
+READ_DOCUMENT_STEPS: Final = 25_000
+READ_CHARACTER_STEPS: Final = 15
+READ_ITEM_STEPS: Final = 400
+"""For each comma and opening bracket: parsing the JSON."""
+READ_STATEMENT_STEPS: Final = 5_000
+READ_PRINCIPAL_STEPS: Final = 1_500
+READ_LIST_STEPS: Final = 3_000
+READ_ACTION_STEPS: Final = 800
+READ_RESOURCE_STEPS: Final = 3_000
+
+_ANY_ARN: Final = Operands(OPERATORS["ArnLike"], Matcher(lambda _: True, 0, 0), ())
+_NOBODY: Final = Named()
+_ELEMENTS: Final = (("Principal", "NotPrincipal"), ("Action", "NotAction"), ("Resource", "NotResource"))
 _STATEMENT: Final = frozenset(
     ("Sid", "Effect", "Principal", "NotPrincipal", "Action", "NotAction", "Resource", "NotResource", "Condition")
 )
@@ -66,8 +87,7 @@ _TOO_LONG: Final = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Statement:
+class Statement(Struct, frozen=True, gc=False):
     """One statement, ready to be asked as soon as the unique ids of those it names are known."""
 
     sid: str
@@ -76,11 +96,13 @@ class Statement:
     """Nobody in an identity policy."""
     is_exception: bool
     """Whether `named` are those that the statement isn't about."""
-    has_action: Match
+    actions: Matcher
     """Takes an action in lower case."""
-    has_resource: Callable[[Question], bool] | None
-    """None: every resource."""
-    conditions: tuple[Test, ...]
+    are_actions_excluded: bool
+    tests: tuple[Test, ...]
+    """All must hold: the resources first, then the conditions."""
+    steps: int
+    """The most that the tests take for an ordinary request."""
     is_static: bool
     """Whether it has neither conditions nor variables."""
 
@@ -94,24 +116,48 @@ class Document:
     names: tuple[NamedIdentity, ...]
     """The users and roles named as principals, each ARN once, sorted. The caller finds their unique ids, and raises
     `unknown_principal` where there is none."""
+    steps: int
+    """The most that all statements together take for an ordinary request."""
+    read_steps: int
+    characters: int
 
 
-def read_policy(text: str, kind: PolicyKind) -> Document:
-    """Reads and checks a policy document.
+def read_policy(text: str, kind: PolicyKind, *, within_budget: bool = False) -> Document:
+    """Reads and checks a policy document. `within_budget` is for one that is about to be stored.
 
-    Raises LimitExceededException if it is too long (`BYTES_MAX`), and MalformedPolicyDocumentException for everything
-    else: also for a condition that could never do what it says.
+    Raises LimitExceededException if it is too long (`BYTES_MAX`) or over the budget, and
+    MalformedPolicyDocumentException for everything else: also for a condition that could never do what it says.
     """
+    try:
+        document = _read(text, kind, Meter(READ_STEPS_MAX if within_budget else UNLIMITED))
+    except OverBudget:
+        raise LimitExceededException(
+            f"The {kind.value} is too complex: reading it takes more than {READ_STEPS_MAX:,} steps. Use fewer "
+            "statements, conditions, values or wildcards."
+        ) from None
+    if within_budget and document.steps > POLICY_STEPS_MAX:
+        steps = [statement.steps for statement in document.statements]
+        raise LimitExceededException(
+            f"The {kind.value} is too complex: an ordinary request could take {document.steps:,} steps, and the limit "
+            f"is {POLICY_STEPS_MAX:,}. Statement {steps.index(max(steps)) + 1} takes the most ({max(steps):,}). Use "
+            "fewer patterns with wildcards or policy variables."
+        )
+    return document
+
+
+def _read(text: str, kind: PolicyKind, reading: Meter) -> Document:
     if len(text.encode(errors="replace")) > BYTES_MAX[kind]:
         raise LimitExceededException(_TOO_LONG[kind].format(BYTES_MAX[kind]))
     on_key = kind is PolicyKind.KEY
-    reader = _Reader(kind)
+    reader = _Reader(kind, reading)
+    items = text.count(",") + text.count("{") + text.count("[")
+    reading.spend(READ_DOCUMENT_STEPS + READ_CHARACTER_STEPS * len(text) + READ_ITEM_STEPS * items)
     try:
         value = strict_json.read(text)
     except ValueError as error:
         raise _malformed("" if on_key else SYNTAX, detail=error) from None  # AWS KMS sends no message here.
     try:
-        return reader.read(value)
+        return reader.read(value, len(text))
     except InvalidPrincipal as error:
         raise _invalid_principal(kind, error) from None
     except (Malformed, UnknownKey, Unkeepable, BadVariable) as error:
@@ -143,11 +189,19 @@ def _malformed(message: str, *, detail: object = "") -> MalformedPolicyDocumentE
 class _Reader:
     """Reads one document. `place` says where it is, for messages."""
 
-    def __init__(self, kind: PolicyKind) -> None:
+    def __init__(self, kind: PolicyKind, reading: Meter) -> None:
         self._kind = kind
-        self.place = "The policy"
+        self._reading = reading
+        self._number = 0
+        # Statements of long policies mostly repeat these lists, so each is compiled once.
+        self._actions: dict[tuple[str, ...], Matcher] = {}
+        self._resources: dict[tuple[str, ...], tuple[Operands | None, int]] = {}
 
-    def read(self, policy: Any) -> Document:
+    @property
+    def place(self) -> str:
+        return f"Statement {self._number}" if self._number else "The policy"
+
+    def read(self, policy: Any, characters: int) -> Document:
         if not isinstance(policy, dict) or not policy.keys() <= {"Version", "Id", "Statement"}:
             raise ValueError("it is an object with Version, Id and Statement")
         version = policy.get("Version", OLD)
@@ -157,48 +211,57 @@ class _Reader:
         statements = statements if isinstance(statements, list) else [statements]
         if not statements:
             raise ValueError("it has no statement")
+        self._reading.spend(READ_STATEMENT_STEPS * len(statements))
         named = [self._named(number, statement) for number, statement in enumerate(statements, 1)]
         if self._kind is PolicyKind.IDENTITY and version != CURRENT:
             raise Malformed("Policy document must be version 2012-10-17 or greater.")
         self._check_sids(statements)
         issuers = frozenset(fold(issuer(provider)) for names in named for provider in names.providers)
         conditions = ConditionReader(
-            on_key=self._kind is PolicyKind.KEY, has_variables=version == CURRENT, issuers=issuers
+            on_key=self._kind is PolicyKind.KEY,
+            has_variables=version == CURRENT,
+            reading=self._reading,
+            issuers=issuers,
         )
         identities = {identity.arn: identity for names in named for identity in names.identities}
+        read = tuple(
+            self._statement(number, statement, names, conditions)
+            for number, (statement, names) in enumerate(zip(statements, named, strict=True), 1)
+        )
         return Document(
             self._kind,
-            tuple(
-                self._statement(number, statement, names, conditions)
-                for number, (statement, names) in enumerate(zip(statements, named, strict=True), 1)
-            ),
+            read,
             tuple(identities[arn] for arn in sorted(identities)),
+            steps=sum(statement.steps for statement in read),
+            read_steps=self._reading.used,
+            characters=characters,
         )
 
     def _named(self, number: int, statement: Any) -> Named:
         """Checks a statement's shape, and reads whom it names."""
-        self.place = f"Statement {number}"
+        self._number = number
         if not isinstance(statement, dict) or not statement.keys() <= _STATEMENT:
             raise ValueError("it is an object with the elements of IAM's grammar")
-        for element in ("Principal", "Action", "Resource"):
-            if element in statement and f"Not{element}" in statement:
-                raise ValueError(f"it has {element} or Not{element}, not both")
+        for element, opposite in _ELEMENTS:
+            if opposite in statement and element in statement:
+                raise ValueError(f"it has {element} or {opposite}, not both")
         if statement.get("Effect") not in ("Allow", "Deny") or type(statement.get("Sid", "")) is not str:
             raise ValueError("its Effect is Allow or Deny, and its Sid a string")
         for element in ("Action", "NotAction", "Resource", "NotResource"):
-            if element in statement:
+            if element in statement and type(statement[element]) is not str:
                 strings(statement[element])
-        principal = next((name for name in ("Principal", "NotPrincipal") if name in statement), "")
+        principal = "Principal" if "Principal" in statement else "NotPrincipal" if "NotPrincipal" in statement else ""
         if self._kind is PolicyKind.IDENTITY:
             if principal:
                 raise Malformed("Policy document should not specify a principal.")
-            return Named()
+            return _NOBODY
         return self._principals(statement, principal)
 
     def _principals(self, statement: dict[str, Any], element: str) -> Named:
         principals: Any = statement.get(element, "")
         if isinstance(principals, dict):
             principals = {kind: strings(names) for kind, names in principals.items()}
+            self._reading.spend(READ_PRINCIPAL_STEPS * (2 + sum(map(len, principals.values()))))
         elif type(principals) is not str:
             raise ValueError("its Principal is * or an object")
         if not any(principals.values() if isinstance(principals, dict) else principals):
@@ -224,26 +287,46 @@ class _Reader:
             raise Malformed("Statement IDs (SID) in a single policy must be unique.")
 
     def _statement(self, number: int, statement: dict[str, Any], named: Named, reader: ConditionReader) -> Statement:
-        self.place = f"Statement {number}"
+        self._number = number
         actions = strings(statement.get("Action", statement.get("NotAction", [])))
-        has_action = read_actions(actions)
+        action_matcher = self._actions.get(actions) or self._read_actions(actions)
+        tests: list[Test] = []
+        resources, steps = None, 0
         if self._kind is PolicyKind.TRUST:
             self._check_trust(statement, actions)
-            resources: list[Template] = []
         else:
             written = strings(statement.get("Resource", statement.get("NotResource", [])))
-            resources = read_resources(written, reader.find_variable)
-        conditions = reader.read(_block(statement.get("Condition", {})))
+            resources, steps = self._resources.get(written) or self._read_resources(written, reader)
+            if resources is not None or "NotResource" in statement:
+                tests.append(Resources(resources or _ANY_ARN, "NotResource" in statement))
+        conditions, more = reader.read(_block(statement["Condition"])) if "Condition" in statement else ([], 0)
         return Statement(
             sid=statement.get("Sid", ""),
             is_deny=statement["Effect"] == "Deny",
             named=named,
             is_exception="NotPrincipal" in statement,
-            has_action=_but(has_action) if "NotAction" in statement else has_action,
-            has_resource=_has_resource(resources, excluded="NotResource" in statement) if resources else None,
-            conditions=conditions,
-            is_static=not conditions and not any(map(has_variables, resources)),
+            actions=action_matcher,
+            are_actions_excluded="NotAction" in statement,
+            tests=(*tests, *conditions),
+            steps=(steps if tests else 0) + more,
+            is_static=not conditions and not (resources is not None and resources.variable),
         )
+
+    def _read_actions(self, actions: tuple[str, ...]) -> Matcher:
+        self._reading.spend(READ_LIST_STEPS + READ_ACTION_STEPS * len(actions) + pattern_read_steps(actions))
+        matcher = self._actions[actions] = read_actions(actions)
+        return matcher
+
+    def _read_resources(self, written: tuple[str, ...], reader: ConditionReader) -> tuple[Operands | None, int]:
+        """The resources, or None if they include `*`; and the steps of their test for an ordinary request."""
+        self._reading.spend(READ_LIST_STEPS + READ_RESOURCE_STEPS * len(written) + pattern_read_steps(written))
+        templates = read_resources(written, reader.find_variable)
+        resources = None
+        if "*" not in written:
+            resources = Operands.compile(_ANY_ARN.operator, templates, with_variables="${" in "".join(written))
+        steps = (resources or _ANY_ARN).ordinary_steps(1, ORDINARY_CHARACTERS, self._reading)
+        self._resources[written] = resources, steps
+        return resources, steps
 
     def _check_trust(self, statement: dict[str, Any], actions: tuple[str, ...]) -> None:
         if "NotAction" in statement or not {fold(action) for action in actions} <= _ROLE_ACTIONS:
@@ -262,14 +345,3 @@ def _block(condition: Any) -> dict[str, dict[str, tuple[str, ...]]]:
         operator: {key: condition_values(values) for key, values in keys.items()}
         for operator, keys in condition.items()
     }
-
-
-def _but(match: Match) -> Match:
-    return lambda value: not match(value)
-
-
-def _has_resource(resources: list[Template], *, excluded: bool) -> Callable[[Question], bool] | None:
-    has_resource = matches_resource(resources)
-    if not excluded:
-        return has_resource
-    return lambda question: has_resource is not None and not has_resource(question)

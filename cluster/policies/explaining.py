@@ -4,8 +4,10 @@ Source: IAM User Guide, "Troubleshooting access denied error messages", and reco
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
+from keycluster.cluster.policies.budget import Meter, OverBudget
 from keycluster.cluster.policies.compiling import Policy, Rule
 from keycluster.cluster.policies.document import PolicyKind
 from keycluster.cluster.policies.question import Question
@@ -33,6 +35,11 @@ def refusal(question: Question, verdict: Verdict, *, resource: str | None = None
     text = f"User: {question.principal.arn} is not authorized to perform: {question.action} on {where}"
     if verdict.reason is Reason.DENIED and verdict.kind is not None:
         return f"{text} with an explicit deny in {_DENIES[verdict.kind]}"
+    if verdict.reason is Reason.OVER_BUDGET:
+        return (
+            f"{text} because the policies need more than {question.steps_max:,} steps to decide this request. Send "
+            "fewer or shorter values (encryption context, tags), or simplify the policies"
+        )
     missing = "identity-based" if verdict.reason is Reason.NO_IDENTITY_POLICY else "resource-based"
     if verdict.reason is Reason.NO_RESOURCE_POLICY and question.action.startswith("sts:"):
         missing = "role trust"
@@ -42,14 +49,15 @@ def refusal(question: Question, verdict: Verdict, *, resource: str | None = None
 def near_misses(question: Question, policies: Sequence[Policy]) -> tuple[Verdict, ...]:
     """The statements that allow this principal the action, but on another resource or under a condition that isn't met.
 
-    Each is told by the verdict that it would have given.
+    Each is told by the verdict that it would have given. The list ends where the question's budget does.
     """
-    return tuple(
-        rule.verdict
-        for policy in policies
-        for rule in policy.rules[question.action][1]
-        if _is_about(rule, policy, question) and not rule.holds(question)
-    )
+    meter, found = Meter(question.steps_max), []
+    with suppress(OverBudget):
+        for policy in policies:
+            for rule in policy.rules[question.action][1]:
+                if _is_about(rule, policy, question) and not rule.holds(question, meter):
+                    found.append(rule.verdict)  # What was found before the exception is kept.
+    return tuple(found)
 
 
 def _is_about(rule: Rule, policy: Policy, question: Question) -> bool:

@@ -21,13 +21,18 @@ from ipaddress import IPv6Address, IPv6Network, ip_address, ip_network
 from operator import eq, ge, gt, le, lt
 from typing import Any, Final
 
-from keycluster.cluster.policies.arns import matches_arn, resolve_arn, split
+from keycluster.cluster.policies.arns import check_arn, matches_arn, resolve_arn
+from keycluster.cluster.policies.budget import Meter
 from keycluster.cluster.policies.condition_keys import ValueType, fold
-from keycluster.cluster.policies.patterns import Match, Template, literal, matches_any, resolve
-from keycluster.cluster.policies.question import Question
+from keycluster.cluster.policies.patterns import LOOKUP_STEPS, Matcher, Template, ValueOf, literal, matches_any, resolve
 
-Comparison = Callable[[Sequence[Template]], Match]
+Comparison = Callable[[Sequence[Template]], Matcher]
 """Raises ValueError for a value that isn't of the operator's type."""
+
+BOUND_STEPS: Final = 150
+"""Comparing with one number, date or address range."""
+FOLD_STEPS: Final = 40
+"""Folding the case of one character."""
 
 _NUMBER: Final = re.compile(r"-?[0-9]{1,19}(\.[0-9]{1,9})?")
 _DATE: Final = re.compile(
@@ -36,6 +41,8 @@ _DATE: Final = re.compile(
 )
 _SECONDS: Final = re.compile(r"[0-9]{5,12}")  # Four digits are a year.
 _NETWORK: Final = re.compile(r"[0-9A-Fa-f:.]+(/[0-9]{1,3})?")
+_OCTET: Final = r"(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
+_IPV4_NETWORK: Final = re.compile(rf"{_OCTET}\.{_OCTET}\.{_OCTET}\.{_OCTET}(?:/(0?3[0-2]|0?[0-2]?[0-9]))?")
 _MAPPED: Final = IPv6Network("::ffff:0:0/96")
 
 
@@ -76,7 +83,7 @@ def _texts(values: Sequence[Template]) -> list[str]:
 
 
 def _ordered(parse: Callable[[str], Any], holds: Callable[[Any, Any], bool]) -> Comparison:
-    def compare(values: Sequence[Template]) -> Match:
+    def compare(values: Sequence[Template]) -> Matcher:
         bounds = [parse(text) for text in _texts(values)]
 
         def matches(value: str) -> bool:
@@ -89,30 +96,42 @@ def _ordered(parse: Callable[[str], Any], holds: Callable[[Any, Any], bool]) -> 
                     return True
             return False
 
-        return matches
+        return Matcher(matches, LOOKUP_STEPS + BOUND_STEPS * len(bounds))
 
     return compare
 
 
-def _ignoring_case(values: Sequence[Template]) -> Match:
+def _ignoring_case(values: Sequence[Template]) -> Matcher:
     allowed = frozenset(map(fold, _texts(values)))
-    return lambda value: fold(value) in allowed
+    longest = max(map(len, allowed), default=0)
+    return Matcher(
+        lambda value: len(value) <= longest and fold(value) in allowed, 2 * LOOKUP_STEPS + FOLD_STEPS * longest
+    )
 
 
-def _boolean(values: Sequence[Template]) -> Match:
-    allowed = frozenset(map(fold, _texts(values)))
-    if not allowed <= {"true", "false"}:
+def _resolve_to_fold(template: Template, value_of: ValueOf, meter: Meter) -> Template | None:
+    resolved = resolve(template, value_of, meter)
+    if resolved is not None:
+        meter.spend(FOLD_STEPS * len(literal(resolved) or ""))
+    return resolved
+
+
+def _boolean(values: Sequence[Template]) -> Matcher:
+    if not set(map(fold, _texts(values))) <= {"true", "false"}:
         raise ValueError("a boolean is true or false")
-    return lambda value: fold(value) in allowed
+    return _ignoring_case(values)
 
 
-def _binary(values: Sequence[Template]) -> Match:
+def _binary(values: Sequence[Template]) -> Matcher:
     allowed = frozenset(b64decode(text, validate=True) for text in _texts(values))
-    return lambda value: value.encode(errors="surrogatepass") in allowed
+    return Matcher(lambda value: value.encode(errors="surrogatepass") in allowed, 2 * LOOKUP_STEPS, 4)
 
 
 def _network(text: str) -> tuple[int, int, int]:
     """An address range: its version, how many bits of an address may be any, and the other bits."""
+    if found := _IPV4_NETWORK.fullmatch(text):  # Policies list these by the thousand, and `ip_network` is slow.
+        a, b, c, d, length = map(int, found.groups("32"))
+        return 4, 32 - length, (a << 24 | b << 16 | c << 8 | d) >> 32 - length
     if _NETWORK.fullmatch(text) is None:
         raise ValueError(f"{text} is not an address range")
     network = ip_network(text, strict=False)
@@ -131,7 +150,7 @@ def _host(text: str) -> tuple[int, int]:
     return address.version, int(address)
 
 
-def _address(values: Sequence[Template]) -> Match:
+def _address(values: Sequence[Template]) -> Matcher:
     networks = tuple(map(_network, _texts(values)))
 
     def matches(value: str) -> bool:
@@ -144,7 +163,7 @@ def _address(values: Sequence[Template]) -> Match:
                 return True
         return False
 
-    return matches
+    return Matcher(matches, LOOKUP_STEPS + BOUND_STEPS * len(networks), 20)
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,10 +179,16 @@ class Operator:
     has_variables: bool = False
     check: Callable[[Template], object] | None = None
     """Raises ValueError for a value that can't be right, whatever its variables stand for."""
-    resolve: Callable[[Template, Question], Template | None] = resolve
+    resolve: Callable[[Template, ValueOf, Meter], Template | None] = resolve
     """Puts values in the place of variables."""
     is_search: bool = False
     """Whether a request's value is compared with one value of the policy after the other."""
+    read_steps: int = 400
+    """Reading one value of the policy."""
+    read_colon_steps: int = 0
+    """Added to `read_steps` for each colon in the value."""
+    parse_steps: int = 0
+    """Parsing one value of a key whose type is String. Other keys have one value in a request, which is cached."""
 
     @property
     def opposite(self) -> "Operator":
@@ -182,24 +207,37 @@ _ORDERS: Final = {
 }
 
 _EQUALS: Final = Operator(matches_any, _ALL, has_variables=True)
-_EQUALS_IGNORING_CASE: Final = Operator(_ignoring_case, _ALL, has_variables=True)
+_EQUALS_IGNORING_CASE: Final = Operator(
+    _ignoring_case, _ALL, has_variables=True, resolve=_resolve_to_fold, read_steps=700
+)
 _LIKE: Final = Operator(matches_any, _ALL, has_wildcards=True, has_variables=True, is_search=True)
 _ARN: Final = Operator(
     matches_arn,
     frozenset({ValueType.STRING, ValueType.ARN}),
     has_wildcards=True,
     has_variables=True,
-    check=split,
+    check=check_arn,
     resolve=resolve_arn,
     is_search=True,
+    read_steps=2_500,
 )
-_ADDRESS: Final = Operator(_address, frozenset({ValueType.STRING, ValueType.ADDRESS}), is_search=True)
+_ADDRESS: Final = Operator(
+    _address,
+    frozenset({ValueType.STRING, ValueType.ADDRESS}),
+    is_search=True,
+    read_steps=1_600,
+    read_colon_steps=2_500,
+    parse_steps=10_000,
+)
 _NUMERIC: Final = {
-    f"Numeric{name}": Operator(_ordered(parse_number, order), _NUMBERS, is_search=True)
+    f"Numeric{name}": Operator(
+        _ordered(parse_number, order), _NUMBERS, is_search=True, read_steps=1_500, parse_steps=2_000
+    )
     for name, order in _ORDERS.items()
 }
 _DATED: Final = {
-    f"Date{name}": Operator(_ordered(parse_date, order), _DATES, is_search=True) for name, order in _ORDERS.items()
+    f"Date{name}": Operator(_ordered(parse_date, order), _DATES, is_search=True, read_steps=4_500, parse_steps=5_000)
+    for name, order in _ORDERS.items()
 }
 
 OPERATORS: Final[dict[str, Operator]] = {
@@ -214,7 +252,7 @@ OPERATORS: Final[dict[str, Operator]] = {
     **_DATED,
     "DateNotEquals": _DATED["DateEquals"].opposite,
     "Bool": Operator(_boolean, frozenset({ValueType.STRING, ValueType.BOOL})),
-    "BinaryEquals": Operator(_binary, frozenset({ValueType.STRING})),
+    "BinaryEquals": Operator(_binary, frozenset({ValueType.STRING}), read_steps=1_200),
     "IpAddress": _ADDRESS,
     "NotIpAddress": _ADDRESS.opposite,
     "ArnEquals": _ARN,

@@ -1,9 +1,8 @@
-"""Strings in policies: wildcards, policy variables, and matching in bounded time.
+"""Strings in policies: wildcards, policy variables, and matching at a cost that is known beforehand.
 
-`*` stands for any characters, `?` for one. A tenant writes the patterns and chooses the values, so matching never goes
-back: what stands between two `*` is looked for from left to right, and its first place is as good as any later one. In
-a long value all places are tried at once, as bits of one integer. So the work is bounded by the length of the pattern
-times that of the value over 64.
+`*` stands for any characters, `?` for one. A tenant writes the patterns and chooses the values, so matching never
+backtracks: the pieces between two `*` are searched from left to right, and the first position of a piece is as good as
+any later one. A `Matcher` states its worst case in steps (`budget.py`).
 
 A value that replaces a variable is taken literally: a `*` in it is no wildcard.
 
@@ -12,10 +11,12 @@ Source: IAM User Guide, "Condition operators" (wildcards), "Variables and tags".
 
 import re
 from collections.abc import Callable, Iterable, Sequence
-from enum import Enum
-from functools import lru_cache
+from functools import partial
 from typing import Final, NamedTuple
 
+from msgspec import Struct
+
+from keycluster.cluster.policies.budget import Meter
 from keycluster.cluster.policies.condition_keys import ConditionKey
 from keycluster.cluster.policies.question import Question
 
@@ -23,22 +24,29 @@ Match = Callable[[str], bool]
 FindKey = Callable[[str], tuple[ConditionKey, str]]
 """`condition_keys.find_key`, or the same with a policy's issuers."""
 
-SHORT_CHARACTERS_MAX: Final = 256
-"""Up to here `str.find` is fastest. In longer values, a text made for it would take it a time that grows with the
-product of both lengths."""
+LOOKUP_STEPS: Final = 200
+PREFIX_STEPS: Final = 20
+PATTERN_STEPS: Final = 600
+PIECE_STEPS: Final = 250
+LETTER_STEPS: Final = 700
+POSITION_STEPS: Final = 100
+"""The last two are for a piece with `?` between two `*`: for each of its letters, and each character of the value."""
+TOKEN_STEPS: Final = 1_500
+SUBSTITUTED_CHARACTER_STEPS: Final = 2
+"""The last two are for a string with variables, which is compiled again for each request."""
+READ_STAR_STEPS: Final = 1_000
+READ_MARK_STEPS: Final = 5_000
+READ_VARIABLE_STEPS: Final = 5_000
 
-_WILDCARD: Final = re.compile(r"([*?])")
-_WILDCARD_OR_VARIABLE: Final = re.compile(r"(\$\{[^}]*\}?|[*?])")
+_VARIABLES: Final = re.compile(r"(\$\{[^}]*\}?)")
 _VARIABLE: Final = re.compile(r"\$\{([^,{}']+)(?:, '([^']*)')?\}")
 _SPECIAL: Final = {"${*}": "*", "${?}": "?", "${$}": "$"}
 
 
-class Wildcard(Enum):
-    ANY = "*"
-    ONE = "?"
+class Glob(Struct, frozen=True, gc=False):
+    """A string with at least one `*` or `?`, all of which are wildcards."""
 
-
-_WILDCARDS: Final = {wildcard.value: wildcard for wildcard in Wildcard}
+    text: str
 
 
 class Variable(NamedTuple):
@@ -54,12 +62,30 @@ class Variable(NamedTuple):
         return values[0] if values else self.default
 
 
-Token = str | Wildcard | Variable
+Token = str | Glob | Variable
 Template = tuple[Token, ...]
+ValueOf = Callable[[Variable], str | None]
+
+EVERYTHING: Final[Template] = (Glob("*"),)
 
 
 class BadVariable(ValueError):
     """A variable that is written wrongly, or that can never have one value."""
+
+
+class Matcher(Struct, frozen=True, gc=False):
+    """A test of one value, and the most that it costs."""
+
+    matches: Match
+    steps: int
+    steps_per_character: int = 1
+
+    def __call__(self, value: str) -> bool:
+        return self.matches(value)
+
+    def cost(self, values: int, characters: int) -> int:
+        """The steps for a number of values with a total length."""
+        return values * self.steps + characters * self.steps_per_character
 
 
 def parse(text: str, *, wildcards: bool, find_variable: FindKey | None) -> Template:
@@ -67,17 +93,27 @@ def parse(text: str, *, wildcards: bool, find_variable: FindKey | None) -> Templ
 
     Raises BadVariable, or UnknownKey for a variable that no node knows.
     """
-    if not ("*" in text or "?" in text or "$" in text):
-        return (text,) if text else ()
+    if find_variable is None or "${" not in text:
+        return (glob(text) if wildcards else text,)
     tokens: list[Token] = []
-    for piece in (_WILDCARD if find_variable is None else _WILDCARD_OR_VARIABLE).split(text):
-        if find_variable is not None and piece.startswith("${"):
+    for piece in _VARIABLES.split(text):
+        if piece.startswith("${"):
             tokens.append(_SPECIAL.get(piece) or _variable(piece, find_variable))
-        elif wildcards and piece in _WILDCARDS:
-            tokens.append(_WILDCARDS[piece])
         elif piece:
-            tokens.append(piece)
+            tokens.append(glob(piece) if wildcards else piece)
     return joined(tokens)
+
+
+def pattern_read_steps(texts: Iterable[str]) -> int:
+    """The steps that the wildcards and variables in these strings add to reading a policy."""
+    text = "".join(texts)
+    stars = text.count("*") * READ_STAR_STEPS
+    return stars + text.count("?") * READ_MARK_STEPS + text.count("${") * READ_VARIABLE_STEPS
+
+
+def glob(text: str) -> str | Glob:
+    """The token for a string in which `*` and `?` are wildcards."""
+    return Glob(text) if "*" in text or "?" in text else text
 
 
 def _variable(text: str, find_variable: FindKey) -> Variable:
@@ -91,7 +127,7 @@ def _variable(text: str, find_variable: FindKey) -> Variable:
 
 
 def joined(tokens: Iterable[Token]) -> Template:
-    """Joins neighbouring texts, so that a template without variables and wildcards is one string or nothing."""
+    """Joins neighbouring strings, so that a template without variables and wildcards is one string or nothing."""
     result: list[Token] = []
     texts: list[str] = []
     for token in (*tokens, None):
@@ -107,51 +143,25 @@ def joined(tokens: Iterable[Token]) -> Template:
 
 
 def has_variables(template: Template) -> bool:
-    return any(isinstance(token, Variable) for token in template)
+    return Variable in map(type, template)
 
 
-def resolve(template: Template, question: Question) -> Template | None:
-    """Puts values in the place of variables. None if one has no value: then the template matches nothing."""
+def resolve(template: Template, value_of: ValueOf, meter: Meter) -> Template | None:
+    """Substitutes values for variables. None if one has no value: then the template matches nothing."""
+    meter.spend(TOKEN_STEPS * (1 + len(template)))
     tokens: list[Token] = []
+    characters = 0
     for token in template:
-        resolved = token.value(question) if isinstance(token, Variable) else token
+        resolved = value_of(token) if isinstance(token, Variable) else token
         if resolved is None:
             return None
-        tokens.append(resolved)
-    return joined(tokens)
-
-
-def matches_any(templates: Sequence[Template]) -> Match:
-    """A function that says whether a value matches one of these templates, which have no variables."""
-    exact: set[str] = set()
-    beginnings: list[str] = []
-    others: list[Match] = []
-    for template in templates:
-        text = literal(template)
-        if text is not None:
-            exact.add(text)
-        elif len(template) == 2 and isinstance(template[0], str) and template[1] is Wildcard.ANY:
-            beginnings.append(template[0])
+        if isinstance(resolved, Glob):
+            meter.spend(pattern_read_steps([resolved.text]) + len(resolved.text))
         else:
-            others.append(matcher(template))
-    if not (beginnings or others):
-        return exact.__contains__
-    return _one_of(frozenset(exact), tuple(beginnings), tuple(others))
-
-
-def _one_of(exact: frozenset[str], beginnings: tuple[str, ...], others: tuple[Match, ...]) -> Match:
-    if not others:
-        return lambda value: value in exact or value.startswith(beginnings)
-
-    def matches(value: str) -> bool:
-        if value in exact or value.startswith(beginnings):
-            return True
-        for match in others:  # noqa: SIM110  # A generator costs more than most matches.
-            if match(value):
-                return True
-        return False
-
-    return matches
+            characters += len(resolved)
+        tokens.append(resolved)
+    meter.spend(SUBSTITUTED_CHARACTER_STEPS * characters)
+    return joined(tokens)
 
 
 def literal(template: Template) -> str | None:
@@ -161,89 +171,133 @@ def literal(template: Template) -> str | None:
     return template[0] if len(template) == 1 and isinstance(template[0], str) else None
 
 
-def matcher(template: Template) -> Match:
-    """A function that says whether a value matches this template, which has no variables."""
-    first, *middle, last = _pieces(template)
-    if first is last:
-        return lambda value: len(value) == first.length and first.is_at(value, 0)
-    length = first.length + last.length + sum(piece.length for piece in middle)
-    if not middle and first.text is not None and last.text is not None:
-        beginning, end = first.text, last.text
-        return lambda value: len(value) >= length and value.startswith(beginning) and value.endswith(end)
+class _Gapped:
+    """A piece of a pattern with `?` in it."""
 
-    def matches(value: str) -> bool:
-        end = len(value) - last.length
-        if len(value) < length or not first.is_at(value, 0) or not last.is_at(value, end):
-            return False
-        place = first.length
-        for piece in middle:
-            place = piece.find(value, place, end)
-            if place < 0:
+    __slots__ = ("_length", "texts")
+
+    def __init__(self, texts: list[str]) -> None:
+        self.texts = texts
+        """The strings before, between and behind the `?`."""
+        self._length = sum(map(len, texts)) + len(texts) - 1
+
+    def __len__(self) -> int:
+        return self._length
+
+    def is_at(self, value: str, position: int) -> bool:
+        """The caller has checked that the value is long enough."""
+        for text in self.texts:
+            if not value.startswith(text, position):
                 return False
-            place += piece.length
+            position += len(text) + 1
         return True
 
-    return matches
-
-
-def _pieces(template: Template) -> list["_Piece"]:
-    """What stands before, between and behind the `*`. A template without one gives the same piece twice."""
-    groups: list[list[Token]] = [[]]
-    for token in template:
-        if token is Wildcard.ANY:
-            groups.append([])
-        else:
-            groups[-1].append(token)
-    first, last = _Piece(groups[0]), _Piece(groups[-1])
-    if len(groups) == 1:
-        return [first, first]
-    return [first, *(_Piece(group) for group in groups[1:-1] if group), last]
-
-
-class _Piece:
-    """Texts at fixed distances from each other, with a `?` for each character in between."""
-
-    __slots__ = ("length", "text", "texts")
-
-    def __init__(self, tokens: Sequence[Token]) -> None:
-        self.length = 0
-        self.texts: list[tuple[int, str]] = []
-        """Each text, with its distance from the piece's beginning."""
-        for token in tokens:
-            if isinstance(token, str):
-                self.texts.append((self.length, token))
-            self.length += len(token) if isinstance(token, str) else 1
-        text = "".join(text for _, text in self.texts)
-        self.text = text if len(text) == self.length else None
-        """The whole piece. None if it has a `?`."""
-
-    def is_at(self, value: str, place: int) -> bool:
-        """Whether the piece stands here. The caller has checked that the value is long enough."""
-        if self.text is not None:
-            return value.startswith(self.text, place)
-        return all(value.startswith(text, place + distance) for distance, text in self.texts)
-
     def find(self, value: str, start: int, end: int) -> int:
-        """The first place between `start` and `end` where the piece stands, or -1."""
-        if self.text is not None and len(value) <= SHORT_CHARACTERS_MAX:
-            return value.find(self.text, start, end)
-        if end - self.length < start:
+        """The first position between `start` and `end`, or -1. All positions are tried together, as bits."""
+        if end - self._length < start:
             return -1
-        places = (1 << (end - self.length + 1)) - (1 << start)
-        for distance, text in self.texts:
-            for index, letter in enumerate(text, distance):
-                places &= _places(value, letter) >> index
-                if not places:
+        candidates = (1 << (end - self._length + 1)) - (1 << start)
+        positions: dict[str, int] = {}
+        offset = 0
+        for text in self.texts:
+            for index, letter in enumerate(text, offset):
+                if letter not in positions:
+                    positions[letter] = _positions(value, letter)
+                candidates &= positions[letter] >> index
+                if not candidates:
                     return -1
-        return (places & -places).bit_length() - 1
+            offset += len(text) + 1
+        return (candidates & -candidates).bit_length() - 1
 
 
-@lru_cache(maxsize=256)
-def _places(value: str, letter: str) -> int:
-    """Where in the value this letter stands: bit n for place n. Kept, because the next pattern asks for the same."""
-    places = bytearray(len(value) // 8 + 1)
-    place = value.find(letter)
-    while place >= 0:
-        places[place >> 3] |= 1 << (place & 7)
-        place = value.find(letter, place + 1)
-    return int.from_bytes(places, "little")
+def _positions(value: str, letter: str) -> int:
+    """The positions of a letter in the value: bit n for position n."""
+    return int("1".join(["0" * len(between) for between in value.split(letter)])[::-1] or "0", 2)
+
+
+Pattern = Sequence[str | _Gapped]
+"""The pieces before, between and behind the `*` of a template."""
+
+
+def pattern_of(template: Template) -> Pattern:
+    """The template must have no variables."""
+    if len(template) == 1 and isinstance(template[0], Glob) and "?" not in template[0].text:
+        return template[0].text.split("*")
+    pieces = [[""]]
+    for token in template:
+        if isinstance(token, Glob):
+            (first, *rest), *others = [piece.split("?") for piece in token.text.split("*")]
+            pieces[-1][-1] += first
+            pieces[-1] += rest
+            pieces += others
+        elif isinstance(token, str):
+            pieces[-1][-1] += token
+    return [texts[0] if len(texts) == 1 else _Gapped(texts) for texts in pieces]
+
+
+def pattern_steps(pattern: Pattern) -> tuple[int, int]:
+    """The worst case of `matches`: steps for each value, and for each of its characters."""
+    steps, per_character, longest = PATTERN_STEPS, 0, 0
+    for place, piece in enumerate(pattern):
+        is_searched = 0 < place < len(pattern) - 1
+        if isinstance(piece, str):
+            steps += (PIECE_STEPS if is_searched else 0) + len(piece) // 4
+            longest = max(longest, len(piece)) if is_searched else longest
+        else:
+            steps += PIECE_STEPS * (1 + len(piece.texts)) + len(piece) * (LETTER_STEPS if is_searched else 1)
+            per_character += POSITION_STEPS + 4 * len(piece) if is_searched else 0
+    return steps, per_character + longest  # Each search begins where the last one ended.
+
+
+def matches(pattern: Pattern, value: str) -> bool:
+    first, last = pattern[0], pattern[-1]
+    position, end = len(first), len(value) - len(last)
+    if end < position if len(pattern) > 1 else end != 0:
+        return False
+    if not (value.startswith(first) if isinstance(first, str) else first.is_at(value, 0)):
+        return False
+    if not (value.endswith(last) if isinstance(last, str) else last.is_at(value, end)):
+        return False
+    for piece in pattern[1:-1]:
+        position = value.find(piece, position, end) if isinstance(piece, str) else piece.find(value, position, end)
+        if position < 0:
+            return False
+        position += len(piece)
+    return True
+
+
+def matcher(template: Template) -> Matcher:
+    """Matches one template, which has no variables."""
+    return matches_any([template])
+
+
+def matches_any(templates: Sequence[Template]) -> Matcher:
+    """Matches any of these templates, which have no variables."""
+    exact: set[str] = set()
+    prefixes: list[str] = []
+    patterns: list[Pattern] = []
+    steps, per_character = LOOKUP_STEPS, 1
+    for template in templates:
+        if len(template) == 1 and isinstance(template[0], str):
+            exact.add(template[0])
+            continue
+        pattern = pattern_of(template)
+        if len(pattern) == 2 and isinstance(pattern[0], str) and pattern[1] == "":
+            prefixes.append(pattern[0])
+            steps += PREFIX_STEPS + len(pattern[0]) // 4
+        else:
+            patterns.append(pattern)
+            more, more_per_character = pattern_steps(pattern)
+            steps, per_character = steps + more, per_character + more_per_character
+    if not (prefixes or patterns):
+        return Matcher(exact.__contains__, steps)
+    return Matcher(partial(_matches_one, exact or (), tuple(prefixes), patterns), steps + LOOKUP_STEPS, per_character)
+
+
+def _matches_one(exact: set[str] | tuple[()], prefixes: tuple[str, ...], patterns: list[Pattern], value: str) -> bool:
+    if value in exact or value.startswith(prefixes):
+        return True
+    for pattern in patterns:  # noqa: SIM110  # A generator costs more than most matches.
+        if matches(pattern, value):
+            return True
+    return False

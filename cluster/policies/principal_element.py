@@ -8,8 +8,9 @@ Source: IAM User Guide, "AWS JSON policy elements: Principal", "NotPrincipal".
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from keycluster.cluster.policies.principals import EVERYBODY, NamedIdentity
 
@@ -32,8 +33,7 @@ class InvalidPrincipal(ValueError):
         super().__init__(f'"{kind}":"{name}"')
 
 
-@dataclass(frozen=True, slots=True)
-class Named:
+class Named(Struct, frozen=True, gc=False):
     """Whom one element names, before names are known by their unique ids."""
 
     everybody: bool = False
@@ -92,6 +92,8 @@ def known_as(named: Named, unique_ids: Mapping[str, str]) -> frozenset[str]:
 
     A user or role without a unique id is gone, and is left out.
     """
+    if not (named.identities or named.providers or named.services or named.everybody):
+        return named.accounts
     ids = {
         f"{unique_id}:{identity.session}" if identity.session else unique_id
         for identity in named.identities

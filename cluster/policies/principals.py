@@ -9,6 +9,8 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Final
 
+from msgspec import Struct
+
 EVERYBODY = "*"
 LINKED_PATH: Final = "/aws-service-role/"
 """Begins the paths of roles that belong to a service: behind it comes the service's principal. Accounts can't make such
@@ -93,8 +95,7 @@ def web_identity(provider_arn: str) -> Principal:
     return Principal("", arn, arn, "", "", "FederatedUser", (arn,), (EVERYBODY, arn))
 
 
-@dataclass(frozen=True, slots=True)
-class NamedIdentity:
+class NamedIdentity(Struct, frozen=True, gc=False):
     """A user or role that a policy names as a principal: its unique id is stored beside the policy."""
 
     arn: str

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from keycluster.cluster.policies.budget import DECISION_STEPS_MAX
 from keycluster.cluster.policies.principals import Principal
 
 Context = Callable[[str, str], tuple[str, ...]]
@@ -28,3 +29,5 @@ class Question:
     account: str
     """The resource's account. For an action on no resource it is the principal's."""
     context: Context
+    steps_max: int = DECISION_STEPS_MAX
+    """The budget of the decision. `apply` takes it from `decision_steps_max`."""

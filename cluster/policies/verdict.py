@@ -1,7 +1,8 @@
 """What `decide` answers."""
 
-from dataclasses import dataclass
 from enum import Enum
+
+from msgspec import Struct
 
 from keycluster.cluster.policies.document import PolicyKind
 
@@ -16,10 +17,11 @@ class Reason(Enum):
     ROOT_TAKES_NO_ROLE = "an account's root can take no role"
     NO_RESOURCE_POLICY = "no statement of the resource's policy allows it"
     NO_IDENTITY_POLICY = "no statement of an identity policy allows it"
+    OVER_BUDGET = "the policies need more steps for this request than a decision may take"
+    OWNER_REPAIRS = "an account's root may read and replace a key policy that is over the step budget"
 
 
-@dataclass(frozen=True, slots=True)
-class Verdict:
+class Verdict(Struct, frozen=True, gc=False):
     """The answer, with the statement that decided, or what is missing."""
 
     allowed: bool

@@ -79,6 +79,8 @@ class Table(IntEnum):
     ROTATION = 56  # empty: there is only one row. It is in `rotation.py`.
     AUDIT_SPOOLS = 65  # node id. From version 3 on. This and the next are in `audit_spools.py`.
     AUDIT_INCIDENTS = 66  # time u64 ‖ node id
+    SURVEY = 60  # empty: there is only one row. This and the next are in `row_charges.py`, from version 3 on.
+    COSTLY_POLICIES = 61  # table u8 ‖ key of the row of a key, user or role
 
 
 class KeyState(StrEnum):
@@ -290,7 +292,7 @@ class AccountRecord(Record, frozen=True):
     """What an account's keys take, and its quota. An account without such a row has no keys and the default quota."""
 
     keys: int = 0
-    bytes_used: int = 0  # Of its keys' rows, each in whole blocks.
+    bytes_used: int = 0  # Of its rows (`quotas.py`, `row_charges.py`).
     keys_max: int | None = None  # None: the default. So are the next two.
     aliases_max: int | None = None  # Of each key.
     bytes_max: int | None = None

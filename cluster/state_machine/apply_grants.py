@@ -136,6 +136,7 @@ def _authorise_retiring(transition: Transition, grant: GrantRecord) -> None:
         context=transition.context(
             values_of_constraint(equals, None if constraint.exact else constraint.context or None)
         ),
+        steps_max=subject.steps_max,
     )
     verdict = decide(
         question,

@@ -7,7 +7,8 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from keycluster.cluster.policies import LINKED_PATH, Document, PolicyKind, read_policy, unknown_principal
+from keycluster.cluster.authorisation.stored_policies import check_identity_budget, read_new_policy
+from keycluster.cluster.policies import LINKED_PATH, Document, PolicyKind, unknown_principal
 from keycluster.cluster.schema import identity_commands as commands
 from keycluster.cluster.schema.identities import (
     ACCESS_KEY_ID_PATTERN,
@@ -88,7 +89,8 @@ def delete_user(transition: Transition, body: commands.DeleteUser) -> iam.Delete
 
 def put_user_policy(transition: Transition, body: commands.PutUserPolicy) -> iam.PutUserPolicyResponse:
     user = _user(transition, body.user, body.operation)
-    _put_user(transition, _with_policy(user, PolicyRecord(body.policy_name, body.document), f"user {user.name}"))
+    policy = PolicyRecord(body.policy_name, body.document)
+    _put_user(transition, _with_policy(user, policy, f"user {user.name}", transition.version))
     return iam.PutUserPolicyResponse()
 
 
@@ -211,7 +213,8 @@ def update_assume_role_policy(
 
 def put_role_policy(transition: Transition, body: commands.PutRolePolicy) -> iam.PutRolePolicyResponse:
     role = _role(transition, body.role, body.operation)
-    put_role(transition, _with_policy(role, PolicyRecord(body.policy_name, body.document), f"role {role.name}"))
+    policy = PolicyRecord(body.policy_name, body.document)
+    put_role(transition, _with_policy(role, policy, f"role {role.name}", transition.version))
     return iam.PutRolePolicyResponse()
 
 
@@ -312,12 +315,13 @@ def _count(transition: Transition, identity: UserRecord | RoleRecord, change: in
 _Owner = TypeVar("_Owner", UserRecord, RoleRecord)
 
 
-def _with_policy(owner: _Owner, policy: PolicyRecord, whose: str) -> _Owner:
+def _with_policy(owner: _Owner, policy: PolicyRecord, whose: str, version: int) -> _Owner:
     _check_name(policy.name, "policyName", most=POLICY_NAME_CHARACTERS_MAX)
-    read_policy(policy.document, PolicyKind.IDENTITY)
+    read_new_policy(policy.document, PolicyKind.IDENTITY, version)
     policies = (*(known for known in owner.policies if known.name != policy.name), policy)
     if sum(len(known.document.encode()) for known in policies) > POLICIES_BYTES_MAX:
         raise LimitExceededException(f"Maximum policy size of {POLICIES_BYTES_MAX} bytes exceeded for {whose}")
+    check_identity_budget(owner.policies, policies, whose, version)
     return replace(owner, policies=tuple(sorted(policies, key=lambda known: known.name)))
 
 
@@ -335,7 +339,7 @@ def _check_without_policies(owner: UserRecord | RoleRecord) -> None:
 
 def _whom_it_trusts(transition: Transition, trust_policy: str) -> tuple[tuple[str, str], ...]:
     """Checks a trust policy. Returns what `RoleRecord.trusted` is."""
-    return identities_behind(transition, read_policy(trust_policy, PolicyKind.TRUST))
+    return identities_behind(transition, read_new_policy(trust_policy, PolicyKind.TRUST, transition.version))
 
 
 def identities_behind(transition: Transition, document: Document) -> tuple[tuple[str, str], ...]:

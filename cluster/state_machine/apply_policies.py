@@ -5,7 +5,8 @@ from typing import Any
 from keycluster.cluster.authorisation.policy import POLICIES_SINCE, check_policy, default_policy
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.authorisation.sharing import accounts_allowed
-from keycluster.cluster.policies import LOCKED_OUT, PolicyKind, Question, compile_policy, keeps_access, read_policy
+from keycluster.cluster.authorisation.stored_policies import read_new_policy
+from keycluster.cluster.policies import LOCKED_OUT, PolicyKind, Question, compile_policy, keeps_access
 from keycluster.cluster.state_machine.apply_identities import identities_behind
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import AccountId
@@ -32,11 +33,12 @@ def policy_fields(
     if transition.version < POLICIES_SINCE:
         check_policy(text, account, partition)
         return {"policy": text}
-    document = read_policy(text, PolicyKind.KEY)
+    document = read_new_policy(text, PolicyKind.KEY, transition.version)
     names = identities_behind(transition, document)
     if not bypasses_lockout_check:
         subject = transition.subject
-        question = Question(subject.principal, "kms:PutKeyPolicy", arn, account, transition.context(of_key))
+        context = transition.context(of_key)
+        question = Question(subject.principal, "kms:PutKeyPolicy", arn, account, context, subject.steps_max)
         if not keeps_access(question, compile_policy(document, dict(names)), subject.policies):
             raise MalformedPolicyDocumentException(LOCKED_OUT)
     return {"policy": text, "policy_names": names, "shared_with": accounts_allowed(document, account)}

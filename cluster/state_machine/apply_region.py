@@ -52,7 +52,7 @@ from keycluster.cluster.schema.records import (
     wrap_row,
 )
 from keycluster.cluster.schema.rotation import Renewal, change_rotation, load_generations
-from keycluster.cluster.state_machine import quotas, session_rows
+from keycluster.cluster.state_machine import quotas, row_charges, session_rows
 from keycluster.cluster.state_machine.apply_identities import drop_access_key
 from keycluster.cluster.state_machine.apply_spools import note_removal
 from keycluster.cluster.state_machine.timekeeping import confirmed
@@ -299,6 +299,7 @@ def set_account_quota(transition: Transition, body: commands.SetAccountQuota) ->
 
 def count_keys(transition: Transition, body: commands.CountKeys) -> None:
     quotas.count_keys(transition.state, transition.region)
+    row_charges.survey(transition.state, transition.region)
 
 
 def confirm_time(transition: Transition, body: commands.ConfirmTime) -> admin.ConfirmTimeResponse:

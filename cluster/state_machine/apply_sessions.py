@@ -8,12 +8,12 @@ Texts are those that AWS sends.
 from typing import Final, cast
 
 from keycluster.cluster.authorisation.principals import (
-    compiled,
     policies_of,
     principal_of,
     request_context,
     token_context,
 )
+from keycluster.cluster.authorisation.stored_policies import compiled
 from keycluster.cluster.policies import (
     NOT_FOR_ROOTS,
     Policy,
@@ -23,6 +23,7 @@ from keycluster.cluster.policies import (
     Verdict,
     as_service,
     decide,
+    decision_steps_max,
     refusal,
     web_identity,
 )
@@ -108,7 +109,7 @@ def assume_role(transition: Transition, body: commands.AssumeRole) -> sts.Assume
     context = request_context(region, transition.now, caller, access_key, also)
     account, role = _named_role(transition.state, region, body.role_arn)
     policies = policies_of(owner_of(transition.state, access_key))
-    question = Question(principal, body.operation, body.role_arn, account, context)
+    question = Question(principal, body.operation, body.role_arn, account, context, transition.steps_max)
     verdict = _decide(role, question, policies)
     if role is None or not verdict.allowed:
         raise AccessDeniedException(refusal(question, verdict))
@@ -153,7 +154,10 @@ def authorise_token(
     context = request_context(region, now, caller, None, {"sts:RoleSessionName": (body.session,)})
     _, role = _named_role(state, region, body.role_arn)
     principal = web_identity(issuer_arn(region.partition, caller.account, shown.issuer))
-    question = Question(principal, body.operation, body.role_arn, caller.account, token_context(shown, context))
+    context = token_context(shown, context)
+    question = Question(
+        principal, body.operation, body.role_arn, caller.account, context, decision_steps_max(region.version)
+    )
     if role is None or role.account != caller.account or not _decide(role, question).allowed:
         raise AccessDeniedException(f"Not authorized to perform {body.operation}")
     return role

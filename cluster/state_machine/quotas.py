@@ -1,4 +1,4 @@
-"""Quotas of an account: keys, aliases of a key, and bytes of its keys' rows. From version 2 on (`cluster/versions.py`).
+"""Quotas of an account: keys, aliases of a key, and bytes of its rows. From version 2 on (`cluster/versions.py`).
 
 Every change of a key's row is counted where it is applied, so all nodes agree on who has how much. Rows count in whole
 blocks: most changes leave their number as it is, and then the account's row needn't be written.
@@ -56,9 +56,9 @@ def count_key(
         _count(state, key.account, keys=keys, growth=growth, enforce=enforce)
 
 
-def count_bytes(state: StateWriter, account: AccountId, growth: int) -> None:
-    """Counts rows that belong to the account's keys and aren't theirs: grants. Raises LimitExceededException."""
-    _count(state, account, keys=0, growth=growth, enforce=True)
+def count_bytes(state: StateWriter, account: AccountId, growth: int, *, enforce: bool = True) -> None:
+    """Counts rows other than keys: grants, and those of `row_charges.py`. Raises LimitExceededException."""
+    _count(state, account, keys=0, growth=growth, enforce=enforce)
 
 
 def _count(state: StateWriter, owner: AccountId, *, keys: int, growth: int, enforce: bool) -> None:
@@ -67,7 +67,10 @@ def _count(state: StateWriter, owner: AccountId, *, keys: int, growth: int, enfo
     if enforce and keys > 0 and counted.keys > keys_max(account):
         raise LimitExceededException(f"The account has {account.keys:,} keys; its quota is {keys_max(account):,}")
     if enforce and growth > 0 and counted.bytes_used > bytes_max(account):
-        raise LimitExceededException(f"The account's keys would take more than {bytes_max(account):,} bytes, its quota")
+        excess = f"would take more than {bytes_max(account):,} bytes, its quota"
+        raise LimitExceededException(
+            f"The account's keys, aliases, grants, users and roles {excess}", until=(3, f"The account's keys {excess}")
+        )
     store(state, Table.ACCOUNTS, account_row(owner), counted)
 
 

@@ -42,6 +42,7 @@ from keycluster.cluster.schema.records import (
     PrincipalRecord,
     RequestOrderRecord,
     RequestRecord,
+    StateReader,
     StateWriter,
     Table,
     decode_record,
@@ -147,6 +148,16 @@ def forget_some(state: StateWriter, after: bytes, now: RunningTime) -> bytes:
         if most == 0:
             return after
     return after if len(rows) == PRINCIPALS_PER_TICK else b""
+
+
+def has_expired(state: StateReader, after: bytes, now: RunningTime) -> bool:
+    """Whether `forget_some` would find a request that has expired."""
+    for hashed, row in state.scan(Table.PRINCIPALS, after=after or None, limit=PRINCIPALS_PER_TICK):
+        oldest = request_order_row(hashed, decode_record(row, PrincipalRecord).first)
+        order = load(state, Table.REQUEST_ORDER, oldest, RequestOrderRecord)
+        if order is not None and order.expires <= now:
+            return True
+    return False
 
 
 def _forget(

@@ -6,7 +6,12 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.authorise import authorise_on, authorise_on_key, is_root_by_default
+from keycluster.cluster.authorisation.authorise import (
+    authorise_on,
+    authorise_on_key,
+    further_actions,
+    is_root_by_default,
+)
 from keycluster.cluster.authorisation.grants import allowing_grant, given_by, grantee_in, use
 from keycluster.cluster.authorisation.policy import policy_of
 from keycluster.cluster.authorisation.principals import Subject, subject_of
@@ -28,7 +33,7 @@ from keycluster.cluster.crypto.token import (
 )
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.key_specs import KEY_SPECS, PUBLIC_KEY_BYTES_MAX, SYMMETRIC_DEFAULT
-from keycluster.cluster.policies import Context
+from keycluster.cluster.policies import Context, decision_steps_max
 from keycluster.cluster.schema.command_parts import Body, NewBackingKey
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.grant_commands import CreateGrant
@@ -50,6 +55,7 @@ from keycluster.cluster.schema.records import (
     key_row,
     shared_key_row,
 )
+from keycluster.cluster.state_machine import row_charges
 from keycluster.cluster.state_machine.quotas import count_key, in_blocks
 from keycluster.cluster.state_machine.sealed_rows import generation_claimed
 from keycluster.cluster.types import FIRST_GENERATION, ClusterTime, LogIndex
@@ -78,6 +84,15 @@ class Transition:
     known_subject: Subject | None = None  # `subject`, once somebody has asked.
     authorised: list[str] = field(default_factory=list)  # The resources that were decided on, for the journal.
 
+    def __post_init__(self) -> None:
+        if self.version >= row_charges.SINCE:
+            self.state = row_charges.ChargedState(self.state, self.region, enforce=not self.caller.is_region)
+
+    @property
+    def steps_max(self) -> int:
+        """The budget of each policy decision."""
+        return decision_steps_max(self.version)
+
     @property
     def version(self) -> int:
         """The region's version: rows and refusals have its form, whatever this release could write."""
@@ -94,8 +109,8 @@ class Transition:
     def subject(self) -> Subject:
         """The caller, as policies see it."""
         if self.known_subject is None:
-            access_key = self.access_key
-            found = None if access_key is None else subject_of(self.state, self.region.partition, access_key)
+            access_key, partition = self.access_key, self.region.partition
+            found = None if access_key is None else subject_of(self.state, partition, access_key, self.steps_max)
             if found is None:
                 raise InvariantBroken(f"{self.caller.principal} was authenticated, and nobody knows its rights")
             self.known_subject = found
@@ -111,6 +126,8 @@ class Transition:
         action = self._asked.action
         if key is None:
             self.authorise_on("*", action)
+            for further in further_actions(self.body, self.version):
+                self.authorise_on("*", further)
             return
         self.authorised.append(self.arn(key))
         if not is_root_by_default(self.caller, key):

@@ -1,21 +1,47 @@
-"""What a command takes from others before it is carried out: time, and room on every disk.
+"""The cost of a command to other accounts: time in `apply`, and space on every disk.
 
-A change rewrites its key's whole row, with policy, tags and description. That may be 180 kB, which takes each node
-about 5 ms, and commands are applied one after the other. So an account's share of the commands under way counts what
-they rewrite, and not only how many there are.
+A write rewrites the whole row of its key, user or role. That may be 180 kB, which takes each node about 5 ms. `apply`
+may also have to compile the policies that decide about the write, and evaluates them. Commands are applied one after
+the other, so an account's share of the commands in flight counts this work, and not only their number.
+
+The estimate compiles nothing and assumes that no policy is cached, because the nodes' caches differ.
 """
 
 from dataclasses import dataclass
 from typing import Final
 
-from keycluster.cluster.schema.commands import Command, CommandMalformed, decode_command
+from keycluster.cluster.schema.commands import Caller, Command, CommandMalformed, decode_command
+from keycluster.cluster.schema.identities import (
+    IdentityKind,
+    RoleRecord,
+    UserRecord,
+    load_identity,
+    load_role,
+    load_user,
+)
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
-from keycluster.cluster.schema.records import AliasRecord, StateReader, Table, alias_row, key_row, load
+from keycluster.cluster.schema.records import (
+    AliasRecord,
+    KeyRecord,
+    StateReader,
+    Table,
+    alias_row,
+    decode_record,
+    encode_record,
+    key_row,
+    load,
+)
 from keycluster.cluster.state_machine.apply import OPERATORS_COMMANDS
-from keycluster.cluster.types import KeyId
+from keycluster.cluster.types import AccountId, KeyId
 
 UNIT_BYTES: Final = 1_024
 """A command counts once more for each of these that it writes. A key without a long policy or many tags has fewer."""
+UNIT_POLICY_CHARACTERS: Final = 4_096
+UNIT_WILDCARDS: Final = 32
+"""It also counts once more for this much of the policies that decide about it, and for this many of their wildcards
+and variables."""
+UNIT_NAMES: Final = 4
+"""And for this many users and roles that a new policy names: `apply` reads the row of each."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,23 +63,64 @@ def cost_of(command: bytes, state: StateReader) -> CommandCost:
         decoded = decode_command(command)
     except CommandMalformed:
         return SMALLEST  # `apply` refuses it.
-    written = max(len(command), _row_bytes(decoded, state))
+    body = decoded.body
+    keys, target = _key_rows(decoded, state), _target(decoded, state)
+    written = max(len(command), sum(map(len, keys)), 0 if target is None else len(encode_record(target)))
+    new = getattr(body, "policy", None) or getattr(body, "trust_policy", None) or getattr(body, "document", "")
+    policies = [
+        new,
+        *(decode_record(row, KeyRecord).policy or "" for row in keys),
+        *_caller_policies(decoded.caller, state),
+        _trust_policy(getattr(body, "role_arn", ""), state),
+    ]
     return CommandCost(
-        units=1 + written // UNIT_BYTES,
-        grows=decoded.body.grows,
-        operators=type(decoded.body) in OPERATORS_COMMANDS,
+        units=1 + written // UNIT_BYTES + _policy_units("".join(policies)) + _names_in(new) // UNIT_NAMES,
+        grows=body.grows,
+        operators=type(body) in OPERATORS_COMMANDS,
     )
 
 
-def _row_bytes(command: Command, state: StateReader) -> int:
-    """The size of the row of the key that the command names. 0 if it names none that exists."""
-    reference = getattr(command.body, "key", None) or getattr(command.body, "alias", None)
-    if reference is None:
-        return 0
-    if reference.startswith(ALIAS_PREFIX):
-        alias = load(state, Table.ALIASES, alias_row(command.caller.account, reference), AliasRecord)
-        key_id = None if alias is None else alias.key_id
-    else:
-        key_id = KeyId(reference.rpartition("/")[2])
-    row = None if key_id is None else state.get(Table.KEYS, key_row(key_id))
-    return 0 if row is None else len(row)
+def _policy_units(text: str) -> int:
+    """Any character may be written as a JSON escape, so each escape counts as a wildcard."""
+    wildcards = sum(map(text.count, ("*", "?", "$", "\\u")))
+    return len(text) // UNIT_POLICY_CHARACTERS + wildcards // UNIT_WILDCARDS
+
+
+def _names_in(policy: str) -> int:
+    """At least the number of users and roles among a policy's principals: the ARN of each has a slash."""
+    has_principals = "Principal" in policy or "\\u" in policy
+    return policy.count("/") + policy.count("\\u") if has_principals else 0
+
+
+def _key_rows(command: Command, state: StateReader) -> list[bytes]:
+    """The rows of the keys that the command names, itself or by an alias."""
+    key_ids = []
+    for reference in filter(None, (getattr(command.body, "key", ""), getattr(command.body, "alias", ""))):
+        if not reference.startswith(ALIAS_PREFIX):
+            key_ids.append(KeyId(reference.rpartition("/")[2]))
+        elif alias := load(state, Table.ALIASES, alias_row(command.caller.account, reference), AliasRecord):
+            key_ids.append(alias.key_id)
+    return [row for key_id in key_ids if (row := state.get(Table.KEYS, key_row(key_id))) is not None]
+
+
+def _target(command: Command, state: StateReader) -> UserRecord | RoleRecord | None:
+    """The user or role that the command rewrites."""
+    user, role = getattr(command.body, "user", None), getattr(command.body, "role", None)
+    if isinstance(user, str):
+        return load_user(state, command.caller.account, user)
+    return load_role(state, command.caller.account, role) if isinstance(role, str) else None
+
+
+def _caller_policies(caller: Caller, state: StateReader) -> list[str]:
+    identity = load_identity(state, caller.identity) if caller.identity else None
+    if identity is None:
+        return []
+    load_owner = load_user if caller.identity.startswith(IdentityKind.USER.value) else load_role
+    owner = load_owner(state, identity.account, identity.name)
+    return [] if owner is None else [policy.document for policy in owner.policies]
+
+
+def _trust_policy(role_arn: str, state: StateReader) -> str:
+    parts = role_arn.split(":", 5)
+    role = load_role(state, AccountId(parts[4]), parts[5].rpartition("/")[2]) if len(parts) == 6 else None
+    return "" if role is None else role.trust_policy

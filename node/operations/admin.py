@@ -56,6 +56,7 @@ from keycluster.node.identity.issuer_keys import read_issuer_keys
 from keycluster.node.identity.recovery_key import RecoveryKey
 from keycluster.node.membership.token_issue import join_token_text, new_join_token
 from keycluster.node.operations.node_context import NodeContext
+from keycluster.node.operations.policy_warnings import policy_warnings
 from keycluster.node.rotation.description import describe_rotation
 
 ACCESS_KEYS_PAGE_DEFAULT = 100
@@ -121,6 +122,7 @@ class AdminHandlers:
         members = list(load_members(context.view))
         own = next((member for member in members if member.node == context.node), None)
         audit = self.audit()
+        of_policies = policy_warnings(context.view) if status.leader in (None, context.node) else ()
         return admin.NodeStatusResponse(
             region=context.region,
             node_id=context.node,
@@ -138,7 +140,7 @@ class AdminHandlers:
                 if member.state is not MemberState.REMOVED
             ),
             lease_holders=status.lease_holders,
-            warnings=(*status.warnings, *audit.warnings),
+            warnings=(*status.warnings, *audit.warnings, *of_policies),
             version=region_version(context.view),
             audit_bytes=audit.bytes,
             audit_oldest=None if audit.oldest is None else audit.oldest / SECOND,

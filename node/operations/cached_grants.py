@@ -18,10 +18,13 @@ from keycluster.node.operations.row_cache import RowCache
 
 # What a grantee takes in memory, measured and rounded up: see `node_context.py`.
 _ENTRY_BYTES: Final = 1_500
-_BYTES_PER_ROW_BYTE: Final = 3
+_BYTES_PER_ROW_BYTE: Final = 4
+_STRING_BYTES: Final = 150
+_FORM_BYTES: Final = 400
+_ANSWER_BYTES: Final = 400
 
-ANSWERS_MAX: Final = 8_192
-"""Once so many are remembered, all are forgotten. With the next limit they take 10 MB at most."""
+ANSWER_BYTES_MAX: Final = 10 << 20
+"""Once the remembered answers take this much, all are forgotten."""
 CHARACTERS_MAX: Final = 512
 """Of an encryption context whose answer is remembered."""
 
@@ -43,6 +46,7 @@ class CachedGrants:
     def __init__(self, cache: RowCache) -> None:
         self._cache = cache
         self._answers: dict[_Question, str] = {}
+        self._answer_bytes = 0
 
     def allowing(
         self, state: StateReader, key_id: KeyId, principal: Principal, action: str, context: Mapping[str, str] | None
@@ -70,12 +74,17 @@ class CachedGrants:
         record = decode_record(stored, GranteeRecord)
         known = _Known(next(_numbers), Grantee(state, row, record))
         weight = _ENTRY_BYTES + _BYTES_PER_ROW_BYTE * len(stored)
+        weight += sum(_FORM_BYTES + _STRING_BYTES * len(form.names) for form in record.forms)
         self._cache.keep((_GRANTEES, row), known, weight, account=record.account)
         return known
 
     def _remember(self, question: _Question, answer: str) -> None:
-        if sum(len(name) + len(value) for name, value in question[2] or ()) > CHARACTERS_MAX:
+        pairs = question[2] or ()
+        characters = sum(len(name) + len(value) for name, value in pairs)
+        if characters > CHARACTERS_MAX:
             return
-        if len(self._answers) >= ANSWERS_MAX:
+        if self._answer_bytes >= ANSWER_BYTES_MAX:
             self._answers.clear()
+            self._answer_bytes = 0
         self._answers[question] = answer
+        self._answer_bytes += _ANSWER_BYTES + 2 * _STRING_BYTES * len(pairs) + _BYTES_PER_ROW_BYTE * characters

@@ -42,7 +42,7 @@ def create_grant(call: Invocation, request: wire.CreateGrantRequest) -> commands
         key=request.key_id,
         grantee_principal=request.grantee_principal,
         retiring_principal=request.retiring_principal,
-        operations=request.operations,
+        operations=tuple(dict.fromkeys(request.operations)),
         encryption_context_subset=_pairs(subset),
         encryption_context_equals=_pairs(equals),
         source_arn=constraints.source_arn,

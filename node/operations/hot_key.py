@@ -20,6 +20,9 @@ from keycluster.node.consensus.interface import NotSettledYet, ServerConsensus
 
 _numbers: Final = count(1)
 
+_NAME_BYTES: Final = 600
+"""Memory for a tag, alias, account or import token in a key's record, beyond its characters. Measured."""
+
 
 class HotKey(msgspec.Struct, eq=False, gc=False):
     """A key's record and ARN, and its backing keys, each unwrapped when it is first needed.
@@ -54,6 +57,18 @@ class HotKey(msgspec.Struct, eq=False, gc=False):
         if self._policy is None:
             self._policy = policy_of(self.record, self.arn.split(":", 2)[1])
         return self._policy
+
+    @property
+    def extra_bytes(self) -> int:
+        """The most memory that the policy and the record's lists take, beyond what the row's length stands for.
+
+        Compiles the policy, if the key has one of its own.
+        """
+        record = self.record
+        names = len(record.tags) + len(record.aliases) + len(record.policy_names) + len(record.shared_with)
+        names += 0 if record.imported is None else len(record.imported.secrets)
+        wide = 0 if record.description.isascii() else len(record.description)
+        return _NAME_BYTES * names + wide + (0 if record.policy is None else self.policy.memory_bytes)
 
     @property
     def values(self) -> Values:

@@ -36,6 +36,11 @@ ASKED_MAX: Final = 16
 CHARACTERS_MAX: Final = 512
 """Of the encryption context behind one verdict: its names, and the values that count."""
 
+# Memory, measured and rounded up.
+_VERDICT_BYTES: Final = 2_500
+_STRING_BYTES: Final = 200
+_CHARACTER_BYTES: Final = 4
+
 
 class KeptVerdicts:
     """What policies say to one principal about one action on one key."""
@@ -65,20 +70,28 @@ class KeptVerdicts:
         facts = values_of(context)
         return verdicts.get(self._with_more(facts, caller, request, now) if self._asks_more else facts)
 
-    def keep(self, asked: Asked, caller: Caller, request: Any, now: Now, *, allowed: bool) -> bool:
-        """Keeps a verdict, and says whether it did. `asked`: what conditions asked for."""
+    def keep(self, asked: Asked, caller: Caller, request: Any, now: Now, *, allowed: bool) -> int:
+        """Keeps a verdict. Returns the most bytes that it takes, or 0 if it isn't kept.
+
+        `asked`: what conditions asked for.
+        """
         if not self._ask(self._asked.union(asked)):
-            return False
+            return 0
         context: Mapping[str, str] = (getattr(request, self._context, None) if self._context else None) or {}
+        if len(context) > CHARACTERS_MAX:
+            return 0
         parts = {part for name, part in self._asked if name == CONTEXT_PAIR}
         chosen = [name for name in context if fold(name) in parts]
-        if sum(map(len, context)) + sum(len(context[name]) for name in chosen) > CHARACTERS_MAX:
-            return False
+        characters = sum(map(len, context)) + sum(len(context[name]) for name in chosen)
+        if characters > CHARACTERS_MAX:
+            return 0
         take_out = itemgetter(*chosen) if chosen else _nothing
         values_of, verdicts = self._by_names.setdefault(tuple(context), (take_out, {}))
         facts = values_of(context)
         verdicts[self._with_more(facts, caller, request, now) if self._asks_more else facts] = allowed
-        return True
+        characters += len(caller.principal) + sum(len(part) for _, part in self._asked)
+        strings = len(context) + len(chosen) + 2 * len(self._asked)
+        return _VERDICT_BYTES + _STRING_BYTES * strings + _CHARACTER_BYTES * characters
 
     def _with_more(self, facts: Any, caller: Caller, request: Any, now: Now) -> Any:
         second = now() // SECOND if self._asks_time else 0

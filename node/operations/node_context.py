@@ -61,8 +61,6 @@ _ENTRY_BYTES = 1_500
 _BYTES_PER_ROW_BYTE = 3
 _BACKING_KEY_BYTES = 1_200
 _BYTES_PER_PUBLIC_KEY_BYTE = 60  # Both halves of a key pair, once OpenSSL has used them.
-_BYTES_PER_POLICY_BYTE = 13  # Once it is compiled. So is the next.
-_WILDCARD_BYTES = 600
 
 _KEYS, _ACCESS_KEYS, _KEY_STORES = (
     Table.KEYS,
@@ -202,9 +200,7 @@ class NodeContext:
         arn = key_arn(self.region_record, record.account, key_id)
         key = HotKey(record, arn, self.keyring, weakref.proxy(self.consensus))  # Which refers to this cache.
         weight = _ENTRY_BYTES + _BYTES_PER_ROW_BYTE * len(stored) + _BACKING_KEY_BYTES * len(record.backing_keys)
-        weight += _BYTES_PER_PUBLIC_KEY_BYTE * len(record.public_key)
-        if record.policy is not None:
-            weight += weight_of_policy(record.policy)
+        weight += _BYTES_PER_PUBLIC_KEY_BYTE * len(record.public_key) + key.extra_bytes
         self.cache.keep(row, key, weight, account=record.account)
         return key
 
@@ -219,8 +215,7 @@ class NodeContext:
         of_user = row[0] == Table.USERS
         record = decode_record(stored, UserRecord) if of_user else decode_record(stored, RoleRecord)
         identity = HotIdentity(record)
-        weight = _ENTRY_BYTES + _BYTES_PER_ROW_BYTE * len(stored)
-        weight += sum(weight_of_policy(policy.document) for policy in record.policies)
+        weight = _ENTRY_BYTES + _BYTES_PER_ROW_BYTE * len(stored) + identity.policy_bytes
         self.cache.keep(row, identity, weight, account=record.account)
         return identity
 
@@ -297,8 +292,3 @@ class NodeContext:
         self.cache.clear()
         self._unrevoked.clear()
         self._resolutions.clear()
-
-
-def weight_of_policy(text: str) -> int:
-    """What a policy takes in memory once it is compiled, at most."""
-    return _BYTES_PER_POLICY_BYTE * len(text) + _WILDCARD_BYTES * (text.count("*") + text.count("?"))

@@ -13,7 +13,7 @@ from functools import lru_cache, partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
-from keycluster.cluster.authorisation.authorise import authorise_on, authorise_on_key, check_end
+from keycluster.cluster.authorisation.authorise import authorise_on, authorise_on_key, check_end, further_actions
 from keycluster.cluster.authorisation.principals import Subject, policies_of, principal_for
 from keycluster.cluster.authorisation.request_context import (
     NO_VALUES,
@@ -26,7 +26,7 @@ from keycluster.cluster.authorisation.request_context import (
 )
 from keycluster.cluster.crypto.blob import BlobMalformed, parse_blob
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
-from keycluster.cluster.policies import Context, Reason, root
+from keycluster.cluster.policies import Context, Principal, Reason, root
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.identities import IdentityKind, RoleRecord, UserRecord, kind_of, role_row, user_row
@@ -46,12 +46,12 @@ if TYPE_CHECKING:
 Permission = tuple[int, int, str, str]
 """The numbers of key and identity, the principal, and the action."""
 
-VERDICTS_MAX: Final = 16_384
-"""Once so many were kept, all are forgotten: that costs one decision each. They take 30 MB at most."""
+VERDICT_BYTES_MAX: Final = 40 << 20
+"""Once the kept verdicts take this much, all are forgotten: that costs one decision each."""
 ROWS_MAX: Final = 4_096
-"""Principals whose users' or roles' rows are known, and accounts whose roots are."""
-SUBJECTS_MAX: Final = 64
-"""Sessions of a role that are ready to be asked for."""
+"""Principals whose users' or roles' rows are known."""
+PRINCIPALS_MAX: Final = 4_096
+"""Users and sessions whose principals are cached. One takes 2 kB at most."""
 SESSIONS_MAX: Final = 4_096
 """Sessions whose beginnings are known."""
 GONE_TEXT: Final = "The security token included in the request is invalid."
@@ -64,14 +64,17 @@ _ROOT: Final = 0
 class HotIdentity:
     """A user or role, ready to be asked for."""
 
-    __slots__ = ("number", "policies", "record", "subjects")
+    __slots__ = ("number", "policies", "record")
 
     def __init__(self, record: UserRecord | RoleRecord) -> None:
         self.record = record
         self.policies = policies_of(record)
         self.number = next(_numbers)
-        self.subjects: dict[str, Subject] = {}
-        """By their ARNs: the user alone, or sessions of the role."""
+
+    @property
+    def policy_bytes(self) -> int:
+        """The most memory that the compiled policies take."""
+        return sum(policy.memory_bytes for policy in self.policies)
 
 
 class Rights:
@@ -81,8 +84,8 @@ class Rights:
         self._node = node
         self._now = node.now
         self._kept: dict[Permission, KeptVerdicts] = {}
-        self._verdicts = 0
-        """How many were kept since the last time that all were forgotten."""
+        self._verdict_bytes = 0
+        self._principals: dict[tuple[str, str], Principal] = {}
         self._grants = CachedGrants(node.cache)
         self._sessions: dict[str, RoleSession] = {}
 
@@ -108,18 +111,18 @@ class Rights:
             context=_noting(self._context(caller, action, request, key), asked),
             grant=lambda: self._granted(caller, identity, action, key, request),
         )
-        if self._verdicts >= VERDICTS_MAX:
+        if self._verdict_bytes >= VERDICT_BYTES_MAX:
             self._kept.clear()
-            self._verdicts, kept = 0, None
+            self._verdict_bytes, kept = 0, None
         if kept is None:
             kept = KeptVerdicts(action)
-        if kept.keep(asked, caller, request, self._now, allowed=verdict.reason is not Reason.GRANTED):
+        if size := kept.keep(asked, caller, request, self._now, allowed=verdict.reason is not Reason.GRANTED):
             self._kept[permission] = kept
-            self._verdicts += 1
+            self._verdict_bytes += size
 
     def _granted(self, caller: Caller, identity: HotIdentity | None, action: str, key: HotKey, request: Any) -> str:
         """The id of a grant that allows it, or an empty text."""
-        principal = self._subject(caller, identity).principal
+        principal = self._principal(caller, identity)
         context = encryption_context_of(action, request)
         return self._grants.allowing(self._node.view, key.record.key_id, principal, action, context)
 
@@ -138,7 +141,8 @@ class Rights:
         of_key = NO_VALUES if key is None else key.values
         context = context_of(partial(self._sender, caller), of_request=values_of_command(body), of_key=of_key)
         if key is None:
-            authorise_on(subject, action, "*", context)
+            for needed in (action, *further_actions(body, self._node.region_record.version)):
+                authorise_on(subject, needed, "*", context)
         else:
             authorise_on_key(
                 subject, action, key.record, arn=key.arn, policy=key.policy, context=context, grant=lambda: ""
@@ -175,14 +179,19 @@ class Rights:
         return known
 
     def _subject(self, caller: Caller, identity: HotIdentity | None) -> Subject:
-        if identity is None:
-            return _root(caller.account, self._node.region_record.partition)
-        known = identity.subjects.get(caller.principal)
+        return Subject(self._principal(caller, identity), () if identity is None else identity.policies)
+
+    def _principal(self, caller: Caller, identity: HotIdentity | None) -> Principal:
+        known = self._principals.get((caller.identity, caller.principal))
         if known is None:
-            principal = principal_for(identity.record, self._node.region_record.partition, caller.principal)
-            if len(identity.subjects) >= SUBJECTS_MAX:
-                identity.subjects.clear()
-            identity.subjects[caller.principal] = known = Subject(principal, identity.policies)
+            partition = self._node.region_record.partition
+            if identity is None:
+                known = root(caller.account, partition)
+            else:
+                known = principal_for(identity.record, partition, caller.principal)
+            if len(self._principals) >= PRINCIPALS_MAX:
+                self._principals.clear()
+            self._principals[caller.identity, caller.principal] = known
         return known
 
     def _values(self, caller: Caller, action: str, request: Any, key: HotKey | None) -> Values:
@@ -222,11 +231,6 @@ def _noting(context: Context, asked: set[tuple[str, str]]) -> Context:
         return context(name, part)
 
     return noting
-
-
-@lru_cache(maxsize=ROWS_MAX)
-def _root(account: AccountId, partition: str) -> Subject:
-    return Subject(root(account, partition))
 
 
 @lru_cache(maxsize=ROWS_MAX)

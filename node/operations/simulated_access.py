@@ -10,6 +10,7 @@ from typing import Final
 from keycluster.cluster.authorisation.authorise import unseen
 from keycluster.cluster.authorisation.simulated_conditions import Conditions
 from keycluster.cluster.authorisation.simulated_request import Asked, Request, Simulated, Who, bearer, find_principal
+from keycluster.cluster.crypto.encryption_context import ContextInvalid, canonical_context
 from keycluster.cluster.policies import PolicyKind, Reason, Verdict, refusal
 from keycluster.cluster.schema.identities import load_issuer
 from keycluster.cluster.types import ClusterTime
@@ -31,6 +32,10 @@ def simulate_access(call: Invocation, request: access.SimulateAccessRequest) -> 
     now = call.node.consensus.cluster_time()
     if now is None:
         raise KMSInternalException("This node doesn't know the time yet. Try another node of the region.")
+    try:
+        canonical_context(request.encryption_context)
+    except ContextInvalid as error:
+        raise ValidationException(str(error)) from None
     who = _who(call, request, now)
     asked = Asked(
         action=request.action_name,

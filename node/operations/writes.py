@@ -41,15 +41,6 @@ def create_key(call: Invocation, request: wire.CreateKeyRequest) -> commands.Cre
     if request.policy is not None:
         _check_policy(call, request.policy)
     bypasses = _bypasses(call, request.bypass_policy_lockout_safety_check)
-    if request.custom_key_store_id is not None:
-        return create_key_in_store(
-            call,
-            request.custom_key_store_id,
-            request.description or "",
-            request.policy,
-            tags,
-            bypasses_lockout_check=bypasses,
-        )
     key_id = KeyId(str(uuid.UUID(bytes=call.node.entropy.random_bytes(16), version=4)))
     body = commands.CreateKey(
         key_id=key_id,
@@ -61,8 +52,24 @@ def create_key(call: Invocation, request: wire.CreateKeyRequest) -> commands.Cre
         key_spec=spec.name,
         key_usage=usage,
         is_imported=request.origin == EXTERNAL,
+        custom_key_store_id=request.custom_key_store_id,
     )
+    if body.custom_key_store_id is not None:
+        if not _may_create(call, body):  # HSMs would keep a key that `apply` then refuses.
+            return body
+        return create_key_in_store(
+            call, body.custom_key_store_id, body.description, body.policy, tags, bypasses_lockout_check=bypasses
+        )
     return body if body.is_imported else _with_material(call, body, spec)
+
+
+def _may_create(call: Invocation, body: commands.CreateKey) -> bool:
+    """Whether the caller has the permissions, in this node's state. `apply` decides."""
+    try:
+        call.node.rights.check_command(call.caller, call.operation.action, None, body)
+    except KmsError:
+        return False
+    return True
 
 
 def _with_material(call: Invocation, body: commands.CreateKey, spec: KeySpec) -> commands.CreateKey:
@@ -70,9 +77,7 @@ def _with_material(call: Invocation, body: commands.CreateKey, spec: KeySpec) ->
     private_key = public_key = b""
     if spec.is_pair:
         commands.check_version(body, call.node.region_record.version)
-        try:
-            call.node.rights.check_command(call.caller, call.operation.action, None, body)
-        except KmsError:
+        if not _may_create(call, body):
             return body
         private, public_key = new_key_pair(call, spec)
         private_key = private.der
@@ -88,7 +93,7 @@ def _check_policy(call: Invocation, policy: str) -> None:
     if region.version < POLICIES_SINCE:
         check_policy(policy, call.caller.account, region.partition)
     else:
-        read_policy(policy, PolicyKind.KEY)
+        read_policy(policy, PolicyKind.KEY, within_budget=True)
 
 
 def _bypasses(call: Invocation, asked: bool | None) -> bool:

@@ -15,13 +15,14 @@ from keycluster.cluster.schema.records import (
     load_region,
 )
 from keycluster.cluster.state_machine.quotas import SINCE, in_blocks
+from keycluster.cluster.state_machine.row_charges import CHARGED_TABLES, charge_for, is_surveyed
 from keycluster.cluster.types import AccountId, KeyId
 
 CHECKER: Final = "accounts"
 
 
 def look_at_accounts(state: StateReader, found: Callable[[str, str], None]) -> None:
-    """Compares each account's row with its keys and their grants. Keys that nobody has counted yet are left out."""
+    """Compares each account's row with the rows that it owns. Rows that nobody has counted yet are left out."""
     region = load_region(state)
     if region is None or region.version < SINCE:
         return
@@ -35,6 +36,7 @@ def look_at_accounts(state: StateReader, found: Callable[[str, str], None]) -> N
                 keys[account] += 1
                 size[account] += in_blocks(row)
         after = rows[-1][0]
+    size.update(_other_charges(state))
     counted = {AccountId(row.decode()) for row, _ in state.scan(Table.ACCOUNTS, limit=SCAN_ROWS)}
     for account in sorted(counted | keys.keys()):
         record = load_account(state, account)
@@ -46,3 +48,15 @@ def look_at_accounts(state: StateReader, found: Callable[[str, str], None]) -> N
             )
         if record.keys_max is not None and keys[account] > record.keys_max:  # Set before it had any key.
             found(CHECKER, f"{account} may have {record.keys_max} keys and has {keys[account]}")
+
+
+def _other_charges(state: StateReader) -> Counter[AccountId]:
+    size = Counter[AccountId]()
+    for table in CHARGED_TABLES:
+        after: bytes | None = None
+        while rows := state.scan(table, after=after, limit=SCAN_ROWS):
+            for key, row in rows:
+                account, charge = charge_for(table, key, row)
+                size[account] += charge if is_surveyed(state, table, key) else 0
+            after = rows[-1][0]
+    return size

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keycluster.cluster.policies import PolicyKind, decide, read_policy
+from keycluster.cluster.policies import PolicyKind, Reason, decide, read_policy
 from keycluster.cluster.policies.patterns import matcher, matches_any, parse
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
 from tests.cluster.policies.context import DEFAULT, identity, policy, question
@@ -95,7 +95,7 @@ def test_a_long_value_in_a_thousand_variables_takes_milliseconds() -> None:
     context = {"kms:EncryptionContext:x": "a" * 4000, "kms:EncryptionContext:y": "a" * 4000}
     asked = question("alice", "kms:Encrypt", **context)
     with at_most(0.1):
-        assert decide(asked, resource_policy=None, identity_policies=policies).allowed
+        assert decide(asked, resource_policy=None, identity_policies=policies).reason is Reason.OVER_BUDGET
 
 
 def test_wildcards_in_a_variables_value_are_text() -> None:

@@ -20,7 +20,8 @@ from keycluster.cluster.schema.commands import (
     UpdateKeyDescription,
 )
 from keycluster.cluster.schema.records import AccountRecord, KeyRecord, Table, decode_record, load_account
-from keycluster.cluster.state_machine.quotas import ALL_COUNTED, COUNTED_AT_ONCE, in_blocks
+from keycluster.cluster.state_machine.quotas import ALL_COUNTED, BLOCK_BYTES, COUNTED_AT_ONCE, in_blocks
+from keycluster.cluster.state_machine.row_charges import is_surveyed
 from keycluster.cluster.versions import FIRST, KNOWN
 from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.key_machine import KeyMachine
@@ -31,7 +32,7 @@ LARGE = "x" * 8_192
 def count_all(machine: KeyMachine) -> int:
     """Has the region count what is there. Returns in how many steps."""
     for steps in range(100):
-        if machine.region.counted == ALL_COUNTED:
+        if machine.region.counted == ALL_COUNTED and is_surveyed(machine.state):
             return steps
         machine.ok(CountKeys(), caller=machine.region_speaks)
     raise AssertionError("counting has no end")
@@ -49,7 +50,7 @@ def recounted(machine: KeyMachine) -> dict[str, tuple[int, int]]:
     for row in machine.rows().get(Table.KEYS, {}).values():
         account = decode_record(row, KeyRecord).account
         keys, size = found.get(account, (0, 0))
-        found[account] = keys + 1, size + in_blocks(row)
+        found[account] = keys + 1, size + in_blocks(row) + BLOCK_BYTES * len(decode_record(row, KeyRecord).aliases)
     return found
 
 

@@ -13,7 +13,7 @@ from keycluster.cluster.schema.commands import (
     encode_command,
     region_caller,
 )
-from keycluster.cluster.schema.records import AliasRecord, Table, alias_row, encode_record, key_row
+from keycluster.cluster.schema.records import AliasRecord, KeyRecord, KeyState, Table, alias_row, encode_record, key_row
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId
 from keycluster.node.consensus.command_cost import SMALLEST, UNIT_BYTES, CommandCost, cost_of
 from tests.context_on_memory import MemoryState
@@ -27,7 +27,11 @@ CALLER = Caller(ACCOUNT, "arn", "AKIAEXAMPLE", 1, "127.0.0.1")
 def state() -> MemoryState:
     """One key with a row of three units, and its alias."""
     made = MemoryState()
-    made.put(Table.KEYS, key_row(KEY), bytes(3 * UNIT_BYTES))
+    made.put(
+        Table.KEYS,
+        key_row(KEY),
+        encode_record(KeyRecord(KEY, ACCOUNT, ClusterTime(1), KeyState.ENABLED, (), description="x" * 3 * UNIT_BYTES)),
+    )
     alias = encode_record(AliasRecord(KEY, ClusterTime(1), ClusterTime(1)))
     made.put(Table.ALIASES, alias_row(ACCOUNT, "alias/large"), alias)
     return made
@@ -48,7 +52,7 @@ def test_a_change_counts_what_it_rewrites(state: MemoryState, body: CommandBody)
 
 def test_a_large_new_key_counts_its_texts(state: MemoryState) -> None:
     """They are in the command."""
-    body = CreateKey(KEY, NewBackingKey(b"id", b"token"), "", "x" * 5 * UNIT_BYTES, ())
+    body = CreateKey(KEY, NewBackingKey(b"id", b"token"), "x" * 5 * UNIT_BYTES, None, ())
     assert cost_of(encode_command(body, CALLER), state) == CommandCost(units=6, grows=True)
 
 

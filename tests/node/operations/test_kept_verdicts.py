@@ -160,7 +160,7 @@ def test_a_policy_that_asks_for_much_is_decided_each_time() -> None:
 
 
 def test_kept_verdicts_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rights, "VERDICTS_MAX", 10)
+    monkeypatch.setattr(rights, "VERDICT_BYTES_MAX", 25_000)
     arn = REGION.key(allow("kms:*", ROOT), allow("kms:Encrypt", ALICE.principal, Condition=asks_for("n")))
     keeping = Rights(REGION.context)
     for number in range(35):

@@ -1,0 +1,189 @@
+"""Charges an account's quota for its rows other than keys and grants, from version 3 on.
+
+`ChargedState` sees every write of `apply`, so no handler can forget the charge.
+
+Rows from before version 3 are surveyed in small steps, in the order of tables and keys (`CountKeys`). A row is charged
+once the survey has passed it. The survey also lists the policies that are over the step budget, for `status`.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Final
+
+from keycluster.cluster.authorisation.policy import policy_of
+from keycluster.cluster.authorisation.resolve import key_arn
+from keycluster.cluster.authorisation.stored_policies import compiled, identity_policies, is_over_budget
+from keycluster.cluster.policies import PolicyKind
+from keycluster.cluster.schema.identities import RoleRecord, UserRecord, role_arn, user_arn
+from keycluster.cluster.schema.records import (
+    ONLY_ROW,
+    KeyRecord,
+    Record,
+    RegionRecord,
+    StateReader,
+    StateWriter,
+    Table,
+    decode_record,
+    load,
+    store,
+)
+from keycluster.cluster.state_machine.quotas import BLOCK_BYTES, count_bytes, in_blocks
+from keycluster.cluster.types import AccountId
+
+SINCE: Final = 3
+SURVEYED_ROWS_MAX: Final = 32
+SURVEYED_BYTES_MAX: Final = 32_768
+"""One step of the survey ends at either limit, so that it compiles one or two long policies at most."""
+
+ACCESS_KEY_BYTES: Final = BLOCK_BYTES
+KEY_STORE_BYTES: Final = 4 * BLOCK_BYTES
+"""Fixed, so that a full quota can't keep anybody from deactivating an access key or disconnecting a store."""
+SHARED_KEY_BYTES: Final = 128
+
+_ACCOUNT_BYTES: Final = 12
+_DONE: Final = 256
+"""Comes after every table."""
+
+
+class SurveyRecord(Record, frozen=True):
+    """The last row that was surveyed. All rows before it were too."""
+
+    table: int = 0
+    key: bytes = b""
+
+
+class CostlyPolicyRecord(Record, frozen=True):
+    """A key, user or role with policies that are over the step budget."""
+
+    arn: str
+
+
+def _user_bytes(row: bytes) -> int:
+    return in_blocks(row) + BLOCK_BYTES + ACCESS_KEY_BYTES * len(decode_record(row, UserRecord).access_keys)
+
+
+_CHARGES: Final[dict[int, Callable[[bytes], int]]] = {
+    Table.KEYS: lambda row: SHARED_KEY_BYTES * len(decode_record(row, KeyRecord).shared_with),
+    Table.ALIASES: lambda _: BLOCK_BYTES,
+    Table.HSM_CLUSTERS: in_blocks,
+    Table.ACCOUNT_KEY_STORES: lambda _: KEY_STORE_BYTES,
+    Table.USERS: _user_bytes,
+    Table.ROLES: lambda row: in_blocks(row) + BLOCK_BYTES,
+}
+"""The bytes that a row counts for, with its index rows. A key's own row is counted by `quotas.py`."""
+
+CHARGED_TABLES: Final = tuple(sorted(_CHARGES))
+_WITH_POLICIES: Final = (Table.KEYS, Table.USERS, Table.ROLES)
+
+
+def charge_for(table: int, key: bytes, row: bytes) -> tuple[AccountId, int]:
+    """The account that a row of `CHARGED_TABLES` belongs to, and the bytes that it counts for."""
+    account = decode_record(row, KeyRecord).account if table == Table.KEYS else key[:_ACCOUNT_BYTES].decode()
+    return AccountId(account), _CHARGES[table](row)
+
+
+def is_surveyed(state: StateReader, table: int = _DONE, key: bytes = b"") -> bool:
+    """Whether the survey has passed this row. Without a row: whether it is complete."""
+    last = load(state, Table.SURVEY, ONLY_ROW, SurveyRecord)
+    return last is not None and (table, key) <= (last.table, last.key)
+
+
+class ChargedState:
+    """A `StateWriter` that charges for rows. Growth beyond a quota raises LimitExceededException if `enforce`."""
+
+    __slots__ = ("_enforce", "_region", "_state")
+
+    def __init__(self, state: StateWriter, region: RegionRecord, *, enforce: bool) -> None:
+        self._state = state
+        self._region = region
+        self._enforce = enforce
+
+    def get(self, table: int, key: bytes, /) -> bytes | None:
+        return self._state.get(table, key)
+
+    def scan(
+        self, table: int, *, prefix: bytes = b"", after: bytes | None = None, limit: int
+    ) -> list[tuple[bytes, bytes]]:
+        return self._state.scan(table, prefix=prefix, after=after, limit=limit)
+
+    def savepoint(self) -> AbstractContextManager[None]:
+        return self._state.savepoint()
+
+    def put(self, table: int, key: bytes, value: bytes, /) -> None:
+        if table in _CHARGES:
+            self._charge(table, key, value)
+        self._state.put(table, key, value)
+
+    def delete(self, table: int, key: bytes, /) -> None:
+        if table in _CHARGES:
+            self._charge(table, key, None)
+        self._state.delete(table, key)
+
+    def _charge(self, table: int, key: bytes, new: bytes | None) -> None:
+        state = self._state
+        old = state.get(table, key)
+        growth = (0 if new is None else _CHARGES[table](new)) - (0 if old is None else _CHARGES[table](old))
+        if growth and is_surveyed(state, table, key):
+            account, _ = charge_for(table, key, new or old or b"")
+            count_bytes(state, account, growth, enforce=self._enforce)
+        if old is not None and table in _WITH_POLICIES:
+            listed = _costly_row(table, key)
+            is_listed = state.get(Table.COSTLY_POLICIES, listed) is not None
+            if is_listed and (new is None or not _costly_arn(self._region, table, new)):
+                state.delete(Table.COSTLY_POLICIES, listed)
+
+
+def survey(state: StateWriter, region: RegionRecord) -> None:
+    """Charges the next few rows from before version 3, and lists their policies that are over the budget."""
+    last = load(state, Table.SURVEY, ONLY_ROW, SurveyRecord) or SurveyRecord()
+    if region.version < SINCE or last.table == _DONE:
+        return
+    rows, last = _next_rows(state, last)
+    charges = Counter[AccountId]()
+    for table, key, row in rows:
+        account, size = charge_for(table, key, row)
+        charges[account] += size
+        if table in _WITH_POLICIES and (arn := _costly_arn(region, table, row)):
+            store(state, Table.COSTLY_POLICIES, _costly_row(table, key), CostlyPolicyRecord(arn))
+    for account, size in sorted((+charges).items()):
+        count_bytes(state, account, size, enforce=False)
+    store(state, Table.SURVEY, ONLY_ROW, last)
+
+
+def _next_rows(state: StateReader, last: SurveyRecord) -> tuple[list[tuple[int, bytes, bytes]], SurveyRecord]:
+    """The rows of the survey's next step, and its position afterwards."""
+    rows, size = [], 0
+    for table in CHARGED_TABLES:
+        if table < last.table:
+            continue
+        for key, row in state.scan(table, after=last.key if table == last.table else None, limit=SURVEYED_ROWS_MAX):
+            rows.append((table, key, row))
+            size += len(row)
+            if len(rows) == SURVEYED_ROWS_MAX or size >= SURVEYED_BYTES_MAX:
+                return rows, SurveyRecord(int(table), key)
+    return rows, SurveyRecord(_DONE)
+
+
+def _costly_row(table: int, key: bytes) -> bytes:
+    return bytes((table,)) + key
+
+
+def _costly_arn(region: RegionRecord, table: int, row: bytes) -> str:
+    """The ARN of the key, user or role if its policies are over the budget. Otherwise empty."""
+    if table == Table.KEYS:
+        key = decode_record(row, KeyRecord)
+        is_over = key.policy is not None and is_over_budget(policy_of(key, region.partition))
+        return key_arn(region, key.account, key.key_id) if is_over else ""
+    if table == Table.USERS:
+        user = decode_record(row, UserRecord)
+        return user_arn(region.partition, user) if is_over_budget(*identity_policies(user.policies)) else ""
+    role = decode_record(row, RoleRecord)
+    trust_policy = compiled(role.trust_policy, PolicyKind.TRUST, role.trusted)
+    is_over = is_over_budget(trust_policy) or is_over_budget(*identity_policies(role.policies))
+    return role_arn(region.partition, role) if is_over else ""
+
+
+def costly_policies(state: StateReader, *, limit: int) -> list[str]:
+    """The ARNs of keys, users and roles whose policies are over the step budget, as far as the survey has come."""
+    return [decode_record(row, CostlyPolicyRecord).arn for _, row in state.scan(Table.COSTLY_POLICIES, limit=limit)]
