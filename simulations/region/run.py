@@ -31,6 +31,7 @@ from keycluster.simulations.checkers.history import History, OutcomeKind
 from keycluster.simulations.faults import DiskEffect, Fault, FaultKind, draw_schedule
 from keycluster.simulations.region.calm import demand_success
 from keycluster.simulations.region.checks.at_rest import demand_rest
+from keycluster.simulations.region.checks.digests import demand_digests
 from keycluster.simulations.region.checks.key_stores import look_at_copies
 from keycluster.simulations.region.checks.unanswered import Unanswered
 from keycluster.simulations.region.environment.deterministic import run_deterministically
@@ -345,6 +346,9 @@ class _Run:
         await self._look_last(region, work)
         hsms = sum(hsm.is_up for hsm in region.hsms.values())
         await demand_rest(list(region.nodes.values()), region.checks.found, hsms=hsms)
+        await demand_digests(
+            region.objects.objects, region.checks.found, intact=region.checks.audit.intact(region.up())
+        )
 
     async def _look_last(self, region: SimRegion, work: SimWorkload) -> None:
         asked = len(self._history.calls)

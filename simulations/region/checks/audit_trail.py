@@ -115,13 +115,15 @@ class AuditWatch:
             elif event not in self._before:
                 self._changes[event] = type(command.body).__name__
 
+    def intact(self, nodes: Iterable[SimNode]) -> set[str]:
+        """The names of those nodes whose disks have kept everything that was synced."""
+        return {node.name for node in nodes if not _is_lossy(node)} - self._lossy
+
     def look(self, nodes: Iterable[SimNode], objects: Mapping[str, StoredObject], state: StateReader) -> None:
         """Called at the end, when all is quiet."""
         events = {_text(event) for event, _ in state.scan(Table.CHANGES, limit=1_000_000)}
         numbers = dict[tuple[str, str], set[int]]()
-        for node in nodes:
-            if node.rotten or node.excuses & {Excuse.OLD_DISK, Excuse.DISK_FAILS}:
-                self._lossy.add(node.name)
+        self._lossy.update(node.name for node in nodes if _is_lossy(node))
         for incarnation, account, number, event in (*_spooled(nodes), *_delivered(objects)):
             numbers.setdefault((incarnation, account), set()).add(number)
             events.add(event)
@@ -134,6 +136,10 @@ class AuditWatch:
         if not self._lossy:
             for event in sorted(self._changes.keys() - events)[:3]:
                 self._found(CHECKER, f"{self._changes[event]} is on no record: {event}")
+
+
+def _is_lossy(node: SimNode) -> bool:
+    return bool(node.rotten or node.excuses & {Excuse.OLD_DISK, Excuse.DISK_FAILS})
 
 
 _Found = tuple[str, str, int, str]

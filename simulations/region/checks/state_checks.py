@@ -11,6 +11,7 @@
 - No answer leaves without its audit record, and no change is without one (`audit_trail.py`).
 - No answer leaves that a disconnected key store's HSMs gave (`key_stores.py`).
 - Withdrawn access keys hold nothing at a node (`withdrawals.py`).
+- No request server is killed unless a fault paused it (`server_kills.py`).
 - No node ends by itself without an excuse, no actor is restarted, nothing is logged as an error.
 """
 
@@ -38,7 +39,9 @@ from keycluster.simulations.region.checks.failed_disks import FailedDisks
 from keycluster.simulations.region.checks.key_stores import KeyStoreWatch
 from keycluster.simulations.region.checks.logs import is_fault_of_ours, line_of
 from keycluster.simulations.region.checks.old_disks import OldDisks
+from keycluster.simulations.region.checks.schedule import check_schedule
 from keycluster.simulations.region.checks.secrecy import SecrecyWatch
+from keycluster.simulations.region.checks.server_kills import KILLED, check_kill
 from keycluster.simulations.region.checks.voter_steps import VoterSteps
 from keycluster.simulations.region.checks.withdrawals import look_at_connections
 from keycluster.simulations.region.node import Ending, NodeState, SimNode
@@ -138,6 +141,7 @@ class StateChecks:
             return
         state = max(views, key=lambda view: view.applied_index)
         look_at_accounts(state, self.found)
+        check_schedule(state, self.found)
         self.audit.look(self.nodes.values(), objects, state)
         wraps = len(state.scan(Table.WRAPS, prefix=generation_row(FIRST_GENERATION), limit=len(self.nodes)))
         if region_version(state) >= WITHOUT_WRAPS and wraps:
@@ -182,7 +186,7 @@ class StateChecks:
             if known != fact:
                 self.found(_ENTRIES, f"{node.name} applied {fact[:2]} at {entry.index}, another node {known[:2]}")
             self._look_at_digest(node, entry.index)
-        if any(table == Table.ACCESS_KEYS for table, _ in touched):
+        if any(table in (Table.ACCESS_KEYS, Table.REVOCATIONS) for table, _ in touched):
             for server in node.servers:
                 look_at_connections(server, server.context.view, self.found)
         if entries:
@@ -253,6 +257,8 @@ class StateChecks:
         self._trace.note(self._now_ns(), lane, level, line)
         if is_fault_of_ours(level, event, rest):
             self.found(_LOG, f"{lane}: {line}")
+        if event == KILLED:
+            check_kill(self.nodes[NodeId(lane)], rest["server"], self.found)
 
     def _look_at_failure(self, failed: SimNode) -> None:
         """Called when a node has failed: whether it is the second voter to do so while members change."""

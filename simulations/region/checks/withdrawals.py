@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import Final
 
+from keycluster.cluster.schema.identities import still_stands
 from keycluster.cluster.schema.records import StateReader, load_access_key
 from keycluster.node.request_server import RequestServer
 
@@ -14,5 +15,5 @@ def look_at_connections(server: RequestServer, state: StateReader, found: Callab
     for api in (server.native, server.aws):
         for access_key_id in api.connections.access_keys:
             record = load_access_key(state, access_key_id)
-            if record is None or not record.active:
+            if record is None or not record.active or not still_stands(state, record):
                 found(CHECKER, f"{server.context.node}: {access_key_id} is withdrawn, and its connections still count")

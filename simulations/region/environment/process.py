@@ -18,6 +18,7 @@ from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from heapq import heappop, heappush
 from itertools import count
+from math import inf
 from typing import Any
 
 import outcome
@@ -41,6 +42,8 @@ class Process:
     def __init__(self, name: str) -> None:
         self.name = name
         self.killed = False
+        self.resumed_at = -inf
+        """When its last pause ended, on trio's clock."""
         self.steps = 0
         """Steps that its tasks took while they were counted, which is only while a callback of `at_step` waits."""
         self._table = _table_of(current_loop())
@@ -99,6 +102,7 @@ class Process:
         """SIGCONT. Does nothing if it isn't stopped."""
         if self._held is not None:
             held, self._held = self._held, None
+            self.resumed_at = trio.current_time()
             self._table.go_on(self, held)
 
     def kill(self) -> None:

@@ -21,13 +21,18 @@ SHAPE = RegionShape(voters=3)
 
 
 def in_region(
-    body: Callable[[SimRegion], Awaitable[T]], *, seed: str = "1", trace: Trace | None = None, release=THIS_RELEASE
+    body: Callable[[SimRegion], Awaitable[T]],
+    *,
+    seed: str = "1",
+    trace: Trace | None = None,
+    release=THIS_RELEASE,
+    processes: int = 1,
 ) -> T:
     """Runs `body` once all nodes serve, as `release`; what it returns."""
 
     async def main() -> T:
         async with open_region(seed=seed, trace=trace or Trace()) as region:
-            region.release = release
+            region.release, region.processes = release, processes
             region.put_up(SHAPE, template.files, template.client_ca, template.access_keys)
             await region.all_serve(SHAPE)
             return await body(region)

@@ -1,0 +1,50 @@
+"""At the end of a run, a digest names every audit file that was delivered."""
+
+import gzip
+from collections.abc import Callable, Collection, Iterator, Mapping
+from hashlib import sha256
+from typing import Final
+
+import msgspec
+import trio
+
+from keycluster.cluster.environment import StoredObject
+
+CHECKER: Final = "digests"
+DIGESTED_S_MAX: Final = 45.0
+"""An announcement is retried after 5 s, a digest is due after 10 s, and the leader checks every 10 s."""
+POLL_S: Final = 2.0
+
+
+async def demand_digests(
+    objects: Mapping[str, StoredObject], found: Callable[[str, str], None], *, intact: Collection[str]
+) -> None:
+    """Waits for the digests of the files that are in the store now. Called when all faults have stopped.
+
+    `intact`: the members that never lost their disk. Any other node may have lost an announcement with it.
+    """
+    waiting = set(_files(objects, intact))
+    read: set[str] = set()
+    with trio.move_on_after(DIGESTED_S_MAX):
+        while True:
+            for name in [name for name in objects if _is_digest(name) and name not in read]:
+                read.add(name)
+                files = msgspec.json.decode(gzip.decompress(objects[name].content))["logFiles"]
+                waiting -= {(file["s3Object"], file["hashValue"]) for file in files}
+            if not waiting:
+                return
+            await trio.sleep(POLL_S)
+    found(CHECKER, f"no digest names {len(waiting)} delivered files, such as {min(waiting)[0]}")
+
+
+def _is_digest(name: str) -> bool:
+    return "/CloudTrail-Digest/" in name and name.endswith(".json.gz")
+
+
+def _files(objects: Mapping[str, StoredObject], nodes: Collection[str]) -> Iterator[tuple[str, str]]:
+    """The name and hash of each audit file that one of `nodes` delivered."""
+    for name, stored in objects.items():
+        if "/CloudTrail/" in name:
+            content = gzip.decompress(stored.content)
+            if msgspec.json.decode(content)["Records"][0]["additionalEventData"]["keycluster"]["node"] in nodes:
+                yield name, sha256(content).hexdigest()

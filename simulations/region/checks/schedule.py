@@ -1,0 +1,40 @@
+"""At the end of a run, the schedule has one row for each deletion, rotation and expiry of a key, and no other."""
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from keycluster.cluster.schema.records import (
+    DueKind,
+    KeyRecord,
+    KeyState,
+    StateReader,
+    Table,
+    decode_record,
+    parse_due_row,
+)
+from keycluster.cluster.types import ClusterTime, KeyId
+
+CHECKER: Final = "schedule"
+ROWS_MAX: Final = 1_000_000
+
+
+def check_schedule(state: StateReader, found: Callable[[str, str], None]) -> None:
+    keys = [decode_record(row, KeyRecord) for _, row in state.scan(Table.KEYS, limit=ROWS_MAX)]
+    expected = {due for key in keys for due in _due(key)}
+    rows = {(DueKind(row[0]), *parse_due_row(row)) for row, _ in state.scan(Table.DUE, limit=ROWS_MAX)}
+    for kind, at, key_id in sorted(expected - rows)[:3]:
+        found(CHECKER, f"the schedule lacks the {kind.name.lower()} of key {key_id} at {at}")
+    for kind, at, key_id in sorted(rows - expected)[:3]:
+        found(CHECKER, f"the schedule has a stale {kind.name.lower()} of key {key_id} at {at}")
+
+
+def _due(key: KeyRecord) -> Iterator[tuple[DueKind, ClusterTime, KeyId]]:
+    """Deliberately independent of the code in `apply` that writes the rows."""
+    if key.deletion_at is not None:
+        yield DueKind.DELETION, key.deletion_at, key.key_id
+    if key.rotation_next is not None and key.state is KeyState.ENABLED:
+        yield DueKind.ROTATION, key.rotation_next, key.key_id
+    if key.imported is not None and key.imported.valid_to is not None:
+        yield DueKind.EXPIRY, key.imported.valid_to, key.key_id
+    if key.imported is not None and key.imported.secrets:
+        yield DueKind.IMPORT_TOKEN, min(secret.valid_to for secret in key.imported.secrets), key.key_id

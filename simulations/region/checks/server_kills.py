@@ -1,0 +1,28 @@
+"""A member kills a request server only if a fault has paused it.
+
+The member starts another process and clients retry, so no other check would notice a server that hangs by itself.
+"""
+
+from collections.abc import Callable
+from typing import Final, cast
+
+import trio
+
+from keycluster.simulations.region.environment.children import SimChild
+from keycluster.simulations.region.node import SimNode
+
+CHECKER: Final = "server-kills"
+KILLED: Final = "a request server hangs, and is killed"
+"""The member's log line, which comes just before the kill."""
+CATCH_UP_S: Final = 1.0
+"""After a pause, a server may need this long to answer its member."""
+
+
+def check_kill(node: SimNode, number: int, found: Callable[[str, str], None]) -> None:
+    """Called when the member is about to kill its request server `number`."""
+    pool = None if node.running is None else node.running.pool
+    for server in [] if pool is None else pool.servers:
+        if server.number == number and server.life is not None:
+            process = cast(SimChild, server.life.child).process
+            if not (process.killed or process.paused or trio.current_time() - process.resumed_at <= CATCH_UP_S):
+                found(CHECKER, f"{node.name} killed its request server {number}, which no fault had paused")

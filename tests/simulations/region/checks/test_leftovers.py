@@ -1,0 +1,82 @@
+"""The checks of digests, of the schedule and of killed request servers find planted faults, and nothing else."""
+
+import pytest
+import trio
+
+from keycluster.cluster.schema.commands import EnableKeyRotation, ScheduleKeyDeletion
+from keycluster.cluster.schema.records import Table
+from keycluster.node.audit.digests.announcements import Announcements
+from keycluster.node.processes.board import ALIVE_AT
+from keycluster.node.processes.supervised import ServerState, SupervisedServer
+from keycluster.node.release import THIS_RELEASE
+from keycluster.simulations.region.checks.digests import demand_digests
+from keycluster.simulations.region.checks.schedule import check_schedule
+from keycluster.simulations.region.region import DELIVER_SECONDS, SimRegion
+from keycluster.simulations.region.template import template_of
+from tests.key_machine import KeyMachine
+from tests.simulations.region.quiet_region import SHAPE, in_region
+
+
+def test_missing_and_stale_rows_of_the_schedule_are_found() -> None:
+    machine = KeyMachine()
+
+    def findings() -> list[str]:
+        found: list[str] = []
+        check_schedule(machine.state, lambda _, message: found.append(message.partition(" of key")[0]))
+        return found
+
+    key_id = machine.create_key().key_id
+    machine.ok(EnableKeyRotation(key_id, 90))
+    [(rotation, _)] = machine.state.scan(Table.DUE, limit=9)
+    assert findings() == []
+    machine.ok(ScheduleKeyDeletion(key_id, 7))
+    [(deletion, _)] = machine.state.scan(Table.DUE, limit=9)
+    assert findings() == []
+    machine.state.put(Table.DUE, rotation, b"")
+    machine.state.delete(Table.DUE, deletion)
+    assert findings() == ["the schedule lacks the deletion", "the schedule has a stale rotation"]
+
+
+@pytest.mark.parametrize("announces", [True, False])
+def test_file_that_is_never_announced_is_found(announces: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def forget(self, files) -> None:
+        pass
+
+    async def body(region: SimRegion) -> list[str]:
+        await region.operate("ConfirmTime")
+        await trio.sleep(2 * DELIVER_SECONDS)
+        assert any("/CloudTrail/" in name for name in region.objects.objects)
+        await demand_digests(region.objects.objects, region.checks.found, intact=region.nodes)
+        return [failure.checker for failure in region.checks.failures]
+
+    template_of(SHAPE, THIS_RELEASE)  # The cached template must come from the real code.
+    if not announces:
+        monkeypatch.setattr(Announcements, "announce", forget)
+    assert in_region(body) == ([] if announces else ["digests"])
+
+
+@pytest.mark.parametrize("is_paused", [True, False])
+def test_request_server_that_is_killed_without_a_fault_is_found(
+    is_paused: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    look = SupervisedServer.look
+
+    async def body(region: SimRegion) -> list[str]:
+        [server] = next(iter(region.nodes.values())).running.pool.servers
+        await trio.sleep(2)
+        assert server.state is ServerState.READY
+
+        def look_without_heartbeat(self, room_sums) -> None:
+            if self is server and not server.restarts:
+                self.words[ALIVE_AT] = 0
+            look(self, room_sums)
+
+        if is_paused:
+            server.life.child.process.pause()
+        else:
+            monkeypatch.setattr(SupervisedServer, "look", look_without_heartbeat)
+        await trio.sleep(6)
+        assert server.restarts == 1
+        return [failure.checker for failure in region.checks.failures]
+
+    assert in_region(body, processes=2) == ([] if is_paused else ["server-kills"])
