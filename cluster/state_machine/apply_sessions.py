@@ -164,7 +164,7 @@ def authorise_token(
 
 
 def revoke_role_sessions(transition: Transition, body: commands.RevokeRoleSessions) -> RevokeRoleSessionsResponse:
-    """The caller needs the permission on the role, also to revoke a single session."""
+    """The caller needs the permission on the role, unless it revokes a session that its own credential started."""
     if bool(body.role) == bool(body.access_key_id):
         raise ValidationException("Give either a RoleName or the AccessKeyId of a session")
     if body.role:
@@ -177,12 +177,16 @@ def revoke_role_sessions(transition: Transition, body: commands.RevokeRoleSessio
 
 
 def _find_session(transition: Transition, access_key_id: str) -> tuple[RoleRecord, AccessKeyRecord]:
-    """A session of the caller's account, with its role, if the caller may revoke it."""
+    """The session and its role, if the caller may revoke it."""
     state, partition, account = transition.state, transition.region.partition, transition.caller.account
     session = load_access_key(state, access_key_id)
-    if session is not None and session.account == account and session.expires > transition.now:
-        role = owner_of(state, session)
-        if isinstance(role, RoleRecord) and still_stands(state, session):
+    role = None if session is None else owner_of(state, session)
+    if session and isinstance(role, RoleRecord) and session.expires > transition.now and still_stands(state, session):
+        if transition.caller.access_key_id in sessions.sources_of(session):
+            transition.authorised.append(role_arn(partition, role))
+            transition.clearances += 1
+            return role, session
+        if session.account == account:
             transition.authorise_on(role_arn(partition, role), _REVOKE)
             return role, session
     transition.authorise_on(f"arn:{partition}:iam::{account}:role/", _REVOKE)

@@ -114,6 +114,7 @@ def assume_role_with_web_identity(
     if now is None:
         raise KMSInternalException("This node doesn't know the time yet. Try another node of the region.")
     token = verify_token(request.web_identity_token, lambda url: load_issuer(call.node.view, url), now)
+    call.details.web_identity = token.identity  # A denial is recorded for the role's owner.
     body = commands.AssumeRoleWithWebIdentity(
         role_arn=request.role_arn,
         session=request.role_session_name,

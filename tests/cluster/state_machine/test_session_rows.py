@@ -107,7 +107,8 @@ def test_deregistering_an_issuer_revokes_its_sessions_and_replacing_its_keys_doe
 
 def test_revoking_needs_the_permission_on_the_sessions_role() -> None:
     machine = SessionMachine()
-    of_a, of_b = (machine.assume(role, machine.alice) for role in "ab")
+    bob = machine.traveller("bob")
+    of_a, of_b = (machine.assume(role, bob) for role in "ab")
     allow = {"Effect": "Allow", "Action": "iam:RevokeRoleSessions", "Resource": f"arn:aws:iam::{ACCOUNT}:role/a"}
     machine.ok(PutUserPolicy("alice", "revoke", json.dumps({"Version": "2012-10-17", "Statement": allow})))
     for body in (RevokeRoleSessions("b", ""), RevokeRoleSessions("", of_b.access_key_id)):
@@ -118,6 +119,16 @@ def test_revoking_needs_the_permission_on_the_sessions_role() -> None:
     assert machine.code(RevokeRoleSessions("a", of_a.access_key_id)) == "ValidationException"
     machine.ok(RevokeRoleSessions("", of_a.access_key_id), caller=machine.alice)
     assert (machine.works(of_a), machine.works(of_b)) == (False, True)
+
+
+def test_access_key_revokes_its_own_sessions_without_a_permission_in_any_account() -> None:
+    machine = SessionMachine()
+    gina, gus = machine.guest("gina"), machine.guest("gus")
+    session = machine.assume("a", gina)
+    body = RevokeRoleSessions("", session.access_key_id)
+    assert machine.code(body, caller=gus) == "AccessDeniedException"
+    machine.ok(body, caller=gina)
+    assert not machine.works(session)
 
 
 # Quotas.
