@@ -15,7 +15,8 @@ from msgspec import Meta, Struct
 
 from keycluster.cluster.types import NodeId
 
-HSM_LINK_VERSION: Final = 1
+HSM_LINK_VERSION: Final = 2
+"""Release 0.2.0 has version 1. docs/formats.md lists what version 2 brought."""
 KEY_NAME_BYTES: Final = 16
 SEALED_OVERHEAD_BYTES: Final = 28
 """What an encryption adds: a nonce of 12 bytes before the ciphertext, a tag of 16 behind it."""

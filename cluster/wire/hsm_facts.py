@@ -16,6 +16,9 @@ from keycluster.cluster.wire.hsm import HsmMessage
 OFFICER: Final = "officer"
 """The officer's name in certificates and as an origin. No member has it."""
 MEMBERS_MAX: Final = 16
+"""Living members. Removed ones don't count."""
+MEMBERS_EVER_MAX: Final = 1_000
+"""Members including removed ones: every `Facts` response carries the records of all, in one frame of 1 MiB."""
 FACT_BYTES_MAX: Final = 65_536
 
 
@@ -30,7 +33,11 @@ class FactKind(IntEnum):
     KEY_DELETED = 4
     """Named by the key. It ends all keys of that name, for ever."""
     OBJECT = 5
-    """Data of another service of the HSM node, such as KMIP's, which encrypts it."""
+    """Data of another service of the HSM node, such as KMIP's, which encrypts it. The name's prefix says which
+    service. A release that doesn't know a prefix stores and forwards the record without reading it."""
+    REVOCATION = 6
+    """Revokes KMIP client certificates. Link version 1 can't decode this kind, so a member of that version that joins
+    later never catches up and never serves: it can't ignore a revocation."""
 
 
 class Fact(HsmMessage, frozen=True, gc=False):
@@ -76,6 +83,15 @@ class UserFact(Struct, frozen=True, array_like=True):
     """Counts how often the officer set the password. Sessions of an earlier epoch have ended."""
     is_locked: bool = False
     is_deleted: bool = False
+
+
+class RevocationFact(Struct, frozen=True, array_like=True):
+    """Named `serial/HEX`, it revokes one certificate. Named `kmip/CLIENT`, it revokes the client's older ones."""
+
+    until_s: int
+    """Certificates issued up to this time, in seconds since 1970, are revoked."""
+    user_version: int = 0
+    """The version of the `USER` record that shut the client out."""
 
 
 class KeyFact(Struct, frozen=True, array_like=True):

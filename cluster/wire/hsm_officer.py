@@ -20,7 +20,10 @@ from keycluster.cluster.wire.hsm_facts import Fact
 
 FACTS_MAX: Final = 256
 """In one message. With the longest ones an answer has fewer (`FACTS_BYTES_MAX`)."""
-FACTS_BYTES_MAX: Final = 512 << 10
+FACTS_BYTES_MAX: Final = 128 << 10
+"""Small enough to arrive before the request's deadline on a link of 15 kB/s."""
+CERTIFICATE_BYTES_MAX: Final = 4_096
+MEMBER_RECORDS_MAX: Final = 64
 MATERIALS_MAX: Final = 4_096
 USERS_MAX: Final = 64
 
@@ -100,6 +103,23 @@ class DeleteUser(HsmRequest, frozen=True, gc=False):
     user: UserName
 
 
+class RecordCertificate(HsmRequest, frozen=True, gc=False):
+    """Records a KMIP client certificate that the officer has issued. The response is a `Spread`. Link version 2."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
+
+    certificate: Annotated[bytes, Meta(max_length=CERTIFICATE_BYTES_MAX)]
+    """DER."""
+
+
+class RevokeCertificate(HsmRequest, frozen=True, gc=False):
+    """Revokes one KMIP client certificate permanently. The response is a `Spread`. Link version 2."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
+
+    serial: Annotated[str, Meta(pattern=r"\A[1-9a-f][0-9a-f]{0,39}\Z")]
+
+
 class ChangeMember(HsmRequest, frozen=True, gc=False):
     """Admits, changes or removes a member, by a fact that the tenant's CA has signed. The answer is a `Spread`.
 
@@ -173,6 +193,8 @@ class ReadFacts(HsmRequest, frozen=True, gc=False):
 
     after: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
     """The last place that was read before."""
+    without_objects: bool = False
+    """Leaves out KMIP objects, which may be many. Link version 1 ignores this."""
 
 
 class Facts(HsmMessage, frozen=True, gc=False):
@@ -194,6 +216,7 @@ class TakeFacts(HsmRequest, frozen=True, gc=False):
 class Taken(HsmMessage, frozen=True, gc=False):
     refused: tuple[str, ...] = ()
     """Why a fact isn't on this member's disk, for each that isn't. The others are, or are outdated."""
+    link_version: int = 1
 
 
 class ShareEncryptions(HsmRequest, frozen=True, gc=False):
@@ -221,11 +244,26 @@ class LoggedIn(HsmMessage, frozen=True, gc=False):
     """Of the client that uses this name here. Empty if there is none."""
 
 
+# A region's.
+
+
+class ReadMembers(HsmRequest, frozen=True, gc=False):
+    """Reads the officer's records of all living members, and of the removed ones among `known`. Link version 2."""
+
+    known: Annotated[tuple[NodeId, ...], Meta(max_length=MEMBER_RECORDS_MAX // 2)]
+
+
+class Members(HsmMessage, frozen=True, gc=False):
+    records: Annotated[tuple[Fact, ...], Meta(max_length=MEMBER_RECORDS_MAX)]
+
+
 ALL_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     **ANSWERS,
     ReadStatus: HsmStatus,
     SetPassword: Spread,
     DeleteUser: Spread,
+    RecordCertificate: Spread,
+    RevokeCertificate: Spread,
     ChangeMember: Spread,
     WrapMaskingKey: Content,
     DescribeKeys: KeysDescribed,
@@ -234,5 +272,6 @@ ALL_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     TakeFacts: Taken,
     ShareEncryptions: EncryptionsShared,
     WhoIsLoggedIn: LoggedIn,
+    ReadMembers: Members,
 }
 """Every operation of the link, with its answer."""

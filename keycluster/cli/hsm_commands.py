@@ -1,7 +1,7 @@
 """The tenant's commands for dedicated HSMs: `keycluster hsm …`.
 
 All but `hsm node` are the officer's. They need the tenant's folder and its pass phrase, and may run on any machine that
-reaches the members; `init` and `join` run on the new member's.
+reaches the members; `init`, `join` and `renew` run on the member's.
 """
 
 import argparse
@@ -32,7 +32,12 @@ JOIN_DESCRIPTION: Final = (
     "member whose address has changed in the configuration moves there."
 )
 REMOVE_DESCRIPTION: Final = (
-    "Removes a member for ever. If it can be reached it destroys its keys, else as soon as it reaches another member."
+    "Removes a member permanently, once the other members have all its keys, KMIP objects, deletions and revocations. "
+    "It destroys its keys now, or when it next reaches another member. A member that nobody reaches counts as lost."
+)
+RENEW_DESCRIPTION: Final = (
+    "Gives a stopped member a new certificate for the addresses in its configuration, and announces a changed address "
+    "to the other members. With PIN files, it also stores the token's changed PINs."
 )
 REGISTER_DESCRIPTION: Final = (
     "Registers the cluster for an account of a region, or tells the region who the members are now. Then the account "
@@ -42,7 +47,8 @@ ZEROISE_DESCRIPTION: Final = (
     "Destroys all keys in all members that can be reached, for ever, and all that was encrypted with them."
 )
 KMIP_CLIENT_DESCRIPTION: Final = (
-    "Makes a key and a certificate for a client of KMIP, as PEM files. `hsm users delete kmip/NAME` shuts it out."
+    "Issues a certificate for a KMIP client, with a new key or for the key in a CSR, as PEM files. To renew one, issue "
+    "another under the same name, and revoke the old one with `hsm kmip-certs revoke`."
 )
 
 Run = Callable[[argparse.Namespace, Output], int | None]
@@ -56,13 +62,19 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     for name, help_text, description, run in (
         ("init", "make a cluster and its first member", INIT_DESCRIPTION, _later("hsm_ceremony", "init")),
         ("join", "make another member", JOIN_DESCRIPTION, _later("hsm_ceremony", "join")),
+        ("renew", "renew a member's certificate, or move it", RENEW_DESCRIPTION, _later("hsm_ceremony", "renew")),
     ):
         command = _officers(group, name, help_text, run, description=description)
         _add_config(command)
+        for flag, whose in (("--so-pin-file", "security officer's"), ("--user-pin-file", "user's")):
+            command.add_argument(
+                flag, type=Path, metavar="FILE", help=f"the {whose} PIN of a PKCS #11 token that you have initialised"
+            )
     remove = _officers(
         group, "remove", "remove a member for ever", _later("hsm_officer", "remove"), description=REMOVE_DESCRIPTION
     )
     remove.add_argument("node", metavar="NODE")
+    remove.add_argument("--force", action="store_true", help="don't compare its records: what only it has is destroyed")
     _officers(group, "status", "how every member is", _later("hsm_officer", "status"))
     _add_users(group)
     _add_keys(group)
@@ -74,6 +86,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         description=REGISTER_DESCRIPTION,
     )
     add_connection_options(register)
+    register.add_argument("--renew", action="store_true", help="also give the region a new client certificate")
     client = _officers(
         group,
         "kmip-client",
@@ -83,6 +96,8 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     client.add_argument("name", metavar="NAME", help="CLIENT, or GROUP/CLIENT: a group's clients share their objects")
     client.add_argument("--out", type=Path, required=True, metavar="DIR", help="a new folder for the client's files")
+    client.add_argument("--csr", type=Path, metavar="FILE", help="certify this request's key instead of generating one")
+    _add_certificates(group)
     log = _officers(
         group, "log", "read and check a member's own log", _later("hsm_log", "show_log"), needs_tenant=False
     )
@@ -120,8 +135,26 @@ def _add_users(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> 
     change.add_argument(
         "--password-file", type=Path, metavar="FILE", help="its new password (default: a generated one, printed once)"
     )
-    delete = _officers(users, "delete", "delete a user", _later("hsm_officer", "delete_user"))
-    delete.add_argument("user", metavar="NAME")
+    delete = _officers(
+        users,
+        "delete",
+        "delete a user, or shut a KMIP client out and revoke its certificates",
+        _later("hsm_officer", "delete_user"),
+    )
+    delete.add_argument("user", metavar="NAME", help="a user, or kmip/CLIENT")
+    delete.add_argument("--force", action="store_true", help="accept a KMIP client that has no listed certificate")
+
+
+def _add_certificates(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    certificates = group.add_parser("kmip-certs", help="list and revoke KMIP client certificates").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    _officers(certificates, "list", "list the certificates", _later("hsm_kmip", "list_certificates"))
+    revoke = _officers(
+        certificates, "revoke", "revoke one certificate permanently", _later("hsm_kmip", "revoke_certificate")
+    )
+    revoke.add_argument("serial", metavar="SERIAL", help="its serial number, in hexadecimal")
+    revoke.add_argument("--force", action="store_true", help="accept a serial number that isn't listed")
 
 
 def _add_keys(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:

@@ -17,12 +17,14 @@ from keycluster.node.hsm.log_files import LogChecker, LogDamaged, LogEntry, pars
 from keycluster.node.hsm.officer import Officer, OfficerFailed
 from keycluster.node.hsm.secrets import LOG_FOLDER
 from keycluster.node.hsm.tenant import Known, KnownLog
-from keycluster.node.hsm_link import HsmLink
+from keycluster.node.hsm_link import HsmLink, LinkLost
 
 
 def show_log(options: argparse.Namespace, output: Output) -> int:
     """Prints each entry. Returns 1 if the log was changed."""
     if options.data is not None:
+        if not (options.data / LOG_FOLDER).is_dir():
+            raise CommandFailed(f"{options.data} holds no HSM node's log")
         checker = LogChecker()
         return _finish(checker, _show(checker, _files(options.data / LOG_FOLDER), output), output)
     if options.tenant is None:
@@ -31,6 +33,8 @@ def show_log(options: argparse.Namespace, output: Output) -> int:
 
 
 async def _show_remote(node: str | None, officer: Officer, known: Known, output: Output) -> int:
+    if node not in {member.node for member in officer.members}:  # It may have joined through another directory.
+        await officer.learn_members()
     members = [member for member in officer.members if node in (member.node, None)]
     if len(members) != 1:
         raise OfficerFailed("which member? " + ", ".join(member.node for member in officer.members))
@@ -38,9 +42,13 @@ async def _show_remote(node: str | None, officer: Officer, known: Known, output:
     before = known.logs.get(name)
     checker = LogChecker(known=None if before is None else (before.entries, before.head))
     damage = ""
-    async with officer.link(members[0]) as link:
-        async for file, content in _remote_files(link):
-            damage = damage or _show(checker, [(file, content)], output)
+    try:
+        async with officer.link(members[0]) as link:
+            async for file, content in _remote_files(link):
+                damage = damage or _show(checker, [(file, content)], output)
+    except LinkLost as lost:
+        hint = "on its machine, `keycluster hsm log --data DIR` reads the log of a stopped node"
+        raise CommandFailed(f"{name} doesn't respond: {lost}", hint=hint) from None
     status = _finish(checker, damage, output)
     if status == 0 and checker.head is not None:
         known.logs[name] = KnownLog(checker.entries, checker.head)

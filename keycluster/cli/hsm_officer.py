@@ -1,29 +1,30 @@
 """The officer's commands at a cluster that runs: members, users, keys, and the end of all of them."""
 
 import argparse
+import sys
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
 from keycluster.cli.hsm_ceremony import new_password
-from keycluster.cli.hsm_tenant import read_secret, with_officer
+from keycluster.cli.hsm_kmip import check_may_restore, shut_out
+from keycluster.cli.hsm_tenant import (
+    NOT_REACHED,
+    REGIONS_TEXT,
+    OfficerSession,
+    read_secret,
+    report_change,
+    unless_at,
+    warn_of_missing,
+    with_officer,
+)
 from keycluster.cli.output import CommandFailed, Output, when
+from keycluster.cli.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, DeleteKey, Spread
 from keycluster.cluster.wire.hsm_officer import DeleteUser, HsmStatus, KeyDescribed, SetPassword, UserStatus
-from keycluster.node.hsm.officer import Officer, OfficerFailed
-from keycluster.node.hsm.tenant import Known
-
-NOT_REACHED: Final = 1
-"""The exit status if a member doesn't know of the change yet, or doesn't serve."""
-
-
-def _say(output: Output, value: dict[str, Any], line: str, missing: tuple[NodeId, ...]) -> int:
-    lines = [line]
-    if missing:
-        lines.append(f"not yet at {', '.join(missing)}: they learn of it once they reach another member")
-    output.result({**value, "Missing": list(missing)}, lines=lines)
-    return NOT_REACHED if missing else 0
+from keycluster.node.hsm.officer import Officer, OfficerFailed, Responses, read_status
+from keycluster.node.hsm.tenant import KMIP_CLIENT, Known
 
 
 def status(options: argparse.Namespace, output: Output) -> int:
@@ -64,6 +65,7 @@ def _member_json(answer: HsmStatus, trouble: str) -> dict[str, Any]:
         },
         "Keys": answer.keys,
         "ScarceKeys": answer.scarce,
+        "LinkVersion": answer.link_version,
         "Reaches": [m.node for m in answer.members if m.is_reached and m.node != answer.node],
         "Log": {"Entries": answer.log_entries, "Head": answer.log_head.hex()},
     }
@@ -73,11 +75,18 @@ def remove(options: argparse.Namespace, output: Output) -> int:
     """Returns 1 if a member doesn't know of it yet."""
 
     async def act(officer: Officer, _known: Known, _environment: Environment) -> Spread:
-        await officer.learn_members()
-        return await officer.remove(NodeId(options.node))
+        force = getattr(options, "force", False)
+        return await officer.remove(NodeId(options.node), force=force, progress=progress)
+
+    def progress(text: str) -> None:
+        if not output.json:
+            print(text, file=sys.stderr, flush=True)
 
     spread = with_officer(options, act)
-    return _say(output, {"Node": options.node}, f"{options.node} is no member any more", spread.missing)
+    lines = [f"{options.node} is no member any more", REGIONS_TEXT]
+    if options.node in spread.missing:
+        lines.insert(1, "it didn't respond, so it counts as lost, together with anything that only it had")
+    return report_change(output, {"Node": options.node}, lines, spread.missing)
 
 
 def zeroise(options: argparse.Namespace, output: Output) -> int:
@@ -101,14 +110,14 @@ def zeroise(options: argparse.Namespace, output: Output) -> int:
 
 
 def list_users(options: argparse.Namespace, output: Output) -> None:
-    async def act(officer: Officer, _known: Known, _environment: Environment) -> dict[str, list[UserStatus]]:
-        users: dict[str, list[UserStatus]] = {}
-        for answer in (await officer.statuses()).values():
-            for user in () if isinstance(answer, str) else answer.users:
-                users.setdefault(user.name, []).append(user)
-        return users
+    async def act(officer: Officer, _known: Known, _environment: Environment) -> Responses[HsmStatus]:
+        return await officer.ask_living(read_status)
 
-    found = with_officer(options, act)
+    responses = with_officer(options, act)
+    found: dict[str, list[UserStatus]] = {}
+    for answer in responses.answers.values():
+        for user in answer.users:
+            found.setdefault(user.name, []).append(user)
     shown = [
         (name, any(user.is_locked for user in of), sorted({user.client for user in of if user.client}))
         for name, of in sorted(found.items())
@@ -116,36 +125,54 @@ def list_users(options: argparse.Namespace, output: Output) -> None:
     output.table(
         ["USER", "STATE", "LOGGED IN"],
         [[name, "locked" if is_locked else "active", ", ".join(clients)] for name, is_locked, clients in shown],
-        value={"Users": [{"Name": name, "Locked": locked, "LoggedIn": clients} for name, locked, clients in shown]},
+        value={
+            "Users": [{"Name": name, "Locked": locked, "LoggedIn": clients} for name, locked, clients in shown],
+            "Missing": list(responses.missing),
+        },
     )
+    warn_of_missing(responses.missing)
 
 
 def set_user(options: argparse.Namespace, output: Output) -> int:
     """Returns 1 if a member doesn't know of it yet."""
+    given = None if options.password_file is None else read_secret(options.password_file, "Password")
+    if given is None:
+        check_stdout()
+    session = OfficerSession(options)
 
     async def act(officer: Officer, _known: Known, environment: Environment) -> tuple[str, Spread]:
-        password = new_password(environment.entropy)
-        if options.password_file is not None:
-            password = read_secret(options.password_file, "Password")
+        password = given or new_password(environment.entropy)
+        await officer.learn_members()
         async with officer.any_link() as link:
+            if options.user.startswith(KMIP_CLIENT):
+                await check_may_restore(options.user, link)
             return password, await link.ask(SetPassword(options.user, password), Spread)
 
-    password, spread = with_officer(options, act)
-    shown = {} if options.password_file is not None else {"Password": password}
-    line = f"{options.user} has a new password" + "".join(
-        f": {text} (it is shown nowhere else)" for text in shown.values()
-    )
-    return _say(output, {"User": options.user, **shown}, line, spread.missing)
+    value, line = {"User": options.user}, f"{options.user} has a new password"
+    notes = ["its revoked certificates stay revoked"] if options.user.startswith(KMIP_CLIENT) else []
+    if given is not None:
+        return report_change(output, value, [line, *notes], session.run(act)[1].missing)
+    with uninterrupted():
+        password, spread = session.run(act)
+        again = f"run `keycluster hsm users set {options.user}` again"
+        # Setting another password that nobody sees revokes this one.
+        with revoked_unless_delivered(f"the new password of {options.user}", lambda: session.run(act), by_hand=again):
+            lines = [f"{line}: {password} (it is shown nowhere else)", *notes]
+            return report_change(output, {**value, "Password": password}, lines, spread.missing)
 
 
 def delete_user(options: argparse.Namespace, output: Output) -> int:
     """Returns 1 if a member doesn't know of it yet."""
+    if options.user.startswith(KMIP_CLIENT):
+        return shut_out(options, output)
 
     async def act(officer: Officer, _known: Known, _environment: Environment) -> Spread:
+        await officer.learn_members()
         async with officer.any_link() as link:
             return await link.ask(DeleteUser(options.user), Spread)
 
-    return _say(output, {"User": options.user}, f"{options.user} is deleted", with_officer(options, act).missing)
+    missing = with_officer(options, act).missing
+    return report_change(output, {"User": options.user}, [f"{options.user} is deleted"], missing)
 
 
 # Keys.
@@ -154,15 +181,14 @@ def delete_user(options: argparse.Namespace, output: Output) -> int:
 def list_keys(options: argparse.Namespace, output: Output) -> None:
     """A key that no KMS key has may be left of a CreateKey that nobody repeated: it was never used."""
 
-    async def act(officer: Officer, _known: Known, _environment: Environment) -> dict[bytes, list[KeyDescribed]]:
-        keys: dict[bytes, list[KeyDescribed]] = {}
-        for member in officer.members:
-            async with officer.link(member) as link:
-                for key in await officer.keys(link):
-                    keys.setdefault(key.key, []).append(key)
-        return keys
+    async def act(officer: Officer, _known: Known, _environment: Environment) -> Responses[list[KeyDescribed]]:
+        return await officer.ask_living(officer.keys)
 
-    found = with_officer(options, act)
+    responses = with_officer(options, act)
+    found: dict[bytes, list[KeyDescribed]] = {}
+    for keys in responses.answers.values():
+        for key in keys:
+            found.setdefault(key.key, []).append(key)
     rows, values = [], []
     for name, of in sorted(found.items()):
         made, encryptions = min(key.made_at for key in of) / SECOND, sum(key.encryptions for key in of)
@@ -171,7 +197,12 @@ def list_keys(options: argparse.Namespace, output: Output) -> None:
         values.append(
             {"Key": name.hex(), "Made": made, "RequestId": request_id, "Encryptions": encryptions, "Members": len(of)}
         )
-    output.table(["KEY", "MADE", "FOR REQUEST", "ENCRYPTIONS, AT MOST", "MEMBERS"], rows, value={"Keys": values})
+    output.table(
+        ["KEY", "MADE", "FOR REQUEST", "ENCRYPTIONS, AT MOST", "MEMBERS"],
+        rows,
+        value={"Keys": values, "Missing": list(responses.missing)},
+    )
+    warn_of_missing(responses.missing)
 
 
 def delete_key(options: argparse.Namespace, output: Output) -> int:
@@ -184,7 +215,13 @@ def delete_key(options: argparse.Namespace, output: Output) -> int:
         raise CommandFailed(f"{options.key!r} is no key's name", hint="`keycluster hsm keys list` shows them")
 
     async def act(officer: Officer, _known: Known, _environment: Environment) -> Spread:
+        # A member accepts any name, because a region repeats its requests.
+        responses = await officer.ask_living(officer.keys)
+        if not any(key.key == name for keys in responses.answers.values() for key in keys):
+            message = f"there is no key {options.key}{unless_at(responses.missing)}"
+            raise CommandFailed(message, hint="`keycluster hsm keys list` shows the keys")
         async with officer.any_link() as link:
             return await link.ask(DeleteKey(name), Spread)
 
-    return _say(output, {"Key": options.key}, f"{options.key} is deleted", with_officer(options, act).missing)
+    missing = with_officer(options, act).missing
+    return report_change(output, {"Key": options.key}, [f"{options.key} is deleted"], missing)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.connection import with_client
-from keycluster.cli.hsm_tenant import with_officer
+from keycluster.cli.hsm_tenant import warn, with_officer
 from keycluster.cli.output import Output
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.wire.hsm_clusters import Hsm
@@ -28,14 +28,15 @@ def register(options: argparse.Namespace, output: Output) -> None:
     """The officer's part comes first, because each half has an event loop of its own."""
 
     async def learn(officer: Officer, _known: Known, environment: Environment) -> tuple[Officer, Environment]:
-        await officer.learn_members()
+        for node, why in (await officer.learn_members()).items():
+            warn(f"{node} doesn't respond, and is registered all the same: {why}")
         return officer, environment
 
     officer, environment = with_officer(options, learn)
     tenant, members = officer.tenant, officer.members
 
     async def tell(client: "KeyClient") -> None:
-        await tell_region(client, tenant, members, environment)
+        await tell_region(client, tenant, members, environment, renew=getattr(options, "renew", False))
 
     with_client(options, tell)
     anchor = options.tenant / CA_NAME
@@ -53,7 +54,7 @@ def register(options: argparse.Namespace, output: Output) -> None:
 
 
 async def tell_region(
-    client: "KeyClient", tenant: Tenant, members: Sequence[HsmMember], environment: Environment
+    client: "KeyClient", tenant: Tenant, members: Sequence[HsmMember], environment: Environment, *, renew: bool = False
 ) -> None:
     """Registers the cluster for the client's account."""
     hsms = [
@@ -61,7 +62,7 @@ async def tell_region(
         for member in members
     ]
     told = await client.register_hsm_cluster(cluster_id=tenant.cluster_id, trust_anchor=tenant.ca, hsms=hsms)
-    if not told.active:
+    if renew or not told.active:
         now = environment.clock.wall()
         certificate = certify(tenant, CLIENT_NAME, told.public_key, entropy=environment.entropy, now=now)
         await client.register_hsm_cluster(

@@ -8,7 +8,8 @@ What was cut off goes on when it is called again: until the token has the maskin
 """
 
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -22,15 +23,23 @@ from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact, UserFa
 from keycluster.cluster.wire.hsm_officer import ChangeMember, Facts, ReadFacts, WrapMaskingKey
 from keycluster.node.addresses import split_address
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.facts import Signer, content_of
-from keycluster.node.hsm.officer import Officer, OfficerFailed, living_members
+from keycluster.node.hsm.fact_store import Change
+from keycluster.node.hsm.facts import Signer, content_of, supersedes
+from keycluster.node.hsm.officer import Officer, OfficerFailed
 from keycluster.node.hsm.passwords import Passwords
 from keycluster.node.hsm.run import open_facts
-from keycluster.node.hsm.secrets import LOCK_NAME, HsmSecrets, new_secrets, open_hsm_secrets, write_hsm_secrets
+from keycluster.node.hsm.secrets import (
+    LOCK_NAME,
+    HsmSecrets,
+    TokenPins,
+    new_secrets,
+    open_hsm_secrets,
+    write_hsm_secrets,
+)
 from keycluster.node.hsm.sharing import Sharing
 from keycluster.node.hsm.tenant import Tenant, certify
 from keycluster.node.hsm.token.interface import Token
-from keycluster.node.hsm.tokens import open_token, prepare_token
+from keycluster.node.hsm.tokens import open_token, prepare_token, with_pins
 from keycluster.node.hsm_link import HsmMember
 from keycluster.node.identity.pki import new_private_key, public_key_of_private
 from keycluster.node.identity.seal_source import new_seal, open_seal
@@ -40,13 +49,16 @@ WRAP_S_MAX: Final = 120.0
 """For the living member's token, as long as a PKCS #11 module may take."""
 
 
-async def found_cluster(config: HsmConfig, tenant: Tenant, *, password: str, environment: Environment) -> HsmMember:
+async def found_cluster(
+    config: HsmConfig, tenant: Tenant, *, password: str, environment: Environment, pins: TokenPins | None = None
+) -> HsmMember:
     """Makes the first member, with `kmsuser` and its password. May be repeated until the officer knows the member.
 
-    Raises `OfficerFailed`, `SealError` or `TokenError`.
+    `pins`: for a token that the tenant has initialised. Raises `OfficerFailed`, `SealError` or `TokenError`.
     """
     with _locked(config, environment):
         seal, secrets = await environment.disk.run(partial(_begin, config, tenant, environment))
+        secrets = await _prepare_token(config, seal, secrets, pins, environment)
         async with _parts(config, secrets, environment) as (token, sharing):
             await token.make_masking_key()
             await sharing.learn([_member_fact(config, secrets, tenant, b"", version=1)])
@@ -56,7 +68,9 @@ async def found_cluster(config: HsmConfig, tenant: Tenant, *, password: str, env
     return _as_member(config, secrets)
 
 
-async def join_cluster(config: HsmConfig, officer: Officer, *, environment: Environment) -> HsmMember:
+async def join_cluster(
+    config: HsmConfig, officer: Officer, *, environment: Environment, pins: TokenPins | None = None
+) -> HsmMember:
     """Makes another member, through one that serves. A member whose address has changed moves there instead.
 
     Raises `OfficerFailed`, `SealError`, `TokenError` or `LinkLost`.
@@ -71,6 +85,7 @@ async def join_cluster(config: HsmConfig, officer: Officer, *, environment: Envi
                     fact = _member_fact(config, secrets, officer.tenant, b"", version=version)
                     await link.ask(ChangeMember(fact), Spread)
                 else:
+                    secrets = await _prepare_token(config, seal, secrets, pins, environment)
                     async with _parts(config, secrets, environment) as (token, sharing):
                         transport_key = await token.make_transport_key()
                         fact = _member_fact(config, secrets, officer.tenant, transport_key, version=version)
@@ -81,9 +96,77 @@ async def join_cluster(config: HsmConfig, officer: Officer, *, environment: Envi
                         await sharing.learn([*known, fact])
             except HsmRefusal as refusal:
                 raise OfficerFailed(f"the cluster refuses the member: {refusal}") from None
-            officer.members = tuple(living_members([*(old for old in known if old.name != fact.name), fact]))
+            officer.note_members([*known, fact])
         await environment.disk.run(partial(_finish, config, seal, secrets, environment))
     return _as_member(config, secrets)
+
+
+@dataclass(frozen=True, slots=True)
+class Renewal:
+    certificate: bytes
+    """DER."""
+    missing: tuple[NodeId, ...]
+    """Members that may still dial an earlier address."""
+
+
+async def renew_member(
+    config: HsmConfig, officer: Officer, *, environment: Environment, pins: TokenPins | None = None
+) -> Renewal:
+    """Gives a stopped member a new certificate for the addresses in its configuration, and announces a new address.
+
+    Needs no other member, so that all can move together. `pins`: the token's, if the tenant has changed them.
+    Raises `OfficerFailed`, `SealError`, `StoreError` or `TokenError`.
+    """
+    disk = environment.disk
+    if not disk.size(config.data / SEALED_NAME):
+        raise OfficerFailed(f"{config.data} holds no HSM node: `keycluster hsm join` creates one")
+    with _locked(config, environment):
+        seal, secrets = await disk.run(partial(_begin, config, officer.tenant, environment))
+        if not secrets.is_joined:
+            raise OfficerFailed(f"{config.data} isn't a member yet: run `keycluster hsm init` or `join` again")
+        if pins is not None:
+            secrets = await with_pins(config, secrets, pins)
+        store = await disk.run(partial(open_facts, config, secrets, disk=disk, entropy=environment.entropy))
+        try:
+            officer.note_members(list(store.of(FactKind.MEMBER)))
+            with suppress(OfficerFailed):  # No other member responds.
+                await officer.learn_members()
+            fact = _current_record(config, secrets, officer)
+            officer.note_members([fact])
+            # The others may have moved too. Removals are left to the running node, which acts on them.
+            living = [officer.member_records.get(member.node) for member in officer.members]
+            news = [new for new in living if new is not None and supersedes(new, store.get(new.kind, new.name))]
+            await disk.run(partial(store.write, Change(news)))
+        finally:
+            store.close()
+        await disk.run(partial(_finish, config, seal, secrets, environment))
+    others = [member for member in officer.members if member.node != config.node]
+    told = await officer.ask_each(lambda link: link.ask(ChangeMember(fact), Spread), others)
+    return Renewal(secrets.certificate, tuple(told.missing) if fact.version > 1 else ())
+
+
+def _current_record(config: HsmConfig, secrets: HsmSecrets, officer: Officer) -> Fact:
+    """The member's record, or a new version of it if its address has changed. Raises `OfficerFailed`."""
+    known = officer.member_records[config.node]
+    member = content_of(known, MemberFact)
+    if member.is_removed:
+        raise OfficerFailed(f"{config.node} has been removed from the cluster")
+    if member.address == config.link.advertised:
+        return known
+    return _member_fact(config, secrets, officer.tenant, b"", version=known.version + 1)
+
+
+async def _prepare_token(
+    config: HsmConfig, seal: Seal, secrets: HsmSecrets, pins: TokenPins | None, environment: Environment
+) -> HsmSecrets:
+    disk = environment.disk
+
+    async def save(changed: HsmSecrets) -> None:
+        await disk.run(
+            partial(write_hsm_secrets, changed, seal, data=config.data, disk=disk, entropy=environment.entropy)
+        )
+
+    return await prepare_token(config, secrets, pins=pins, save=save)
 
 
 def _next_version(config: HsmConfig, secrets: HsmSecrets, known: Sequence[Fact]) -> int:
@@ -98,7 +181,10 @@ def _next_version(config: HsmConfig, secrets: HsmSecrets, known: Sequence[Fact])
     if same.is_removed or same.identity_key != public_key_of_private(secrets.private_key):
         raise OfficerFailed(f"there was a member {config.node} already: choose another name for this one")
     if secrets.is_joined and same.address == config.link.advertised:
-        raise _taken(config)
+        raise OfficerFailed(
+            f"{config.data} holds an HSM node already: choose another folder, or renew this node's certificate with "
+            "`keycluster hsm renew`"
+        )
     return version + 1
 
 
@@ -164,7 +250,6 @@ async def _parts(
 ) -> AsyncIterator[tuple[Token, Sharing]]:
     """The new node's token and what it shares, without a network."""
     disk, entropy = environment.disk, environment.entropy
-    await prepare_token(config, secrets)
     token = open_token(config, secrets, disk=disk, entropy=entropy)
     store = await disk.run(partial(open_facts, config, secrets, disk=disk, entropy=entropy))
     signer = Signer(secrets.cluster_id, secrets.node, secrets.private_key)

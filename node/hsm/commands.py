@@ -5,6 +5,7 @@ origin's signature, and the origin's log has what it came from.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from keycluster.cluster.environment import ByteStream, Clock
@@ -36,7 +37,10 @@ from keycluster.cluster.wire.hsm_officer import (
     LoggedIn,
     ReadFacts,
     ReadLog,
+    ReadMembers,
     ReadStatus,
+    RecordCertificate,
+    RevokeCertificate,
     SetPassword,
     ShareEncryptions,
     TakeFacts,
@@ -47,6 +51,8 @@ from keycluster.node.hsm.client import Client
 from keycluster.node.hsm.encryptions import Encryptions
 from keycluster.node.hsm.facts import FactRefused
 from keycluster.node.hsm.keys import TenantKeys, refusal_of
+from keycluster.node.hsm.kmip.certificates import ClientCertificate
+from keycluster.node.hsm.kmip.client_access import ClientAccess
 from keycluster.node.hsm.log import HsmLog, NotLogged
 from keycluster.node.hsm.log_files import LogEntry
 from keycluster.node.hsm.membership import MembershipCommands
@@ -58,14 +64,14 @@ from keycluster.node.hsm.users import Users
 Handler = Callable[[Client, Any, bytes], Awaitable[HsmMessage]]
 
 BEFORE_READY: Final = (
-    ReadStatus, SetPassword, DeleteUser, ChangeMember, WrapMaskingKey, ReadLog,
-    ReadFacts, TakeFacts, WhoIsLoggedIn, ShareEncryptions,
+    ReadStatus, SetPassword, DeleteUser, ChangeMember, WrapMaskingKey, ReadLog, DescribeKeys, RecordCertificate,
+    RevokeCertificate, ReadFacts, TakeFacts, WhoIsLoggedIn, ShareEncryptions,
 )  # fmt: skip
 """What a member answers that hasn't caught up with the others: they can't catch up otherwise, and the officer can help.
 Users have to wait: their passwords may have changed, and who has the new one mustn't be locked out here."""
-UNLOGGED: Final = (ReadFacts, TakeFacts, ShareEncryptions, WhoIsLoggedIn, ReadStatus)
+UNLOGGED: Final = (ReadFacts, TakeFacts, ShareEncryptions, WhoIsLoggedIn, ReadStatus, ReadMembers)
 """Also answered while the log can't be written: the officer must be able to see why."""
-FOR_REMOVED: Final = (ReadStatus, ReadLog, ReadFacts, ChangeMember)
+FOR_REMOVED: Final = (ReadStatus, ReadLog, ReadFacts, ChangeMember, ReadMembers)
 """What a removed member still answers."""
 
 
@@ -77,6 +83,7 @@ class Commands:
         *,
         members: MembershipCommands,
         users: Users,
+        access: ClientAccess,
         keys: TenantKeys,
         encryptions: Encryptions,
         token: Token,
@@ -99,8 +106,10 @@ class Commands:
             ListKeys: self._list_keys,
             GenerateRandom: self._generate_random,
             ReadStatus: lambda _client, _asked, _: members.status(users.status()),
-            SetPassword: lambda _client, asked, _: users.set_password(asked.user, asked.password),
-            DeleteUser: lambda _client, asked, _: users.delete(asked.user),
+            SetPassword: lambda _client, asked, _: access.set_password(asked.user, asked.password),
+            DeleteUser: lambda _client, asked, _: access.delete_user(asked.user),
+            RecordCertificate: lambda _client, asked, _: access.record(asked.certificate),
+            RevokeCertificate: lambda _client, asked, _: access.revoke(asked.serial),
             ChangeMember: lambda _client, asked, _: members.change(asked.fact),
             WrapMaskingKey: lambda _client, asked, _: members.wrap_masking_key(asked.node),
             DescribeKeys: self._describe_keys,
@@ -109,6 +118,7 @@ class Commands:
             TakeFacts: lambda _client, asked, _: members.take_facts(asked),
             ShareEncryptions: lambda _client, asked, _: encryptions.share(asked),
             WhoIsLoggedIn: self._who_is_logged_in,
+            ReadMembers: lambda _client, asked, _: members.read_members(asked),
         }
         require({*self._handlers, Encrypt, Decrypt} == set(ALL_ANSWERS), "every operation of the link has a handler")
 
@@ -234,6 +244,12 @@ def _subject(request: HsmRequest) -> str:
         return request.key.hex()
     if isinstance(request, LogIn | SetPassword | DeleteUser):
         return request.user
+    if isinstance(request, RevokeCertificate):
+        return request.serial
+    if isinstance(request, RecordCertificate):
+        with suppress(ValueError):
+            certificate = ClientCertificate.read(request.certificate)
+            return f"{certificate.name} {certificate.serial}"
     if isinstance(request, ChangeMember):
         return request.fact.name.decode(errors="replace")
     return request.node if isinstance(request, WrapMaskingKey) else ""

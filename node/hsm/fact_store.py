@@ -8,6 +8,7 @@ value, which the other members' newer facts outlast.)
     1  facts                    kind u8 ‖ name → [place, fact]
     2  keys                     material's name → `KeyState`. Without a fact, it is still to leave the token
     3  places                   another member's id → the last place that was read there
+    4  withheld                 name of an object's record → 0, until a second AZ is known to have it
 
 `write` runs in a worker thread, one call at a time; `remember` follows it on the event loop.
 """
@@ -30,6 +31,7 @@ from keycluster.cluster.store.database import Database, Schema
 from keycluster.cluster.store.errors import StoreDamaged, store_errors
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
+from keycluster.node.hsm.facts import FactId
 
 FILE_NAME: Final = "facts.db"
 STORE_KEY_BYTES: Final = 32
@@ -42,13 +44,12 @@ _SCHEMA: Final = Schema(
     )
 )
 
-FactId = tuple[FactKind, bytes]
-
 
 class _Table(IntEnum):
     FACTS = 1
     KEYS = 2
     PLACES = 3
+    WITHHELD = 4
 
 
 class KeyState(Struct, frozen=True, array_like=True):
@@ -73,6 +74,8 @@ class Change:
     forgotten: Sequence[bytes] = ()
     """Materials' names."""
     places: Mapping[NodeId, int] = field(default_factory=dict)
+    withheld: Sequence[bytes] = ()
+    """Names of new objects among `facts` that only this member has. Writing such a name again releases it."""
 
 
 class FactStore:
@@ -87,6 +90,7 @@ class FactStore:
         """Every place that was ever given out, ascending. What came to a newer place is skipped."""
         self.keys: dict[bytes, KeyState] = {}
         self.places: dict[NodeId, int] = {}
+        self.withheld: set[bytes] = set()
         self._load()
 
     @classmethod
@@ -113,6 +117,9 @@ class FactStore:
 
     def of(self, kind: FactKind) -> Iterator[Fact]:
         return (fact for (of, _), (_, fact) in self._facts.items() if of is kind)
+
+    def is_withheld(self, fact: Fact) -> bool:
+        return fact.kind is FactKind.OBJECT and fact.name in self.withheld
 
     @property
     def last_place(self) -> int:
@@ -141,6 +148,10 @@ class FactStore:
                 _delete(connection, _Table.KEYS, material)
             for node, place in change.places.items():
                 self._put(connection, _Table.PLACES, node.encode(), place)
+            for released in self._released(change):
+                _delete(connection, _Table.WITHHELD, released)
+            for withheld in change.withheld:
+                self._put(connection, _Table.WITHHELD, withheld, 0)
         if self._database.wal_is_large:
             self._database.checkpoint()
 
@@ -155,6 +166,11 @@ class FactStore:
         for material in change.forgotten:
             self.keys.pop(material, None)
         self.places.update(change.places)
+        self.withheld.difference_update(self._released(change))
+        self.withheld.update(change.withheld)
+
+    def _released(self, change: Change) -> list[bytes]:
+        return [fact.name for fact in change.facts if self.is_withheld(fact)]
 
     def _load(self) -> None:
         with store_errors(self._database.path):
@@ -167,6 +183,8 @@ class FactStore:
                 self._order.append((place, (fact.kind, fact.name)))
             elif table == _Table.KEYS:
                 self.keys[key] = msgspec.msgpack.decode(content, type=KeyState)
+            elif table == _Table.WITHHELD:
+                self.withheld.add(key)
             else:
                 self.places[NodeId(key.decode())] = msgspec.msgpack.decode(content, type=int)
         self._order.sort()

@@ -5,7 +5,7 @@ their order.
 """
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, TypeVar
 
 import msgspec
@@ -17,11 +17,14 @@ from msgspec import Struct
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
-from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, KeyFact, MemberFact, UserFact
+from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, KeyFact, MemberFact, RevocationFact, UserFact
 
 SIGNED_LABEL: Final = b"keycluster/hsm/fact/1"
 MATERIAL_LABEL: Final = b"keycluster/hsm/material/1"
+KMIP_OBJECT: Final = b"kmip/"
+"""The prefix of a KMIP object's record name, before its identifier."""
 
+FactId = tuple[FactKind, bytes]
 S = TypeVar("S", bound=Struct)
 
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -29,6 +32,7 @@ _CONTENTS: Final[dict[FactKind, type[Struct]]] = {
     FactKind.MEMBER: MemberFact,
     FactKind.USER: UserFact,
     FactKind.KEY: KeyFact,
+    FactKind.REVOCATION: RevocationFact,
 }
 
 
@@ -97,6 +101,17 @@ def supersedes(new: Fact, old: Fact | None) -> bool:
         return False
     # The content decides only if an origin has said two things under one version, after its disk was put back.
     return (new.version, new.origin, new.content) > (old.version, old.origin, old.content)
+
+
+def merge(known: dict[FactId, Fact], facts: Iterable[Fact]) -> None:
+    """Adds the records that supersede those in `known`."""
+    for fact in facts:
+        if supersedes(fact, known.get((fact.kind, fact.name))):
+            known[fact.kind, fact.name] = fact
+
+
+def is_kmip_object(fact: Fact) -> bool:
+    return fact.kind is FactKind.OBJECT and fact.name.startswith(KMIP_OBJECT)
 
 
 def key_fact_name(key: bytes, maker: NodeId) -> bytes:

@@ -4,20 +4,24 @@ from typing import Final
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, Content, HsmCode, HsmMessage, HsmRefusal, Spread
-from keycluster.cluster.wire.hsm_facts import MEMBERS_MAX, Fact, FactKind
+from keycluster.cluster.wire.hsm_facts import MEMBERS_EVER_MAX, MEMBERS_MAX, Fact, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import (
     FACTS_BYTES_MAX,
     FACTS_MAX,
+    MEMBER_RECORDS_MAX,
     Facts,
     HsmStatus,
     LogPart,
+    Members,
     MemberStatus,
     ReadFacts,
     ReadLog,
+    ReadMembers,
     TakeFacts,
     Taken,
     UserStatus,
 )
+from keycluster.node.hsm.facts import content_of, is_kmip_object
 from keycluster.node.hsm.log import HsmLog
 from keycluster.node.hsm.others import Others
 from keycluster.node.hsm.sharing import Membership, Sharing
@@ -101,17 +105,22 @@ class MembershipCommands:
         """Learns and spreads the officer's fact about a member."""
         if fact.kind is not FactKind.MEMBER:
             raise HsmRefusal(HsmCode.INVALID, "this says nothing about a member")
-        known = self._sharing.members()
-        if NodeId(fact.name.decode(errors="replace")) not in known and len(known) >= MEMBERS_MAX:
-            raise HsmRefusal(
-                HsmCode.INVALID, f"a cluster never has more than {MEMBERS_MAX} members, lost ones included"
-            )
+        is_new = NodeId(fact.name.decode(errors="replace")) not in self._sharing.members()
+        if is_new and not content_of(fact, MemberFact).is_removed:
+            self._check_limits()
         others = self._sharing.others()  # Before the change: the others must learn that one of them is removed.
         learnt = await self._sharing.learn([fact])
         if learnt.refused:
             raise HsmRefusal(HsmCode.INVALID, learnt.refused[0])
         told = await self._others.tell([fact])
         return Spread(tuple(sorted({*others, *self._sharing.others()} - told - {fact.name.decode()})))
+
+    def _check_limits(self) -> None:
+        members = [member for _, member in self._sharing.members().values()]
+        if sum(not member.is_removed for member in members) >= MEMBERS_MAX:
+            raise HsmRefusal(HsmCode.INVALID, f"a cluster has at most {MEMBERS_MAX} members: remove one first")
+        if len(members) >= MEMBERS_EVER_MAX:
+            raise HsmRefusal(HsmCode.INVALID, f"the cluster has had {MEMBERS_EVER_MAX:,} members and can admit no more")
 
     async def wrap_masking_key(self, node: NodeId) -> HsmMessage:
         """A member that hasn't caught up does it only for the one member that it waits for, whose join was cut off.
@@ -136,11 +145,15 @@ class MembershipCommands:
             return Facts(members, (), request.after)  # So that it learns of its removal.
         facts: list[Fact] = []
         last, size = request.after, 0
-        for place, fact in self._sharing.store.after(request.after):
-            size += len(fact.content) + FACT_OVERHEAD_BYTES
-            if size > FACTS_BYTES_MAX or len(facts) >= FACTS_MAX:
-                break
-            facts.append(fact)
+        store, my_az = self._sharing.store, self.me.az
+        in_other_az = any(m.identity_key == public_key and m.az != my_az for m in self._sharing.others().values())
+        for place, fact in store.after(request.after):
+            is_left_out = request.without_objects and is_kmip_object(fact)
+            if not is_left_out and (in_other_az or not store.is_withheld(fact)):
+                size += len(fact.content) + FACT_OVERHEAD_BYTES
+                if size > FACTS_BYTES_MAX or len(facts) >= FACTS_MAX:
+                    break
+                facts.append(fact)
             last = place
         return Facts(members, tuple(facts), last)
 
@@ -148,4 +161,11 @@ class MembershipCommands:
         learnt = await self._sharing.learn(request.facts)
         if learnt.postponed:
             self._others.note_lacking(NodeId(request.facts[0].origin), learnt.postponed[0])
-        return Taken((*learnt.refused, *learnt.postponed))
+        return Taken((*learnt.refused, *learnt.postponed), HSM_LINK_VERSION)
+
+    # A region's.
+
+    async def read_members(self, request: ReadMembers) -> Members:
+        members = self._sharing.members().items()
+        records = [fact for node, (fact, member) in members if not member.is_removed or node in request.known]
+        return Members(tuple(records[:MEMBER_RECORDS_MAX]))

@@ -1,8 +1,9 @@
 """What the officer does with a cluster that runs, from wherever the tenant's folder is."""
 
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
-from typing import Final
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from typing import Final, Generic, TypeVar
 
 import msgspec
 import trio
@@ -22,15 +23,31 @@ from keycluster.cluster.wire.hsm_officer import (
     ReadFacts,
     ReadStatus,
 )
-from keycluster.node.hsm.facts import content_of
+from keycluster.node.hsm.facts import FactRefused, check_fact, content_of, supersedes
+from keycluster.node.hsm.replicas import Replica, summary
 from keycluster.node.hsm.tenant import Tenant, new_client
 from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost, connected
+from keycluster.node.identity.pki import public_key_of
 
 STATUS_S_MAX: Final = 5.0
+PATIENCE_S: Final = 20.0
+"""How long a removal waits without progress. Members poll each other every 5 s, and give up on one after 10 s more."""
+POLL_S: Final = 0.25
+
+T = TypeVar("T")
 
 
 class OfficerFailed(Exception):
     """The cluster can't do it. The text is one line for the officer."""
+
+
+@dataclass(frozen=True, slots=True)
+class Responses(Generic[T]):
+    """The result of one request to every member."""
+
+    answers: dict[NodeId, T]
+    missing: dict[NodeId, str]
+    """The members that didn't respond, each with the reason."""
 
 
 class Officer:
@@ -39,6 +56,8 @@ class Officer:
     def __init__(self, tenant: Tenant, members: Sequence[HsmMember], *, environment: Environment) -> None:
         self.tenant = tenant
         self.members = tuple(members)
+        self.member_records: dict[NodeId, Fact] = {}
+        """The newest record of each member, removed ones included, as of `learn_members`."""
         self._environment = environment
         self._identity = new_client(tenant, OFFICER, entropy=environment.entropy, now=environment.clock.wall())
 
@@ -52,33 +71,70 @@ class Officer:
 
     @asynccontextmanager
     async def any_link(self, *, besides: str = "") -> AsyncIterator[HsmLink]:
-        """A connection to the first member that answers, preferably one that serves. Raises `OfficerFailed`."""
-        statuses = await self.statuses()
-        reached = [member for member in self.members if isinstance(statuses[member.node], HsmStatus)]
-        reached.sort(key=lambda member: bool(getattr(statuses[member.node], "trouble", "")))
-        candidates = [member for member in reached if member.node != besides]
-        if not candidates:
-            troubles = "; ".join(f"{node}: {answer}" for node, answer in statuses.items() if isinstance(answer, str))
-            raise OfficerFailed(f"no member answers ({troubles or 'none is known'})")
-        async with self.link(candidates[0]) as link:
+        """A connection to a member that responds, preferably one that serves and has the newest release.
+
+        Raises `OfficerFailed`.
+        """
+        statuses = await self.ask_each(read_status, [member for member in self.members if member.node != besides])
+        reached = [member for member in self.members if member.node in statuses.answers]
+        if not reached:
+            raise _nobody_answers(statuses.missing)
+
+        def rank(member: HsmMember) -> tuple[bool, bool, int]:
+            status = statuses.answers[member.node]
+            is_removed = any(each.node == member.node and each.is_removed for each in status.members)
+            return is_removed, bool(status.trouble), -status.link_version
+
+        async with self.link(min(reached, key=rank)) as link:
             yield link
+
+    async def ask_each(
+        self, ask: Callable[[HsmLink], Awaitable[T]], members: Sequence[HsmMember] | None = None
+    ) -> Responses[T]:
+        """Runs `ask` at all members concurrently, or at these."""
+        answers: dict[NodeId, T] = {}
+        missing: dict[NodeId, str] = {}
+
+        async def ask_one(member: HsmMember) -> None:
+            try:
+                async with self.link(member) as link:
+                    answers[member.node] = await ask(link)
+            except (LinkLost, HsmRefusal) as error:
+                missing[member.node] = str(error)
+
+        async with trio.open_nursery() as nursery:
+            for member in self.members if members is None else members:
+                nursery.start_soon(ask_one, member)
+        return Responses(dict(sorted(answers.items())), dict(sorted(missing.items())))
+
+    async def ask_living(self, ask: Callable[[HsmLink], Awaitable[T]]) -> Responses[T]:
+        """Updates `members`, and runs `ask` at all that respond. Raises `OfficerFailed` if none does."""
+        silent = await self.learn_members()
+        responses = await self.ask_each(ask, [member for member in self.members if member.node not in silent])
+        missing = dict(sorted((silent | responses.missing).items()))
+        if not responses.answers:
+            raise _nobody_answers(missing)
+        return Responses(responses.answers, missing)
 
     async def statuses(self) -> dict[NodeId, HsmStatus | str]:
         """What each member says of itself, or why it doesn't."""
-        answers: dict[NodeId, HsmStatus | str] = {member.node: "no answer" for member in self.members}
+        responses = await self.ask_each(read_status)
+        return {m.node: responses.answers.get(m.node) or responses.missing[m.node] for m in self.members}
 
-        async def ask(member: HsmMember) -> None:
-            try:
-                async with self.link(member) as link:
-                    deadline = trio.current_time() + STATUS_S_MAX
-                    answers[member.node] = await link.ask(ReadStatus(), HsmStatus, deadline=deadline)
-            except (LinkLost, HsmRefusal) as error:
-                answers[member.node] = str(error)
+    async def records(self) -> tuple[Replica, dict[NodeId, str]]:
+        """The newest records that any member has, except KMIP objects, and the members that didn't respond.
 
-        async with trio.open_nursery() as nursery:
-            for member in self.members:
-                nursery.start_soon(ask, member)
-        return answers
+        Raises `OfficerFailed` if none responds.
+        """
+
+        async def read(link: HsmLink) -> Replica:
+            replica = Replica()
+            await replica.read(link, without_objects=True)
+            return replica
+
+        responses = await self.ask_living(read)
+        facts = (fact for replica in responses.answers.values() for fact in replica.facts.values())
+        return Replica(facts), responses.missing
 
     async def keys(self, link: HsmLink) -> list[KeyDescribed]:
         """All keys that a member has."""
@@ -89,56 +145,132 @@ class Officer:
             if len(page.keys) < FACTS_MAX:
                 return keys
 
-    async def learn_members(self) -> None:
-        """Brings `members` up to date, by what members that answer know. Raises `OfficerFailed`."""
-        async with self.any_link() as link:
-            facts = await link.ask(ReadFacts(2**63 - 1), Facts)
-        self.members = tuple(living_members(facts.members)) or self.members  # After the end it still shows them.
+    async def learn_members(self) -> dict[NodeId, str]:
+        """Updates `members` from all members that respond, because any one of them may lag.
+
+        Returns the members that didn't respond, each with the reason. Raises `OfficerFailed` if none did.
+        """
+        asked: set[HsmMember] = set()
+        answered: set[NodeId] = set()
+        silent: dict[NodeId, str] = {}
+        while new := [member for member in self.members if member not in asked]:
+            asked.update(new)
+            responses = await self.ask_each(_member_records, new)
+            answered.update(responses.answers)
+            silent |= responses.missing
+            self.note_members([fact for facts in responses.answers.values() for fact in facts])
+        if not answered:
+            raise _nobody_answers(silent)
+        return {member.node: silent[member.node] for member in self.members if member.node not in answered}
+
+    def note_members(self, facts: Sequence[Fact]) -> None:
+        """Updates `members` by those of the records that are new and bear the officer's signature."""
+        keys = {OFFICER: public_key_of(self.tenant.ca)}
+        for fact in facts:
+            node = NodeId(fact.name.decode(errors="replace"))
+            if fact.kind is FactKind.MEMBER and supersedes(fact, self.member_records.get(node)):
+                with suppress(FactRefused):
+                    check_fact(fact, cluster_id=self.tenant.cluster_id, key_of=keys.get)
+                    self.member_records[node] = fact
+        unrecorded = [member for member in self.members if member.node not in self.member_records]
+        living = [*living_members(list(self.member_records.values())), *unrecorded]
+        # After `zeroise` none is living, and `status` still shows the last ones.
+        self.members = tuple(sorted(living, key=lambda member: member.node)) or self.members
 
     # Removal.
 
-    async def remove(self, node: NodeId) -> Spread:
-        """Removes a member for ever. If it answers, it destroys its keys. Raises `OfficerFailed` or `LinkLost`.
+    async def remove(
+        self,
+        node: NodeId,
+        *,
+        force: bool = False,
+        patience_s: float = PATIENCE_S,
+        progress: Callable[[str], None] = lambda _: None,
+    ) -> Spread:
+        """Removes a member permanently. If it responds, it destroys its keys. Raises `OfficerFailed` or `LinkLost`.
 
-        Refuses to remove a member with keys that no other one has.
+        Unless `force` is set, this first waits until all other members that respond have every record of it.
         """
+        silent = await self.learn_members()
         removed = next((member for member in self.members if member.node == node), None)
         if removed is None:
             raise OfficerFailed(f"{node} is no member")
         if len(self.members) == 1:
             raise OfficerFailed(f"{node} is the last member: `keycluster hsm zeroise` destroys the cluster's keys")
-        async with self.any_link(besides=node) as link:
-            await self._check_keys(removed, link)
-            known = {fact.name: fact for fact in (await link.ask(ReadFacts(2**63 - 1), Facts)).members}
-            fact = self._removal(known[node.encode()])
-            spread = await link.ask(ChangeMember(fact), Spread)
-        self.members = tuple(member for member in self.members if member.node != node)
-        missing = set(spread.missing)
+        survivors = [member for member in self.members if member.node != node and member.node not in silent]
+        if not survivors:
+            raise _nobody_answers({other: reason for other, reason in silent.items() if other != node})
+        if node not in self.member_records:
+            raise OfficerFailed(f"no member that responds has heard of {node} yet: start another one, or wait")
+        if not force and (node not in silent or await self._comes_back(removed, survivors, patience_s)):
+            await self._until_copied(removed, survivors, patience_s, progress)
+        fact = self._removal(self.member_records[node])
+        told = await self.ask_each(lambda link: link.ask(ChangeMember(fact), Spread), survivors)
+        if not told.answers:
+            raise _nobody_answers(told.missing)
+        self.note_members([fact])
+        missing = set.intersection(*(set(spread.missing) for spread in told.answers.values())) - told.answers.keys()
         if not await self._tell_removed(removed, fact):
             missing.add(node)
         return Spread(tuple(sorted(missing)))
 
     async def zeroise(self) -> dict[NodeId, bool]:
         """Destroys all keys of the cluster. Says of each member whether it has done so."""
-        async with self.any_link() as link:
-            known = {fact.name: fact for fact in (await link.ask(ReadFacts(2**63 - 1), Facts)).members}
-        members = living_members(tuple(known.values()))
-        return {
-            member.node: await self._tell_removed(member, self._removal(known[member.node.encode()]))
-            for member in members
-        }
+        await self.learn_members()
+        ended = {}
+        for member in self.members:
+            record = self.member_records.get(member.node)
+            ended[member.node] = record is not None and await self._tell_removed(member, self._removal(record))
+        return ended
 
-    async def _check_keys(self, removed: HsmMember, survivor: HsmLink) -> None:
+    async def _comes_back(self, removed: HsmMember, survivors: Sequence[HsmMember], patience_s: float) -> bool:
+        """Waits until a silent member responds (True), or no other member reaches it either (False).
+
+        Raises `OfficerFailed` if only the officer can't reach it: it isn't lost, and would destroy what it has.
+        """
+        until = trio.current_time() + patience_s
+        while True:
+            statuses = (await self.ask_each(read_status, survivors)).answers
+            peers = [
+                node
+                for node, status in statuses.items()
+                if any(member.node == removed.node and member.is_reached for member in status.members)
+            ]
+            if not peers:
+                return False
+            own = await self.ask_each(read_status, [removed])
+            if own.answers:
+                return True
+            if trio.current_time() >= until:
+                raise OfficerFailed(
+                    f"{removed.node} is still connected to {', '.join(peers)}, but its records can't be compared from "
+                    f"here ({own.missing[removed.node]}): nothing was removed"
+                )
+            await trio.sleep(POLL_S)
+
+    async def _until_copied(
+        self, removed: HsmMember, survivors: Sequence[HsmMember], patience_s: float, progress: Callable[[str], None]
+    ) -> None:
+        """Returns once each survivor has all records of the member. Raises `OfficerFailed` if one makes no progress.
+
+        A key or object that is acknowledged after this has read the member is on another member's disk too.
+        """
+        source, reading = Replica(), removed
         try:
+            progress(f"reading the records of {removed.node}")
             async with self.link(removed) as link:
-                has = {key.key for key in await self.keys(link)}
-        except (LinkLost, HsmRefusal):
-            return  # It is lost, and so is what only it had.
-        alone = has - {key.key for key in await self.keys(survivor)}
-        if alone:
-            raise OfficerFailed(
-                f"{removed.node} has {len(alone)} keys that another member lacks: wait until it has them"
-            )
+                await source.read(link)
+            for reading in survivors:
+                progress(f"checking that {reading.node} has all {len(source.facts):,} of them")
+                async with self.link(reading) as link:
+                    lacking = await _lacking(link, list(source.facts.values()), patience_s)
+                if lacking:
+                    raise OfficerFailed(
+                        f"{removed.node} has records that {reading.node} lacks ({summary(lacking)}): nothing was "
+                        f"removed. Try again when {reading.node} has caught up"
+                    )
+        except (LinkLost, HsmRefusal) as error:
+            raise OfficerFailed(f"the records of {reading.node} can't be read ({error}): nothing was removed") from None
 
     def _removal(self, fact: Fact) -> Fact:
         member = msgspec.structs.replace(content_of(fact, MemberFact), is_removed=True, transport_key=b"")
@@ -152,6 +284,32 @@ class Officer:
         except (LinkLost, HsmRefusal):
             return False
         return True
+
+
+async def read_status(link: HsmLink) -> HsmStatus:
+    return await link.ask(ReadStatus(), HsmStatus, deadline=trio.current_time() + STATUS_S_MAX)
+
+
+async def _member_records(link: HsmLink) -> tuple[Fact, ...]:
+    return (await link.ask(ReadFacts(2**63 - 1), Facts)).members
+
+
+async def _lacking(link: HsmLink, facts: Sequence[Fact], patience_s: float) -> Sequence[Fact]:
+    """Waits while the member catches up on these records. Returns those that it still lacks."""
+    replica, until = Replica(), None
+    while True:
+        await replica.read(link)
+        left = [fact for fact in facts if replica.lacks(fact)]
+        if until is None or len(left) < len(facts):
+            facts, until = left, trio.current_time() + patience_s
+        if not facts or trio.current_time() >= until:
+            return facts
+        await trio.sleep(POLL_S)
+
+
+def _nobody_answers(reasons: Mapping[NodeId, str]) -> OfficerFailed:
+    troubles = "; ".join(f"{node}: {reason}" for node, reason in reasons.items())
+    return OfficerFailed(f"no member answers ({troubles or 'none is known'})")
 
 
 def living_members(facts: Sequence[Fact]) -> list[HsmMember]:

@@ -8,7 +8,7 @@ answers, it waits: it could accept a user that was locked, or use a key that was
 good, the officer removes them, and it serves alone.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final, TypeVar
 
 import structlog
@@ -106,16 +106,18 @@ class Others:
 
     # What others are told and asked.
 
-    async def tell(self, facts: Sequence[Fact]) -> set[NodeId]:
-        """Tells the others at once. Returns those that have it on their disks."""
-        told = await self.ask(TakeFacts(tuple(facts)), Taken)
+    async def tell(self, facts: Sequence[Fact], *, only: Collection[NodeId] | None = None) -> set[NodeId]:
+        """Sends the records to the other members, or `only` to some. Returns those that have them on disk."""
+        told = await self.ask(TakeFacts(tuple(facts)), Taken, only=only)
         return {node for node, taken in told.items() if not taken.refused}
 
     async def spread(self, fact: Fact) -> Spread:
         """Tells the others of a change that all have to know. The answer names those that don't know it yet."""
         return Spread(tuple(sorted(self._sharing.others().keys() - await self.tell([fact]))))
 
-    async def ask(self, request: HsmRequest, answer: type[M]) -> dict[NodeId, M]:
+    async def ask(
+        self, request: HsmRequest, answer: type[M], *, only: Collection[NodeId] | None = None
+    ) -> dict[NodeId, M]:
         """Asks all that are reached, at the same time. Leaves out those that don't answer."""
         answers: dict[NodeId, M] = {}
 
@@ -129,7 +131,8 @@ class Others:
 
         async with trio.open_nursery() as nursery:
             for node, link in list(self._links.items()):
-                nursery.start_soon(ask_one, node, link)
+                if only is None or node in only:
+                    nursery.start_soon(ask_one, node, link)
         return answers
 
     # One connection.
@@ -179,6 +182,7 @@ class Others:
                 learnt = await self._sharing.learn([*answer.members, *answer.facts])
             if node in (others := self._sharing.others()):
                 await self._sharing.note_copies(answer.facts, others[node].az)
+                await self._sharing.release(answer.facts)
             if learnt.postponed and not lacking:
                 lacking = learnt.postponed[0]
                 log.warning("the token can't take a key that another member has", member=node, reason=lacking)

@@ -5,6 +5,7 @@ other members, and at last the port. They stop in reverse.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -14,6 +15,7 @@ import trio
 from keycluster.cluster.environment import Disk, Entropy, Environment, ServeLimits
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import StoreError
+from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, HsmRefusal
 from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
 from keycluster.node.config import ListenerConfig
 from keycluster.node.hsm.commands import Commands
@@ -22,11 +24,13 @@ from keycluster.node.hsm.encryptions import BLOCK, Encryptions
 from keycluster.node.hsm.fact_store import FactStore
 from keycluster.node.hsm.facts import Signer
 from keycluster.node.hsm.keys import TenantKeys
+from keycluster.node.hsm.kmip.client_access import ClientAccess
 from keycluster.node.hsm.kmip.host import KmipHost
 from keycluster.node.hsm.kmip.operations import KmipOperations
 from keycluster.node.hsm.kmip.server import KmipServer
 from keycluster.node.hsm.kmip.shared_objects import SharedObjects
 from keycluster.node.hsm.log import HsmLog
+from keycluster.node.hsm.member_reports import reported_version, write_report
 from keycluster.node.hsm.membership import MembershipCommands
 from keycluster.node.hsm.others import Others
 from keycluster.node.hsm.rate import UseRate
@@ -83,13 +87,15 @@ class HsmNode:
             entropy=entropy,
         )
         encryptions = Encryptions(self.sharing, self.others, block=min(BLOCK, max(1, encryptions_max // 64)))
-        self.users = Users(self.sharing, self.others, entropy=entropy, helpers=environment.helpers)
+        self.users = Users(self.sharing, self.others, entropy=entropy, helpers=environment.helpers, clock=clock)
+        access = ClientAccess(self.sharing, self.others, self.users, clock=clock)
         self.keys = TenantKeys(self.sharing, self.others, encryptions, token=self.token, clock=clock)
         members = MembershipCommands(self.sharing, self.others, token=self.token, log=self.log)
         rate = UseRate(clock, config.uses_per_second)
         self.commands = Commands(
             members=members,
             users=self.users,
+            access=access,
             keys=self.keys,
             encryptions=encryptions,
             token=self.token,
@@ -99,7 +105,7 @@ class HsmNode:
         )
         kmip_host = KmipHost(
             members=members,
-            users=self.users,
+            access=access,
             keys=self.keys,
             token=self.token,
             log=self.log,
@@ -140,6 +146,9 @@ class HsmNode:
         await self.sharing.begin()
         if not self.sharing.is_removed and not await self.token.has_masking_key():
             raise TokenFailed("the token has lost the cluster's masking key: remove this member and make a new one")
+        if reported_version(self.sharing, self.config.node) != HSM_LINK_VERSION:
+            with suppress(HsmRefusal):  # With a full disk the node still serves the keys that it has.
+                await write_report(self.sharing)
         task_status.started()
         await trio.sleep_forever()
 

@@ -28,6 +28,17 @@ TOKEN_FOLDER: Final = "token"  # noqa: S105
 LOCK_NAME: Final = "lock"
 
 
+class TokenPins(Struct, frozen=True, array_like=True):
+    """The PINs of a PKCS #11 token that the tenant has initialised."""
+
+    officer: bytes
+    """The token's security officer (SO)."""
+    user: bytes
+
+    def __repr__(self) -> str:
+        return "TokenPins()"
+
+
 class HsmSecrets(Struct, frozen=True, array_like=True, tag="hsm-1"):
     """The content of `node.sealed`."""
 
@@ -44,6 +55,10 @@ class HsmSecrets(Struct, frozen=True, array_like=True, tag="hsm-1"):
     store_key: bytes
     is_joined: bool = False
     """Whether the token has the cluster's masking key. Until then the node can't start."""
+    token_label: str = ""
+    """The PKCS #11 token that the node's PINs are for. Empty if there is none yet, or release 0.2.0 initialised it."""
+    token_pins: TokenPins | None = None
+    """Set if the tenant initialised the token. Otherwise the PINs are derived from `token_secret`."""
 
     def __repr__(self) -> str:
         return f"HsmSecrets(cluster_id={self.cluster_id!r}, node={self.node!r})"

@@ -5,6 +5,9 @@ the disk works, and a process that is killed in between leaves nothing that coun
 order: at a start, what the disk doesn't know any more leaves the token.
 
 A key counts once it is on disk in two AZs. Its maker has it there before it tells anybody.
+
+A new object is *withheld* until a member in another AZ has it: clients don't see it, and it is sent to other AZs only.
+So every member may serve whatever object it has and doesn't withhold.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -87,6 +90,7 @@ class Sharing:
         self._encryptions_max = encryptions_max
         self._writing = trio.Lock()
         self._changing_keys = trio.Lock()
+        self._members = self._read_members()
         for fact in store.of(FactKind.KEY):
             self._note_key(fact)
         kept = {material for materials in self.keys.values() for material in materials}
@@ -109,6 +113,9 @@ class Sharing:
 
     def members(self) -> dict[NodeId, tuple[Fact, MemberFact]]:
         """All that ever were members, sorted."""
+        return self._members
+
+    def _read_members(self) -> dict[NodeId, tuple[Fact, MemberFact]]:
         facts = sorted(self.store.of(FactKind.MEMBER), key=lambda fact: fact.name)
         return {NodeId(fact.name.decode()): (fact, content_of(fact, MemberFact)) for fact in facts}
 
@@ -165,6 +172,25 @@ class Sharing:
             raise FactRefused(learnt.refused[0])
         return fact
 
+    async def say_withheld(self, name: bytes, content: bytes) -> Fact:
+        """Stores a new object, withheld until `release`."""
+        fact = self._signer.say(FactKind.OBJECT, name, content)
+        async with self._writing:
+            await self._write(Change([fact], withheld=[name]))
+        return fact
+
+    async def release(self, facts: Iterable[Fact]) -> None:
+        """Notes that another member has these records, and releases those that are withheld.
+
+        They get a new place, because members in this AZ have read past the old one.
+        """
+        withheld = [fact for fact in facts if self.store.is_withheld(fact)]
+        if not withheld:
+            return
+        async with self._writing:
+            own = [self.store.get(fact.kind, fact.name) for fact in withheld if self.store.is_withheld(fact)]
+            await self._write(Change([fact for fact in own if fact is not None]))
+
     def _checked(self, facts: Sequence[Fact], learnt: Learnt) -> list[Fact]:
         checked = []
         for fact in facts:
@@ -211,6 +237,7 @@ class Sharing:
         for name in deleted:
             self._ended |= self.keys.pop(name, {}).keys()
         if any(fact.kind is FactKind.MEMBER for fact in news):
+            self._members = self._read_members()
             self.members_changed.set()
             self.members_changed = trio.Event()
 

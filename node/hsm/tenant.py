@@ -3,6 +3,7 @@
     ca.pem            the tenant's CA, which KMS regions are told as the trust anchor
     officer.sealed    the CA's private key, under the officer's pass phrase
     members.json      where members are, and what their logs had come to: for convenience, rewritten by each command
+    kmip-clients/     a copy of each KMIP client certificate that was issued from here, as SERIAL.pem
 
 The CA certifies the cluster's members, the officer's command line, and one client key for each region that uses the
 cluster. What a certificate's holder may do follows from its name: `officer` is the officer's, a member's is its id, and
@@ -21,6 +22,7 @@ from cryptography.x509.oid import NameOID
 from msgspec import Struct
 
 from keycluster.cluster.environment import Disk, Entropy, TlsIdentity
+from keycluster.cluster.text import read_text
 from keycluster.cluster.types import NodeId, WallTime
 from keycluster.cluster.wire.hsm_facts import OFFICER
 from keycluster.node.hsm.facts import Signer
@@ -46,6 +48,7 @@ from keycluster.node.identity.sealing import (
 CA_NAME: Final = "ca.pem"
 OFFICER_NAME: Final = "officer.sealed"
 MEMBERS_NAME: Final = "members.json"
+CLIENTS_NAME: Final = "kmip-clients"
 KMIP_CLIENT: Final = "kmip/"
 CLUSTER_ID_LETTERS: Final = "abcdefghijklmnopqrstuvwxyz234567"
 CLUSTER_ID_LENGTH: Final = 11
@@ -141,11 +144,19 @@ def write_tenant(folder: Path, tenant: Tenant, passphrase: bytes, *, disk: Disk,
     tenant."""
     if disk.size(folder / OFFICER_NAME):
         raise TenantMissing(f"{folder} has a tenant already: choose another folder")
+    if disk.size(folder / MEMBERS_NAME) or disk.size(folder / CA_NAME):
+        raise TenantMissing(f"{folder} has a {CA_NAME} or {MEMBERS_NAME} already: choose another folder")
     seal = new_passphrase_seal(passphrase, entropy=entropy)
     content = _Sealed(tenant.cluster_id, tenant.ca, tenant.authority.private_key)
     disk.make_folder(folder)
-    disk.replace(folder / CA_NAME, to_pem(tenant.ca).encode())
     disk.replace(folder / OFFICER_NAME, seal_bytes(msgspec.msgpack.encode(content), seal, entropy=entropy))
+    write_ca(folder, tenant, disk=disk)
+
+
+def write_ca(folder: Path, tenant: Tenant, *, disk: Disk) -> None:
+    """Writes `ca.pem` unless it exists."""
+    if not disk.size(folder / CA_NAME):
+        disk.replace(folder / CA_NAME, to_pem(tenant.ca).encode())
 
 
 def has_tenant(folder: Path, *, disk: Disk) -> bool:
@@ -187,7 +198,7 @@ def read_known(folder: Path, *, disk: Disk) -> Known:
     if content is None:
         return Known()
     try:
-        found = json.loads(content)
+        found = json.loads(read_text(content))
         members = tuple(
             HsmMember(NodeId(m["node"]), m["az"], m["address"], b64decode(m["identity_key"], validate=True))
             for m in found["members"]

@@ -1,18 +1,69 @@
 """The token that an HSM node's configuration names."""
 
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+import msgspec
+
 from keycluster.cluster.environment import Disk, Entropy
 from keycluster.node.hsm.config import HsmConfig, TokenConfig
-from keycluster.node.hsm.secrets import TOKEN_FOLDER, HsmSecrets
+from keycluster.node.hsm.secrets import TOKEN_FOLDER, HsmSecrets, TokenPins
 from keycluster.node.hsm.token.interface import Token, TokenFailed
-from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, Pkcs11Token, TokenSecrets, make_token
+from keycluster.node.hsm.token.pkcs11.token import (
+    ModuleSettings,
+    Pkcs11Token,
+    TokenSecrets,
+    check_pins,
+    has_token,
+    make_token,
+)
 from keycluster.node.hsm.token.software import SoftwareToken
 
 
-async def prepare_token(config: HsmConfig, secrets: HsmSecrets) -> None:
-    """Initialises a new node's token behind a PKCS #11 module. May be repeated. Raises `TokenFailed`."""
+async def prepare_token(
+    config: HsmConfig,
+    secrets: HsmSecrets,
+    *,
+    pins: TokenPins | None = None,
+    save: Callable[[HsmSecrets], Awaitable[None]] | None = None,
+) -> HsmSecrets:
+    """Initialises a new node's PKCS #11 token, or adopts the tenant's. May be repeated. Raises `TokenFailed`.
+
+    Tokens lock or erase themselves after a few wrong PINs. So the node's own PINs are tried only at a token that it
+    has initialised, which `save` records beforehand. Returns the secrets with that record.
+    """
     settings = _module(config.token)
-    if settings is not None:
-        await make_token(settings, TokenSecrets.derive(secrets.token_secret))
+    if pins is not None:
+        secrets = await with_pins(config, secrets, pins)
+    elif settings is None or secrets.is_joined or (secrets.token_pins and secrets.token_label == settings.label):
+        return secrets
+    elif secrets.token_label != settings.label:
+        if await has_token(settings):
+            raise TokenFailed(
+                f"the token {settings.label!r} is initialised already, and no PIN was tried: give its PINs with "
+                "--so-pin-file and --user-pin-file, or choose another label for a free token"
+            )
+        secrets = msgspec.structs.replace(secrets, token_label=settings.label, token_pins=None)
+    if save is not None:
+        await save(secrets)
+    if settings is not None and secrets.token_pins is None:
+        try:
+            await make_token(settings, _token_secrets(secrets))
+        except TokenFailed:
+            if save is not None and not await has_token(settings):  # The tenant may initialise it now, with other PINs.
+                await save(msgspec.structs.replace(secrets, token_label=""))
+            raise
+    return secrets
+
+
+async def with_pins(config: HsmConfig, secrets: HsmSecrets, pins: TokenPins) -> HsmSecrets:
+    """Tries each of the tenant's PINs once, and returns the secrets with them. Raises `TokenFailed`."""
+    settings = _module(config.token)
+    if settings is None:
+        raise TokenFailed("the software token has no PINs")
+    changed = msgspec.structs.replace(secrets, token_label=settings.label, token_pins=pins)
+    await check_pins(settings, _token_secrets(changed))
+    return changed
 
 
 def open_token(config: HsmConfig, secrets: HsmSecrets, *, disk: Disk, entropy: Entropy) -> Token:
@@ -22,9 +73,16 @@ def open_token(config: HsmConfig, secrets: HsmSecrets, *, disk: Disk, entropy: E
         raise TokenFailed(f"this node was made with a {secrets.token_kind} token: that can't change")
     settings = _module(config.token)
     if settings is not None:
-        return Pkcs11Token(settings, TokenSecrets.derive(secrets.token_secret))
+        if secrets.token_label not in ("", settings.label):
+            raise TokenFailed(f"this node's PINs are for the token {secrets.token_label!r}, not for {settings.label!r}")
+        return Pkcs11Token(settings, _token_secrets(secrets), is_borrowed=secrets.token_pins is not None)
     folder = config.data / TOKEN_FOLDER
     return SoftwareToken(folder, secret=secrets.token_secret, disk=disk, entropy=entropy, label=config.token.label)
+
+
+def _token_secrets(secrets: HsmSecrets) -> TokenSecrets:
+    derived, pins = TokenSecrets.derive(secrets.token_secret), secrets.token_pins
+    return derived if pins is None else replace(derived, officer_pin=pins.officer, user_pin=pins.user)
 
 
 def _module(token: TokenConfig) -> ModuleSettings | None:

@@ -14,7 +14,8 @@ from typing import Final
 import msgspec
 import trio
 
-from keycluster.cluster.environment import Entropy, Helpers
+from keycluster.cluster.environment import Clock, Entropy, Helpers
+from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, HsmRole, LogIn, Spread
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, PasswordHash, UserFact
 from keycluster.cluster.wire.hsm_officer import USERS_MAX, LoggedIn, UserStatus, WhoIsLoggedIn
@@ -29,12 +30,16 @@ FAILURES_MAX: Final = 5
 WAITING_MAX: Final = 64
 """Log-ins as one user that wait for their turn."""
 PROOF_KEY_BYTES: Final = 32
+OFFICER_LEAP: Final = 1 << 24
+"""An officer's change raises the record's version by at least this much, and to at least the time in seconds times
+this. So it outlasts a lock or a password change, and an earlier change of the officer, at a member that lags."""
 
 
 class Users:
     """Knows all connections' clients, too."""
 
-    def __init__(self, sharing: Sharing, others: Others, *, entropy: Entropy, helpers: Helpers) -> None:
+    def __init__(self, sharing: Sharing, others: Others, *, entropy: Entropy, helpers: Helpers, clock: Clock) -> None:
+        self._clock = clock
         self.clients: list[Client] = []
         self._sharing = sharing
         self._others = others
@@ -150,15 +155,17 @@ class Users:
             raise HsmRefusal(HsmCode.INVALID, f"there are {USERS_MAX} users already")
         async with self._turns[name]:
             self._wrong.pop(name, None)
-            return await self._change(name, UserFact(new, self._epoch(name) + 1))
+            return await self._change_as_officer(name, UserFact(new, self._epoch(name) + 1))
 
     async def delete(self, name: str) -> Spread:
         """Raises `HsmRefusal`. A client of KMIP is shut out by this, though it never was a user."""
         if name.startswith(KMIP_CLIENT) and self.find(name) is None:
-            return await self._change(name, UserFact(PasswordHash(b"", b""), self._epoch(name), is_deleted=True))
+            return await self._change_as_officer(
+                name, UserFact(PasswordHash(b"", b""), self._epoch(name), is_deleted=True)
+            )
         self._existing(name)
         async with self._turns[name]:
-            return await self._change(name, msgspec.structs.replace(self._existing(name), is_deleted=True))
+            return await self._change_as_officer(name, msgspec.structs.replace(self._existing(name), is_deleted=True))
 
     def names(self) -> list[str]:
         known = (fact.name.decode() for fact in self._sharing.store.of(FactKind.USER))
@@ -175,7 +182,12 @@ class Users:
         fact: Fact | None = self._sharing.store.get(FactKind.USER, name.encode())
         return 0 if fact is None else content_of(fact, UserFact).epoch
 
-    async def _change(self, name: str, user: UserFact) -> Spread:
+    async def _change_as_officer(self, name: str, user: UserFact) -> Spread:
+        known = self._sharing.store.get(FactKind.USER, name.encode())
+        by_time = self._clock.wall() // SECOND * OFFICER_LEAP - (0 if known is None else known.version)
+        return await self._change(name, user, leap=max(OFFICER_LEAP, by_time))
+
+    async def _change(self, name: str, user: UserFact, *, leap: int = 1) -> Spread:
         return await self._others.spread(
-            await self._sharing.say(FactKind.USER, name.encode(), msgspec.msgpack.encode(user))
+            await self._sharing.say(FactKind.USER, name.encode(), msgspec.msgpack.encode(user), leap=leap)
         )

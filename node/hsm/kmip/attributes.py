@@ -72,6 +72,15 @@ class Name:
     ALWAYS_SENSITIVE = "Always Sensitive"
     EXTRACTABLE = "Extractable"
     NEVER_EXTRACTABLE = "Never Extractable"
+    CERTIFICATE_TYPE = "Certificate Type"
+    CERTIFICATE_LENGTH = "Certificate Length"
+    SIGNATURE_ALGORITHM = "Digital Signature Algorithm"
+    X509_IDENTIFIER = "X.509 Certificate Identifier"
+    X509_SUBJECT = "X.509 Certificate Subject"
+    X509_ISSUER = "X.509 Certificate Issuer"
+    CERTIFICATE_IDENTIFIER = "Certificate Identifier"
+    CERTIFICATE_SUBJECT = "Certificate Subject"
+    CERTIFICATE_ISSUER = "Certificate Issuer"
 
 
 RULES: Final[dict[str, Rule]] = {
@@ -82,6 +91,16 @@ RULES: Final[dict[str, Rule]] = {
     Name.LENGTH: Rule(Kind.INTEGER, Client.GIVES),
     Name.PARAMETERS: Rule(Kind.STRUCTURE, Client.CHANGES, many=True),
     Name.DIGEST: Rule(Kind.STRUCTURE, Client.READS),
+    # A client may give these with a certificate, but the values that follow from the certificate outrank them.
+    Name.CERTIFICATE_TYPE: Rule(Kind.ENUMERATION, Client.GIVES),
+    Name.CERTIFICATE_LENGTH: Rule(Kind.INTEGER, Client.GIVES, since=1),
+    Name.SIGNATURE_ALGORITHM: Rule(Kind.ENUMERATION, Client.GIVES, many=True, since=1),
+    Name.X509_IDENTIFIER: Rule(Kind.STRUCTURE, Client.GIVES, since=1),
+    Name.X509_SUBJECT: Rule(Kind.STRUCTURE, Client.GIVES, since=1),
+    Name.X509_ISSUER: Rule(Kind.STRUCTURE, Client.GIVES, since=1),
+    Name.CERTIFICATE_IDENTIFIER: Rule(Kind.STRUCTURE, Client.GIVES),
+    Name.CERTIFICATE_SUBJECT: Rule(Kind.STRUCTURE, Client.GIVES),
+    Name.CERTIFICATE_ISSUER: Rule(Kind.STRUCTURE, Client.GIVES),
     "Cryptographic Domain Parameters": Rule(Kind.STRUCTURE, Client.GIVES),
     "Operation Policy Name": Rule(Kind.TEXT, Client.CHANGES),  # VAST adds it, Synology gives it. It has no effect.
     Name.USAGE_MASK: Rule(Kind.INTEGER, Client.GIVES),

@@ -13,9 +13,8 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from cryptography import x509
-
-from keycluster.node.hsm.tenant import KMIP_CLIENT, certified_name
+from keycluster.node.hsm.kmip.certificates import ClientCertificate
+from keycluster.node.hsm.tenant import KMIP_CLIENT
 
 _NAME: Final = re.compile(KMIP_CLIENT + r"([A-Za-z0-9._-]+)(/[A-Za-z0-9._-]+)?")
 
@@ -35,6 +34,7 @@ class KmipClient:
     address: str = ""
     activates: bool = False
     """Its new keys are active at once."""
+    certificate: ClientCertificate | None = None
 
 
 def client_of(
@@ -44,11 +44,11 @@ def client_of(
 
     Asked for each message: connections last long, and TLS 1.2 resumes sessions without a look at the dates.
     """
-    name = certified_name(certificate)
-    if x509.load_der_x509_certificate(certificate).not_valid_after_utc.timestamp() < now_s:
-        raise NoKmipClient(f"the certificate of {name!r} has expired")
-    owner = owner_of(name)
-    return KmipClient(name, owner, address, owner in activating)
+    shown = ClientCertificate.read(certificate)
+    if shown.expires_s < now_s:
+        raise NoKmipClient(f"the certificate of {shown.name!r} has expired")
+    owner = owner_of(shown.name)
+    return KmipClient(shown.name, owner, address, owner in activating, shown)
 
 
 def owner_of(name: str) -> str:

@@ -3,13 +3,13 @@
 from keycluster.cluster.environment import Clock
 from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, HsmCode, HsmRefusal, MakeKey
 from keycluster.node.hsm.keys import KMIP_KEY, TenantKeys, refusal_of
+from keycluster.node.hsm.kmip.client_access import ClientAccess
 from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.log import HsmLog, NotLogged
 from keycluster.node.hsm.log_files import LogEntry
 from keycluster.node.hsm.membership import MembershipCommands
 from keycluster.node.hsm.rate import UseRate
 from keycluster.node.hsm.token.interface import Token, TokenError
-from keycluster.node.hsm.users import Users
 
 
 class KmipHost:
@@ -19,7 +19,7 @@ class KmipHost:
         self,
         *,
         members: MembershipCommands,
-        users: Users,
+        access: ClientAccess,
         keys: TenantKeys,
         token: Token,
         log: HsmLog,
@@ -27,17 +27,16 @@ class KmipHost:
         clock: Clock,
     ) -> None:
         self._members = members
-        self._users = users
+        self._access = access
         self._keys = keys
         self._token = token
         self._log = log
         self._rate = rate
         self._clock = clock
 
-    def check(self, client: KmipClient) -> None:
-        """Refuses clients that the officer has shut out, and everybody while the node isn't ready."""
-        if self._users.is_shut_out(client.name):
-            raise HsmRefusal(HsmCode.NOT_ALLOWED, "the officer has shut this client out")
+    async def check(self, client: KmipClient) -> None:
+        """Refuses clients that the officer has shut out or revoked, and everybody while the node isn't ready."""
+        await self._access.check(client)
         trouble = self._members.trouble() or self._log.trouble
         if trouble:
             raise HsmRefusal(HsmCode.NOT_READY, trouble)

@@ -67,11 +67,20 @@ class Keeper:
         """Returns once the object is on disk in two AZs."""
         await self._shared.put(kept, weight)
 
-    async def search(self, owner: str, wanted: Iterable[Attribute] = ()) -> AsyncIterator[ManagedObject]:
+    def is_unacknowledged(self, kept: ManagedObject) -> bool:
+        return self._shared.is_unacknowledged(kept)
+
+    async def finish_creation(self, kept: ManagedObject) -> None:
+        """Returns once an object whose creation failed is on disk in two AZs."""
+        await self._shared.finish_creation(kept.uid)
+
+    async def search(
+        self, owner: str, wanted: Iterable[Attribute] = (), *, even_withheld: bool = False
+    ) -> AsyncIterator[ManagedObject]:
         """All objects of the owner that could have these attributes, and perhaps others."""
         uids = await self._shared.find(all_marks(owner, marks(wanted)[:1])[-1])
         for count, uid in enumerate(uids, 1):
-            found = self._shared.get(uid)
+            found = self._shared.get(uid, even_withheld=even_withheld)
             if found is not None:
                 yield found
             if count % READ_AT_ONCE == 0:

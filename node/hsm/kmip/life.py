@@ -17,6 +17,8 @@ ALGORITHMS: Final = frozenset(Algorithm)
 AES_BITS: Final = (128, 192, 256)
 DEFAULT_BITS: Final = 256
 HMAC_BITS: Final = range(128, 1_025, 8)
+SET_BY_SERVER: Final = frozenset({Name.DIGEST, Name.ORIGINAL_CREATION_DATE, Name.ACTIVATION_DATE})
+"""Attributes that may differ between a request and its retry."""
 
 
 async def create(call: Call, fields: Fields) -> Payload:
@@ -34,7 +36,7 @@ async def create(call: Call, fields: Fields) -> Payload:
     if bits not in (AES_BITS if algorithm == Algorithm.AES else HMAC_BITS):
         raise KmipRefusal(ResultReason.INVALID_FIELD, f"{Algorithm(algorithm).name} has no keys of {bits} bits")
     key = new_key(algorithm, await call.keeper.host.random_bytes(bits // 8))
-    await _keep(call, kind, key, attributes)
+    await _keep(call, kind, key, attributes, is_generated=True)
     return enumeration(Tag.OBJECT_TYPE, kind), call.identifier()
 
 
@@ -49,7 +51,7 @@ async def register(call: Call, fields: Fields) -> Payload:
             attributes = (*attributes, implied)
         elif given != implied:
             raise KmipRefusal(ResultReason.INVALID_FIELD, f"{implied.name} isn't the object's")
-    await _keep(call, kind, item, attributes)
+    await _keep(call, kind, item, attributes, is_generated=False)
     return (call.identifier(),)
 
 
@@ -70,7 +72,9 @@ def _number(attributes: tuple[Attribute, ...], name: str) -> int:
     return found.value.value
 
 
-async def _keep(call: Call, kind: ObjectType, item: Item, attributes: tuple[Attribute, ...]) -> None:
+async def _keep(
+    call: Call, kind: ObjectType, item: Item, attributes: tuple[Attribute, ...], *, is_generated: bool
+) -> None:
     """Stores a new object under a new identifier, which later operations of the batch may leave out."""
     if call.client.activates and find(attributes, Name.ACTIVATION_DATE) is None:
         attributes = with_value(attributes, Name.ACTIVATION_DATE, date(Tag.ATTRIBUTE_VALUE, call.now_s))
@@ -81,18 +85,46 @@ async def _keep(call: Call, kind: ObjectType, item: Item, attributes: tuple[Attr
     call.uid = str(uuid.UUID(bytes=keeper.new_identifier(), version=4))
     sealed = await keeper.seal(call.uid, item)
     async with keeper.changes(owner):
-        await keeper.make_room(owner)
-        await check_names(call, attributes, ResultReason.INVALID_FIELD)
-        await keeper.store(ManagedObject(call.uid, owner, kind, call.now, call.now_s, sealed, attributes))
+        earlier = await _failed_attempt(call, kind, attributes)
+        if earlier is not None and (is_generated or await keeper.open(earlier) == item):
+            call.uid = earlier.uid
+            await keeper.finish_creation(earlier)
+        else:
+            await keeper.make_room(owner)
+            await check_names(call, attributes, ResultReason.INVALID_FIELD)
+            await keeper.store(ManagedObject(call.uid, owner, kind, call.now, call.now_s, sealed, attributes))
     call.placeholder = call.uid
+
+
+async def _failed_attempt(call: Call, kind: ObjectType, attributes: tuple[Attribute, ...]) -> ManagedObject | None:
+    """Finds the object that a failed request with the same name and attributes has left.
+
+    The retry takes it over. Deleting it would be unsafe: another member may have got it and handed it out.
+    """
+
+    def given(of: tuple[Attribute, ...]) -> set[Attribute]:
+        return {each for each in of if each.name not in SET_BY_SERVER}
+
+    for other in await _namesakes(call, attributes):
+        if call.keeper.is_unacknowledged(other) and other.kind is kind and given(other.attributes) == given(attributes):
+            return other
+    return None
 
 
 async def check_names(call: Call, attributes: tuple[Attribute, ...], if_taken: ResultReason) -> None:
     """Raises `KmipRefusal` if another living object of the owner has one of these names."""
-    for named in (each for each in attributes if each.name == Name.NAME):
-        async for other in call.keeper.search(call.client.owner, (named,)):
-            if other.uid != call.uid and other.sealed and set(marks((named,))) <= set(marks(other.attributes)):
-                raise KmipRefusal(if_taken, "another object has this name")
+    if await _namesakes(call, attributes):
+        raise KmipRefusal(if_taken, "another object has this name")
+
+
+async def _namesakes(call: Call, attributes: tuple[Attribute, ...]) -> list[ManagedObject]:
+    return [
+        other
+        for named in attributes
+        if named.name == Name.NAME
+        async for other in call.keeper.search(call.client.owner, (named,), even_withheld=True)
+        if other.uid != call.uid and other.sealed and set(marks((named,))) <= set(marks(other.attributes))
+    ]
 
 
 async def activate(call: Call, fields: Fields) -> Payload:

@@ -21,6 +21,7 @@ from keycluster.node.hsm.kmip.call import Call, Payload
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, needed, value_of
 from keycluster.node.hsm.kmip.life import check_names
 from keycluster.node.hsm.kmip.objects import ManagedObject, in_format
+from keycluster.node.hsm.kmip.required import ONLY_BY_NAME, completed
 from keycluster.node.hsm.kmip.spec import ResultReason, StorageStatus, Tag
 from keycluster.node.hsm.kmip.ttlv import Item, Kind, enumeration, integer, text
 
@@ -39,11 +40,13 @@ async def locate(call: Call, fields: Fields) -> Payload:
     if min(count_max or 0, offset or 0) < 0:
         raise KmipRefusal(ResultReason.INVALID_FIELD, "Maximum Items and Offset Items can't be negative")
     wanted = [_wanted(read_attribute(item)) for item in items]
+    names = {each.name for each in wanted}
     storage = StorageStatus.ONLINE if status is None else StorageStatus(status)
     found = [
         (-kept.initial_at, kept.uid)
         async for kept in call.keeper.search(call.client.owner, wanted)
-        if (StorageStatus.ONLINE if kept.sealed else StorageStatus.DESTROYED) in storage and _fits(call, kept, wanted)
+        if (StorageStatus.ONLINE if kept.sealed else StorageStatus.DESTROYED) in storage
+        and _fits(call, await completed(call.keeper, kept, names), wanted)
     ]
     newest_first = sorted(found)[offset or 0 :][: min(count_max or LOCATED_MAX, LOCATED_MAX)]
     uids = [uid for _, uid in newest_first]
@@ -104,14 +107,18 @@ async def get_attributes(call: Call, fields: Fields) -> Payload:
     fields.end()
     if len(set(names)) < len(names):
         raise KmipRefusal(ResultReason.INVALID_MESSAGE, "an attribute is asked for twice")
-    described = kept.described(call.now_s, minor=call.version[1])
-    wanted = [each for name in names for each in described if each.name == name] if names else described
+    described = (await completed(call.keeper, kept, names or None)).described(call.now_s, minor=call.version[1])
+    if names:
+        wanted = [each for name in names for each in described if each.name == name]
+    else:
+        wanted = [each for each in described if each.name not in ONLY_BY_NAME or find(kept.attributes, each.name)]
     return call.identifier(), *(write_attribute(each) for each in wanted)
 
 
 async def get_attribute_list(call: Call, fields: Fields) -> Payload:
     kept = call.load(fields)
     fields.end()
+    kept = await completed(call.keeper, kept)
     names = dict.fromkeys(each.name for each in kept.described(call.now_s, minor=call.version[1]))
     return call.identifier(), *(text(Tag.ATTRIBUTE_NAME, name) for name in names)
 

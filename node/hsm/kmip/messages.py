@@ -82,8 +82,7 @@ def read_request(message: Item) -> Request:
         raise KmipRefusal(ResultReason.INVALID_MESSAGE, "Batch Count isn't the number of operations")
     if len(items) > BATCH_ITEMS_MAX:
         raise KmipRefusal(ResultReason.INVALID_MESSAGE, f"a request has at most {BATCH_ITEMS_MAX} operations")
-    if header.boolean(Tag.ASYNCHRONOUS_INDICATOR):
-        raise KmipRefusal(ResultReason.FEATURE_NOT_SUPPORTED, "operations aren't carried out asynchronously")
+    header.boolean(Tag.ASYNCHRONOUS_INDICATOR)  # It permits an asynchronous response, and requires none (6.7).
     continuation = header.enumeration(Tag.BATCH_ERROR_CONTINUATION_OPTION, ErrorContinuation)
     if continuation is ErrorContinuation.UNDO and len(items) > 1:
         raise KmipRefusal(ResultReason.FEATURE_NOT_SUPPORTED, "operations can't be undone")

@@ -176,24 +176,26 @@ def with_inherent(kind: ObjectType, item: Item, attributes: tuple[Attribute, ...
         value = default if given is None else bool(given.value.value)
         attributes = with_value(attributes, name, boolean(Tag.ATTRIBUTE_VALUE, value))
         attributes = with_value(attributes, unchanged, boolean(Tag.ATTRIBUTE_VALUE, value is not default))
-    return attributes if kind in _GUESSABLE else with_value(attributes, Name.DIGEST, _digest(kind, item))
+    return attributes if kind in GUESSABLE else with_value(attributes, Name.DIGEST, digest(kind, item))
 
 
-_GUESSABLE: Final = frozenset({ObjectType.SECRET_DATA, ObjectType.OPAQUE_OBJECT})
-"""They get no digest: it would tell a password to whoever can guess it."""
+GUESSABLE: Final = frozenset({ObjectType.SECRET_DATA, ObjectType.OPAQUE_OBJECT})
+"""Their digest isn't stored, because it would confirm a guessed password."""
 
 
-def _digest(kind: ObjectType, item: Item) -> Item:
+def digest(kind: ObjectType, item: Item) -> Item:
     fields = Fields(item)
     if kind is ObjectType.CERTIFICATE:
         content, format_type = needed(fields.octets(Tag.CERTIFICATE_VALUE), Tag.CERTIFICATE_VALUE), None
+    elif kind is ObjectType.OPAQUE_OBJECT:
+        content, format_type = needed(fields.octets(Tag.OPAQUE_DATA_VALUE), Tag.OPAQUE_DATA_VALUE), None
     else:
         block = Fields(needed(fields.one(Tag.KEY_BLOCK), Tag.KEY_BLOCK))
         value, format_type = needed(block.one(Tag.KEY_VALUE), Tag.KEY_VALUE), block.one(Tag.KEY_FORMAT_TYPE)
         material = value if value.kind is Kind.BYTES else needed(Fields(value).one(Tag.KEY_MATERIAL), Tag.KEY_MATERIAL)
         content = material.value if isinstance(material.value, bytes) else encode(material)
-    digest = octets(Tag.DIGEST_VALUE, sha256(content).digest())
-    return structure(Tag.ATTRIBUTE_VALUE, enumeration(Tag.HASHING_ALGORITHM, SHA_256), digest, format_type)
+    hashed = octets(Tag.DIGEST_VALUE, sha256(content).digest())
+    return structure(Tag.ATTRIBUTE_VALUE, enumeration(Tag.HASHING_ALGORITHM, SHA_256), hashed, format_type)
 
 
 def key_material(item: Item) -> bytes:

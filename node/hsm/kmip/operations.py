@@ -114,7 +114,7 @@ async def _attempt(call: Call, item: RequestItem) -> tuple[Payload, KmipRefusal 
         refusal = KmipRefusal(ResultReason.OPERATION_NOT_SUPPORTED, f"operation {item.operation} isn't supported")
         return (), refusal
     try:
-        call.keeper.host.check(call.client)
+        await call.keeper.host.check(call.client)
         return await HANDLERS[Operation(item.operation)](call, Fields(item.payload)), None
     except KmipRefusal as refusal:
         return (), refusal

@@ -2,6 +2,10 @@
 
 The newest fact about an object counts, whichever member said it. Revocations and destructions raise its version by far
 more than other changes do. So they outlast what another member may say of the object at the same time.
+
+A write takes two round trips. The first stores an unrelated record in another AZ, so that a member that is down, hung
+or out of space fails the request before anything has changed. If the second one fails, a new object stays withheld,
+and appears only if another AZ gets it later.
 """
 
 from collections.abc import Iterable
@@ -11,18 +15,19 @@ from typing import Final
 import msgspec
 import trio
 
+from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import FACT_BYTES_MAX, Fact, FactKind
-from keycluster.node.hsm.keys import AZS_MIN, refusal_of
+from keycluster.node.hsm.facts import KMIP_OBJECT, is_kmip_object
+from keycluster.node.hsm.keys import KMIP_KEY, refusal_of
 from keycluster.node.hsm.kmip.fields import KmipRefusal
 from keycluster.node.hsm.kmip.objects import ManagedObject, marks
 from keycluster.node.hsm.kmip.spec import ResultReason
+from keycluster.node.hsm.member_reports import write_report
 from keycluster.node.hsm.others import Others
 from keycluster.node.hsm.sharing import Sharing
 from keycluster.node.hsm.token.interface import TokenError
 
-PREFIX: Final = b"kmip/"
-"""Of the facts' names, before the object's identifier."""
 OVERTAKEN_TEXT: Final = "another member has just changed the object: try again"
 INDEXED_AT_ONCE: Final = 64
 """Facts between two turns of other tasks: a few milliseconds."""
@@ -47,29 +52,57 @@ class SharedObjects:
         self._uids: dict[str, dict[str, None]] = {}
         """Objects by their marks."""
         self._marks: dict[str, list[str]] = {}
+        self._unacknowledged: set[str] = set()
+        """Objects that were stored here since the start, although their Create or Register failed."""
 
-    def get(self, uid: str) -> ManagedObject | None:
-        """What is known of the object at this moment."""
-        fact = self._sharing.store.get(FactKind.OBJECT, PREFIX + uid.encode())
-        return None if fact is None else _read(fact)
+    def get(self, uid: str, *, even_withheld: bool = False) -> ManagedObject | None:
+        """The object's current state. None if it doesn't exist, or only one AZ is known to have it."""
+        store = self._sharing.store
+        fact = store.get(FactKind.OBJECT, _name(uid))
+        return None if fact is None or (store.is_withheld(fact) and not even_withheld) else _read(fact)
+
+    def is_unacknowledged(self, kept: ManagedObject) -> bool:
+        """Whether the request that created the object failed at this member, and nobody has changed it since."""
+        return kept.version == 1 and (
+            kept.uid in self._unacknowledged or _name(kept.uid) in self._sharing.store.withheld
+        )
 
     async def put(self, kept: ManagedObject, weight: Weight = Weight.CHANGE) -> None:
         """Returns once this is on disk in two AZs, and at all members that are reached.
 
         Raises `KmipRefusal` if the object was changed since it was read, or is too long. Raises `HsmRefusal` if there
-        is no second AZ: then the change may still come to count.
+        is no second AZ. If that AZ was lost during the write, the change may still take effect.
         """
         content = msgspec.msgpack.encode(msgspec.structs.replace(kept, version=0))
         if len(content) > FACT_BYTES_MAX:
             raise KmipRefusal(ResultReason.INVALID_FIELD, f"an object has at most {FACT_BYTES_MAX} bytes")
-        await self._say(kept.uid, kept.version, content, weight)
+        if kept.version:
+            await self._say(kept.uid, kept.version, content, weight)
+            return
+        await self._probe()
+        self._unacknowledged.add(kept.uid)
+        await self._sharing.say_withheld(_name(kept.uid), content)
+        await self.finish_creation(kept.uid)
+
+    async def finish_creation(self, uid: str) -> None:
+        """Copies a new object to another AZ, and then makes it visible in this one. Raises `HsmRefusal`."""
+        fact = self._sharing.store.get(FactKind.OBJECT, _name(uid))
+        assert fact is not None
+        elsewhere = self._in_other_azs()
+        if not await self._tell(fact, elsewhere):
+            raise _too_few_copies()
+        await self._sharing.release([fact])
+        await self._tell(fact, self._sharing.others().keys() - elsewhere)
+        self._unacknowledged.discard(uid)
 
     async def forget(self, kept: ManagedObject) -> None:
         """Leaves nothing of the object but its name."""
         await self._say(kept.uid, kept.version, b"", Weight.CHANGE)
 
     async def _say(self, uid: str, version: int, content: bytes, weight: Weight) -> None:
-        name, sharing = PREFIX + uid.encode(), self._sharing
+        name, sharing = _name(uid), self._sharing
+        if weight is not Weight.REVOCATION:  # A compromised key is better revoked at one member than at none.
+            await self._probe()
         known = sharing.store.get(FactKind.OBJECT, name)
         if (0 if known is None else known.version) != version:
             raise KmipRefusal(ResultReason.GENERAL_FAILURE, OVERTAKEN_TEXT)
@@ -77,12 +110,23 @@ class SharedObjects:
             fact = await sharing.say(FactKind.OBJECT, name, content, leap=weight)
         except TokenError as error:
             raise refusal_of(error) from None
-        members = sharing.others()
-        azs = {members[node].az for node in await self._others.tell([fact]) if node in members} | {sharing.me.az}
-        if len(azs) < AZS_MIN:
-            raise HsmRefusal(HsmCode.TOO_FEW_COPIES, "no member in another AZ can take the object")
+        if not await self._tell(fact) & self._in_other_azs():
+            raise _too_few_copies()
         if sharing.store.get(FactKind.OBJECT, name) != fact:
             raise KmipRefusal(ResultReason.GENERAL_FAILURE, OVERTAKEN_TEXT)
+
+    async def _probe(self) -> None:
+        """Raises `HsmRefusal` unless a member in another AZ can write to its disk."""
+        reached = self._in_other_azs() & self._others.reached
+        if not reached or not await self._tell(await write_report(self._sharing), reached):
+            raise _too_few_copies()
+
+    async def _tell(self, fact: Fact, only: set[NodeId] | None = None) -> set[NodeId]:
+        """Sends the key that encrypts objects too: a member that lags may lack it, and its copy would be useless."""
+        return await self._others.tell([*self._sharing.keys.get(KMIP_KEY, {}).values(), fact], only=only)
+
+    def _in_other_azs(self) -> set[NodeId]:
+        return {node for node, member in self._sharing.others().items() if member.az != self._sharing.me.az}
 
     # The index.
 
@@ -97,8 +141,8 @@ class SharedObjects:
             for count, (place, fact) in enumerate(self._sharing.store.after(self._place)):
                 if count == INDEXED_AT_ONCE:
                     break
-                if fact.kind is FactKind.OBJECT and fact.name.startswith(PREFIX):
-                    self._index(fact.name.removeprefix(PREFIX).decode(), _read(fact))
+                if is_kmip_object(fact):
+                    self._index(fact.name.removeprefix(KMIP_OBJECT).decode(), _read(fact))
                 self._place = place
             else:
                 return
@@ -118,6 +162,14 @@ class SharedObjects:
 def all_marks(owner: str, texts: Iterable[str] = ()) -> list[str]:
     """The first one is that of all the owner's objects."""
     return [owner, *(f"{owner}/{text}" for text in texts)]
+
+
+def _name(uid: str) -> bytes:
+    return KMIP_OBJECT + uid.encode()
+
+
+def _too_few_copies() -> HsmRefusal:
+    return HsmRefusal(HsmCode.TOO_FEW_COPIES, "no member in another AZ can take the object")
 
 
 def _read(fact: Fact) -> ManagedObject | None:

@@ -23,6 +23,7 @@ from keycluster.node.hsm.token.pkcs11.constants import (
 from keycluster.node.hsm.token.pkcs11.messages import (
     Answer,
     DeleteKey,
+    DeleteOwnKeys,
     HasMaskingKey,
     ListKeys,
     MakeKey,
@@ -238,6 +239,12 @@ class Keeper:
     def wipe(self, _call: Wipe) -> Answer:
         self._token.wipe()
         self._masking_key, self._witness, self._transport_pair = None, b"", None
+        return []
+
+    def delete_own_keys(self, _call: DeleteOwnKeys) -> Answer:
+        self._drop_transport_pair()
+        self._destroy(*self._token.own_keys())
+        self._masking_key, self._witness = None, b""
         return []
 
     def _opens(self, wrapped: bytes, *, under: int, template: Template = TENANT_KEY) -> bool:

@@ -73,6 +73,29 @@ class MakeToken(Call, frozen=True):
         return f"MakeToken({self.label!r})"
 
 
+class FindToken(Call, frozen=True):
+    """Responds with nothing if the module has no token of this label. Logs nobody in."""
+
+    seconds: ClassVar[float] = 120.0
+
+    module: str
+    label: str
+
+
+class CheckPins(Call, frozen=True):
+    """Logs in once as the officer, and once as the user if the token has a user PIN."""
+
+    seconds: ClassVar[float] = 120.0
+
+    module: str
+    label: str
+    officer_pin: bytes
+    user_pin: bytes
+
+    def __repr__(self) -> str:
+        return f"CheckPins({self.label!r})"
+
+
 class Open(Call, frozen=True):
     """The first call of a process that works with a token. Answers the token's maker and model, and its serial.
 
@@ -154,8 +177,17 @@ class Wipe(Call, frozen=True):
     seconds: ClassVar[float] = 120.0
 
 
+class DeleteOwnKeys(Call, frozen=True):
+    """Destroys the masking key and all tenant keys of this node, and nothing else in the token."""
+
+    seconds: ClassVar[float] = 3_600.0
+
+
 AnyCall: TypeAlias = (
     MakeToken
+    | FindToken
+    | CheckPins
+    | DeleteOwnKeys
     | Open
     | UseKeys
     | RandomBytes

@@ -35,7 +35,7 @@ from keycluster.node.hsm.token.pkcs11.constants import (
     CKU_SO,
     CKU_USER,
 )
-from keycluster.node.hsm.token.pkcs11.messages import MakeToken, Open, PinRefused
+from keycluster.node.hsm.token.pkcs11.messages import CheckPins, MakeToken, Open, PinRefused
 from keycluster.node.hsm.token.pkcs11.module import Module, Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.structures import Template, encoded_value
 from keycluster.node.hsm.token.pkcs11.templates import NEW_TENANT_KEY
@@ -181,6 +181,19 @@ class OpenToken:
         names = {name: found for label, found in self._found.items() if (name := _name(label))}
         return {name for name, found in names.items() if any(self._verified(key, name) for key in found)}
 
+    def own_keys(self) -> list[int]:
+        """The handles of all secret keys that carry this node's mark, whether they work or not."""
+        self._forget_all()
+        self.look()
+        return [
+            key.handle
+            for label, found in self._found.items()
+            for key in found
+            if hmac.compare_digest(
+                key.id_[-MARK_BYTES:], self.mark(_name(label) or label.encode(), key.id_[:-MARK_BYTES])
+            )
+        ]
+
     def _verified(self, key: FoundKey, name: bytes) -> TenantKey | None:
         proof, mark = key.id_[:PROOF_BYTES], key.id_[PROOF_BYTES:]
         if not hmac.compare_digest(mark, self.mark(name, proof)):
@@ -213,8 +226,23 @@ def make_token(module: Module, call: MakeToken) -> None:
     raise TokenFailed("the module has no token that isn't in use yet")
 
 
+def check_pins(module: Module, call: CheckPins) -> None:
+    """Raises `PinRefused` at the first wrong PIN."""
+    slot = _find_slot(module, call.label)
+    session = module.open_session(slot)
+    if module.token_info(slot).flags & CKF_USER_PIN_INITIALIZED:  # The user first: the officer has fewer tries.
+        _log_in(module, slot, session, CKU_USER, call.user_pin)
+        module.logout(session)
+    _log_in(module, slot, session, CKU_SO, call.officer_pin)
+    module.logout(session)
+
+
+def labelled_slots(module: Module, label: str) -> list[int]:
+    return [slot for slot in module.slots() if module.token_info(slot).label == label]
+
+
 def _find_slot(module: Module, label: str) -> int:
-    slots = [slot for slot in module.slots() if module.token_info(slot).label == label]
+    slots = labelled_slots(module, label)
     if len(slots) != 1:
         raise TokenFailed(f"the module has {len(slots) or 'no'} tokens labelled {label!r}")
     return slots[0]

@@ -24,7 +24,11 @@ from keycluster.node.hsm.token.interface import (
     check_random_count,
 )
 from keycluster.node.hsm.token.pkcs11.messages import (
+    AnyCall,
+    CheckPins,
     DeleteKey,
+    DeleteOwnKeys,
+    FindToken,
     HasMaskingKey,
     ListKeys,
     MakeKey,
@@ -88,22 +92,45 @@ class TokenSecrets:
 
 async def make_token(module: ModuleSettings, secrets: TokenSecrets) -> None:
     """Initialises the module's first free token. May be repeated with the same secrets. Raises `TokenFailed`."""
-    call = MakeToken(module.path, module.label, secrets.officer_pin)
+    await _ask_once(module, MakeToken(module.path, module.label, secrets.officer_pin))
+
+
+async def has_token(module: ModuleSettings) -> bool:
+    """Whether the module has a token of this label. Logs nobody in. Raises `TokenFailed`."""
+    return bool(await _ask_once(module, FindToken(module.path, module.label)))
+
+
+async def check_pins(module: ModuleSettings, secrets: TokenSecrets) -> None:
+    """Tries each PIN once at the token of this label. Raises `TokenFailed`."""
+    await _ask_once(module, CheckPins(module.path, module.label, secrets.officer_pin, secrets.user_pin))
+
+
+async def _ask_once(module: ModuleSettings, call: AnyCall) -> Sequence[bytes]:
     try:
         async with worker_process(module.variables) as process:
             [answer] = await process.ask([call])
     except ProcessEnded as error:
         raise TokenFailed(str(error)) from None
-    values(answer)
+    return values(answer)
 
 
 class Pkcs11Token:
     """See `Token` for the methods."""
 
     def __init__(
-        self, module: ModuleSettings, secrets: TokenSecrets, *, key_users: int = KEY_USERS, keys_max: int = KEYS_MAX
+        self,
+        module: ModuleSettings,
+        secrets: TokenSecrets,
+        *,
+        key_users: int = KEY_USERS,
+        keys_max: int = KEYS_MAX,
+        is_borrowed: bool = False,
     ) -> None:
-        """The token was made by `make_token`, or by its vendor's tools."""
+        """The token was made by `make_token`, or by its vendor's tools.
+
+        `is_borrowed`: the tenant has initialised the token and may keep other objects in it, which `zeroise` leaves.
+        """
+        self._is_borrowed = is_borrowed
         self._label = module.label
         self._keys_max = keys_max
         self._names: set[bytes] = set()
@@ -203,7 +230,7 @@ class Pkcs11Token:
 
     async def zeroise(self) -> None:
         async with self.key_users.stopped():  # A token with open sessions can't be initialised.
-            await self.keeper.ask(Wipe())
+            await self.keeper.ask(DeleteOwnKeys() if self._is_borrowed else Wipe())
             self._names.clear()
 
 

@@ -21,7 +21,10 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     Answer,
     AnyCall,
     Call,
+    CheckPins,
     DeleteKey,
+    DeleteOwnKeys,
+    FindToken,
     HasMaskingKey,
     ListKeys,
     MakeKey,
@@ -41,7 +44,7 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     encode,
 )
 from keycluster.node.hsm.token.pkcs11.module import Module, ModuleUnfit, Pkcs11Error
-from keycluster.node.hsm.token.pkcs11.objects import OpenToken, make_token
+from keycluster.node.hsm.token.pkcs11.objects import OpenToken, check_pins, labelled_slots, make_token
 from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
 from keycluster.node.system.hardening import harden
 
@@ -56,11 +59,12 @@ KEEPER_CALLS: Final[Mapping[type[Call], Callable[..., Answer]]] = {
     DeleteKey: Keeper.delete_key,
     ListKeys: Keeper.list_keys,
     Wipe: Keeper.wipe,
+    DeleteOwnKeys: Keeper.delete_own_keys,
 }
 
 
 class Worker:
-    """Carries out calls. The first is `MakeToken` or `Open`."""
+    """Carries out calls. All but `MakeToken`, `FindToken` and `CheckPins` need an `Open` first."""
 
     def __init__(self) -> None:
         self.has_failed = False
@@ -86,10 +90,9 @@ class Worker:
         return [Refusal(type(refused).__name__, str(refused))]
 
     def _carry_out(self, call: AnyCall) -> Answer:
-        if isinstance(call, MakeToken):
+        if isinstance(call, MakeToken | FindToken | CheckPins):
             with TokenFiles(call.label).turn():
-                make_token(Module(call.module), call)
-            return []
+                return _prepare(Module(call.module), call)
         if isinstance(call, Open):
             return self._open(call)
         if self._token is None or self._key_user is None:
@@ -112,6 +115,16 @@ class Worker:
             self._keeper = Keeper(self._token)
         info = self._token.info
         return [f"{info.maker} {info.model}".strip().encode(), info.serial.encode()]
+
+
+def _prepare(module: Module, call: MakeToken | FindToken | CheckPins) -> Answer:
+    if isinstance(call, FindToken):
+        return [b""] if labelled_slots(module, call.label) else []
+    if isinstance(call, CheckPins):
+        check_pins(module, call)
+    else:
+        make_token(module, call)
+    return []
 
 
 def serve(questions: BinaryIO, answers: BinaryIO) -> None:

@@ -19,7 +19,7 @@ from keycluster.node.hsm.kmip.spec import (
     Tag,
     UsageMask,
 )
-from keycluster.node.hsm.kmip.ttlv import Item, boolean, encode, enumeration, integer, octets, structure, text
+from keycluster.node.hsm.kmip.ttlv import Item, encode, enumeration, integer, octets, structure, text
 from tests.node.hsm.kmip.kmip_cluster import (
     Files,
     RawClient,
@@ -50,7 +50,6 @@ GOES_ON = {
     "Protocol Version Major is missing": encode(structure(Tag.REQUEST_MESSAGE, HEADER)),
     "KMIP 2.0 isn't supported": request((Operation.GET, ()), version=(2, 0)),
     "at most 64 operations": request(*[(Operation.QUERY, ())] * (BATCH_ITEMS_MAX + 1)),
-    "asynchronously": request((Operation.GET, ()), header=(boolean(Tag.ASYNCHRONOUS_INDICATOR, True),)),
     "Unique Identifier occurs twice": GET,
     "can't have field 540001 here": request((Operation.QUERY, (octets(0x540001, b""),))),
     "Unique Identifier is no text": request((Operation.GET, (integer(Tag.UNIQUE_IDENTIFIER, 1),))),

@@ -16,6 +16,7 @@ from keycluster.cluster.wire.hsm import (
     MakeKey,
 )
 from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.node.hsm.facts import is_kmip_object
 from keycluster.node.hsm.keys import KMIP_KEY
 from keycluster.node.hsm.kmip.spec import ObjectType, Operation, Tag
 from keycluster.node.hsm.kmip.ttlv import enumeration, octets, structure, text
@@ -45,7 +46,7 @@ async def test_objects_are_encrypted(tmp_path: Path) -> None:
     async with kmip_cluster(tmp_path) as cluster:
         await in_thread(keep_secret, cluster.certify("kmip/db"), cluster.port(0))
         for node in cluster.hsm.running.values():
-            [fact] = node.sharing.store.of(FactKind.OBJECT)
+            [fact] = filter(is_kmip_object, node.sharing.store.of(FactKind.OBJECT))
             assert NAME in fact.content
             assert SECRET not in fact.content
         content = all_files(tmp_path)

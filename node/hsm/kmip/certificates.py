@@ -1,0 +1,129 @@
+"""KMIP client certificates: issues them, and tells from a cluster's signed records which are revoked."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Final
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    PublicFormat,
+    load_der_private_key,
+    load_der_public_key,
+)
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from keycluster.cluster.environment import Entropy
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind, RevocationFact
+from keycluster.node.hsm.facts import content_of
+from keycluster.node.hsm.tenant import Tenant, certified_name
+from keycluster.node.identity.pki import SERIAL_BYTES, CertificateRefused
+
+VALIDITY_S: Final = 3_650 * 86_400
+"""Must not change: a certificate's time of issue is its expiry minus this. Its start is the CA's."""
+RSA_BITS_MIN, RSA_BITS_MAX = 2_048, 8_192
+CURVES: Final = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
+RECORD_PREFIX: Final = b"certificate/"
+"""Before the serial number, in the name of the `OBJECT` record that holds a certificate as DER."""
+SERIAL_PREFIX: Final = b"serial/"
+"""Before the serial number, in the name of the record that revokes one certificate."""
+
+Lookup = Callable[[FactKind, bytes], Fact | None]
+
+
+@dataclass(frozen=True, slots=True)
+class ClientCertificate:
+    name: str
+    serial: str
+    """Lower-case hexadecimal, without leading zeros."""
+    expires_s: int
+    der: bytes
+
+    @classmethod
+    def read(cls, der: bytes) -> "ClientCertificate":
+        """Raises `ValueError`."""
+        loaded = x509.load_der_x509_certificate(der)
+        return cls(certified_name(der), f"{loaded.serial_number:x}", int(loaded.not_valid_after_utc.timestamp()), der)
+
+    @property
+    def issued_s(self) -> int:
+        return self.expires_s - VALIDITY_S
+
+    @property
+    def record_name(self) -> bytes:
+        return RECORD_PREFIX + self.serial.encode()
+
+
+def recorded_certificate(fact: Fact) -> ClientCertificate | None:
+    """The certificate in a record, or None if the record holds something else."""
+    if fact.kind is not FactKind.OBJECT or not fact.name.startswith(RECORD_PREFIX):
+        return None
+    try:
+        return ClientCertificate.read(fact.content)
+    except ValueError:
+        return None
+
+
+def revocation_of(name: str, lookup: Lookup) -> RevocationFact:
+    """The revocation of a client's older certificates. Its fields are 0 if there is none."""
+    fact = lookup(FactKind.REVOCATION, name.encode())
+    return RevocationFact(0) if fact is None else content_of(fact, RevocationFact)
+
+
+def is_revoked(certificate: ClientCertificate, lookup: Lookup) -> bool:
+    if lookup(FactKind.REVOCATION, SERIAL_PREFIX + certificate.serial.encode()) is not None:
+        return True
+    return certificate.issued_s <= revocation_of(certificate.name, lookup).until_s
+
+
+def requested_key(request: bytes) -> bytes:
+    """The public key (SubjectPublicKeyInfo, DER) of a PKCS #10 request in DER or PEM. Raises `CertificateRefused`.
+
+    The request's subject and extensions are ignored: the officer names the client.
+    """
+    load = x509.load_pem_x509_csr if b"-----BEGIN" in request else x509.load_der_x509_csr
+    try:
+        loaded = load(request)
+        key, is_signed = loaded.public_key(), loaded.is_signature_valid
+    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+        raise CertificateRefused("this is not a certificate signing request (PKCS #10, as PEM or DER)") from None
+    if not is_signed:
+        raise CertificateRefused("the request's signature is invalid, or uses an algorithm weaker than SHA-256")
+    is_rsa = isinstance(key, rsa.RSAPublicKey) and RSA_BITS_MIN <= key.key_size <= RSA_BITS_MAX
+    if not is_rsa and not (isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, CURVES)):
+        raise CertificateRefused(
+            f"the request's key must be RSA of {RSA_BITS_MIN} to {RSA_BITS_MAX} bits, or EC P-256, P-384 or P-521"
+        )
+    return key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+
+
+def issue(tenant: Tenant, name: str, public_key: bytes, *, issued_s: int, entropy: Entropy) -> ClientCertificate:
+    """Issues a certificate for TLS client authentication only. `public_key`: RSA or EC, SubjectPublicKeyInfo, DER."""
+    ca, ca_key = x509.load_der_x509_certificate(tenant.ca), load_der_private_key(tenant.authority.private_key, None)
+    key = load_der_public_key(public_key)
+    assert isinstance(key, rsa.RSAPublicKey | ec.EllipticCurvePublicKey)
+    assert isinstance(ca_key, ec.EllipticCurvePrivateKey)
+    usage = x509.KeyUsage(
+        digital_signature=True, content_commitment=False, key_encipherment=False, data_encipherment=False,
+        key_agreement=False, key_cert_sign=False, crl_sign=False, encipher_only=False, decipher_only=False,
+    )  # fmt: skip
+    signed = (
+        x509.CertificateBuilder()
+        .issuer_name(ca.subject)
+        .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]))
+        .public_key(key)
+        .serial_number(int.from_bytes(entropy.random_bytes(SERIAL_BYTES), "big") >> 2 | 1)
+        .not_valid_before(ca.not_valid_before_utc)
+        .not_valid_after(datetime.fromtimestamp(issued_s + VALIDITY_S, UTC))
+        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        .add_extension(usage, critical=True)
+        .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False)
+        .sign(ca_key, SHA256(), ecdsa_deterministic=True)
+    )
+    return ClientCertificate.read(signed.public_bytes(Encoding.DER))

@@ -1,0 +1,134 @@
+"""Decides at a member which KMIP clients have access, and carries out the officer's commands about them.
+
+Deleting a client's name shuts it out and revokes all its certificates so far, so restoring the name admits only newer
+ones. Members of link version 1 enforce the shut-out but know no revocations. So none is written while the cluster has
+such a member, and the name can't be restored until the revocation has been written.
+"""
+
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from keycluster.cluster.environment import Clock
+from keycluster.cluster.types import SECOND, NodeId
+from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, Spread
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind, RevocationFact
+from keycluster.node.hsm.kmip.certificates import (
+    SERIAL_PREFIX,
+    ClientCertificate,
+    is_revoked,
+    recorded_certificate,
+    revocation_of,
+)
+from keycluster.node.hsm.kmip.clients import KmipClient
+from keycluster.node.hsm.member_reports import members_older_than
+from keycluster.node.hsm.others import Others
+from keycluster.node.hsm.sharing import Sharing
+from keycluster.node.hsm.tenant import KMIP_CLIENT
+from keycluster.node.hsm.users import Users
+
+REVOCATIONS_SINCE: Final = 2
+"""The first link version that enforces revocations."""
+
+
+class ClientAccess:
+    """All methods may raise `HsmRefusal`."""
+
+    def __init__(self, sharing: Sharing, others: Others, users: Users, *, clock: Clock) -> None:
+        self._sharing = sharing
+        self._store = sharing.store
+        self._others = others
+        self._users = users
+        self._clock = clock
+
+    async def check(self, client: KmipClient) -> None:
+        """Refuses a client that is shut out or whose certificate is revoked. Records a certificate at its first use,
+        so that the officer can list those that were issued without a connection to the cluster."""
+        certificate = client.certificate
+        if certificate is not None and not self._sharing.is_removed:
+            with suppress(HsmRefusal):  # A full disk must not keep clients from their keys.
+                await self._record(certificate)
+        if self._users.is_shut_out(client.name):
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, "the officer has shut this client out")
+        if certificate is not None and is_revoked(certificate, self._store.get):
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, f"the officer has revoked certificate {certificate.serial}")
+
+    async def record(self, der: bytes) -> Spread:
+        try:
+            certificate = ClientCertificate.read(der)
+        except ValueError:
+            raise HsmRefusal(HsmCode.INVALID, "the certificate doesn't parse") from None
+        if self._awaits_revocation(certificate.name) and not await self._outdated():
+            await self._revoke_all(certificate.name, until_s=certificate.issued_s - 1)
+        return await self._others.spread(await self._record(certificate))
+
+    async def revoke(self, serial: str) -> Spread:
+        name = SERIAL_PREFIX + serial.encode()
+        fact = self._store.get(FactKind.REVOCATION, name)
+        if fact is None:
+            if outdated := await self._outdated():
+                advice = "`keycluster hsm users delete kmip/NAME` shuts a client out at members of every release"
+                raise HsmRefusal(HsmCode.INVALID, f"nothing was revoked: {_upgrade_text(outdated)}. {advice}")
+            content = msgspec.msgpack.encode(RevocationFact(self._clock.wall() // SECOND))
+            fact = await self._sharing.say(FactKind.REVOCATION, name, content)
+        return await self._others.spread(fact)
+
+    async def delete_user(self, name: str) -> Spread:
+        """Deletes a user, or shuts a KMIP client out and revokes its certificates."""
+        missing = set((await self._users.delete(name)).missing)
+        if name.startswith(KMIP_CLIENT) and not await self._outdated():
+            missing.update((await self._revoke_all(name, until_s=self._newest_issue(name))).missing)
+        return Spread(tuple(sorted(missing)))
+
+    async def set_password(self, name: str, password: str) -> Spread:
+        """Sets a user's password, or restores a KMIP client's name for certificates issued since it was deleted."""
+        if self._awaits_revocation(name):
+            if outdated := await self._outdated():
+                text = (
+                    f"{name} stays shut out, because its old certificates would work again: {_upgrade_text(outdated)}"
+                )
+                raise HsmRefusal(HsmCode.INVALID, text)
+            await self._revoke_all(name, until_s=self._newest_issue(name))
+        elif (revocation := self._store.get(FactKind.REVOCATION, name.encode())) is not None:
+            await self._others.tell([revocation])  # A member that has missed it must not restore the name first.
+        return await self._users.set_password(name, password)
+
+    def _awaits_revocation(self, name: str) -> bool:
+        """Whether the client was shut out while the cluster couldn't revoke certificates."""
+        if not name.startswith(KMIP_CLIENT) or not self._users.is_shut_out(name):
+            return False
+        return revocation_of(name, self._store.get).user_version < self._user_version(name)
+
+    def _user_version(self, name: str) -> int:
+        fact = self._store.get(FactKind.USER, name.encode())
+        return 0 if fact is None else fact.version
+
+    def _newest_issue(self, name: str) -> int:
+        """A time that covers all of the client's certificates, even if the officer's clock is ahead."""
+        recorded = filter(None, map(recorded_certificate, self._store.of(FactKind.OBJECT)))
+        return max([self._clock.wall() // SECOND, *(each.issued_s for each in recorded if each.name == name)])
+
+    async def _revoke_all(self, name: str, *, until_s: int) -> Spread:
+        known = self._store.get(FactKind.REVOCATION, name.encode())
+        until_s = max(until_s, revocation_of(name, self._store.get).until_s)
+        content = msgspec.msgpack.encode(RevocationFact(until_s, self._user_version(name)))
+        # The version follows the time, so of two concurrent revocations the wider one wins.
+        leap = max(1, until_s - (0 if known is None else known.version))
+        return await self._others.spread(
+            await self._sharing.say(FactKind.REVOCATION, name.encode(), content, leap=leap)
+        )
+
+    async def _record(self, certificate: ClientCertificate) -> Fact:
+        known = self._store.get(FactKind.OBJECT, certificate.record_name)
+        return known or await self._sharing.say(FactKind.OBJECT, certificate.record_name, certificate.der)
+
+    async def _outdated(self) -> list[NodeId]:
+        """Lists the members that might ignore a revocation. After the first revocation no such member can catch up."""
+        if any(self._store.of(FactKind.REVOCATION)):
+            return []
+        return await members_older_than(REVOCATIONS_SINCE, self._sharing, self._others)
+
+
+def _upgrade_text(outdated: list[NodeId]) -> str:
+    return f"{', '.join(outdated)} must first run release 0.3.0 or later, or be removed"

@@ -1,0 +1,47 @@
+"""Each member's record of its own link version, from which the others know what it can enforce even while it is down.
+
+The record is of kind `OBJECT`, so members of link version 1 store it without reading it.
+"""
+
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.hsm import HSM_LINK_VERSION
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind
+from keycluster.cluster.wire.hsm_officer import TakeFacts, Taken
+from keycluster.node.hsm.facts import content_of
+from keycluster.node.hsm.others import Others
+from keycluster.node.hsm.sharing import Sharing
+
+PREFIX: Final = b"member/"
+
+
+class MemberReport(Struct, frozen=True, array_like=True):
+    link_version: int
+
+
+async def write_report(sharing: Sharing) -> Fact:
+    """Stores a new version of this member's report. Raises `HsmRefusal` if the disk is full."""
+    content = msgspec.msgpack.encode(MemberReport(HSM_LINK_VERSION))
+    return await sharing.say(FactKind.OBJECT, PREFIX + sharing.me.node.encode(), content)
+
+
+def reported_version(sharing: Sharing, node: NodeId) -> int:
+    fact = sharing.store.get(FactKind.OBJECT, PREFIX + node.encode())
+    return 1 if fact is None else content_of(fact, MemberReport).link_version
+
+
+async def members_older_than(version: int, sharing: Sharing, others: Others) -> list[NodeId]:
+    """Lists the living members that aren't known to have this link version.
+
+    A member's own response outranks its report: it may have been downgraded since.
+    """
+    responses = await others.ask(TakeFacts((await write_report(sharing),)), Taken)
+    return [
+        node
+        for node in sharing.others()
+        if (responses[node].link_version if node in responses else reported_version(sharing, node)) < version
+    ]
