@@ -32,6 +32,7 @@ from keycluster.node.data_folder import BACKUP_NAME
 from keycluster.node.identity.sealing import NodeSecrets
 from keycluster.node.key_stores.connector import KeyStoreConnector
 from keycluster.node.key_stores.deletions import HsmDeletions
+from keycluster.node.key_stores.monitor import KeyStoreMonitor
 from keycluster.node.membership.admission import Admitter
 from keycluster.node.operations.admin import AdminHandlers, AuditStatus, OperatorCall
 from keycluster.node.request_server import AUDIT_FOLDER, RequestServer
@@ -69,6 +70,7 @@ class Duties:
         )
         consensus.subscribe(self._connector)
         self._hsm_deletions = HsmDeletions(node=config.node, consensus=consensus, sessions=server.key_stores)
+        self._key_stores = KeyStoreMonitor(node=config.node, consensus=consensus, sessions=server.key_stores)
         audit = config.data / AUDIT_FOLDER
         store, self._store_actors = object_store(config, environment, signing_key=self._signing_key)
         self._directory = None if isinstance(config.audit.objects, Bucket) else str(store)
@@ -162,7 +164,7 @@ class Duties:
 
     def audit_status(self) -> AuditStatus:
         delivery = self.delivery.status()
-        warnings = [self._room.trouble, delivery.trouble]
+        warnings = [self._room.trouble, delivery.trouble, self._key_stores.warning()]
         if not self._config.audit.sync:
             warnings.append("audit records aren't synced ([audit] sync = false): a power cut may lose the newest")
         signed = self._newest_digest.end()
@@ -180,5 +182,6 @@ class Duties:
             ActorSpec("audit of changes", self._changes.run, OnFailure.RESTART),
             ActorSpec("key store connector", self._connector.run, OnFailure.RESTART),
             ActorSpec("deletions in HSMs", self._hsm_deletions.run, OnFailure.RESTART),
+            ActorSpec("key store monitor", self._key_stores.run, OnFailure.RESTART),
             ActorSpec("backups", self._backups.run, OnFailure.RESTART),
         ]

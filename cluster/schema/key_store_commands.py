@@ -4,6 +4,7 @@ from typing import ClassVar
 
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.key_stores import SINCE, ConnectionErrorCode, HsmRecord
+from keycluster.cluster.types import NodeId
 
 
 class RegisterHsmCluster(Body, frozen=True, tag=90):
@@ -108,3 +109,26 @@ class ForgetHsmKeys(Body, frozen=True, tag=99):
 
     custom_key_store_id: str
     names: tuple[bytes, ...]
+
+
+class UpdateHsmMembers(Body, frozen=True, tag=100):
+    """Sent by the leader: members of a store's cluster that joined, moved or were removed, by the officer's records.
+
+    The leader has verified their signatures against the cluster's trust anchor.
+    """
+
+    since: ClassVar[int] = 3
+
+    custom_key_store_id: str
+    members: tuple[HsmRecord, ...]
+    removed: tuple[NodeId, ...]
+
+
+class NoteKeyStoreOutage(Body, frozen=True, tag=101):
+    """Sent by the leader: why it can use no HSM of a connected store, or None once it can again."""
+
+    since: ClassVar[int] = 3
+
+    custom_key_store_id: str
+    attempt: int
+    outage: ConnectionErrorCode | None

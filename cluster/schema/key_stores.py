@@ -11,7 +11,7 @@ then all of them have applied that (rules L5 and L10).
 import re
 from collections.abc import Iterator
 from enum import StrEnum
-from typing import Final
+from typing import Annotated, Final
 from uuid import UUID
 
 from keycluster.cluster.schema.records import (
@@ -25,6 +25,7 @@ from keycluster.cluster.schema.records import (
     load,
 )
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, NodeId
+from keycluster.cluster.versions import Since
 
 SINCE: Final = 2
 AWS_CLOUDHSM: Final = "AWS_CLOUDHSM"
@@ -32,6 +33,7 @@ AWS_CLOUDHSM: Final = "AWS_CLOUDHSM"
 KEY_STORES_MAX: Final = 10
 """Of an account, as in AWS. So many HSM clusters it may register, too."""
 HSMS_MAX: Final = 28  # Of a cluster, as in CloudHSM.
+REMOVED_HSMS_MAX: Final = 32  # Names of removed members that the region remembers, per cluster.
 AZS_MIN: Final = 2  # In which a key must be before it counts.
 
 CLUSTER_ID_PATTERN: Final = re.compile(r"cluster-[2-7a-zA-Z]{11,16}", re.ASCII)  # CloudHSM's.
@@ -67,6 +69,7 @@ class HsmRecord(Record, frozen=True):
     az: str
     address: str  # host:port
     identity_key: bytes  # By which KMS nodes know it: SubjectPublicKeyInfo, DER.
+    version: Annotated[int, Since(3)] = 1  # Of the officer's record. A registered member counts as the first.
 
 
 class HsmClusterRecord(Record, frozen=True):
@@ -80,6 +83,7 @@ class HsmClusterRecord(Record, frozen=True):
     public_key: bytes  # SubjectPublicKeyInfo, DER.
     private_key_sealed: bytes  # Purpose HSM_CLIENT, owner = the row's key.
     certificate: bytes = b""  # Of `public_key`, by the tenant's CA. DER. Empty until the tenant gives it.
+    removed: Annotated[tuple[NodeId, ...], Since(3)] = ()  # So that an HSM that lags can't bring one back.
 
     @property
     def azs(self) -> frozenset[str]:
@@ -106,6 +110,12 @@ class KeyStoreRecord(Record, frozen=True):
     state: ConnectionState = ConnectionState.DISCONNECTED
     attempt: int = 0  # Counts Connects. What a leader found out counts for the attempt that it made alone.
     error: ConnectionErrorCode | None = None  # Set exactly in FAILED.
+    outage: Annotated[ConnectionErrorCode | None, Since(3)] = None  # In CONNECTED: why the leader can use no HSM.
+
+    @property
+    def shown_state(self) -> ConnectionState:
+        """The state that DescribeCustomKeyStores reports. During an outage nodes keep trying, so it ends by itself."""
+        return self.state if self.outage is None else ConnectionState.FAILED
 
     def __repr__(self) -> str:
         return f"KeyStoreRecord({self.store_id}, {self.state}, attempt={self.attempt})"

@@ -190,6 +190,8 @@ REGIONS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     key_store_commands.ChooseKeyStorePassword: apply_key_stores.choose_key_store_password,
     key_store_commands.EndConnecting: apply_key_stores.end_connecting,
     key_store_commands.ForgetHsmKeys: apply_key_stores.forget_hsm_keys,
+    key_store_commands.UpdateHsmMembers: apply_key_stores.update_hsm_members,
+    key_store_commands.NoteKeyStoreOutage: apply_key_stores.note_key_store_outage,
     rotation_commands.ActivateDomainKey: apply_rotation.activate_domain_key,
     rotation_commands.ResealSecrets: apply_rotation.reseal_secrets,
     rotation_commands.RetireDomainKey: apply_rotation.retire_domain_key,

@@ -19,6 +19,7 @@ from keycluster.cluster.schema.key_stores import (
     HSMS_MAX,
     KEY_STORE_ID_PATTERN,
     KEY_STORES_MAX,
+    REMOVED_HSMS_MAX,
     ConnectionState,
     HsmClusterRecord,
     HsmRecord,
@@ -217,7 +218,7 @@ def disconnect_custom_key_store(
 ) -> operations.DisconnectCustomKeyStoreResponse:
     known = _own(transition, body.custom_key_store_id)
     _check_state(known, ConnectionState.CONNECTED, ConnectionState.CONNECTING, ConnectionState.FAILED)
-    _put(transition, replace(known, state=ConnectionState.DISCONNECTED, error=None))
+    _put(transition, replace(known, state=ConnectionState.DISCONNECTED, error=None, outage=None))
     return operations.DisconnectCustomKeyStoreResponse()
 
 
@@ -253,6 +254,33 @@ def forget_hsm_keys(transition: Transition, body: store_commands.ForgetHsmKeys) 
     _check(len(body.names) <= FORGOTTEN_MAX, "number of HSM keys")
     for name in body.names:
         transition.state.delete(Table.HSM_DELETIONS, hsm_deletion_row(body.custom_key_store_id, name))
+
+
+def update_hsm_members(transition: Transition, body: store_commands.UpdateHsmMembers) -> None:
+    """Merges by version, so a late or repeated command undoes nothing."""
+    _check(len(body.members) <= HSMS_MAX and len(body.removed) <= HSMS_MAX, "number of HSMs")
+    _check_members(body.members)
+    known = load_key_store(transition.state, body.custom_key_store_id)
+    cluster = None if known is None else load_hsm_cluster(transition.state, known.account, known.cluster_id)
+    if cluster is None:
+        raise no_key_store(body.custom_key_store_id)
+    members = {member.node: member for member in cluster.members}
+    gone = [node for node in body.removed if members.pop(node, None) is not None]
+    removed = (*(node for node in cluster.removed if node not in gone), *gone)[-REMOVED_HSMS_MAX:]
+    for member in body.members:
+        old = members.get(member.node)
+        is_new = old is None and member.node not in removed and len(members) < HSMS_MAX
+        if is_new or (old is not None and member.version > old.version):
+            members[member.node] = member
+    changed = replace(cluster, members=tuple(members.values()), removed=removed)
+    store(transition.state, Table.HSM_CLUSTERS, hsm_cluster_row(cluster.account, cluster.cluster_id), changed)
+
+
+def note_key_store_outage(transition: Transition, body: store_commands.NoteKeyStoreOutage) -> None:
+    known = load_key_store(transition.state, body.custom_key_store_id)
+    if known is None or known.state is not ConnectionState.CONNECTED or known.attempt != body.attempt:
+        raise KMSInvalidStateException("The custom key store has been disconnected since")
+    _put(transition, replace(known, outage=body.outage))
 
 
 # Keys in a store.
@@ -339,7 +367,11 @@ def _check_cluster(body: store_commands.RegisterHsmCluster) -> None:
     _check(1 <= len(body.members) <= HSMS_MAX, "number of HSMs")
     _check_distinct(body, lambda member: member.node)
     _check_distinct(body, lambda member: member.identity_key)
-    for member in body.members:
+    _check_members(body.members)
+
+
+def _check_members(members: tuple[HsmRecord, ...]) -> None:
+    for member in members:
         _check(1 <= len(member.node) <= 64 and 1 <= len(member.az) <= 64, "HSM")
         _check(len(member.address) <= ADDRESS_CHARACTERS_MAX, "HSM's address")
         _check(1 <= len(member.identity_key) <= PUBLIC_KEY_BYTES_MAX, "HSM's identity key")

@@ -50,7 +50,7 @@ PASSWORD_BYTES: Final = 16
 
 log = structlog.get_logger(__name__)
 
-_FINAL: Final = {
+LOGIN_ERRORS: Final = {
     HsmCode.WRONG_PASSWORD: ConnectionErrorCode.INVALID_CREDENTIALS,
     HsmCode.USER_NOT_FOUND: ConnectionErrorCode.USER_NOT_FOUND,
     HsmCode.USER_LOCKED: ConnectionErrorCode.USER_LOCKED_OUT,
@@ -283,7 +283,7 @@ async def _log_in(
 
 def _raise_if_final(refusal: HsmRefusal) -> None:
     """Raises `Failed` unless another HSM may do what this one refuses."""
-    if refusal.code in _FINAL:
-        raise Failed(_FINAL[refusal.code], str(refusal)) from None
+    if refusal.code in LOGIN_ERRORS:
+        raise Failed(LOGIN_ERRORS[refusal.code], str(refusal)) from None
     if not refusal.retryable:
         raise Failed(ConnectionErrorCode.INTERNAL_ERROR, f"{refusal.code}: {refusal}") from None

@@ -86,6 +86,8 @@ class MemberLink:
         """Requests that wait for its answer."""
         self.trouble = ""
         """Why it is away, in one line."""
+        self.refusal: HsmCode | None = None
+        """Why it refused the last login. None if it accepted it or didn't respond."""
         self.scope = trio.CancelScope()
         self._network = network
         self._jitter = jitter
@@ -151,13 +153,17 @@ class MemberLink:
                 ) as link:
                     scope.deadline = float("inf")
                     await link.log_in(KMS_USER, access.password)
+                    self.refusal = None
                     return await self._stay(link)
             except LinkLost as lost:
+                self.refusal = None
                 return str(lost)
             except HsmRefusal as refusal:
                 # Also after a wrong password: the same one again locks nobody out, and this HSM may not have heard yet
                 # that the region has changed it.
+                self.refusal = refusal.code
                 return f"log-in refused: {refusal.code}"
+        self.refusal = None
         return "no connection in time"
 
     async def _stay(self, link: HsmLink) -> str:

@@ -19,7 +19,7 @@ from keycluster.cluster.environment import Entropy, Network
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import ThrottlingException
-from keycluster.cluster.wire.hsm import HsmMessage, HsmRefusal, HsmRequest
+from keycluster.cluster.wire.hsm import HsmCode, HsmMessage, HsmRefusal, HsmRequest
 from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.hsm_link import LinkLost
 from keycluster.node.key_stores.connected_stores import accesses, all_stores
@@ -55,6 +55,8 @@ class HsmStatistics:
     asked: int
     """Requests that wait for its answer."""
     trouble: str
+    refusal: HsmCode | None = None
+    """Why it refused the last login."""
 
 
 class StoreSession:
@@ -109,7 +111,7 @@ class StoreSession:
 
     def statistics(self, store: str) -> list[HsmStatistics]:
         return [
-            HsmStatistics(store, member, link.access.member.az, link.state, link.asked, link.trouble)
+            HsmStatistics(store, member, link.access.member.az, link.state, link.asked, link.trouble, link.refusal)
             for member, link in self._links.items()
         ]
 

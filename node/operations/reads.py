@@ -295,8 +295,8 @@ def _key_store_entry(call: Invocation, store: KeyStoreRecord) -> wire.CustomKeyS
         custom_key_store_name=store.name,
         cloud_hsm_cluster_id=store.cluster_id,
         trust_anchor_certificate=to_pem(cluster.trust_anchor),
-        connection_state=store.state,
-        connection_error_code=store.error,
+        connection_state=store.shown_state,
+        connection_error_code=store.error or store.outage,
         creation_date=unix_seconds(store.created),
         custom_key_store_type=AWS_CLOUDHSM,
     )

@@ -198,9 +198,10 @@ class TenantCluster:
         if not all(hsm.serves for hsm in self.hsms):
             away = ", ".join(hsm.name for hsm in self.hsms if not hsm.serves)
             self.region.checks.found(CHECKER, f"all is healed, and HSMs don't serve: {away}")
-        if (await self._state(step)).startswith(FAILED):
-            await self._disconnect(step)
         state = await self.connect(step)
+        if state.startswith(FAILED):  # An earlier attempt has failed, or the leader still reports an outage.
+            await self._disconnect(step)
+            state = await self.connect(step)
         if state != CONNECTED and lost:  # Only the lost one may have known the newest password.
             await self._disconnect(step)
             await self._set_password(step)
