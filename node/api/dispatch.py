@@ -40,7 +40,6 @@ from keycluster.cluster.schema.commands import (
     encode_command,
     hash_parameters,
 )
-from keycluster.cluster.schema.identity_commands import AssumeRoleWithWebIdentity
 from keycluster.cluster.schema.operations import OPERATIONS, Plane, Service
 from keycluster.cluster.schema.records import is_confirmed
 from keycluster.cluster.state_machine.journal import receipt_of
@@ -416,8 +415,6 @@ class Dispatch:
         version = self._context.region_record.version
         check_version(body, version)
         waiting.details.command = body
-        if isinstance(body, AssumeRoleWithWebIdentity):
-            waiting.details.web_identity = body.web_identity
         sender = replace(caller_of(body, caller), secure=caller.secure)
         if self._room.is_tight:  # With an identity token, the record counts towards the share of the role's account.
             self._check_room(route, sender)

@@ -28,6 +28,7 @@ from keycluster.cluster.schema.records import (
     alias_row,
     key_row,
     load,
+    load_access_key,
     load_region,
 )
 from keycluster.cluster.types import AccountId, KeyId
@@ -94,13 +95,22 @@ def _named_keys(state: StateReader, region: RegionRecord, caller: Caller, refere
 def _named_roles(state: StateReader, region: RegionRecord, caller: Caller, request: Any) -> Iterator[str]:
     if is_role(arn := getattr(request, "role_arn", None) or ""):
         yield arn
-    if name := getattr(request, "role_name", None):
+    if hasattr(request, "role_name") and (name := request.role_name or _role_of_session(state, caller, request)):
         role = load_role(state, caller.account, name)
         path = getattr(request, "path", None) or "/"
         if role is not None:
             yield role_arn(region.partition, role)
         elif is_role(arn := f"arn:{region.partition}:iam::{caller.account}:role{path}{name}"):
             yield arn
+
+
+def _role_of_session(state: StateReader, caller: Caller, request: Any) -> str:
+    """The name of the role whose session the request names by its access key id, if it is the caller's account's."""
+    access_key_id = getattr(request, "access_key_id", None)
+    session = load_access_key(state, access_key_id) if access_key_id else None
+    if session is None or session.account != caller.account or not session.expires:
+        return ""
+    return session.principal.split("/")[1]
 
 
 def _exists(state: StateReader, region: RegionRecord, arn: str) -> bool:

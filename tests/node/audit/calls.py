@@ -119,6 +119,12 @@ def _assume_role(scene: Scene) -> Prepared:
     return Prepared({"RoleArn": arn, "RoleSessionName": "session", "ExternalId": "external"}, (arn,))
 
 
+def _session(scene: Scene) -> Prepared:
+    role = _assume_role(scene)
+    session = scene.node.ask(scene.node.admin(OWNER), "sts:AssumeRole", **role.request)["Credentials"]
+    return Prepared({"AccessKeyId": session["AccessKeyId"]}, role.resources)
+
+
 def web_identity_request(scene: Scene, *, is_trusted: bool = True) -> Prepared:
     token = scene.token()
     _, arn = scene.role(web_trust_policy() if is_trusted else web_trust_policy("somebody else"))
@@ -280,6 +286,8 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "RegisterService": lambda scene: Prepared({"Name": scene.node.name()}),
     "sts:AssumeRole": _assume_role,
     "sts:AssumeRoleWithWebIdentity": web_identity_request,
+    "ListRoleSessions": _on_role(),
+    "RevokeRoleSessions": _session,
     "iam:CreateUser": lambda scene: Prepared({"UserName": scene.node.name(), "Path": "/team/"}),
     "iam:GetUser": _on_user(),
     "iam:DeleteUser": _on_user(),
