@@ -21,6 +21,8 @@ from keycluster.node.identity.recovery_shares import (
 
 PROSE_WORDS_MIN: Final = 3
 """A shorter line with unknown words is taken for a typing mistake, not for a heading."""
+_LINE_BREAK: Final = re.compile(r"\n|(?=share \d+ of \d+ of recovery key)")
+"""A heading also begins a line: `cat` joins it to the last word of a file that has no final newline."""
 _FIRST_WORD: Final = re.compile(r"\W*1\W+[^\W\d_]+\W+2\W")
 """The start of a share whose words are numbered."""
 
@@ -42,7 +44,7 @@ class ShareSplitter:
 
     def split(self, lines: Iterable[str]) -> Iterator[str]:
         """Reads no line beyond the one that completes a share."""
-        for line in lines:
+        for line in (part for whole in lines for part in _LINE_BREAK.split(whole)):
             words = words_in(line)
             is_prose = len(words) >= PROSE_WORDS_MIN and not _mostly_share_words(words)
             if is_prose or _FIRST_WORD.match(line):

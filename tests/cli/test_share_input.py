@@ -99,6 +99,10 @@ def test_bad_shares_are_named_and_the_good_ones_open(
         open_by_files(key, tmp_path, *other.shares[:2])
 
 
+def test_joined_files_without_a_final_newline(key: Key, tmp_path: Path) -> None:
+    open_by_files(key, tmp_path, key.shares[0].rstrip() + key.shares[1])
+
+
 def test_no_error_quotes_a_passphrase(key: Key, tmp_path: Path) -> None:
     """With too few shares on standard input, the passphrase is read as if it were one."""
     with pytest.raises(CommandFailed, match=r"^2 shares are needed, and there are 1$"):

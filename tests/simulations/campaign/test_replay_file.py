@@ -28,6 +28,11 @@ def test_a_bare_spec_will_do(spec: RunSpec, tmp_path: Path) -> None:
     assert ReplayFile.read(path) == ReplayFile(spec)
 
 
+def test_a_file_in_utf_16_will_do(spec: RunSpec, tmp_path: Path) -> None:
+    (tmp_path / "run.json").write_text(spec.to_json(), encoding="utf-16")
+    assert ReplayFile.read(tmp_path / "run.json").spec == spec
+
+
 def test_a_file_of_before_it_named_a_commit_will_do(spec: RunSpec, tmp_path: Path) -> None:
     """What isn't known is no difference."""
     path = tmp_path / "run.json"
