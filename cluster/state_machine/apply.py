@@ -292,7 +292,8 @@ def _carry_out_callers(committed: _Committed) -> Outcome:
     if repeated is not None:
         return repeated
     check_age(command, now)
-    remembered = make_room(state, command.caller.requester, now)
+    is_exempt = committed.version >= 3 and access_key is not None and access_key.operator
+    remembered = make_room(state, command.caller.requester, now, is_exempt=is_exempt)
     outcome = _judge(committed, access_key)
     refusal = outcome.error()
     if refusal is None or not refusal.retryable:

@@ -14,7 +14,8 @@ Limits per principal, all in running time, which no wall clock moves and which s
 - Each request is remembered for `REMEMBERED_NS`, 10 minutes.
 - Beyond `REMEMBERED_FREELY` requests, those older than `REMEMBERED_LEAST_NS` are dropped early. That is 3 minutes:
   AWS's SDKs wait a minute for an answer before they ask again.
-- At `REMEMBERED_MAX` new requests are throttled, so that no younger one has to be dropped.
+- At `REMEMBERED_MAX` new requests are throttled, so that no younger one has to be dropped. From version 3 on an
+  operator's aren't: its principal is its account's root, which a stolen root access key could use up.
 
 Each request drops a few old ones of its own principal, and each Tick a few of the next principals in turn. So no single
 entry is slow to apply.
@@ -110,17 +111,17 @@ def recall(state: StateWriter, command: Command, now: RunningTime) -> Outcome | 
         raise InvariantBroken("a remembered outcome doesn't decode") from None
 
 
-def make_room(state: StateWriter, principal: str, now: RunningTime) -> PrincipalRecord:
+def make_room(state: StateWriter, principal: str, now: RunningTime, *, is_exempt: bool = False) -> PrincipalRecord:
     """Forgets a few old requests of `principal` and returns the principal's updated record, for `remember`.
 
-    Raises ThrottlingException if `REMEMBERED_MAX` requests remain.
+    Raises ThrottlingException if `REMEMBERED_MAX` requests remain, unless the caller `is_exempt`.
     """
     hashed = principal_row(principal)
     remembered = load(state, Table.PRINCIPALS, hashed, PrincipalRecord)
     if remembered is None:
         return PrincipalRecord(first=0, next=0)
     left, _ = _forget(state, hashed, remembered, now, most=DROPPED_PER_REQUEST)
-    if left.next - left.first >= REMEMBERED_MAX:
+    if left.next - left.first >= REMEMBERED_MAX and not is_exempt:
         raise ThrottlingException("Too many requests by this principal in the last minutes")
     return left
 

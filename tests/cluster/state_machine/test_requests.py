@@ -6,6 +6,7 @@ import pytest
 
 from keycluster.cluster.schema.commands import (
     Caller,
+    CreateAccessKey,
     CreateAlias,
     DeactivateAccessKey,
     DisableKey,
@@ -17,7 +18,8 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine import requests
 from keycluster.cluster.wire.operations import CreateKeyResponse
 from tests.context_on_memory import OTHER_ACCOUNT
-from tests.key_machine import OPERATOR_KEY, KeyMachine, caller_of
+from tests.identity_machine import IdentityMachine
+from tests.key_machine import OPERATOR_KEY, KeyMachine, caller_of, new_access_key
 
 ID = b"i" * 16
 HASH = b"h" * 32
@@ -148,6 +150,16 @@ def test_principal_with_too_many_young_requests_is_throttled_and_others_are_not(
     machine.ok(EnableKey(other.key_id), caller=machine.other)
     machine.pass_time(600)
     machine.ok(EnableKey(key.key_id), **copy)
+
+
+def test_stolen_root_key_cannot_use_up_an_operators_remembered_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both act as the account's root."""
+    machine = IdentityMachine()
+    thief = caller_of(access_key_id="AKIASTOLEN0000000000")
+    machine.ok(CreateAccessKey(new_access_key(thief.access_key_id, thief.account)))
+    monkeypatch.setattr(requests, "REMEMBERED_MAX", 1)
+    assert machine.code(machine.new_create_key(), caller=thief) == "ThrottlingException"
+    machine.ok(DeactivateAccessKey(thief.access_key_id))
 
 
 def test_repeat_by_a_credential_that_was_deactivated_is_denied() -> None:
