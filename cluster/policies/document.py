@@ -8,6 +8,7 @@ Sources: IAM User Guide, "Grammar of the IAM JSON policy language"; AWS KMS deve
 """
 
 import re
+from collections.abc import Set
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final
@@ -155,34 +156,39 @@ def _read(text: str, kind: PolicyKind, reading: Meter) -> Document:
     try:
         value = strict_json.read(text)
     except ValueError as error:
-        raise _malformed("" if on_key else SYNTAX, detail=error) from None  # AWS KMS sends no message here.
+        reason = f"The policy is not valid JSON: {error}"
+        raise _malformed("" if on_key else SYNTAX, reason, detail=error) from None  # AWS KMS sends no message here.
     try:
         return reader.read(value, len(text))
     except InvalidPrincipal as error:
-        raise _invalid_principal(kind, error) from None
+        raise _invalid_principal(kind, error, f"{reader.location}: {error} is not valid here.") from None
     except (Malformed, UnknownKey, Unkeepable, BadVariable) as error:
-        raise _malformed(str(error)) from None
+        raise _malformed(str(error), f"({reader.location})") from None
     except ValueError as error:
         message = f"{reader.place}: {error}"
-        raise _malformed(message if on_key else SYNTAX, detail=message) from None
+        reason = f"({reader.location})" if on_key else f"{reader.location}: {error}."
+        raise _malformed(message if on_key else SYNTAX, reason, detail=message) from None
 
 
 def unknown_principal(kind: PolicyKind, identity: NamedIdentity) -> MalformedPolicyDocumentException:
     """The error for a policy that names a user or role that doesn't exist."""
-    return _invalid_principal(kind, InvalidPrincipal("AWS", identity.arn))
+    reason = f"{identity.arn} does not exist. The path and the letter case must match too."
+    return _invalid_principal(kind, InvalidPrincipal("AWS", identity.arn), reason)
 
 
-def _invalid_principal(kind: PolicyKind, error: InvalidPrincipal) -> MalformedPolicyDocumentException:
+def _invalid_principal(kind: PolicyKind, error: InvalidPrincipal, reason: str) -> MalformedPolicyDocumentException:
     if kind is PolicyKind.KEY:
         text = "Policy contains a statement with one or more invalid principals."
-        return _malformed(text, detail=error)
-    return _malformed(f"Invalid principal in policy: {error}")
+        return _malformed(text, reason, detail=error)
+    return _malformed(f"Invalid principal in policy: {error}", reason)
 
 
-def _malformed(message: str, *, detail: object = "") -> MalformedPolicyDocumentException:
+def _malformed(message: str, reason: str, *, detail: object = "") -> MalformedPolicyDocumentException:
     """The refusal. It is stored with the request, so what it quotes of the policy is cut."""
     return MalformedPolicyDocumentException(
-        message[:MESSAGE_CHARACTERS_MAX], detail=str(detail)[:MESSAGE_CHARACTERS_MAX]
+        message[:MESSAGE_CHARACTERS_MAX],
+        detail=str(detail)[:MESSAGE_CHARACTERS_MAX],
+        reason=reason[:MESSAGE_CHARACTERS_MAX],
     )
 
 
@@ -193,6 +199,7 @@ class _Reader:
         self._kind = kind
         self._reading = reading
         self._number = 0
+        self._element = ""
         # Statements of long policies mostly repeat these lists, so each is compiled once.
         self._actions: dict[tuple[str, ...], Matcher] = {}
         self._resources: dict[tuple[str, ...], tuple[Operands | None, int]] = {}
@@ -201,11 +208,18 @@ class _Reader:
     def place(self) -> str:
         return f"Statement {self._number}" if self._number else "The policy"
 
+    @property
+    def location(self) -> str:
+        """The place with the element that is being read. Unlike `place`, it is never replicated."""
+        return f"{self.place}, element {self._element!r}" if self._element else self.place
+
     def read(self, policy: Any, characters: int) -> Document:
         if not isinstance(policy, dict) or not policy.keys() <= {"Version", "Id", "Statement"}:
+            self._element = _unknown(policy, {"Version", "Id", "Statement"})
             raise ValueError("it is an object with Version, Id and Statement")
         version = policy.get("Version", OLD)
         if version not in (CURRENT, OLD) or type(policy.get("Id", "")) is not str:
+            self._element = "Id" if version in (CURRENT, OLD) else "Version"
             raise ValueError(f"its Version is {CURRENT} or {OLD}, and its Id a string")
         statements = policy.get("Statement")
         statements = statements if isinstance(statements, list) else [statements]
@@ -213,8 +227,10 @@ class _Reader:
             raise ValueError("it has no statement")
         self._reading.spend(READ_STATEMENT_STEPS * len(statements))
         named = [self._named(number, statement) for number, statement in enumerate(statements, 1)]
+        self._number, self._element = 0, "Version"
         if self._kind is PolicyKind.IDENTITY and version != CURRENT:
             raise Malformed("Policy document must be version 2012-10-17 or greater.")
+        self._element = "Sid"
         self._check_sids(statements)
         issuers = frozenset(fold(issuer(provider)) for names in named for provider in names.providers)
         conditions = ConditionReader(
@@ -241,16 +257,21 @@ class _Reader:
         """Checks a statement's shape, and reads whom it names."""
         self._number = number
         if not isinstance(statement, dict) or not statement.keys() <= _STATEMENT:
+            self._element = _unknown(statement, _STATEMENT)
             raise ValueError("it is an object with the elements of IAM's grammar")
         for element, opposite in _ELEMENTS:
             if opposite in statement and element in statement:
+                self._element = opposite
                 raise ValueError(f"it has {element} or {opposite}, not both")
         if statement.get("Effect") not in ("Allow", "Deny") or type(statement.get("Sid", "")) is not str:
+            self._element = "Sid" if statement.get("Effect") in ("Allow", "Deny") else "Effect"
             raise ValueError("its Effect is Allow or Deny, and its Sid a string")
         for element in ("Action", "NotAction", "Resource", "NotResource"):
             if element in statement and type(statement[element]) is not str:
+                self._element = element
                 strings(statement[element])
         principal = "Principal" if "Principal" in statement else "NotPrincipal" if "NotPrincipal" in statement else ""
+        self._element = principal or "Principal"
         if self._kind is PolicyKind.IDENTITY:
             if principal:
                 raise Malformed("Policy document should not specify a principal.")
@@ -287,7 +308,7 @@ class _Reader:
             raise Malformed("Statement IDs (SID) in a single policy must be unique.")
 
     def _statement(self, number: int, statement: dict[str, Any], named: Named, reader: ConditionReader) -> Statement:
-        self._number = number
+        self._number, self._element = number, "NotAction" if "NotAction" in statement else "Action"
         actions = strings(statement.get("Action", statement.get("NotAction", [])))
         action_matcher = self._actions.get(actions) or self._read_actions(actions)
         tests: list[Test] = []
@@ -295,10 +316,12 @@ class _Reader:
         if self._kind is PolicyKind.TRUST:
             self._check_trust(statement, actions)
         else:
+            self._element = "NotResource" if "NotResource" in statement else "Resource"
             written = strings(statement.get("Resource", statement.get("NotResource", [])))
             resources, steps = self._resources.get(written) or self._read_resources(written, reader)
             if resources is not None or "NotResource" in statement:
                 tests.append(Resources(resources or _ANY_ARN, "NotResource" in statement))
+        self._element = "Condition"
         conditions, more = reader.read(_block(statement["Condition"])) if "Condition" in statement else ([], 0)
         return Statement(
             sid=statement.get("Sid", ""),
@@ -335,7 +358,13 @@ class _Reader:
                 "sts:AssumeRoleWithWebIdentity"
             )
         if "Resource" in statement or "NotResource" in statement:
+            self._element = "NotResource" if "NotResource" in statement else "Resource"
             raise Malformed("Has prohibited field Resource.")
+
+
+def _unknown(value: Any, known: Set[str]) -> str:
+    """The first element of an object that the grammar doesn't have. Empty if `value` is no object."""
+    return next((name[:100] for name in value if name not in known), "") if isinstance(value, dict) else ""
 
 
 def _block(condition: Any) -> dict[str, dict[str, tuple[str, ...]]]:

@@ -112,7 +112,9 @@ def check_alias_name(alias: str) -> None:
         raise ValidationException("Invalid identifier")
     # AWS's pattern allows the colon, but its service doesn't: in an ARN a colon would end the name.
     if not all(letter.isascii() and (letter.isalnum() or letter in "/_-") for letter in alias):
-        raise ValidationException(f"{alias} contains invalid characters for an alias")
+        raise ValidationException(
+            f"{alias} contains invalid characters for an alias", reason="Allowed are ASCII letters, digits, /, _ and -."
+        )
 
 
 def check_new_alias_name(alias: str) -> None:
@@ -132,7 +134,7 @@ def check_tags(tags: Iterable[tuple[str, str]]) -> None:
         check_tag_key(tag_key)
         check_length(tag_value, "tags.member.tagValue", most=TAG_VALUE_CHARACTERS_MAX)
         if tag_key in seen:
-            raise TagException("Duplicate tag keys")
+            raise TagException("Duplicate tag keys", reason=f"{tag_key!r} is given twice.")
         seen.add(tag_key)
         if len(seen) > TAGS_PER_KEY_MAX:
             raise LimitExceededException(TOO_MANY_TAGS_TEXT)

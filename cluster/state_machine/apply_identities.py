@@ -42,7 +42,14 @@ from keycluster.cluster.schema.identities import (
     user_row,
 )
 from keycluster.cluster.schema.limits import check_length, check_range
-from keycluster.cluster.schema.records import AccessKeyRecord, Table, access_key_row, load_access_key, store
+from keycluster.cluster.schema.records import (
+    AccessKeyRecord,
+    StateReader,
+    Table,
+    access_key_row,
+    load_access_key,
+    store,
+)
 from keycluster.cluster.state_machine.describe_identities import new_access_key, role_description, user_description
 from keycluster.cluster.state_machine.session_rows import revoke_source
 from keycluster.cluster.state_machine.transition import Transition
@@ -339,10 +346,10 @@ def _check_without_policies(owner: UserRecord | RoleRecord) -> None:
 
 def _whom_it_trusts(transition: Transition, trust_policy: str) -> tuple[tuple[str, str], ...]:
     """Checks a trust policy. Returns what `RoleRecord.trusted` is."""
-    return identities_behind(transition, read_new_policy(trust_policy, PolicyKind.TRUST, transition.version))
+    return identities_behind(transition.state, read_new_policy(trust_policy, PolicyKind.TRUST, transition.version))
 
 
-def identities_behind(transition: Transition, document: Document) -> tuple[tuple[str, str], ...]:
+def identities_behind(state: StateReader, document: Document) -> tuple[tuple[str, str], ...]:
     """ARN and unique id of each user and role that a policy names as a principal. They are stored with the policy.
 
     Raises MalformedPolicyDocumentException if one doesn't exist.
@@ -350,7 +357,7 @@ def identities_behind(transition: Transition, document: Document) -> tuple[tuple
     found = []
     for named in document.names:
         kind = IdentityKind.ROLE if named.is_role else IdentityKind.USER
-        unique_id = unique_id_of(transition.state, AccountId(named.account), named.name, named.path, kind)
+        unique_id = unique_id_of(state, AccountId(named.account), named.name, named.path, kind)
         if unique_id is None:
             raise unknown_principal(document.kind, named)
         found.append((named.arn, unique_id))

@@ -37,14 +37,14 @@ FINGERPRINT_BYTES: Final = 32
 PARAMETERS_BYTES_MAX: Final = 4_096  # An import token and its public key together. With RSA-4096 they have 3,100.
 INVALID_TOKEN: Final = "The import token is not valid, or belongs to another key."  # noqa: S105
 
+WRONG_MATERIAL: Final = (
+    "The key material doesn't fit the key spec, or is weak. A private key must be PKCS #8 in DER, not encrypted."
+)
 _FLAWS: Final[dict[Flaw, tuple[type[KmsError], str]]] = {
     Flaw.NOT_TRIED: (DependencyTimeoutException, PROPOSER_BEHIND),
     Flaw.TOKEN: (InvalidImportTokenException, INVALID_TOKEN),
     Flaw.WRAPPING: (InvalidCiphertextException, ""),
-    Flaw.MATERIAL: (
-        IncorrectKeyMaterialException,
-        "The key material doesn't fit the key spec, or is weak. A private key must be PKCS #8 in DER, not encrypted.",
-    ),
+    Flaw.MATERIAL: (IncorrectKeyMaterialException, WRONG_MATERIAL),
 }
 
 

@@ -34,7 +34,7 @@ def policy_fields(
         check_policy(text, account, partition)
         return {"policy": text}
     document = read_new_policy(text, PolicyKind.KEY, transition.version)
-    names = identities_behind(transition, document)
+    names = identities_behind(transition.state, document)
     if not bypasses_lockout_check:
         subject = transition.subject
         context = transition.context(of_key)

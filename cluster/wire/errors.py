@@ -5,7 +5,8 @@ KmsError
 ├── errors of every AWS service: ValidationException, AccessDeniedException, ThrottlingException, …
 └── retryable at another node, HTTP 500: KeyUnavailableException, DependencyTimeoutException, KMSInternalException
 
-`message` goes to the caller, `detail` only to the node's log. Neither ever contains key material.
+`message` goes to the caller, and `detail` only to the node's log. `reason` names the fault where AWS's message doesn't:
+the native API appends it to the message, and the AWS API leaves it out. None of them ever contains key material.
 Source: the AWS KMS API Reference ("Errors" of each operation and "Common Errors").
 """
 
@@ -29,7 +30,9 @@ class KmsError(KeyclusterError):
     may_be_made: ClassVar[bool] = False
     """For changes: whether the change may have been made, or may still be made. If false, nothing was changed."""
 
-    def __init__(self, message: str = "", *, detail: str = "", until: tuple[int, str] | None = None) -> None:
+    def __init__(
+        self, message: str = "", *, detail: str = "", until: tuple[int, str] | None = None, reason: str = ""
+    ) -> None:
         """`until` is for a text that was changed: a version, and the text in regions below it.
 
         Refusals are stored with the requests that they answer, so all members have to word them alike
@@ -38,7 +41,15 @@ class KmsError(KeyclusterError):
         super().__init__(message)
         self.message = message
         self.detail = detail
+        self.reason = reason
         self._until = until
+
+    @property
+    def explained(self) -> str:
+        """The message with the reason."""
+        if not self.reason or not self.message:
+            return self.reason or self.message
+        return f"{self.message.removesuffix('.')}. {self.reason}"
 
     def message_in(self, version: int) -> str:
         """The message in a region of this version."""

@@ -73,6 +73,7 @@ from keycluster.node.operations.handlers import HANDLERS, request_type
 from keycluster.node.operations.identity_writes import caller_answered, caller_of, with_secret
 from keycluster.node.operations.invocation import Invocation, carry_out, check_write
 from keycluster.node.operations.node_context import NodeContext
+from keycluster.node.operations.refusal_reasons import EXPLAINABLE, reason_for
 from keycluster.node.operations.slow import NotComputedYet
 from keycluster.node.operations.trails import TRAIL_HANDLERS
 from keycluster.node.system.suspension import WatchedClock
@@ -386,6 +387,9 @@ class Dispatch:
             raise route.unavailable(unled.message) from None
         refusal = outcome.error()
         if refusal is not None:
+            if isinstance(refusal, EXPLAINABLE) and route is self.native_routes.get(route.name):
+                explain = partial(reason_for, refusal, waiting.request, self._context)
+                refusal.reason = await self.scheduler.run(waiting.caller.account, explain)
             raise refusal
         response = cast(msgspec.Struct, route.response_decoder.decode(outcome.ok or EMPTY_RESPONSE))
         caller = caller_answered(response, waiting.caller)

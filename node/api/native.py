@@ -427,7 +427,7 @@ def _reply(answer: Answer) -> Reply[object]:
     error = answer.error
     if error is None:
         return Reply(answer.number, False, answer.response)
-    return Reply(answer.number, True, Failure(error.code, error.message, error.retryable))
+    return Reply(answer.number, True, Failure(error.code, error.explained, error.retryable))
 
 
 def _encode_within(replies: list[Reply[object]], frame_bytes_max: int) -> bytes:

@@ -63,7 +63,10 @@ def _message_type(key: HotKey, request: wire.SignRequest | wire.VerifyRequest) -
     if message_type not in lengths:
         raise ValidationException(f"Message type {message_type} is incompatible with algorithm {algorithm}.")
     if lengths[message_type] not in (None, len(request.message)):
-        raise ValidationException(f"Digest is invalid length for algorithm {algorithm}.")
+        raise ValidationException(
+            f"Digest is invalid length for algorithm {algorithm}.",
+            reason=f"It must have {lengths[message_type]} bytes, and has {len(request.message):,}.",
+        )
     return message_type
 
 
@@ -98,6 +101,7 @@ def decapsulate(call: Invocation, request: wire.DecapsulateRequest) -> wire.Deca
     key = usable_key(call, request.key_id, key_specs.ENCAPSULATE_DECAPSULATE, algorithm)
     secret = with_key(call, key, partial(key_pairs.decapsulate, key.private, request.shared_secret_ciphertext_blob))
     if secret is None:
-        raise InvalidCiphertextException
+        size = len(request.shared_secret_ciphertext_blob)
+        raise InvalidCiphertextException(reason=f"{size:,} bytes is not the size of a ciphertext of {key.spec.name}.")
     end_dry_run(request.dry_run)
     return wire.DecapsulateResponse(key_id=key.arn, shared_secret=secret, encapsulation_algorithm=algorithm)

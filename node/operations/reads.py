@@ -157,7 +157,7 @@ def list_resource_tags(call: Invocation, request: wire.ListResourceTagsRequest) 
 def get_key_policy(call: Invocation, request: wire.GetKeyPolicyRequest) -> wire.GetKeyPolicyResponse:
     key = call.record(request.key_id)
     if request.policy_name not in (None, POLICY_NAME):
-        raise ValidationException("Invalid policy name")
+        raise ValidationException("Invalid policy name", reason=f"The only name is {POLICY_NAME}.")
     policy = key.policy
     if policy is None:
         policy = default_policy(key.account, call.node.region_record.partition)

@@ -36,5 +36,7 @@ def decrypt(call: Invocation, key: HotKey, algorithm: str, ciphertext: bytes) ->
     """All refusals are one, without a text, and come the same way. In AWS's model no plaintext is empty."""
     plaintext = with_key(call, key, partial(key_pairs.decrypt, key.private, algorithm, ciphertext))
     if not plaintext:
-        raise InvalidCiphertextException
+        size = key.spec.size // 8  # Public, like the ciphertext's: the reason depends on nothing that was decrypted.
+        wrong_size = f"A ciphertext of {key.spec.name} has {size} bytes, and this one has {len(ciphertext):,}."
+        raise InvalidCiphertextException(reason="" if len(ciphertext) == size else wrong_size)
     return plaintext

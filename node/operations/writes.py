@@ -166,7 +166,7 @@ def update_key_description(
 def create_alias(call: Invocation, request: wire.CreateAliasRequest) -> commands.CreateAlias:
     limits.check_alias_name(request.alias_name)
     if request.alias_name.startswith(limits.RESERVED_ALIAS_PREFIX):
-        raise NotAuthorizedException("")
+        raise NotAuthorizedException(reason=f"Names that begin with {limits.RESERVED_ALIAS_PREFIX} are reserved.")
     return commands.CreateAlias(request.alias_name, request.target_key_id)
 
 
@@ -191,7 +191,7 @@ def untag_resource(call: Invocation, request: wire.UntagResourceRequest) -> comm
 
 def put_key_policy(call: Invocation, request: wire.PutKeyPolicyRequest) -> commands.PutKeyPolicy:
     if request.policy_name not in (None, POLICY_NAME):
-        raise ValidationException("Invalid policy name")
+        raise ValidationException("Invalid policy name", reason=f"The only name is {POLICY_NAME}.")
     _check_policy(call, request.policy)
     bypasses = _bypasses(call, request.bypass_policy_lockout_safety_check)
     return commands.PutKeyPolicy(request.key_id, request.policy, bypasses)
@@ -255,6 +255,6 @@ def _new_backing_key(
 def _tags(tags: tuple[wire.Tag, ...]) -> tuple[tuple[str, str], ...]:
     pairs = tuple((tag.tag_key, tag.tag_value) for tag in tags)
     if len(pairs) > limits.TAGS_PER_KEY_MAX:
-        raise TagException("Too many tags")
+        raise TagException("Too many tags", reason=f"A key has at most {limits.TAGS_PER_KEY_MAX}.")
     limits.check_tags(pairs)
     return pairs

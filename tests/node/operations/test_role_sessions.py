@@ -15,7 +15,9 @@ from keycluster.node.maintenance import Maintenance
 from tests.applying_context import ApplyingContext
 from tests.context_on_memory import ACCOUNT, NOW
 from tests.identity_machine import trust_policy, web_trust_policy
+from tests.node.api.aws_clients import served
 from tests.node.api.region import Region
+from tests.node.api.test_identities import refusal, stranger
 from tests.session_machine import SessionMachine
 from tests.token_issuer import URL, TokenIssuer
 
@@ -111,3 +113,17 @@ async def test_untrusted_token_never_reaches_the_log(account: str, name: str) ->
     region.applied.serving = False  # Its state may be old, so another node has to decide.
     assert (await region.perform("sts:AssumeRoleWithWebIdentity", request)).error.retryable
     assert region.applied.proposed == []
+
+
+async def test_owner_of_the_role_gets_a_record_of_the_untrusted_token() -> None:
+    region, issuer = new_region(), TokenIssuer()
+    region.put(Table.ISSUERS, URL.encode(), issuer.record)
+    pod = iam.CreateRoleRequest(role_name="pod", assume_role_policy_document=web_trust_policy("another subject"))
+    role = (await region.perform("iam:CreateRole", pod)).response.role
+    asked = {"RoleArn": role.arn, "RoleSessionName": "s1", "WebIdentityToken": issuer.token(issuer.claims(NOW))}
+    async with served(region) as url:
+        found = await trio.to_thread.run_sync(lambda: refusal(stranger(url).assume_role_with_web_identity, **asked))
+    assert found == ("AccessDenied", 403)
+    assert [(one.account, one.operation) for one in region.spool.records] == [
+        (ACCOUNT, "sts:AssumeRoleWithWebIdentity")
+    ]
