@@ -291,6 +291,11 @@ class Member:
                 await self.consensus.retire()
             await trio.sleep(self._lease_left_s() + LAST_ANSWERS_S)
 
+    def resume(self) -> None:
+        """Undoes `retire`."""
+        self._stops = False
+        self.consensus.resume()
+
     async def _hand_over(self) -> None:
         """Names a successor, so that the region needn't find out by a time-out that its leader is gone."""
         core = self.replica.core

@@ -114,32 +114,35 @@ class Node:
         """
         async with trio.open_nursery() as nursery:
             supervisor, listeners = Supervisor(nursery, fatal=FATAL), Supervisor(nursery, fatal=FATAL)
-            serves = not self.duties.drain.is_requested
-            for actor in self._actors(serves=serves):
+            drain = self.duties.drain
+            if self.pool is not None and drain.is_requested:
+                await self.pool.finish()
+            for actor in self._actors():
                 await supervisor.start(actor)
-            for actor in self.request_server.listeners() if serves else ():
-                await listeners.start(actor)
+            if not drain.is_requested:
+                await self._listen(listeners)
             for actor in self._monitoring(lambda: supervisor.restarts):
                 await supervisor.start(actor)
             log.info("node is up", node=self.config.node, region=self.config.region, az=self.config.az)
             task_status.started()
-            await self._until_last_request(stop)
-            await self._stop_serving(listeners)
-            await self.duties.drain.drain(stop)
-            await stop.wait()
+            while True:
+                if await drain.until_requested(stop):
+                    log.info("this node is being removed: it stops serving and drains its audit spool")
+                await self._stop_serving(listeners)
+                await drain.drain(stop)
+                if not await drain.until_released(stop):
+                    break
+                log.info("this node's removal has to wait: it serves again")
+                self.member.resume()
+                if self.pool is not None:
+                    self.pool.resume()
+                await self._listen(listeners)
             await supervisor.stop()
         log.info("node has stopped", node=self.config.node)
 
-    async def _until_last_request(self, stop: trio.Event) -> None:
-        async def until_removal() -> None:
-            await self.duties.drain.until_requested()
-            log.info("this node is being removed: it stops serving and drains its audit spool")
-            waits.cancel_scope.cancel()
-
-        async with trio.open_nursery() as waits:
-            waits.start_soon(until_removal)
-            await stop.wait()
-            waits.cancel_scope.cancel()
+    async def _listen(self, listeners: Supervisor) -> None:
+        for actor in self.request_server.listeners():
+            await listeners.start(actor)
 
     async def _stop_serving(self, listeners: Supervisor) -> None:
         """Afterwards every record of this node's responses is in a spool."""
@@ -153,9 +156,9 @@ class Node:
         await listeners.stop()
         await self.request_server.gate.small.record()
 
-    def _actors(self, *, serves: bool) -> list[ActorSpec]:
+    def _actors(self) -> list[ActorSpec]:
         actors = [*self.member.actors(), *self.request_server.actors(), *self.duties.actors()]
-        if self.pool is not None and serves:
+        if self.pool is not None:
             host = Host(self.member.consensus, self.duties, self.request_server)
             run = partial(self.pool.run, host, self.member.driver.state.renew)
             actors.append(ActorSpec("request servers", run, OnFailure.STOP_NODE))

@@ -14,7 +14,7 @@ SINCE: Final = 3
 class SpoolRecord(Record, frozen=True):
     """The state of a node's audit spool. The row outlives the node's membership."""
 
-    must_drain: bool = False  # The leader is about to remove the node, which therefore never serves again.
+    must_drain: bool = False  # The leader is about to remove the node, which therefore doesn't serve.
     is_drained: bool = False  # The node doesn't serve, and has delivered and announced all of its records.
 
 
@@ -37,6 +37,7 @@ class RequestDrain(Body, frozen=True, tag=85):
     since: ClassVar[int] = SINCE
 
     node: NodeId
+    must_drain: bool = True  # False withdraws the request, because the removal has to wait after all.
 
 
 class ReportSpool(Body, frozen=True, tag=86):

@@ -33,7 +33,7 @@ def request_drain(transition: Transition, body: RequestDrain) -> None:
     member = load_member(transition.state, body.node)
     if member is None or member.state is not MemberState.REMOVING:
         raise ConflictException("Only a node that is being removed is asked to drain its spool")
-    spool = replace(load_spool(transition.state, body.node), must_drain=True)
+    spool = replace(load_spool(transition.state, body.node), must_drain=body.must_drain)
     store(transition.state, Table.AUDIT_SPOOLS, member_row(body.node), spool)
 
 

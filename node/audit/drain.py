@@ -4,13 +4,14 @@ The region takes every node's spool for non-empty, unless the node has reported 
 node that dies and is then removed leaves a gap in the trail (`incidents.py`), and one that was stopped doesn't.
 """
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 import structlog
 import trio
 
-from keycluster.cluster.schema.audit_spools import SINCE, ReportSpool, load_spool
+from keycluster.cluster.schema.audit_spools import SINCE, ReportSpool, SpoolRecord, load_spool
 from keycluster.cluster.schema.records import MemberRole, Table, load_members, region_version
 from keycluster.cluster.types import NodeId
 from keycluster.node.audit.delivery import Delivery
@@ -19,7 +20,7 @@ from keycluster.node.consensus.alarm import Alarm
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
 
-DELIVER_S_MAX: Final = 15.0
+DELIVER_S_MAX: Final = 10.0
 ATTEMPTS: Final = 3
 RETRY_S: Final = 0.5
 AGAIN_S: Final = 3.0
@@ -32,7 +33,7 @@ log = structlog.get_logger(__name__)
 
 
 class SpoolDrain:
-    """`run` is an actor for as long as the node serves. `drain` follows the node's last response."""
+    """`run` is an actor. `drain` follows the node's last response."""
 
     def __init__(self, *, node: NodeId, consensus: Consensus, delivery: Delivery, announcements: Announcements) -> None:
         self._node = node
@@ -49,25 +50,43 @@ class SpoolDrain:
         """Whether the leader waits for this node's spool in order to remove the node."""
         return load_spool(self._consensus.view, self._node).must_drain
 
-    async def until_requested(self) -> None:
-        while not self.is_requested:
-            await self._requested.wait(IDLE_S)
+    async def until_requested(self, stop: trio.Event) -> bool:
+        """Waits until the leader asks this node to drain. Returns False if `stop` is set first."""
+        return await self._until(lambda: self.is_requested, stop)
+
+    async def until_released(self, stop: trio.Event) -> bool:
+        """Waits until the request is withdrawn, and the region expects records again. False if `stop` is set first."""
+        self._is_draining = stop.is_set()
+        self._stale.ring()
+        return await self._until(lambda: load_spool(self._consensus.view, self._node) == SpoolRecord(), stop)
+
+    async def _until(self, condition: Callable[[], bool], stop: trio.Event) -> bool:
+        async def watch() -> None:
+            while not condition():
+                await self._requested.wait(IDLE_S)
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            await stop.wait()
+            nursery.cancel_scope.cancel()
+        return not stop.is_set()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Withdraws the report of an earlier stop, which may also reach the log late."""
+        """Withdraws the report of an earlier drain, which may also reach the log late."""
         task_status.started()
-        while not self._is_draining:
+        while True:
             spool = load_spool(self._consensus.view, self._node)
-            if spool.is_drained and not spool.must_drain:
+            if spool.is_drained and not spool.must_drain and not self._is_draining:
                 await carry_out(self._consensus, self._node, ReportSpool(self._node, is_drained=False))
                 await self._stale.wait(RETRY_S)
             else:
                 await self._stale.wait(IDLE_S)
 
     async def drain(self, stop: trio.Event) -> None:
-        """Delivers and announces all records. Once `stop` is set it gives up at a deadline; the rest stays on disk."""
+        """Delivers and announces all records. Tries again only while the leader waits and `stop` isn't set."""
         self._is_draining = True
-        while not (await self._deliver() and await self._report_soon()):
+        while not (await self._deliver() and await self._report_soon()) and self.is_requested:
             with trio.move_on_after(AGAIN_S):
                 await stop.wait()
                 return

@@ -24,4 +24,7 @@ class Alarm:
             self._rung.set()
 
     def clear(self) -> None:
+        self.ring()
+
+    def ring(self) -> None:
         self._rung.set()

@@ -328,6 +328,10 @@ class Proposals:
         while self._under_way.count:
             await self._all_done.wait()
 
+    def resume(self) -> None:
+        """Undoes `retire`."""
+        self._retires = False
+
     def _enqueue(self, command: bytes, deliver: Deliver) -> None:
         cost = cost_of(command, self._view)
         if cost.grows and not self._may_grow():

@@ -35,7 +35,7 @@ class Borrowers(Protocol):
         ...
 
     def retire(self) -> None:
-        """They may never serve again."""
+        """They stop serving."""
         ...
 
     @property

@@ -1,20 +1,27 @@
-"""Delays a node's removal until it has drained its audit spool: once it is out, it can't announce files any more."""
+"""Delays a node's removal until it has drained its audit spool: once it is out, it can't announce files any more.
+
+The node stops serving for that. If its removal then has to wait, because another voter has failed, it serves again.
+"""
 
 from typing import Final
 
 import trio
 
 from keycluster.cluster.schema.audit_spools import SINCE, RequestDrain, load_spool
-from keycluster.cluster.schema.records import MemberRecord, MemberState, load_member, region_version
+from keycluster.cluster.schema.records import MemberRecord, MemberState, Table, load_members, region_version
 from keycluster.cluster.types import SECOND, NodeId
+from keycluster.node.consensus.alarm import Alarm
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
 
 SILENT_NS_MAX: Final = 3 * SECOND
 """A node that the leader hasn't heard for this long is taken for dead. A busy one is silent for much less."""
-WAIT_S_MAX: Final = 25.0
+WAIT_S_MAX: Final = 20.0
 """Longer than a node takes to stop serving and to give up on its spool (`node/audit/drain.py`)."""
-RETRY_S: Final = 0.5
+BLOCKED_S: Final = 5.0
+"""A removal that wasn't the next change of the membership for this long has to wait. Carrying one out takes less."""
+POLL_S: Final = 0.5
+IDLE_S: Final = 3600.0
 
 
 class Departures:
@@ -24,7 +31,10 @@ class Departures:
         self._node = node
         self._consensus = consensus
         self._asked_at: dict[NodeId, float] = {}
-        self._wanted = trio.Event()
+        self._due_at: dict[NodeId, float] = {}
+        """When each node's removal was first and last the next change of the membership."""
+        self._alarm = Alarm(Table.MEMBERS)
+        consensus.subscribe(self._alarm)
 
     def may_leave(self, member: MemberRecord, silent_ns: int | None) -> bool:
         """Called when nothing else delays the removal. If it returns False, the node is asked to drain its spool.
@@ -33,23 +43,34 @@ class Departures:
         """
         view = self._consensus.view
         is_dead = silent_ns is None or silent_ns > SILENT_NS_MAX
+        now = self._due_at[member.node] = trio.current_time()
         if is_dead or member.is_stolen or member.state is not MemberState.REMOVING or region_version(view) < SINCE:
             return True
         if load_spool(view, member.node).is_drained:
             return True
-        self._wanted.set()
-        return trio.current_time() - self._asked_at.setdefault(member.node, trio.current_time()) > WAIT_S_MAX
+        if member.node not in self._asked_at:
+            self._asked_at[member.node] = now
+            self._alarm.ring()
+        return now - self._asked_at[member.node] > WAIT_S_MAX
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Proposes the requests to drain, until cancelled."""
+        """Proposes and withdraws the requests to drain, until cancelled."""
         task_status.started()
         while True:
-            await self._wanted.wait()
-            self._wanted = trio.Event()
-            for node in list(self._asked_at):
-                member = load_member(self._consensus.view, node)
-                if member is None or member.state is not MemberState.REMOVING:
-                    del self._asked_at[node]
-                elif not load_spool(self._consensus.view, node).must_drain:
-                    await carry_out(self._consensus, self._node, RequestDrain(node))
-            await trio.sleep(RETRY_S)
+            leaving = [row.node for row in load_members(self._consensus.view) if row.state is MemberState.REMOVING]
+            if leaving and self._consensus.leader == self._node:
+                for node in leaving:
+                    await self._review(node)
+            else:
+                self._asked_at.clear()
+                self._due_at.clear()
+            await self._alarm.wait(POLL_S if leaving else IDLE_S)
+
+    async def _review(self, node: NodeId) -> None:
+        now, must_drain = trio.current_time(), load_spool(self._consensus.view, node).must_drain
+        if now - self._due_at.setdefault(node, now) > BLOCKED_S:
+            self._asked_at.pop(node, None)
+            if must_drain:
+                await carry_out(self._consensus, self._node, RequestDrain(node, must_drain=False))
+        elif node in self._asked_at and not must_drain:
+            await carry_out(self._consensus, self._node, RequestDrain(node))

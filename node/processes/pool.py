@@ -49,7 +49,7 @@ class ServerPool:
         self._late_s = config.lease_ns / LATE_PART / SECOND
         self._until = 0
         self._retires = False
-        self._renewal_wanted = trio.Event()
+        self._renewal_wanted, self._resumed = trio.Event(), trio.Event()
         shared = Shared(config, children, board, clock, entropy, self._secrets, self._want_renewal)
         self.servers = [SupervisedServer(number, shared) for number in range(FIRST_SERVER + 1, config.processes + 1)]
 
@@ -62,13 +62,18 @@ class ServerPool:
         """`renew`: `StateWork.renew`. Until the processes are ready, the member's serves alone."""
         async with trio.open_nursery() as nursery:
             for server in self.servers:
-                nursery.start_soon(server.run, host)
+                nursery.start_soon(self._keep, server, host)
             nursery.start_soon(self._watch, host)
             task_status.started()
             while True:
                 await self._renewal_wanted.wait()
                 self._renewal_wanted = trio.Event()
                 await renew()
+
+    async def _keep(self, server: SupervisedServer, host: Host) -> None:
+        while True:
+            await server.run(host)
+            await self._resumed.wait()
 
     async def _watch(self, host: Host) -> None:
         while True:
@@ -171,6 +176,14 @@ class ServerPool:
         with trio.move_on_after(2 * LAST_RECORDS_S, shield=True):
             for life in lives:
                 await life.gone.wait()
+
+    def resume(self) -> None:
+        """Undoes `retire` and `finish`: the processes are started again."""
+        self._retires = False
+        for server in self.servers:
+            server.stops, server.last_end = False, ""
+        self._resumed.set()
+        self._resumed = trio.Event()
 
     def _running(self) -> list[Life]:
         running = (ServerState.READY, ServerState.LATE)

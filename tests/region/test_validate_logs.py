@@ -102,7 +102,7 @@ def test_bucket(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
 
         def digests() -> int:
             listed: Any = s3_client(address).list_objects_v2(Bucket="trail", MaxKeys=1000).get("Contents", [])
-            return sum("CloudTrail-Digest" in found["Key"] for found in listed)
+            return sum("CloudTrail-Digest" in found["Key"] and found["Key"].endswith(".gz") for found in listed)
 
         use_and_kill(machines, digests)
         region = json.loads(machines.endpoints.read_text())

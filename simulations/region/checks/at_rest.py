@@ -22,7 +22,7 @@ ONE_A_PEER: Final = ("Peers._keep_dialling", "Peers._watch_for_end", "SimNetwork
 """Tasks of which an idle node has one for each other member."""
 ONE_AN_HSM: Final = ("MemberLink.run", "HsmLink.read", "Others._keep")
 """Tasks of which a node has one for each HSM, if a custom key store is connected."""
-ONE_A_SERVER: Final = ("SupervisedServer.run", "link.Link.run", "SimChildren._live", "Process._kill_when_cancelled")
+ONE_A_SERVER: Final = ("ServerPool._keep", "link.Link.run", "SimChildren._live", "Process._kill_when_cancelled")
 """Tasks of which a node has one for each request server in another process."""
 ONE_AN_ACTOR: Final = "Supervisor._supervise"
 DELIVERING: Final = (".<locals>.store_some", ".<locals>.deliver_chains", ".<locals>.give_up_when_behind")

@@ -125,3 +125,30 @@ async def test_node_that_cannot_deliver_leaves_at_the_deadline(tmp_path: Path, m
         report = await signed_trail(region, tmp_path, at=leader)
         assert list(region.data(name).glob("audit/*.spool"))
     assert [lost.node for lost in report.lost] == [name]
+
+
+async def test_drained_node_serves_again_while_its_removal_waits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without it the other two would have no majority. It drains a second time once it can leave."""
+    monkeypatch.setattr(departures, "BLOCKED_S", 1.0)
+    async with region_in_process(tmp_path) as region:
+        await start_three(region)
+        leader = await region.leader()
+        leaving, failing = sorted(set(region.running) - {leader})
+        blocked = region.data(leaving) / "objects"
+        blocked.write_bytes(b"keeps the node from draining until the other one has failed")
+        await answer(region, leaving, 2)
+        await region.remove(leaving, at=leader)
+        serves = region.node(leaving).member.consensus.may_serve
+        await region.until(lambda: region.node(leaving).duties.drain.is_requested and not serves())
+        await region.kill(failing)
+        await region.until(serves)
+        blocked.unlink()
+        host, port = region.config(leaving).aws.listen.split(":")
+        await (await trio.open_tcp_stream(host, int(port))).aclose()
+        await answer(region, leaving, 3)
+        await region.start(failing)
+        await region.failure_of(leaving)
+        assert delivered_by(region, leaving) == 5
+        assert (await signed_trail(region, tmp_path, at=leader)).findings == []

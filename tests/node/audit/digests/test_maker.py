@@ -1,5 +1,6 @@
 """Digests: one chain for each account, whoever leads, and whatever happens to the leader."""
 
+import json
 from typing import Any
 
 import pytest
@@ -9,6 +10,7 @@ from keycluster.cluster.environment import ObjectStoreFailed
 from keycluster.cluster.types import NodeId
 from keycluster.node.audit.digests import maker
 from keycluster.node.audit.digests.content import TrailPlace
+from keycluster.node.audit.folder import METADATA_SUFFIX
 from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.node.audit.digests.signed_region import HOUR_S, CountingStore, Killed, SignedRegion, files_in
 
@@ -155,3 +157,19 @@ async def test_run_looks_again_and_again(autojump_clock: Any) -> None:
         await trio.sleep(1.5 * maker.LOOK_EVERY_S)
         nursery.cancel_scope.cancel()
     assert len(region.store.digests()) == 1
+
+
+async def test_bucket_gets_each_signature_as_an_object_too() -> None:
+    """Also that of an idle account's newest digest, which release 0.2.0 stored without it."""
+    region, place = SignedRegion(), TrailPlace("bucket", "kms/")
+    region.announce(1)
+    region.announce(2, account=OTHER_ACCOUNT)
+    region.machine.pass_time(HOUR_S)
+    await region.maker(place=place).look()
+    objects, expected = region.store.objects, dict(region.store.objects)
+    beside = [name for name in objects if name.endswith(METADATA_SUFFIX)]
+    assert len(beside) == 2
+    for name in beside:
+        assert json.loads(objects.pop(name)[0]) == objects[name.removesuffix(METADATA_SUFFIX)][1]
+    await region.maker(place=place).look()
+    assert objects == expected

@@ -3,7 +3,8 @@
 from keycluster.cluster.schema.records import AuditChainRecord, DigestRecord, Table, account_row, store
 from keycluster.cluster.types import AccountId, ClusterTime, LogIndex
 from keycluster.node.audit.digests.newest import NewestDigest
-from tests.context_on_memory import MemoryState
+from tests.context_on_memory import OTHER_ACCOUNT, MemoryState
+from tests.node.audit.digests.signed_region import HOUR_S, SignedRegion
 
 
 def sign(state: MemoryState, account: str, end: int) -> tuple[int, bytes]:
@@ -25,3 +26,20 @@ def test_the_newest_digest_of_any_account_counts() -> None:
     assert newest.end() == 7
     newest.invalidate([sign(state, "222222222222", 9)])
     assert newest.end() == 9
+
+
+async def test_nothing_waits_in_an_idle_region_however_old_its_newest_digest() -> None:
+    """The alert for an unsigned trail rests on this."""
+    region = SignedRegion()
+    newest = NewestDigest(region.machine.state)
+    region.announce(1, account=OTHER_ACCOUNT)
+    announced = region.machine.time
+    region.machine.pass_time(HOUR_S)
+    region.announce(2)
+    assert newest.waiting_since() == announced
+    region.machine.pass_time(HOUR_S)
+    await region.maker().look()
+    region.machine.pass_time(100 * HOUR_S)
+    assert newest.waiting_since() is None
+    region.announce(3)
+    assert newest.waiting_since() == region.machine.time
