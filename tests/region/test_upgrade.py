@@ -7,7 +7,7 @@ import pytest
 
 from keycluster.cluster.versions import KNOWN
 from tests.full import FULL
-from tests.region.upgrade_region import Load, Release, UpgradeRegion, loaded
+from tests.region.upgrade_region import Load, Release, UpgradeRegion, loaded, succeeded
 
 pytestmark = pytest.mark.skipif(not FULL, reason="minutes of real processes of two releases: KEYCLUSTER_TESTS=full")
 
@@ -112,3 +112,38 @@ async def test_older_releases_are_kept_out_once_the_version_rose(region: Upgrade
         await region.until_serves(name)
     await region.assert_equal_states()
     region.stop(*region.runs)
+
+
+@pytest.mark.timeout(INSTALLED_S_MAX + 300)
+async def test_trail_and_sessions_outlast_a_rolling_upgrade(region: UpgradeRegion) -> None:
+    """The trail verifies against heads from before, during and after. A session from 0.2.0 works until revoked."""
+    trail, heads = str(region.folder / "trail"), []
+    region.settings = f'[audit]\nobjects = "{trail}"\ndeliver_seconds = 1\ndigest_seconds = 2\n'
+    await region.found(Release.SECOND, *NODES)
+    user, session = str(region.folder / "user.json"), str(region.folder / "session.json")
+    for command in (
+        "user create alice",
+        f"access-key create --user alice --save {user}",
+        "role create reader --trusts user/alice",
+        f"assume-role reader --endpoints {user} --save {session}",
+    ):
+        succeeded(region.run(Release.SECOND, "iam", *command.split()))
+    async with loaded(region, Release.SECOND) as loads:
+        for name in (*NODES, None):
+            for load in loads:
+                await load.until_next_story()
+            heads.append(succeeded(region.run(Release.TODAYS, "audit", "head")))
+            if name is not None:
+                await region.upgrade(name)
+    await region.until_status("a1", lambda status: status.version == KNOWN.newest)
+
+    succeeded(region.run(Release.TODAYS, "iam", "whoami", "--endpoints", session))
+    succeeded(region.run(Release.TODAYS, "iam", "session", "revoke", "--role", "reader"))
+    assert region.run(Release.TODAYS, "iam", "whoami", "--endpoints", session).returncode == 1
+
+    region.stop(*NODES)
+    assert len(set(heads)) == len(heads)
+    for head in heads:
+        verified = region.run(Release.TODAYS, "audit", "verify", trail, "--head", "-", given=head)
+        assert verified.returncode == 0, verified.stdout
+    print(verified.stdout)
