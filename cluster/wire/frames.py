@@ -33,6 +33,8 @@ REQUEST_ID_BYTES = 16
 LENGTH_BYTES = 4
 FRAME_BYTES_MAX = 1_048_576
 """The limit after log-in. 64 of the largest requests fit: 6,144 bytes of ciphertext, 8 KiB of context and tokens."""
+FRAME_REQUESTS_MAX = 4_096
+"""Requests in one frame. A server carries out 256 of them, and throttles the others."""
 GREETING_BYTES_MAX = 16_384
 """The limit before log-in. It bounds the memory that an unauthenticated connection can use. The longest message is a
 `Join` with its keys and proofs."""
@@ -160,6 +162,7 @@ class Failure(Struct, frozen=True, array_like=True):
 _encoder = msgspec.msgpack.Encoder()
 _client_greetings: msgspec.msgpack.Decoder[ClientGreeting] = msgspec.msgpack.Decoder(ClientGreeting)
 _server_greetings: msgspec.msgpack.Decoder[ServerGreeting] = msgspec.msgpack.Decoder(ServerGreeting)
+_ARRAY_LENGTH_BYTES = {b"\xdc": 2, b"\xdd": 4}  # By the first byte of a msgpack array of 16 values or more.
 _requests: msgspec.msgpack.Decoder[list[Request[Raw]]] = msgspec.msgpack.Decoder(
     Annotated[list[Request[Raw]], Meta(max_length=REQUESTS_PER_FRAME_MAX)]
 )
@@ -204,6 +207,9 @@ def encode_requests(requests: Sequence[Request[T]]) -> bytes:
 
 def decode_requests(body: bytes) -> list[Request[Raw]]:
     """Decodes a frame's body that a server received after log-in, but not each `input`. Raises `FrameMalformed`."""
+    length_bytes = _ARRAY_LENGTH_BYTES.get(body[:1])
+    if length_bytes and int.from_bytes(body[1 : 1 + length_bytes], "big") > FRAME_REQUESTS_MAX:
+        raise FrameMalformed(f"a frame has at most {FRAME_REQUESTS_MAX:,} requests")
     try:
         return _requests.decode(body)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):

@@ -14,7 +14,10 @@ was no duplicate:
   a text could make up for a dropped one. Base64 has no colons, so binary members are encoded as empty.
 
 A request that fails the quick test has unknown members, nulls, escapes or duplicates, and the full search decides.
-The search also bounds the nesting of unknown members, and the servers bound the size.
+The search also bounds the nesting of unknown members.
+
+Each value costs up to a microsecond to check, so their number is limited before anything else is done with a large
+request.
 """
 
 import json
@@ -27,7 +30,7 @@ import msgpack
 import msgspec
 from msgspec.structs import force_setattr
 
-from keycluster.cluster.wire.errors import SerializationException
+from keycluster.cluster.wire.errors import SerializationException, ValidationException
 from keycluster.cluster.wire.validate import Validator
 
 T = TypeVar("T", bound=msgspec.Struct)
@@ -36,6 +39,13 @@ MALFORMED_TEXT: Final = "The input can't be read"
 DUPLICATE_TEXT: Final = "A member occurs twice"
 DEPTH_MAX: Final = 256
 """Levels of values in a request, itself included. Python's own limit is higher, and differs between its versions."""
+BYTES_MAX: Final = 262_144
+VALUES_MAX: Final = 4_096
+"""Entries of all lists and maps of a request together. A ReEncrypt with two of the largest contexts has 2,800."""
+TOO_LARGE_TEXT: Final = f"A request has at most {BYTES_MAX:,} bytes"
+TOO_MANY_TEXT: Final = f"A request has at most {VALUES_MAX:,} entries in its lists and maps"
+_UNCOUNTED_BYTES_MAX: Final = 2 * VALUES_MAX
+"""A smaller request can exceed `VALUES_MAX` only with empty values, and those are counted by the search."""
 _MALFORMED = (msgspec.MsgspecError, RecursionError, UnicodeDecodeError)
 _BACKSLASH: Final = ord("\\")
 
@@ -59,18 +69,34 @@ class StrictDecoder(Generic[T]):
         self._loose_json = msgspec.json.Decoder(loose)
 
     def from_msgpack(self, content: bytes | msgspec.Raw) -> T:
+        size = len(content)
+        if size > _UNCOUNTED_BYTES_MAX:
+            return self._from_large_msgpack(content)
         try:
             request = self._msgpack.decode(content)
         except _MALFORMED:
             self._explain(self._loose_msgpack.decode, _walk_msgpack, bytes(content))
-        if self._has_floats or len(_encode_msgpack(request)) != memoryview(content).nbytes:
+        if self._has_floats or len(_encode_msgpack(request)) != size:
             _search(_walk_msgpack, bytes(content))
+        self._validator.check(request)
+        return request
+
+    def _from_large_msgpack(self, content: bytes | msgspec.Raw) -> T:
+        if len(content) > BYTES_MAX:
+            raise ValidationException(TOO_LARGE_TEXT)
+        _search(_walk_msgpack, bytes(content))
+        try:
+            request = self._msgpack.decode(content)
+        except _MALFORMED:
+            self._explain(self._loose_msgpack.decode, _walk_nothing, bytes(content))
         self._validator.check(request)
         return request
 
     def from_json(self, content: bytes) -> T:
         """Decodes JSON. Empty input counts as an empty object, as at AWS's services."""
         content = content or b"{}"
+        if len(content) > _UNCOUNTED_BYTES_MAX and _has_too_many_values(content):
+            raise SerializationException(TOO_MANY_TEXT)
         try:
             request = self._json.decode(content)
         except _MALFORMED:
@@ -126,14 +152,27 @@ def _colons(content: bytes) -> int:
     return len(content) - len(content.replace(b":", b""))
 
 
+def _has_too_many_values(content: bytes) -> bool:
+    """Whether JSON has more than `VALUES_MAX` entries, by its commas and brackets outside strings."""
+    unescaped = content.replace(b"\\\\", b"").replace(b'\\"', b"") if _BACKSLASH in content else content
+    pieces = unescaped.split(b'"', 4 * VALUES_MAX + 1)  # An entry has two strings at most.
+    outside = b"".join(pieces[::2])
+    entries = outside.count(b",") + outside.count(b"[") + outside.count(b"{")
+    return entries > VALUES_MAX or len(pieces) > 4 * VALUES_MAX + 1
+
+
 def _search(walk: Callable[[bytes], Any], content: bytes) -> None:
     """Raises `SerializationException` if a member occurs twice or lies too deep, or if `walk` can't read the
-    content."""
+    content. The same if there are too many entries."""
     try:
         level = [walk(content)]
+    except _TooMany:
+        raise SerializationException(TOO_MANY_TEXT) from None
     except _Duplicate:
         raise SerializationException(DUPLICATE_TEXT) from None
-    except (ValueError, RecursionError, msgpack.UnpackException):
+    except (ValueError, RecursionError, msgpack.UnpackException) as error:
+        if "exceeds max_" in str(error):  # msgpack has no class for a list or map over its limit.
+            raise SerializationException(TOO_MANY_TEXT) from None
         # UTF-8, json and msgpack raise ValueErrors. So does msgpack for a name that is neither text nor bytes.
         raise SerializationException(MALFORMED_TEXT) from None
     for _ in range(DEPTH_MAX):
@@ -145,6 +184,29 @@ def _search(walk: Callable[[bytes], Any], content: bytes) -> None:
 
 class _Duplicate(Exception):
     """An object has two members with the same name."""
+
+
+class _TooMany(Exception):
+    """A request has more than `VALUES_MAX` entries."""
+
+
+class _EntryCounter:
+    """msgpack's hooks, which end the walk as soon as there are too many entries."""
+
+    def __init__(self) -> None:
+        self._left = VALUES_MAX
+
+    def see_list(self, values: Any) -> Any:
+        self._left -= len(values) or 1
+        if self._left < 0:
+            raise _TooMany
+        return values
+
+    def see_pairs(self, pairs: Any) -> Any:
+        return _see_pairs(list(self.see_list(pairs))) if pairs else self.see_list(())
+
+    def see_extension(self, _code: int, _content: bytes) -> None:
+        self.see_list(())
 
 
 def _see_pairs(pairs: list[tuple[Any, Any]]) -> list[Any]:
@@ -172,7 +234,23 @@ def _walk_msgpack(content: bytes) -> Any:
 
     For other types an attacker could send thousands of names with the same hash.
     """
-    return msgpack.unpackb(content, object_pairs_hook=_see_pairs, strict_map_key=True, use_list=False)
+    counter = _EntryCounter()
+    return msgpack.unpackb(
+        content,
+        object_pairs_hook=counter.see_pairs,
+        list_hook=counter.see_list,
+        ext_hook=counter.see_extension,
+        timestamp=2,  # As an integer: its own class is slow.
+        strict_map_key=True,
+        use_list=False,
+        max_array_len=VALUES_MAX,
+        max_map_len=VALUES_MAX,
+    )
+
+
+def _walk_nothing(_: bytes) -> Any:
+    """Stands in for a walk that was done already."""
+    return None
 
 
 def _all_optional(kind: type[msgspec.Struct]) -> type[msgspec.Struct]:

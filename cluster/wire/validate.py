@@ -13,6 +13,8 @@ import re
 import types
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import cache
+from itertools import islice
 from typing import Annotated, Any, Final, Union, get_args, get_origin, get_type_hints
 
 import msgspec
@@ -24,6 +26,7 @@ from keycluster.cluster.wire.shape import GRANT_TOKENS, SECRET_TEXTS
 VALUE_CHARACTERS_MAX: Final = 2_100
 """How much of an invalid value is quoted. A key id that is only a little too long is still quoted whole."""
 VIOLATIONS_TOLD_MAX: Final = 10
+VIOLATIONS_COUNTED_MAX: Final = 200
 
 Constraint = Length | Range | Pattern | OneOf
 
@@ -66,7 +69,8 @@ class Validator:
         `request` is an instance of the type, or of one with the same attributes, which are None where missing.
         """
         if not self._is_valid(request):
-            raise ValidationException(_tell(list(_violations(self._members, request, prefix=""))))
+            violations = islice(_violations(self._members, request, prefix=""), VIOLATIONS_COUNTED_MAX)
+            raise ValidationException(_tell(list(violations)))
 
 
 def members_of(kind: type[msgspec.Struct]) -> tuple[Member, ...]:
@@ -148,6 +152,7 @@ _UNICODE_CLASSES: Final = {
 underscore: that is what `\\w` means here unless it is for ASCII alone."""
 
 
+@cache
 def _pattern_test(constraint: Pattern) -> Test:
     # AWS's patterns are Java's, where \w is ASCII only. The whole value must match.
     expression = constraint.expression
@@ -201,8 +206,10 @@ def _value_violations(rule: Rule, value: Any, where: str) -> Iterator[str]:
     if rule.each is None:
         return
     if rule.each.structure is not None:
+        is_valid = _compile(rule.each)
         for number, member in enumerate(value, 1):
-            yield from _violations(rule.each.structure, member, prefix=f"{where}.{number}.member.")
+            if not is_valid(member):
+                yield from _violations(rule.each.structure, member, prefix=f"{where}.{number}.member.")
     elif rule.each.constraints and not all(map(_compile(rule.each), value)):
         wanted = ", ".join(text for constraint in rule.each.constraints for text in _wanted(constraint))
         broken = f"Member must satisfy constraint: [{wanted}]"

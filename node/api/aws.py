@@ -27,6 +27,7 @@ from keycluster.cluster.types import SECOND, RunningTime
 from keycluster.cluster.wire.errors import (
     InvalidSignatureException,
     KmsError,
+    ThrottlingException,
     UnrecognizedClientException,
 )
 from keycluster.node.api.answer_counts import AnswerCounts
@@ -52,7 +53,7 @@ from keycluster.node.audit.gate import Gate, Released
 from keycluster.node.audit.record import Origin
 from keycluster.node.operations.credential import Credential
 from keycluster.node.operations.node_context import NodeContext
-from keycluster.node.quota import AccountQuota
+from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
 from keycluster.node.system.suspension import WatchedClock
 from keycluster.node.tally import ALONE, Tally
 
@@ -292,6 +293,9 @@ class _Connection(Conversation):
     def _recognise(self, credential: Credential) -> None:
         """Counts the connection and its buffer as the account's. Raises ThrottlingException if that is too much."""
         record = credential.record
+        self._scheduler.bill(credential.operator or record.account)
+        if self._scheduler.is_delayed(credential.operator or record.account):  # New connections would jump its queue.
+            raise ThrottlingException(THROTTLED_TEXT)
         self._server.connections.recognise(
             self._scope,
             record.account,

@@ -3,7 +3,8 @@
 Heartbeats and leases run in the same loop. One slow handler delays them, and so do a thousand quick ones that are ready
 at once. In one turn of the loop, trio runs every task that is ready once, and then looks for new events. In each turn,
 no handler begins once handlers have run for `TURN_SECONDS`. Later ones wait in the line of their account. The lines
-take turns, one piece of work each, so an account with many requests mostly waits for its own.
+take turns, one piece of work each, so an account with many requests mostly waits for its own. Expensive requests
+are also rate limited (`cpu_debts.py`).
 
 trio doesn't say when a turn begins. So the time is counted anew when the loop must have turned since the count began:
 when a driver is resumed, or the connection that began it brings more work. The latter may happen in the middle of a
@@ -16,13 +17,19 @@ it makes the next task in line the driver of the next turn. Work that no task wa
 
 from collections import OrderedDict
 from collections.abc import Callable
+from math import inf
+from time import thread_time
 from typing import Any, Final, TypeVar, cast
 
 import outcome
 import trio
 
+from keycluster.node.api.cpu_debts import EXPENSIVE_SECONDS, CpuDebts
+
 TURN_SECONDS: Final = 0.002
 """A thirtieth of the time between two heartbeats, and thirty times the work of a usual receive: most never wait."""
+SHARED_SECONDS: Final = 1.0
+"""The loop counts as shared for this long after the work of one account followed that of another."""
 
 T = TypeVar("T")
 _Work = Callable[[], Any]
@@ -33,13 +40,25 @@ _Asker = trio.lowlevel.Task | trio.Nursery
 class FairScheduler:
     """The scheduler of one node, shared by its servers.
 
-    A piece of work is synchronous code: a control-plane handler, all that one receive brought at the native API, or one
-    request at the AWS API.
+    A piece of work is synchronous code: a control-plane handler, a batch of requests at the
+    native API, or one request at the AWS API.
     """
 
-    __slots__ = ("_began", "_is_driven", "_lines", "_now", "_spent", "_turn_seconds")
-
-    def __init__(self, *, turn_seconds: float = TURN_SECONDS, now: Callable[[], float] = trio.current_time) -> None:
+    def __init__(
+        self,
+        *,
+        turn_seconds: float = TURN_SECONDS,
+        now: Callable[[], float] = trio.current_time,
+        cpu_time: Callable[[], float] = thread_time,
+    ) -> None:
+        self._cpu_time = cpu_time
+        self._debts = CpuDebts()
+        self._payer = ""  # The account whose work is running. Empty before a connection's first request is verified.
+        self._cpu_began: float | None = None
+        self._last_payer = ""
+        self._shared_at = -inf
+        self.is_batch = False
+        """Set by running work that consists of many ordinary requests, so that it isn't charged as an expensive one."""
         self._turn_seconds = turn_seconds
         self._now = now
         # How long work has run since the count began. That may add up over several turns of the loop, and then work
@@ -59,16 +78,34 @@ class FairScheduler:
         An account's quotas of connections and of requests in flight bound its line (`node/quota.py`). A task that is
         cancelled leaves the line.
         """
+        if account in self._debts and self.is_delayed(account):
+            debt = self._debts[account]
+            async with debt.queue:
+                await trio.sleep(debt.delay(self._now()))
+                return await self._run(account, work)
+        return await self._run(account, work)
+
+    async def _run(self, account: str, work: Callable[[], T]) -> T:
         if self._is_driven:
             found = await self._wait_in_line(account, work)
             if found is not None:
                 return cast(T, found.unwrap())
         elif self._spent < self._turn_seconds:
-            return self._timed(work)
+            return self._timed(account, work)
         else:
             self._is_driven = True
             await trio.lowlevel.cancel_shielded_checkpoint()  # Others would wait for a cancelled driver forever.
-        return self._drive_from(work)
+        return self._drive_from(account, work)
+
+    def is_delayed(self, account: str) -> bool:
+        """Whether the account's work has to wait because of its expensive requests."""
+        debt, now = self._debts.get(account), self._now()
+        return debt is not None and (debt.delay(now) > 0 or debt.queue.locked())
+
+    def bill(self, account: str) -> None:
+        """Names the account that pays for the rest of the running work."""
+        self._payer = account
+        self._cpu_began = self._cpu_time() if account in self._debts else None
 
     def run_soon(self, account: str, work: Callable[[], None], nursery: trio.Nursery) -> None:
         """The same without waiting, for work that raises nothing. If it has to drive, it gets a task in `nursery`.
@@ -76,6 +113,9 @@ class FairScheduler:
         There may be one piece of work at a time for each nursery, and one in each turn. `withdraw` must come before the
         nursery closes.
         """
+        if account in self._debts and self.is_delayed(account):
+            nursery.start_soon(self.run, account, work)
+            return
         if self._is_driven:
             self._lines.setdefault(account, OrderedDict())[nursery] = work
             return
@@ -84,10 +124,10 @@ class FairScheduler:
         elif self._began is None:
             self._began = nursery
         if self._spent < self._turn_seconds:
-            self._timed(work)
+            self._timed(account, work)
         else:
             self._is_driven = True
-            nursery.start_soon(self._drive_in_task, work)
+            nursery.start_soon(self._drive_in_task, account, work)
 
     def withdraw(self, account: str, asker: _Asker) -> None:
         """Takes the asker's work out of the line, if it is there."""
@@ -97,47 +137,62 @@ class FairScheduler:
         if line is not None and line.pop(asker, None) is not None and not line:
             del self._lines[account]
 
-    async def _drive_in_task(self, work: _Work) -> None:
+    async def _drive_in_task(self, account: str, work: _Work) -> None:
         """It never waits, so it drives even if it was cancelled."""
-        self._drive_from(work)
+        self._drive_from(account, work)
 
-    def _drive_from(self, work: Callable[[], T]) -> T:
+    def _drive_from(self, account: str, work: Callable[[], T]) -> T:
         self._spent, self._began = 0.0, None
         try:
-            return self._timed(work)
+            return self._timed(account, work)
         finally:
             self._drive()
 
-    def _timed(self, work: Callable[[], T]) -> T:
+    def _timed(self, account: str, work: Callable[[], T]) -> T:
         began = self._now()
+        self._payer, self.is_batch = account, False
+        self._cpu_began = self._cpu_time() if account in self._debts else None
         try:
             return work()
         finally:
-            self._spent += self._now() - began
+            ended = self._now()
+            self._spent += ended - began
+            if self._payer:
+                if self._payer != self._last_payer:
+                    self._shared_at = ended if self._last_payer else -inf
+                    self._last_payer = self._payer
+                if ended - began > EXPENSIVE_SECONDS and not self.is_batch:
+                    self._charge(ended)
+
+    def _charge(self, now: float) -> None:
+        if now - self._shared_at > SHARED_SECONDS:
+            self._debts.forget_paid(now)
+        else:
+            self._debts.charge(self._payer, 0.0 if self._cpu_began is None else self._cpu_time() - self._cpu_began, now)
 
     def _drive(self) -> None:
         """Does the work of others until the time is up. Tasks get its results and its exceptions."""
         while self._lines and self._spent < self._turn_seconds:
-            asker, work = self._next()
+            account, asker, work = self._next()
             if isinstance(asker, trio.Nursery):
-                self._timed(work)
+                self._timed(account, work)
             else:
-                trio.lowlevel.reschedule(asker, outcome.Value(outcome.capture(self._timed, work)))
+                trio.lowlevel.reschedule(asker, outcome.Value(outcome.capture(self._timed, account, work)))
         if not self._lines:
             self._is_driven = False
             return
-        asker, work = self._next()  # It drives next, and begins with its own work.
+        account, asker, work = self._next()  # It drives next, and begins with its own work.
         if isinstance(asker, trio.Nursery):
-            asker.start_soon(self._drive_in_task, work)
+            asker.start_soon(self._drive_in_task, account, work)
         else:
             trio.lowlevel.reschedule(asker, outcome.Value(None))
 
-    def _next(self) -> tuple[_Asker, _Work]:
+    def _next(self) -> tuple[str, _Asker, _Work]:
         account, line = self._lines.popitem(last=False)
-        first = line.popitem(last=False)
+        asker, work = line.popitem(last=False)
         if line:
             self._lines[account] = line  # Behind the others.
-        return first
+        return account, asker, work
 
     async def _wait_in_line(self, account: str, work: _Work) -> "outcome.Outcome[Any] | None":
         """Returns the outcome of the work, or None if this task is the driver now and has to do the work itself."""

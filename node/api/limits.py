@@ -9,6 +9,10 @@ from keycluster.cluster.wire.frames import FRAME_BYTES_MAX, GREETING_BYTES_MAX
 READ_BYTES: Final = 65_536
 """The most that one receive returns, which bounds one piece of work. `fair_scheduler.py` bounds all work of a turn."""
 
+BATCH_SECONDS: Final = 0.005
+BATCH_REQUESTS_MAX: Final = 512
+"""The native API ends a batch of requests at either limit, or after an expensive request. The rest waits for a turn."""
+
 
 @dataclass(frozen=True, slots=True)
 class ServerLimits:

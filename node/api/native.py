@@ -1,8 +1,9 @@
 """The native API: pipelined frames on TLS (cluster/wire/frames.py has the formats, docs/formats.md every byte).
 
-All data-plane requests that one receive brought are carried out together, and their answers are sent together
-(`conversation.py`). Only requests that have to wait get tasks of their own. There is no lock around the stream: answers
-that are ready while others are being sent wait in an outbox, and follow them. The API owes its speed to this structure
+The data-plane requests that one receive brought are carried out as one batch, and their answers are sent together
+(`conversation.py`). A batch that takes too long leaves the rest for a later turn. Only requests that have to wait get
+tasks of their own. There is no lock around the stream: answers that are ready while others are being sent wait in an
+outbox, and follow them. The API owes its speed to this structure
 (docs/decisions/no-task-for-a-request.md).
 
 `limits.py` bounds what a connection can take from others. A malformed frame closes the connection: before the log-in
@@ -48,8 +49,16 @@ from keycluster.node.api.answer_counts import AnswerCounts
 from keycluster.node.api.buffers import BufferBudget, ConnectionBuffer
 from keycluster.node.api.connections import Connections, InFlight, host_of, serve_connection
 from keycluster.node.api.conversation import Conversation
+from keycluster.node.api.cpu_debts import EXPENSIVE_SECONDS
 from keycluster.node.api.dispatch import NOT_ACTIVE_TEXT, Dispatch, SessionVoid
-from keycluster.node.api.limits import DEFAULT_LIMITS, READ_BYTES, WITHDRAWN_SECONDS, ServerLimits
+from keycluster.node.api.limits import (
+    BATCH_REQUESTS_MAX,
+    BATCH_SECONDS,
+    DEFAULT_LIMITS,
+    READ_BYTES,
+    WITHDRAWN_SECONDS,
+    ServerLimits,
+)
 from keycluster.node.api.login import LogIn
 from keycluster.node.api.route import Terms, Waiting
 from keycluster.node.api.store_calls import StoreCall, answer_of, together
@@ -271,18 +280,39 @@ class _Connection(Conversation):
             self._in_turn(self._answer, bodies, self._server.dispatch.running_time, came)
 
     def _answer(self, bodies: list[bytes], asked: RunningTime, came: float) -> None:
+        """`asked` is the running time at which the frames were read, and `came` the same on trio's clock."""
+        requests: list[Request[Raw]] = []
         try:
-            answers = self._carry_out(bodies, asked, came)
+            for body in bodies:
+                requests += decode_requests(body)
         except FrameMalformed as reason:
             self._break_off(reason)
             return
+        self._answer_from(0, requests, asked, came)
+
+    def _answer_from(self, first: int, requests: list[Request[Raw]], asked: RunningTime, came: float) -> None:
+        answers, done = self._carry_out(first, requests, asked, came)
+        then: Callable[[], None] = self._free
+        if done < len(requests):
+            then = partial(self._nursery.start_soon, self._answer_later, done, requests, asked, came)
+        if (first == 0) is (done < len(requests)):  # Requests count as buffered from the first batch to the last.
+            waiting = 0 if first else sum(len(request.input) for request in requests)
+            try:
+                self._buffer.hold(self._splitter.pending + waiting)
+            except ThrottlingException as reason:
+                self._send(answers, came)
+                self._break_off(reason)
+                return
         if not answers and not self._is_sending:
-            self._free()
+            then()
             return
         # Also waits while a task's answer is sent: a client that reads no answers gets no more requests read.
-        self._after_sending = self._free
+        self._after_sending = then
         if answers:
             self._send(answers, came)
+
+    async def _answer_later(self, first: int, requests: list[Request[Raw]], asked: RunningTime, came: float) -> None:
+        await self._scheduler.run(self._line, partial(self._step, self._answer_from, first, requests, asked, came))
 
     def _break_off(self, reason: FrameMalformed | ThrottlingException) -> None:
         """Says why the connection ends, and ends it."""
@@ -290,36 +320,43 @@ class _Connection(Conversation):
         self.is_busy, self._after_sending = True, self._end
         self._send([Answer(CONNECTION, "", self._caller, None, error)], trio.current_time())
 
-    def _carry_out(self, bodies: list[bytes], asked: RunningTime, came: float) -> list[Answer]:
-        """Carries out all requests that one receive brought. `asked` is the running time at which they were read, and
-        `came` the same on trio's clock.
+    def _carry_out(
+        self, first: int, requests: list[Request[Raw]], asked: RunningTime, came: float
+    ) -> tuple[list[Answer], int]:
+        """Carries out one batch of the requests that one receive brought, from `first` on.
 
-        Returns the immediate answers. Requests that have to wait get tasks, which send their answers themselves. Raises
-        `SessionVoid` or `FrameMalformed`.
+        Returns the immediate answers, and the position of the next batch. Requests that have to wait get tasks, which
+        send their answers themselves. Raises `SessionVoid`.
         """
         dispatch = self._server.dispatch
         serving = dispatch.enter(self._session)
         identified = self._identify()
         caller, refusal = (None, identified) if isinstance(identified, KmsError) else (identified, None)
-        left = self._limits.connection_requests_max
         answers: list[Answer] = []
         calls: list[StoreCall] = []
-        for body in bodies:
-            for request in decode_requests(body):
-                left -= 1
-                if caller is None or left < 0:
-                    error = refusal or ThrottlingException(THROTTLED_TEXT)
-                    answers.append(Answer(request.id, request.operation, caller, None, error))
-                    continue
-                begun = dispatch.begin(
-                    self._routes, request.operation, request.input, number=request.id, caller=caller, serving=serving
-                )
-                answer = self._start(begun, request, asked, came, calls) if isinstance(begun, Waiting) else begun
-                if answer is not None:
-                    answers.append(answer)
+        done, is_alone = first, len(requests) == 1
+        began = before = 0.0 if is_alone else trio.current_time()
+        for request in requests[first : first + BATCH_REQUESTS_MAX]:
+            done += 1
+            if caller is None or done > self._limits.connection_requests_max:
+                error = refusal or ThrottlingException(THROTTLED_TEXT)
+                answers.append(Answer(request.id, request.operation, caller, None, error))
+                continue
+            begun = dispatch.begin(
+                self._routes, request.operation, request.input, number=request.id, caller=caller, serving=serving
+            )
+            answer = self._start(begun, request, asked, came, calls) if isinstance(begun, Waiting) else begun
+            if answer is not None:
+                answers.append(answer)
+            if not is_alone:
+                now = trio.current_time()
+                is_ordinary = self._scheduler.is_batch = now - before <= EXPENSIVE_SECONDS
+                if not is_ordinary or now - began > BATCH_SECONDS:
+                    break
+                before = now
         if calls:
             self._ask_stores(calls, came)
-        return answers
+        return answers, done
 
     def _identify(self) -> Caller | KmsError:
         """The caller, as long as its access key hasn't changed since the log-in. Otherwise the refusal.

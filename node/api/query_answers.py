@@ -68,10 +68,8 @@ def _members(shape: msgspec.Struct) -> str:
 
 
 def _elements(shape: msgspec.Struct) -> Iterator[str]:
-    for field in msgspec.structs.fields(type(shape)):
-        value = getattr(shape, field.name)
+    for name, value in zip(shape.__struct_encode_fields__, msgspec.structs.astuple(shape), strict=True):
         if value is not None:
-            name = field.encode_name
             written = quote(value, safe="") if name in _POLICIES else _content(value)
             yield f"<{name}>{written}</{name}>"
 

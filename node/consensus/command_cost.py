@@ -40,6 +40,8 @@ UNIT_POLICY_CHARACTERS: Final = 4_096
 UNIT_WILDCARDS: Final = 32
 """It also counts once more for this much of the policies that decide about it, and for this many of their wildcards
 and variables."""
+WILDCARD_UNITS_MAX: Final = 32
+"""The step budget bounds what any number of wildcards costs."""
 UNIT_NAMES: Final = 4
 """And for this many users and roles that a new policy names: `apply` reads the row of each."""
 
@@ -83,7 +85,7 @@ def cost_of(command: bytes, state: StateReader) -> CommandCost:
 def _policy_units(text: str) -> int:
     """Any character may be written as a JSON escape, so each escape counts as a wildcard."""
     wildcards = sum(map(text.count, ("*", "?", "$", "\\u")))
-    return len(text) // UNIT_POLICY_CHARACTERS + wildcards // UNIT_WILDCARDS
+    return len(text) // UNIT_POLICY_CHARACTERS + min(wildcards // UNIT_WILDCARDS, WILDCARD_UNITS_MAX)
 
 
 def _names_in(policy: str) -> int:

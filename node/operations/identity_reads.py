@@ -1,11 +1,12 @@
 """What IAM and STS tell: who the caller is, and what users, roles, policies and access keys the account has.
 
-Lists may give less than was asked for, as IAM says of itself: a page reads at most `PAGE_MAX` rows, whose policies may
-be long. Its marker is the last name.
+Lists may give less than was asked for, as IAM says of itself: a page reads at most `PAGE_MAX` rows, and fewer if their
+policies are long. Its marker is the last name.
 """
 
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Final, TypeVar
 
 from keycluster.cluster.schema.identities import (
     PolicyRecord,
@@ -30,6 +31,11 @@ from keycluster.node.operations.identity_writes import user_asked_for
 from keycluster.node.operations.invocation import Handler, Invocation
 
 PAGE_MAX: Final = 100
+PAGE_CHARACTERS_MAX: Final = 65_536
+"""Of the trust policies and descriptions in a page. Identity policies are only read, so they count an eighth."""
+_READ_AT_ONCE: Final = 10
+
+_Identity = TypeVar("_Identity", UserRecord, RoleRecord)
 
 
 def get_caller_identity(call: Invocation, request: sts.GetCallerIdentityRequest) -> sts.GetCallerIdentityResponse:
@@ -48,13 +54,12 @@ def get_user(call: Invocation, request: iam.GetUserRequest) -> iam.GetUserRespon
 
 def list_users(call: Invocation, request: iam.ListUsersRequest) -> iam.ListUsersResponse:
     call.authorise_on(f"arn:{_partition(call)}:iam::{call.caller.account}:user/")
-    limit = min(request.max_items or PAGE_MAX, PAGE_MAX)
-    found = list(users_of(call.node.view, call.caller.account, after=request.marker or "", limit=limit + 1))
-    shown = [user for user in found[:limit] if user.path.startswith(request.path_prefix or "/")]
+    found, marker = _read_page(partial(users_of, call.node.view, call.caller.account), request)
+    shown = [user for user in found if user.path.startswith(request.path_prefix or "/")]
     return iam.ListUsersResponse(
         users=tuple(user_description(_partition(call), user) for user in shown),
-        is_truncated=len(found) > limit,
-        marker=found[limit - 1].name if len(found) > limit else None,
+        is_truncated=marker is not None,
+        marker=marker,
     )
 
 
@@ -64,13 +69,12 @@ def get_role(call: Invocation, request: iam.GetRoleRequest) -> iam.GetRoleRespon
 
 def list_roles(call: Invocation, request: iam.ListRolesRequest) -> iam.ListRolesResponse:
     call.authorise_on(f"arn:{_partition(call)}:iam::{call.caller.account}:role/")
-    limit = min(request.max_items or PAGE_MAX, PAGE_MAX)
-    found = list(roles_of(call.node.view, call.caller.account, after=request.marker or "", limit=limit + 1))
-    shown = [role for role in found[:limit] if role.path.startswith(request.path_prefix or "/")]
+    found, marker = _read_page(partial(roles_of, call.node.view, call.caller.account), request)
+    shown = [role for role in found if role.path.startswith(request.path_prefix or "/")]
     return iam.ListRolesResponse(
         roles=tuple(role_description(_partition(call), role) for role in shown),
-        is_truncated=len(found) > limit,
-        marker=found[limit - 1].name if len(found) > limit else None,
+        is_truncated=marker is not None,
+        marker=marker,
     )
 
 
@@ -104,6 +108,25 @@ def list_access_keys(call: Invocation, request: iam.ListAccessKeysRequest) -> ia
     found = [load_access_key(call.node.view, access_key_id) for access_key_id in ids]
     listed = tuple(access_key_description(user, access_key) for access_key in found if access_key is not None)
     return iam.ListAccessKeysResponse(access_key_metadata=listed, is_truncated=marker is not None, marker=marker)
+
+
+def _read_page(
+    read: Callable[..., Iterator[_Identity]], request: iam.ListUsersRequest | iam.ListRolesRequest
+) -> tuple[list[_Identity], str | None]:
+    """The users or roles behind the request's marker, and the marker of the next page."""
+    limit = min(request.max_items or PAGE_MAX, PAGE_MAX)
+    page: list[_Identity] = []
+    after, characters = request.marker or "", 0
+    while found := list(read(after=after, limit=_READ_AT_ONCE)):
+        for identity in found:
+            if len(page) == limit or characters >= PAGE_CHARACTERS_MAX:
+                return page, after
+            page.append(identity)
+            after = identity.name
+            characters += sum(len(policy.document) + len(policy.name) for policy in identity.policies) // 8
+            if isinstance(identity, RoleRecord):
+                characters += len(identity.trust_policy) + len(identity.description)
+    return page, None
 
 
 def _page(names: Sequence[str], marker: str | None, most: int | None) -> tuple[Sequence[str], str | None]:
