@@ -5,7 +5,7 @@ that one must be on the node's disk at the end, in its spool or in delivered fil
 """
 
 import gzip
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from math import inf
 from typing import Any, Final
 
@@ -115,7 +115,7 @@ class AuditWatch:
             elif event not in self._before:
                 self._changes[event] = type(command.body).__name__
 
-    def intact(self, nodes: Iterable[SimNode]) -> set[str]:
+    def intact(self, nodes: Iterable[SimNode]) -> Collection[str]:
         """The names of those nodes whose disks have kept everything that was synced."""
         return {node.name for node in nodes if not _is_lossy(node)} - self._lossy
 
