@@ -116,7 +116,8 @@ def test_no_alert_is_active_once_an_idle_region_is_backed_up(region: DevRegion, 
                 time.sleep(0.2)
 
         until_active("KeyclusterNoRecoveryKey")
-        assert region.operate("recovery-key", "create", "--shares-to", str(tmp_path / "shares")).returncode == 0
+        options = ("--endpoints", str(region.endpoints_file), "--shares-to", str(tmp_path / "shares"))
+        assert region.command("recovery-key", "create", *options).returncode == 0
         until_active("KeyclusterNoBackup")
         assert region.operate("backup", str(tmp_path / "backup")).returncode == 0
         until_active()
