@@ -294,7 +294,8 @@ def _awaited_digest(name: str, chain: _Chain, times: Sequence[datetime], *, at: 
     time = time_of(name)
     if time is None or time > at:
         return False
-    return _latest(chain.signed_at, at) - time < DELIVERED_WITHIN and _latest(times, at) - time < SIGNED_WITHIN
+    newest = _latest(times, at - timedelta(minutes=1))  # A file of a restore's own minute may be the new region's.
+    return _latest(chain.signed_at, at) - time < DELIVERED_WITHIN and newest - time < SIGNED_WITHIN
 
 
 def _latest(times: Sequence[datetime], until: datetime) -> datetime:
