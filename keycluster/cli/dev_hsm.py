@@ -20,7 +20,7 @@ from keycluster.cli.dev_settings import HOST, DevHsm, DevHsmCluster
 from keycluster.cli.endpoints import write_private
 from keycluster.cli.hsm_ceremony import new_password
 from keycluster.cli.hsm_kmip import CA, CERTIFICATE, KEY, client_files
-from keycluster.cli.hsm_tenant import EXPECTED
+from keycluster.cli.hsm_tenant import EXPECTED, read_secret_variants, unlock_tenant
 from keycluster.cli.output import CommandFailed
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import NodeId
@@ -44,7 +44,6 @@ from keycluster.node.hsm.tenant import (
     has_tenant,
     new_client,
     new_tenant,
-    open_tenant,
     read_known,
     write_known,
     write_tenant,
@@ -113,11 +112,11 @@ class DevHsms:
         password_file = self._folder / PASSWORD_FILE
         if not password_file.exists():
             write_private(password_file, new_password(entropy) + "\n")
-        password = password_file.read_text().strip().encode()
+        passwords = [password.strip() for password in read_secret_variants(password_file, "Passphrase")]
         if has_tenant(folder, disk=disk):
-            return open_tenant(folder, password, disk=disk)
+            return unlock_tenant(folder, passwords, disk=disk)
         tenant = new_tenant(entropy=entropy, now=self._environment.clock.wall())
-        write_tenant(folder, tenant, password, disk=disk, entropy=entropy)
+        write_tenant(folder, tenant, passwords[0].encode(), disk=disk, entropy=entropy)
         return tenant
 
     def _write_officers_files(self, tenant: Tenant) -> None:
@@ -131,7 +130,7 @@ class DevHsms:
             identity = new_client(tenant, KMIP_CLIENT + KMIP_NAME, entropy=entropy, now=self._environment.clock.wall())
             disk.make_folder(kmip)
             for name, content in client_files(identity, tenant.ca).items():  # The CA's comes last.
-                disk.replace(kmip / name, content)
+                write_private(kmip / name, content.decode())
 
     # Nodes.
 

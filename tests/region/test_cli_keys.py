@@ -163,7 +163,7 @@ def test_a_key_stores_life(cli: CommandLine, region: DevRegion) -> None:
     assert cli.json("key-store list") == {"CustomKeyStores": []}
 
     Path("wrong").write_text("not-the-password\r\n")
-    Path("right").write_text(cli.json(set_password)["Password"])
+    Path("right").write_text(cli.json(set_password)["Password"], encoding="utf-8-sig")
     Path("anchor.pem").write_text(anchor.read_text(), encoding="utf-16", newline="\r\n")
     store = cli.ok(f"key-store create vault --cluster {cluster} --trust-anchor anchor.pem --password-file wrong")
     assert "the password is not kmsuser's" in cli.fails("key-store connect vault")

@@ -80,7 +80,7 @@ def test_a_key_that_cannot_be_printed_is_revoked(cli: CommandLine, line: str) ->
 
 def test_a_session_that_cannot_be_saved_is_revoked(cli: CommandLine) -> None:
     cli.ok("iam user create carol")
-    cli.ok("iam policy put p --user carol --allow iam:RevokeRoleSessions,sts:AssumeRole --on '*'")
+    cli.ok("iam policy put p --user carol --allow sts:AssumeRole --on '*'")
     cli.ok("iam access-key create --user carol --save carol.json")
     cli.ok("iam role create deploy --trusts user/carol")
     assert "has been revoked" in cli.fails("iam assume-role deploy --endpoints carol.json --save-env /dev/full")

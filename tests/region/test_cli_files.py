@@ -1,0 +1,297 @@
+"""Every argument that names a file: no output destroys another file, and all text is read as people save it."""
+
+import ast
+import base64
+import json
+import re
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import keycluster.cli
+from keycluster.cli.file_kinds import IRREPLACEABLE, Kind, kind_of
+from keycluster.cli.main import build_parser
+from tests.cli.test_parser import arguments
+from tests.region.cli_shell import CommandLine
+from tests.region.dev_region import DevRegion, dev_region
+from tests.token_issuer import URL, TokenIssuer, key_set
+
+OUTPUTS = {
+    "init --endpoints": ("init --config new.toml --endpoints {}", Kind.EMPTY),
+    "restore --endpoints": ("restore region.backup --config new.toml --endpoints {} {shares}", Kind.EMPTY),
+    "init --shares-to": ("init --config new.toml --endpoints new.json --shares-to {}", Kind.EMPTY),
+    "recovery-key create --shares-to": ("recovery-key create --replace --shares-to {}", Kind.EMPTY),
+    "access-key create --save": ("access-key create --account 123456789012 --save {}", Kind.EMPTY),
+    "access-key create --save-env": ("access-key create --account 123456789012 --save-env {}", Kind.EMPTY),
+    "access-key recover --save": ("access-key recover --config old.toml --save {}", Kind.EMPTY),
+    "iam access-key create --save": ("iam access-key create --user alice --save {}", Kind.EMPTY),
+    "iam access-key create --save-env": ("iam access-key create --user alice --save-env {}", Kind.EMPTY),
+    "iam assume-role --save": ("iam assume-role deploy --save {}", Kind.EMPTY),
+    "iam assume-role --save-env": ("iam assume-role deploy --save-env {}", Kind.EMPTY),
+    "service create --save": ("service create objects --save {}", Kind.EMPTY),
+    "service create --save-env": ("service create objects --save-env {}", Kind.EMPTY),
+    "sign --out": ("sign --key alias/p256 --in notes.txt --out {}", Kind.EMPTY),
+    "public-key --out": ("public-key --key alias/p256 --out {}", Kind.EMPTY),
+    "backup [verify] FILE": ("backup {}", Kind.BACKUP),
+    "encrypt-file TO": ("encrypt-file --key alias/aes policy.json {}", Kind.ENCRYPTED),
+    "decrypt-file TO": ("decrypt-file policy.enc {}", Kind.OTHER),
+}
+"""For each path that a command writes: a command line, and the kind of file that it may replace."""
+WITH_FORCE = ("sign --out", "public-key --out", "backup [verify] FILE", "encrypt-file TO", "decrypt-file TO")
+OUTPUT_DIRECTORIES = {
+    "dev --dir": ("dev --dir {}", "endpoints.json"),
+    "hsm init --tenant": ("hsm init --config hsm.toml --passphrase-file passphrase --tenant {}", "ca.pem"),
+    "hsm kmip-client --out": ("hsm kmip-client app {officer} --out {}", "client.key"),
+}
+"""For each directory that a command writes into: a command line, and the name of a file that it creates there."""
+TEXTS = {
+    "--endpoints": ("key list --endpoints {}", "alice.json"),
+    "config check FILE": ("config check {}", "new.toml"),
+    "--shares-file": ("backup verify region.backup --open --shares-file {} {second}", "shares/share-1.txt"),
+    "key create --policy": ("key create --policy {}", "policy.json"),
+    "key put-policy FILE": ("key put-policy alias/aes {}", "policy.json"),
+    "key import FILE": ("key import alias/external {} --encoding hex --wrapping-key-spec RSA_2048", "material.hex"),
+    "decrypt --in": ("decrypt --in {}", "notes.b64"),
+    "re-encrypt --in": ("re-encrypt --key alias/aes --in {}", "notes.b64"),
+    "verify --signature": ("verify --key alias/p256 --in notes.txt --signature {}", "notes.sig"),
+    "mac --check": ("mac --key alias/hmac --in notes.txt --check {}", "notes.mac"),
+    "iam role create --trust-policy": ("iam role create {0} --trust-policy {0}", "trust.json"),
+    "iam role trust --trust-policy": ("iam role trust deploy --trust-policy {}", "trust.json"),
+    "iam policy put --document": ("iam policy put p --user alice --document {}", "identity.json"),
+    "iam issuer register --keys": (f"iam issuer register {URL} --keys {{}}", "jwks.json"),
+    "--passphrase-file": ("hsm status --tenant {tenant} --passphrase-file {}", "passphrase"),
+}
+"""For each text file that a command reads: a command line that succeeds, and the file."""
+OTHERS = {
+    "the user's bytes, which are read unchanged": {
+        "encrypt --in", "encrypt-file FROM", "decrypt-file FROM", "sign --in", "verify --in", "mac --in",
+    },
+    "Keycluster's own binary files and directories, which are only read": {
+        "--dir", "restore BACKUP", "hsm log --data", "audit query PLACE", "audit verify PLACE", "audit serve PLACE",
+        "usage PLACE", "simulate --before",
+    },
+    "a seal, which is used if it exists (tests/cli/test_seal_command.py)": {
+        "seal change --key-file", "seal change --pipe",
+    },
+    "a directory in which Keycluster names the files": {
+        "--tenant", "dev --objects", "backup --to", "simulate --out", "torture --dir",
+    },
+    "text that goes through the same functions as some of `TEXTS`": {
+        "--config", "join --token-file", "--password-file", "key-store create --trust-anchor", "--public-key",
+        "audit verify --head", "usage --prices", "simulate --replay", "hsm kmip-client --csr", "--so-pin-file",
+        "--user-pin-file",
+    },
+}  # fmt: skip
+SHARED = {"--config", "--dir", "--endpoints", "--passphrase-file", "--password-file", "--public-key", "--shares-file"}
+SHARED |= {"--so-pin-file", "--tenant", "--user-pin-file"}
+"""Options that many commands read by the same code."""
+
+VICTIMS = {
+    "old.json": Kind.ENDPOINTS,
+    "alice.env": Kind.VARIABLES,
+    "old.ca.pem": Kind.AUTHORITY,
+    "old.toml": Kind.CONFIG,
+    "old.key": Kind.SEAL_KEY,
+    "old-data/node.sealed": Kind.NODE_DATA,
+    "old-data/lock": Kind.NODE_DATA,
+    "shares/share-1.txt": Kind.SHARE,
+    "region.backup": Kind.BACKUP,
+    "notes.enc": Kind.ENCRYPTED,
+    "letter.txt": Kind.OTHER,
+}
+ENCODINGS = ("utf-8-sig", "utf-16", "utf-16-be")
+CONFIG = """region = "us-east-1"
+node = "{0}"
+az = "a"
+data = "{0}-data"
+[seal]
+kind = "key-file"
+path = "{0}.key"
+[peer]
+listen = "127.0.0.1:7710"
+[native]
+listen = "127.0.0.1:7720"
+[aws]
+listen = "127.0.0.1:7730"
+"""
+
+
+@pytest.fixture(scope="module")
+def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:
+    with dev_region(tmp_path_factory.mktemp("region") / "region", "--nodes", "1", "--hsm", "2") as running:
+        yield running
+
+
+@pytest.fixture
+def cli(
+    region: DevRegion, tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> CommandLine:
+    """In a copy of an operator's directory."""
+    original = region.folder.with_name("files")
+    if not original.exists():
+        original.mkdir()
+        create_files(CommandLine(region, original, capfd, monkeypatch), region)
+    shutil.copytree(original, tmp_path, dirs_exist_ok=True)
+    return CommandLine(region, tmp_path, capfd, monkeypatch)
+
+
+def create_files(cli: CommandLine, region: DevRegion) -> None:
+    def policy(**statement: object) -> str:
+        return json.dumps({"Version": "2012-10-17", "Statement": [{"Effect": "Allow", **statement}]}, indent=2)
+
+    for name, text in {
+        "old.toml": CONFIG.format("old"),
+        "new.toml": CONFIG.format("new"),
+        "hsm.toml": 'node = "h"\naz = "a"\ndata = "hsm-data"\n[seal]\nkind = "key-file"\npath = "hsm.key"\n'
+        '[token]\nkind = "software"\n[link]\nlisten = "127.0.0.1:7740"\n',
+        "notes.txt": "notes\n",
+        "letter.txt": "Dear Bob,\n",
+        "material.hex": "0123456789abcdef\n" * 4,
+        "jwks.json": key_set(TokenIssuer("ES256")).decode(),
+        "trust.json": policy(Principal={"AWS": "arn:aws:iam::123456789012:root"}, Action="sts:AssumeRole"),
+        "identity.json": policy(Action="kms:*", Resource="*"),
+        "passphrase": Path(region.read()["hsm"]["officer_password_file"]).read_text(),
+    }.items():
+        Path(name).write_text(text)
+    for line in (
+        "init --config old.toml --endpoints old.json",
+        "recovery-key create --shares 2/2 --shares-to shares",
+        "backup region.backup",
+        "key create --alias alias/aes",
+        "key create --alias alias/p256 --spec p256",
+        "key create --alias alias/hmac --spec HMAC_256",
+        "key create --alias alias/external --origin external",
+        "key policy alias/aes > policy.json",
+        "encrypt --key alias/aes --in notes.txt > notes.b64",
+        "sign --key alias/p256 --in notes.txt > notes.sig",
+        "mac --key alias/hmac --in notes.txt > notes.mac",
+        "encrypt-file --key alias/aes notes.txt notes.enc",
+        "encrypt-file --key alias/aes policy.json policy.enc",
+        "iam role create deploy --trust-policy trust.json",
+        "iam user create alice",
+        "iam policy put p --user alice --document identity.json",
+        "iam access-key create --user alice --save alice.json",
+        "iam access-key create --user alice --save-env alice.env",
+    ):
+        command, _, file = line.partition(" > ")
+        printed = cli.ok(command)
+        if file:
+            Path(file).write_text(printed + "\n")
+
+
+def filled(template: str, path: str, region: DevRegion) -> str:
+    tenant = Path(region.read()["hsm"]["trust_anchor_file"]).parent
+    second = "--shares-file shares/share-2.txt"
+    officer = f"--tenant {tenant} --passphrase-file passphrase"
+    shares = f"--shares-file shares/share-1.txt {second}"
+    return template.format(path, tenant=tenant, officer=officer, second=second, shares=shares)
+
+
+def test_every_argument_that_names_a_file_is_listed() -> None:
+    """A new one has to be added to a table above, so that the tests below try it."""
+    found = set()
+    for name, action in arguments(build_parser()):
+        if action.type is Path or re.search("FILE|DIR|PLACE|BACKUP", str(action.metavar)):
+            option = name.rpartition(" ")[2]
+            # Where these two only name a region to connect to, they are optional.
+            is_own = name in OUTPUT_DIRECTORIES or (option in ("--endpoints", "--dir") and action.required)
+            found.add(option if option in SHARED and not is_own else name)
+    assert found == {*OUTPUTS, *OUTPUT_DIRECTORIES, *TEXTS}.union(*OTHERS.values())
+
+
+def test_no_command_writes_a_file_past_the_writer() -> None:
+    """The exceptions append to logs or fill a temporary directory."""
+    found = set()
+    for module in Path(keycluster.cli.__file__).parent.glob("*.py"):
+        for call in ast.walk(ast.parse(module.read_text())):
+            if isinstance(call, ast.Call):
+                source = ast.unparse(call)
+                if re.match(
+                    r"[^'\"]*(\.write_(text|bytes)\(|disk\.(create|replace)\()|.*\bopen\((.*, )?'[wax]", source
+                ):
+                    found.add(module.name)
+    assert found == {
+        "demo.py",  # A temporary directory.
+        "backup_places.py",  # A download into a temporary directory.
+        "dev.py",  # Its log.
+        "dev_processes.py",  # The nodes' logs.
+        "secret_delivery.py",  # /dev/null.
+    }
+
+
+@pytest.mark.parametrize("argument", OUTPUTS)
+def test_an_output_replaces_only_its_own_kind(cli: CommandLine, region: DevRegion, argument: str) -> None:
+    template, own = OUTPUTS[argument]
+    for name in VICTIMS if argument in WITH_FORCE else ("old.json", "letter.txt"):  # The others replace no kind.
+        kind = VICTIMS[name]
+        before, line = Path(name).read_bytes(), filled(template, name, region)
+        if kind is own:
+            cli.ok(line)
+            assert Path(name).read_bytes() != before
+            continue
+        assert f"{name} exists" in cli.fails(line)
+        if argument in WITH_FORCE and kind in IRREPLACEABLE:
+            assert "--force" not in cli.fails(f"{line} --force")
+        assert Path(name).read_bytes() == before
+    if argument in WITH_FORCE:
+        cli.ok(filled(template, "old.toml", region) + " --force")
+        assert kind_of(Path("old.toml")) is not Kind.CONFIG
+
+
+@pytest.mark.parametrize("argument", OUTPUT_DIRECTORIES)
+def test_a_file_in_an_output_directory_stays(cli: CommandLine, region: DevRegion, argument: str) -> None:
+    template, name = OUTPUT_DIRECTORIES[argument]
+    Path("out").mkdir()
+    Path("out", name).write_text("mine")
+    assert "out" in cli.fails(filled(template, "out", region))
+    assert {path.name: path.read_text() for path in Path("out").iterdir()} == {name: "mine"}
+
+
+def test_kinds_are_recognised_also_as_windows_saves_them(cli: CommandLine) -> None:
+    assert {name: kind_of(Path(name)) for name in VICTIMS} == VICTIMS
+    for name in ("old.json", "old.toml", "alice.env", "old.ca.pem", "shares/share-1.txt"):
+        Path(name).write_text(Path(name).read_text(), encoding="utf-16", newline="\r\n")
+    assert {name: kind_of(Path(name)) for name in VICTIMS} == VICTIMS
+
+
+def test_scripts_may_overwrite_their_own_output(cli: CommandLine) -> None:
+    """Also if what they decrypt is a file of Keycluster's, into a file from `mktemp`, or in place."""
+    for name in ("old.json", "old.toml", "old.key", "region.backup"):
+        before = Path(name).read_bytes()
+        Path("temporary").write_bytes(b"")
+        cli.ok(f"encrypt-file --key alias/aes {name} temporary")
+        cli.ok(f"decrypt-file temporary {name}")
+        cli.ok(f"encrypt-file --key alias/aes {name} {name} --force")
+        cli.ok(f"decrypt-file {name} {name}")
+        assert Path(name).read_bytes() == before
+
+
+def test_a_link_does_not_hide_its_target(cli: CommandLine) -> None:
+    Path("latest.backup").symlink_to("old.json")
+    assert "is an endpoints file" in cli.fails("backup latest.backup")
+
+
+@pytest.mark.parametrize("argument", TEXTS)
+def test_text_is_read_as_windows_saves_it(cli: CommandLine, region: DevRegion, argument: str) -> None:
+    template, name = TEXTS[argument]
+    for encoding in ENCODINGS:
+        mark = "\ufeff" if encoding.endswith("-be") else ""
+        Path(encoding).write_text(mark + Path(name).read_text(), encoding=encoding, newline="\r\n")
+        cli.ok(filled(template, encoding, region))
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_the_ca_certificate_is_read_as_windows_saves_it(cli: CommandLine, encoding: str) -> None:
+    endpoints = json.loads(Path("alice.json").read_text())
+    Path("ca.pem").write_text(Path(endpoints["ca_file"]).read_text(), encoding=encoding, newline="\r\n")
+    Path("alice.json").write_text(json.dumps(endpoints | {"ca_file": "ca.pem"}))
+    cli.ok("endpoints update --endpoints alice.json")
+
+
+def test_plaintext_is_never_taken_for_text(cli: CommandLine) -> None:
+    content = "a\r\nb".encode("utf-16")
+    Path("plain").write_bytes(content)
+    Path("sealed").write_text(cli.ok("encrypt --key alias/aes --in plain"))
+    assert cli.json("decrypt --in sealed")["Plaintext"] == base64.b64encode(content).decode()
