@@ -115,7 +115,11 @@ class KeyStoreRecord(Record, frozen=True):
     @property
     def shown_state(self) -> ConnectionState:
         """The state that DescribeCustomKeyStores reports. During an outage nodes keep trying, so it ends by itself."""
-        return self.state if self.outage is None else ConnectionState.FAILED
+        return self.state if self.shown_error is None else ConnectionState.FAILED
+
+    @property
+    def shown_error(self) -> ConnectionErrorCode | None:
+        return self.outage if self.state is ConnectionState.CONNECTED else self.error
 
     def __repr__(self) -> str:
         return f"KeyStoreRecord({self.store_id}, {self.state}, attempt={self.attempt})"

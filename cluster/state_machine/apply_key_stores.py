@@ -246,6 +246,7 @@ def end_connecting(transition: Transition, body: store_commands.EndConnecting) -
         state=ConnectionState.CONNECTED,
         password_sealed=known.next_password_sealed,
         next_password_sealed=b"",
+        outage=None,  # A restore disconnects a store without clearing this.
     )
     _put(transition, connected)
 

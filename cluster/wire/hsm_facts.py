@@ -19,6 +19,8 @@ MEMBERS_MAX: Final = 16
 """Living members. Removed ones don't count."""
 MEMBERS_EVER_MAX: Final = 1_000
 """Members including removed ones: every `Facts` response carries the records of all, in one frame of 1 MiB."""
+REVOCATIONS_SINCE: Final = 2
+"""The first link version that enforces revocations."""
 FACT_BYTES_MAX: Final = 65_536
 
 
@@ -36,8 +38,8 @@ class FactKind(IntEnum):
     """Data of another service of the HSM node, such as KMIP's, which encrypts it. The name's prefix says which
     service. A release that doesn't know a prefix stores and forwards the record without reading it."""
     REVOCATION = 6
-    """Revokes KMIP client certificates. Link version 1 can't decode this kind, so a member of that version that joins
-    later never catches up and never serves: it can't ignore a revocation."""
+    """Revokes KMIP client certificates. A member of link version 1 can't decode this kind, so it can't open a store
+    that has one, and the others exchange no records with it once there is one."""
 
 
 class Fact(HsmMessage, frozen=True, gc=False):

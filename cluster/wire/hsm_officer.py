@@ -8,6 +8,7 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import (
     ANSWERS,
     Content,
+    Done,
     HsmMessage,
     HsmRequest,
     HsmRole,
@@ -186,6 +187,17 @@ class LogPart(HsmMessage, frozen=True, gc=False):
 # Other members'.
 
 
+class Introduce(HsmRequest, frozen=True, gc=False):
+    """Presents the officer's record of the caller, which the other member may have missed. Link version 2.
+
+    The signature authorises it, so the caller needs no role. The response is a `Done`.
+    """
+
+    roles: ClassVar[tuple[HsmRole, ...]] = ()
+
+    record: Fact
+
+
 class ReadFacts(HsmRequest, frozen=True, gc=False):
     """Reads what a member has learnt, in the order in which it has."""
 
@@ -195,6 +207,8 @@ class ReadFacts(HsmRequest, frozen=True, gc=False):
     """The last place that was read before."""
     without_objects: bool = False
     """Leaves out KMIP objects, which may be many. Link version 1 ignores this."""
+    link_version: int = 1
+    """The caller's."""
 
 
 class Facts(HsmMessage, frozen=True, gc=False):
@@ -268,6 +282,7 @@ ALL_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     WrapMaskingKey: Content,
     DescribeKeys: KeysDescribed,
     ReadLog: LogPart,
+    Introduce: Done,
     ReadFacts: Facts,
     TakeFacts: Taken,
     ShareEncryptions: EncryptionsShared,

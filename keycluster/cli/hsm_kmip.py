@@ -17,7 +17,7 @@ from keycluster.cluster.environment import Environment, TlsIdentity
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal, Spread
-from keycluster.cluster.wire.hsm_facts import FactKind, UserFact
+from keycluster.cluster.wire.hsm_facts import REVOCATIONS_SINCE, FactKind, UserFact
 from keycluster.cluster.wire.hsm_officer import DeleteUser, RecordCertificate, RevokeCertificate
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.kmip.certificates import (
@@ -28,7 +28,6 @@ from keycluster.node.hsm.kmip.certificates import (
     requested_key,
     revocation_of,
 )
-from keycluster.node.hsm.kmip.client_access import REVOCATIONS_SINCE
 from keycluster.node.hsm.kmip.clients import NoKmipClient, owner_of
 from keycluster.node.hsm.officer import Officer, OfficerFailed, read_status
 from keycluster.node.hsm.replicas import Replica

@@ -34,6 +34,7 @@ from keycluster.cluster.wire.hsm_officer import (
     ChangeMember,
     DeleteUser,
     DescribeKeys,
+    Introduce,
     LoggedIn,
     ReadFacts,
     ReadLog,
@@ -65,11 +66,11 @@ Handler = Callable[[Client, Any, bytes], Awaitable[HsmMessage]]
 
 BEFORE_READY: Final = (
     ReadStatus, SetPassword, DeleteUser, ChangeMember, WrapMaskingKey, ReadLog, DescribeKeys, RecordCertificate,
-    RevokeCertificate, ReadFacts, TakeFacts, WhoIsLoggedIn, ShareEncryptions,
+    RevokeCertificate, Introduce, ReadFacts, TakeFacts, WhoIsLoggedIn, ShareEncryptions,
 )  # fmt: skip
 """What a member answers that hasn't caught up with the others: they can't catch up otherwise, and the officer can help.
 Users have to wait: their passwords may have changed, and who has the new one mustn't be locked out here."""
-UNLOGGED: Final = (ReadFacts, TakeFacts, ShareEncryptions, WhoIsLoggedIn, ReadStatus, ReadMembers)
+UNLOGGED: Final = (Introduce, ReadFacts, TakeFacts, ShareEncryptions, WhoIsLoggedIn, ReadStatus, ReadMembers)
 """Also answered while the log can't be written: the officer must be able to see why."""
 FOR_REMOVED: Final = (ReadStatus, ReadLog, ReadFacts, ChangeMember, ReadMembers)
 """What a removed member still answers."""
@@ -114,6 +115,7 @@ class Commands:
             WrapMaskingKey: lambda _client, asked, _: members.wrap_masking_key(asked.node),
             DescribeKeys: self._describe_keys,
             ReadLog: lambda _client, asked, _: members.read_log(asked),
+            Introduce: lambda client, asked, _: members.introduce(client.public_key, asked.record),
             ReadFacts: lambda client, asked, _: members.read_facts(client.public_key, asked),
             TakeFacts: lambda _client, asked, _: members.take_facts(asked),
             ShareEncryptions: lambda _client, asked, _: encryptions.share(asked),

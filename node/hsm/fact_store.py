@@ -92,6 +92,7 @@ class FactStore:
         self.places: dict[NodeId, int] = {}
         self.withheld: set[bytes] = set()
         self._load()
+        self.has_revocations = any(self.of(FactKind.REVOCATION))
 
     @classmethod
     def open(cls, folder: Path, *, key: bytes, disk: Disk, entropy: Entropy) -> "FactStore":
@@ -168,6 +169,7 @@ class FactStore:
         self.places.update(change.places)
         self.withheld.difference_update(self._released(change))
         self.withheld.update(change.withheld)
+        self.has_revocations |= any(fact.kind is FactKind.REVOCATION for fact in change.facts)
 
     def _released(self, change: Change) -> list[bytes]:
         return [fact.name for fact in change.facts if self.is_withheld(fact)]

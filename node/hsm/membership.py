@@ -3,8 +3,15 @@
 from typing import Final
 
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, Content, HsmCode, HsmMessage, HsmRefusal, Spread
-from keycluster.cluster.wire.hsm_facts import MEMBERS_EVER_MAX, MEMBERS_MAX, Fact, FactKind, MemberFact
+from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, Content, Done, HsmCode, HsmMessage, HsmRefusal, Spread
+from keycluster.cluster.wire.hsm_facts import (
+    MEMBERS_EVER_MAX,
+    MEMBERS_MAX,
+    REVOCATIONS_SINCE,
+    Fact,
+    FactKind,
+    MemberFact,
+)
 from keycluster.cluster.wire.hsm_officer import (
     FACTS_BYTES_MAX,
     FACTS_MAX,
@@ -23,7 +30,7 @@ from keycluster.cluster.wire.hsm_officer import (
 )
 from keycluster.node.hsm.facts import content_of, is_kmip_object
 from keycluster.node.hsm.log import HsmLog
-from keycluster.node.hsm.others import Others
+from keycluster.node.hsm.others import OUTDATED_TEXT, Others
 from keycluster.node.hsm.sharing import Membership, Sharing
 from keycluster.node.hsm.token.interface import Token
 
@@ -139,10 +146,21 @@ class MembershipCommands:
 
     # Other members'.
 
+    async def introduce(self, public_key: bytes, record: Fact) -> Done:
+        """Without this, a member that was down during a join would never accept the new one once the rest are lost."""
+        if record.kind is not FactKind.MEMBER or content_of(record, MemberFact).identity_key != public_key:
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, "this is not the caller's own record")
+        learnt = await self._sharing.learn([record])
+        if learnt.refused:
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, learnt.refused[0])
+        return Done()
+
     async def read_facts(self, public_key: bytes, request: ReadFacts) -> Facts:
         members = tuple(fact for fact, _ in self._sharing.members().values())
         if self.knows(public_key) and not self.is_living(public_key):
             return Facts(members, (), request.after)  # So that it learns of its removal.
+        if self.knows(public_key) and request.link_version < REVOCATIONS_SINCE and self._sharing.store.has_revocations:
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, OUTDATED_TEXT)
         facts: list[Fact] = []
         last, size = request.after, 0
         store, my_az = self._sharing.store, self.me.az

@@ -17,12 +17,13 @@ from msgspec.structs import replace
 
 from keycluster.cluster.environment import Entropy, Network, TlsIdentity
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.wire.hsm import HsmMessage, HsmRefusal, HsmRequest, Spread
+from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, Done, HsmCode, HsmMessage, HsmRefusal, HsmRequest, Spread
 from keycluster.cluster.wire.hsm_facts import Fact
 from keycluster.cluster.wire.hsm_officer import (
     MATERIALS_MAX,
     EncryptionsShared,
     Facts,
+    Introduce,
     ReadFacts,
     ShareEncryptions,
     TakeFacts,
@@ -39,6 +40,7 @@ ANSWER_S_MAX: Final = 5.0
 """For news. A member that takes longer is taken for hung, and nobody waits for it until it answers again."""
 DIAL_AGAIN_FIRST_S: Final = 0.05
 DIAL_AGAIN_LONGEST_S: Final = 2.0
+OUTDATED_TEXT: Final = "the cluster has revoked certificates, which a member of release 0.2.0 would accept: upgrade it"
 
 M = TypeVar("M", bound=HsmMessage)
 
@@ -158,6 +160,13 @@ class Others:
 
     async def _use(self, node: NodeId, link: HsmLink) -> None:
         """Learns what the other one knows, again and again. Raises `LinkLost` or `HsmRefusal`."""
+        own, _ = self._sharing.members()[self._sharing.me.node]
+        try:
+            await link.ask(Introduce(own), Done)
+        except HsmRefusal as refusal:  # If this member was removed, it reads that next.
+            is_outdated = refusal.code is HsmCode.INVALID  # Link version 1 doesn't know the request.
+            if is_outdated and self._sharing.store.has_revocations:
+                raise HsmRefusal(HsmCode.NOT_ALLOWED, OUTDATED_TEXT) from None
         try:
             while True:
                 await self._catch_up(node, link)
@@ -177,7 +186,7 @@ class Others:
         """Learns all that the other one knows. What the token can't take now is asked for again later."""
         after, lacking = self._sharing.store.places.get(node, 0), ""
         while True:
-            answer = await link.ask(ReadFacts(after), Facts)
+            answer = await link.ask(ReadFacts(after, link_version=HSM_LINK_VERSION), Facts)
             with trio.CancelScope(shield=True):  # This connection ends if one of the facts is that the member has left.
                 learnt = await self._sharing.learn([*answer.members, *answer.facts])
             if node in (others := self._sharing.others()):

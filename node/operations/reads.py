@@ -296,7 +296,7 @@ def _key_store_entry(call: Invocation, store: KeyStoreRecord) -> wire.CustomKeyS
         cloud_hsm_cluster_id=store.cluster_id,
         trust_anchor_certificate=to_pem(cluster.trust_anchor),
         connection_state=store.shown_state,
-        connection_error_code=store.error or store.outage,
+        connection_error_code=store.shown_error,
         creation_date=unix_seconds(store.created),
         custom_key_store_type=AWS_CLOUDHSM,
     )

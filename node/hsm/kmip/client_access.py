@@ -6,14 +6,13 @@ such a member, and the name can't be restored until the revocation has been writ
 """
 
 from contextlib import suppress
-from typing import Final
 
 import msgspec
 
 from keycluster.cluster.environment import Clock
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, Spread
-from keycluster.cluster.wire.hsm_facts import Fact, FactKind, RevocationFact
+from keycluster.cluster.wire.hsm_facts import REVOCATIONS_SINCE, Fact, FactKind, RevocationFact
 from keycluster.node.hsm.kmip.certificates import (
     SERIAL_PREFIX,
     ClientCertificate,
@@ -27,9 +26,6 @@ from keycluster.node.hsm.others import Others
 from keycluster.node.hsm.sharing import Sharing
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 from keycluster.node.hsm.users import Users
-
-REVOCATIONS_SINCE: Final = 2
-"""The first link version that enforces revocations."""
 
 
 class ClientAccess:
@@ -124,8 +120,8 @@ class ClientAccess:
         return known or await self._sharing.say(FactKind.OBJECT, certificate.record_name, certificate.der)
 
     async def _outdated(self) -> list[NodeId]:
-        """Lists the members that might ignore a revocation. After the first revocation no such member can catch up."""
-        if any(self._store.of(FactKind.REVOCATION)):
+        """Lists the members that might ignore a revocation. After the first revocation they get no records."""
+        if self._store.has_revocations:
             return []
         return await members_older_than(REVOCATIONS_SINCE, self._sharing, self._others)
 

@@ -21,7 +21,7 @@ from keycluster.node.hsm.kmip.call import Call, Payload
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, needed, value_of
 from keycluster.node.hsm.kmip.life import check_names
 from keycluster.node.hsm.kmip.objects import ManagedObject, in_format
-from keycluster.node.hsm.kmip.required import ONLY_BY_NAME, completed
+from keycluster.node.hsm.kmip.required import completed
 from keycluster.node.hsm.kmip.spec import ResultReason, StorageStatus, Tag
 from keycluster.node.hsm.kmip.ttlv import Item, Kind, enumeration, integer, text
 
@@ -108,10 +108,7 @@ async def get_attributes(call: Call, fields: Fields) -> Payload:
     if len(set(names)) < len(names):
         raise KmipRefusal(ResultReason.INVALID_MESSAGE, "an attribute is asked for twice")
     described = (await completed(call.keeper, kept, names or None)).described(call.now_s, minor=call.version[1])
-    if names:
-        wanted = [each for name in names for each in described if each.name == name]
-    else:
-        wanted = [each for each in described if each.name not in ONLY_BY_NAME or find(kept.attributes, each.name)]
+    wanted = [each for name in names for each in described if each.name == name] if names else described
     return call.identifier(), *(write_attribute(each) for each in wanted)
 
 

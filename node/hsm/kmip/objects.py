@@ -185,10 +185,11 @@ GUESSABLE: Final = frozenset({ObjectType.SECRET_DATA, ObjectType.OPAQUE_OBJECT})
 
 def digest(kind: ObjectType, item: Item) -> Item:
     fields = Fields(item)
-    if kind is ObjectType.CERTIFICATE:
-        content, format_type = needed(fields.octets(Tag.CERTIFICATE_VALUE), Tag.CERTIFICATE_VALUE), None
-    elif kind is ObjectType.OPAQUE_OBJECT:
-        content, format_type = needed(fields.octets(Tag.OPAQUE_DATA_VALUE), Tag.OPAQUE_DATA_VALUE), None
+    format_type: Item | None
+    if kind in (ObjectType.CERTIFICATE, ObjectType.OPAQUE_OBJECT):
+        tag = Tag.CERTIFICATE_VALUE if kind is ObjectType.CERTIFICATE else Tag.OPAQUE_DATA_VALUE
+        content = needed(fields.octets(tag), tag)
+        format_type = enumeration(Tag.KEY_FORMAT_TYPE, KeyFormat.RAW)  # Optional here, but PyKMIP fails without it.
     else:
         block = Fields(needed(fields.one(Tag.KEY_BLOCK), Tag.KEY_BLOCK))
         value, format_type = needed(block.one(Tag.KEY_VALUE), Tag.KEY_VALUE), block.one(Tag.KEY_FORMAT_TYPE)

@@ -30,14 +30,13 @@ SIGNATURE_ALGORITHMS: Final = {  # 9.1.3.2.7.
     Oid.ECDSA_WITH_SHA1: 12, Oid.ECDSA_WITH_SHA224: 13, Oid.ECDSA_WITH_SHA256: 14, Oid.ECDSA_WITH_SHA384: 15,
     Oid.ECDSA_WITH_SHA512: 16, Oid.RSA_WITH_SHA3_256: 17, Oid.RSA_WITH_SHA3_384: 18, Oid.RSA_WITH_SHA3_512: 19,
 }  # fmt: skip
-ONLY_BY_NAME: Final = frozenset(
+OF_CERTIFICATES: Final = frozenset(
     {
-        Name.SIGNATURE_ALGORITHM, Name.X509_IDENTIFIER, Name.X509_SUBJECT, Name.X509_ISSUER,
+        Name.CERTIFICATE_TYPE, Name.CERTIFICATE_LENGTH, Name.SIGNATURE_ALGORITHM, Name.DIGEST,
+        Name.X509_IDENTIFIER, Name.X509_SUBJECT, Name.X509_ISSUER,
         Name.CERTIFICATE_IDENTIFIER, Name.CERTIFICATE_SUBJECT, Name.CERTIFICATE_ISSUER,
     }
 )  # fmt: skip
-"""Left out of a Get Attributes that names no attribute: PyKMIP fails on a response that has one of these."""
-OF_CERTIFICATES: Final = ONLY_BY_NAME | {Name.CERTIFICATE_TYPE, Name.CERTIFICATE_LENGTH}
 OF_KEYS: Final = frozenset({Name.ALGORITHM, Name.LENGTH})
 _MALFORMED: Final = (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion, KmipRefusal)
 
@@ -84,6 +83,7 @@ def _from_content(kind: ObjectType, item: Item) -> dict[str, Item]:
             content = needed(fields.octets(Tag.CERTIFICATE_VALUE), Tag.CERTIFICATE_VALUE)
             found[Name.CERTIFICATE_TYPE] = needed(fields.one(Tag.CERTIFICATE_TYPE), Tag.CERTIFICATE_TYPE)
             found[Name.CERTIFICATE_LENGTH] = integer(VALUE, len(content))
+            found[Name.DIGEST] = digest(kind, item)  # Release 0.2.0 stored it without a format.
             certificate = x509.load_der_x509_certificate(content)
             found |= _of_x509(certificate)
             found |= _of_key(certificate.public_key())

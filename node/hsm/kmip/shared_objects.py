@@ -80,7 +80,6 @@ class SharedObjects:
             await self._say(kept.uid, kept.version, content, weight)
             return
         await self._probe()
-        self._unacknowledged.add(kept.uid)
         await self._sharing.say_withheld(_name(kept.uid), content)
         await self.finish_creation(kept.uid)
 
@@ -88,6 +87,7 @@ class SharedObjects:
         """Copies a new object to another AZ, and then makes it visible in this one. Raises `HsmRefusal`."""
         fact = self._sharing.store.get(FactKind.OBJECT, _name(uid))
         assert fact is not None
+        self._unacknowledged.add(uid)
         elsewhere = self._in_other_azs()
         if not await self._tell(fact, elsewhere):
             raise _too_few_copies()

@@ -12,11 +12,12 @@ by the tenant's CA), `cluster.password` (of `kmsuser`), and `cluster.cluster_id`
 
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import trio
 
-from keycluster.cluster.environment import Environment, TlsIdentity
+from keycluster.cluster.environment import DialError, Environment, TlsIdentity
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KMS_USER
 from keycluster.node.config import ListenerConfig, SealConfig, SealKind
@@ -57,6 +58,26 @@ class Running:
             self.ended.set()
 
 
+class Partitioned:
+    """One member's network, without the connections that the test has cut."""
+
+    def __init__(self, cluster: "HsmCluster", node: NodeId) -> None:
+        self._cluster, self._node, self._network = cluster, node, cluster.environment.network
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._network, name)
+
+    async def dial_peer(self, address, **how):
+        peer = next((member.node for member in self._cluster.members if member.address == address), None)
+        if {self._node, peer} in self._cluster.cuts:
+            raise DialError("the test has cut this connection")
+        stream = await self._network.dial_peer(address, **how)
+        self._cluster.dialled.append(({self._node, peer}, stream))
+        if {self._node, peer} in self._cluster.cuts:
+            await stream.aclose()
+        return stream
+
+
 class HsmCluster:
     """Made by `hsm_cluster`."""
 
@@ -79,6 +100,8 @@ class HsmCluster:
         self.encryptions_max = ENCRYPTIONS_MAX
         """With one key. Of members that start later."""
         self.configs: list[HsmConfig] = []
+        self.cuts: list[set[NodeId]] = []
+        self.dialled: list[tuple[set[NodeId], object]] = []
         self._folder = folder
         self._token_kind = token_kind
         self._nursery = nursery
@@ -137,6 +160,16 @@ class HsmCluster:
         running.scope.cancel()
         await running.ended.wait()
 
+    async def cut(self, one: int, other: int) -> None:
+        """Keeps two members from reaching each other until `cuts` is cleared. Clients and the officer reach both."""
+        pair = {self.members[one].node, self.members[other].node}
+        self.cuts.append(pair)
+        for ends, stream in list(self.dialled):
+            if ends == pair:
+                await stream.aclose()
+        nodes = [self.running[place] for place in (one, other) if place in self.running]
+        await self.until(lambda: not any(node.others.reached & pair for node in nodes))
+
     async def until(self, condition: Callable[[], bool]) -> None:
         with trio.fail_after(UNTIL_S):
             while not condition():  # noqa: ASYNC110  # The nodes have no events for all that tests wait for.
@@ -168,7 +201,7 @@ class HsmCluster:
             yield link
 
     def _open(self, config: HsmConfig) -> Running:
-        environment = self.environment
+        environment = replace(self.environment, network=Partitioned(self, config.node))
         disk, entropy = environment.disk, environment.entropy
         secrets = open_hsm_secrets(open_seal(config, disk=disk), data=config.data, disk=disk)
         store = open_facts(config, secrets, disk=disk, entropy=entropy)

@@ -21,8 +21,9 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from keycluster.node.config import ListenerConfig
+from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.kmip.fields import Fields
-from keycluster.node.hsm.kmip.messages import write_version
+from keycluster.node.hsm.kmip.messages import Answer, read_request, write_version
 from keycluster.node.hsm.kmip.spec import Algorithm, ObjectType, Operation, ResultReason, Tag, UsageMask
 from keycluster.node.hsm.kmip.ttlv import (
     Item,
@@ -35,6 +36,7 @@ from keycluster.node.hsm.kmip.ttlv import (
     text,
 )
 from keycluster.node.hsm.log_files import LogEntry, read_frames
+from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.identity.pki import to_pem
 from tests.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
@@ -83,13 +85,15 @@ class KmipCluster:
 
 
 @asynccontextmanager
-async def kmip_cluster(folder: Path, *, token_kind: TokenKind = TokenKind.SOFTWARE) -> AsyncIterator[KmipCluster]:
-    """Two members, which both serve KMIP."""
+async def kmip_cluster(
+    folder: Path, *, token_kind: TokenKind = TokenKind.SOFTWARE, azs: Sequence[str] = ("a", "b")
+) -> AsyncIterator[KmipCluster]:
+    """One member for each of `azs`, which all serve KMIP. `a2` is a second member in AZ `a`."""
     async with hsm_cluster(folder, azs=(), token_kind=token_kind) as cluster:
-        for az in ("a", "b"):
+        for az in azs:
             address = free_address()
             listener = ListenerConfig(address, address, tls=True, connections_max=16)
-            await cluster.add(az, kmip=listener, active_keys_of=ACTIVE_KEYS_OF)
+            await cluster.add(az[0], name=f"hsm-{az}", kmip=listener, active_keys_of=ACTIVE_KEYS_OF)
         await cluster.until_all_serve()
         yield KmipCluster(cluster, folder)
 
@@ -151,6 +155,17 @@ def answers(message: Item | None) -> list[tuple[ResultReason | None, tuple[Item,
         reason = fields.enumeration(Tag.RESULT_REASON, ResultReason)
         found.append((reason, payload.value if payload is not None and isinstance(payload.value, tuple) else ()))
     return found
+
+
+def name(value: str) -> Item:
+    return attribute("Name", structure(0, text(Tag.NAME_VALUE, value), enumeration(Tag.NAME_TYPE, 1)))
+
+
+async def call(node: HsmNode, operation: int, fields: Sequence[Item] = ()) -> Answer:
+    """Carries out one operation of KMIP 1.4 at a member, without a socket."""
+    message = decode(request((operation, fields), version=(1, 4)))
+    [answer] = await node.kmip.carry_out(KmipClient("kmip/db", "db"), read_request(message))
+    return answer
 
 
 class RawClient:

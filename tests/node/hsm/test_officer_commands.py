@@ -1,0 +1,163 @@
+"""The officer's commands for KMIP clients, users and keys, against members in this process, with PyKMIP as client."""
+
+import io
+import json
+import sys
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from keycluster.cli.hsm_tenant import read_secret, read_secret_variants, unlock_tenant
+from keycluster.cli.main import main
+from keycluster.cluster.wire.hsm import KeyMade, MakeKey
+from keycluster.node.hsm.tenant import Known, TenantMissing, new_tenant, write_known, write_tenant
+from keycluster.node.system.environment import real_environment
+from tests.node.hsm.kmip.kmip_cluster import Files, KmipCluster, in_thread, kmip_cluster
+from tests.node.hsm.kmip.test_pykmip import create, get
+
+PASSPHRASE = "correct horse battery"
+DENIED = "PERMISSION_DENIED"
+
+
+class Desk:
+    """Runs `keycluster hsm … --json` in a thread."""
+
+    def __init__(self, cluster: KmipCluster, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+        self.cluster, self.folder, self._capsys = cluster, folder, capsys
+        hsm, environment = cluster.hsm, cluster.hsm.environment
+        disk = environment.disk
+        write_tenant(folder / "tenant", hsm.tenant, PASSPHRASE.encode(), disk=disk, entropy=environment.entropy)
+        write_known(folder / "tenant", Known(hsm.cluster_id, tuple(hsm.members)), disk=disk)
+        (folder / "passphrase").write_text(f"{PASSPHRASE}\r\n", encoding="utf-16", newline="")
+
+    async def run(self, *words: str, status: int = 0):
+        """The command's result, or its error message."""
+        options = ["--tenant", str(self.folder / "tenant"), "--passphrase-file", str(self.folder / "passphrase")]
+        self._capsys.readouterr()
+        found = await in_thread(main, ["hsm", *words, *options, "--json"])
+        out, self.stderr = self._capsys.readouterr()
+        assert found == status, self.stderr
+        if "{\n" in out:  # The members' log lines are there too.
+            return json.JSONDecoder().raw_decode(out[out.index("{\n") :])[0]
+        return json.loads(self.stderr.splitlines()[-1])["error"]
+
+    async def certify(self, name: str, out: str) -> tuple[Files, str]:
+        made = await self.run("kmip-client", name, "--out", str(self.folder / out))
+        return Files(made["Certificate"], made["Key"], made["Ca"]), made["Serial"]
+
+    async def states(self) -> dict[str, str]:
+        return {each["Serial"]: each["State"] for each in (await self.run("kmip-certs", "list"))["Certificates"]}
+
+
+@pytest.fixture
+def desk(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("keycluster.cli.hsm_commands.hardened", lambda: None)
+
+    @asynccontextmanager
+    async def opened():
+        async with kmip_cluster(tmp_path) as cluster:
+            yield Desk(cluster, tmp_path, capsys)
+
+    return opened
+
+
+async def test_certificates_are_revoked_one_by_one_or_with_their_name(desk, tmp_path: Path) -> None:
+    async with desk() as officer:
+        cluster = officer.cluster
+
+        async def refusals(files: Files) -> set[str]:
+            return {await in_thread(get, files, cluster.port(place), uid) for place in (0, 1)}
+
+        never_seen = cluster.certify("kmip/pay/db")  # As release 0.2.0 issued it: nobody has a record.
+        first, serial = await officer.certify("pay/db", "first")
+        uid = await in_thread(create, first, cluster.port(0))
+
+        key = rsa.generate_private_key(65537, 2048)  # As vSphere's is.
+        subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "officer")])
+        request = x509.CertificateSigningRequestBuilder().subject_name(subject).sign(key, SHA256())
+        csr = tmp_path / "db.csr"
+        csr.write_text(request.public_bytes(Encoding.PEM).decode(), encoding="utf-16", newline="\r\n")
+        (tmp_path / "db.key").write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+        made = await officer.run("kmip-client", "pay/db", "--csr", str(csr), "--out", str(tmp_path / "second"))
+        assert sorted(path.name for path in (tmp_path / "second").iterdir()) == ["ca.pem", "client.pem"]
+        second = Files(made["Certificate"], str(tmp_path / "db.key"), made["Ca"])
+
+        assert "there is no certificate 1234" in await officer.run("kmip-certs", "revoke", "12:34", status=1)
+        await officer.run("kmip-certs", "revoke", f"serial=00{serial.upper()}")
+        assert (await refusals(first), await refusals(second)) == ({DENIED}, {""})
+        assert await officer.states() == {serial: "revoked", made["Serial"]: "valid"}
+
+        for name in ("kmip/pay", "kmip/pay/bd"):
+            assert "there is no KMIP client" in await officer.run("users", "delete", name, status=1)
+        assert (await officer.run("users", "delete", "kmip/pay/db"))["CertificatesRevoked"]
+        third, _ = await officer.certify("pay/db", "third")
+        assert "is shut out" in officer.stderr
+        await officer.run("users", "set", "kmip/pay/db")
+        assert [await refusals(files) for files in (never_seen, second, third)] == [{DENIED}, {DENIED}, {""}]
+        assert sorted((await officer.states()).values()) == ["revoked"] * 3 + ["valid"]
+
+        bad = await officer.run("kmip-client", "x", "--csr", second.key, "--out", str(tmp_path / "x"), status=1)
+        assert "not a certificate signing request" in bad
+        assert "too long" in await officer.run("kmip-client", "x" * 60, "--out", str(tmp_path / "x"), status=1)
+
+
+async def test_reads_work_while_a_member_is_down_and_say_which(desk) -> None:
+    """Also at a member that waits for the other one. Deleting a key that doesn't exist is an error."""
+    async with desk() as officer:
+        hsm, key = officer.cluster.hsm, bytes(range(16))
+        async with hsm.link(0) as link:
+            await link.ask(MakeKey(key), KeyMade)
+        assert "there is no key" in await officer.run("keys", "delete", "0" * 32, status=1)
+        await hsm.stop(0)
+        await hsm.stop(1)
+        assert "no member answers" in await officer.run("users", "list", status=1)
+        await hsm.start(1)
+        for group, count in (("users", 1), ("keys", 1), ("kmip-certs", 0)):
+            listed, missing = (await officer.run(group, "list")).values()
+            assert (len(listed), missing) == (count, ["hsm-a"])
+            assert "hsm-a is missing" in officer.stderr
+
+
+class FullDisk(io.StringIO):
+    def write(self, text: str) -> int:
+        if "Password" in text:
+            self.password = json.loads(text)["Password"]
+            raise OSError(28, "No space left on device")
+        return len(text)
+
+
+async def test_a_password_that_cant_be_shown_is_revoked(desk) -> None:
+    async with desk() as officer:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(sys, "stdout", stdout := FullDisk())
+            assert "has been revoked" in await officer.run("users", "set", "kmsuser", status=1)
+        officer.cluster.hsm.password = stdout.password
+        with pytest.raises(Exception, match="the password is wrong"):
+            async with officer.cluster.hsm.link(0):
+                pass
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("end", ["", "\n", "\r\n", "\r\na note\r\n"])
+def test_a_secret_is_read_as_editors_save_it(tmp_path: Path, encoding: str, end: str) -> None:
+    (tmp_path / "secret").write_bytes(f"pass wörd{end}".encode(encoding))
+    assert read_secret(tmp_path / "secret", "") == "pass wörd"
+
+
+def test_the_tenants_directory(tmp_path: Path) -> None:
+    """It opens if release 0.2.0 took a BOM for part of its passphrase. A foreign ca.pem isn't replaced."""
+    environment = real_environment()
+    disk, entropy = environment.disk, environment.entropy
+    tenant = new_tenant(entropy=entropy, now=environment.clock.wall())
+    (tmp_path / "passphrase").write_text(PASSPHRASE, encoding="utf-8-sig")
+    write_tenant(tmp_path / "old", tenant, (tmp_path / "passphrase").read_bytes(), disk=disk, entropy=entropy)
+    assert unlock_tenant(tmp_path / "old", read_secret_variants(tmp_path / "passphrase", ""), disk=disk) == tenant
+    (tmp_path / "ca.pem").write_text("a region's")
+    with pytest.raises(TenantMissing, match="choose another folder"):
+        write_tenant(tmp_path, tenant, PASSPHRASE.encode(), disk=disk, entropy=entropy)
+    assert (tmp_path / "ca.pem").read_text() == "a region's"

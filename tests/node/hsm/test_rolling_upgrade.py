@@ -1,0 +1,135 @@
+"""An HSM cluster of release 0.2.0 is upgraded member by member, with real processes of both releases and PyKMIP."""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.full import FULL
+from tests.node.hsm.kmip.kmip_cluster import Files
+from tests.node.hsm.kmip.test_pykmip import client, create, get
+from tests.node.hsm.test_command_line import CONFIG, until
+from tests.ports import free_address
+from tests.released import released_python
+
+NEW = Path(sys.executable)
+DENIED = "PERMISSION_DENIED"
+
+
+class Cluster:
+    def __init__(self, folder: Path, stack: ExitStack) -> None:
+        self.folder, self._stack = folder, stack
+        self.ports: dict[str, int] = {}
+        self.running: dict[str, subprocess.Popen[bytes]] = {}
+        (folder / "passphrase").write_text("a long passphrase\n")
+        for name in "abc":
+            kmip = free_address()
+            self.ports[name] = int(kmip.rpartition(":")[2])
+            config = CONFIG.format(name=name, address=free_address())
+            (folder / f"{name}.toml").write_text(f'{config}[kmip]\nlisten = "{kmip}"\nadvertised = "{kmip}"\n')
+
+    def officer(self, python: Path, *words: str):
+        """The command's result or error, as JSON."""
+        options = ["--tenant", "tenant", "--passphrase-file", "passphrase", "--json"]
+        command = [python, "-m", "keycluster", "hsm", *words, *options]
+        done = subprocess.run(command, cwd=self.folder, capture_output=True, text=True, check=False)
+        return json.loads(done.stdout or done.stderr)
+
+    def certify(self, python: Path, name: str, out: str) -> Files:
+        made = self.officer(python, "kmip-client", name, "--out", str(self.folder / out))
+        return Files(made["Certificate"], made["Key"], made["Ca"])
+
+    def stop(self, name: str) -> None:
+        process = self.running.pop(name)
+        process.terminate()
+        assert process.wait(60) == 0
+        assert b"Traceback" not in (self.folder / f"{name}.out").read_bytes()
+
+    def start(self, python: Path, name: str) -> None:
+        if name in self.running:
+            self.stop(name)
+        command = [python, "-m", "keycluster", "hsm", "node", "--config", f"{name}.toml", "--parent", str(os.getpid())]
+        command += ["--log-level", "debug"]
+        with (self.folder / f"{name}.out").open("wb") as log:
+            process = self._stack.enter_context(subprocess.Popen(command, cwd=self.folder, stderr=log))
+        self._stack.callback(process.kill)
+        self.running[name] = process
+        until(lambda: b"is up" in (self.folder / f"{name}.out").read_bytes())
+
+    def until_all_serve(self) -> None:
+        def serve() -> bool:
+            members = self.officer(NEW, "status")["Members"]
+            return all(not each["Trouble"] and len(each["Reaches"]) == len(members) - 1 for each in members)
+
+        until(serve)
+
+    def refusals(self, files: Files, uid: str) -> set[str]:
+        return {get(files, self.ports[name], uid) for name in self.running}
+
+
+@pytest.mark.skipif(not FULL, reason="forty processes: KEYCLUSTER_TESTS=full")
+@pytest.mark.timeout(900)
+def test_a_cluster_is_upgraded_member_by_member(tmp_path: Path) -> None:
+    old = released_python("0.2.0")
+    with ExitStack() as stack:
+        cluster = Cluster(tmp_path, stack)
+        cluster.officer(old, "init", "--config", "a.toml")
+        cluster.start(old, "a")
+        cluster.officer(old, "join", "--config", "b.toml")
+        cluster.start(old, "b")
+        cluster.until_all_serve()
+        db, stolen = cluster.certify(old, "g/db", "db"), cluster.certify(old, "g/app", "stolen")
+        uids = [create(db, cluster.ports["a"])]
+
+        def check_objects() -> None:
+            cluster.until_all_serve()
+            uids.extend(create(db, cluster.ports[name]) for name in cluster.running)
+            for uid in uids:
+                assert cluster.refusals(db, uid) == {""}
+            for name in cluster.running:
+                with client(db, cluster.ports[name]) as kmip:
+                    assert kmip.locate() == uids[::-1]
+
+        cluster.start(NEW, "a")
+        check_objects()
+        cluster.start(old, "a")  # A downgrade is possible until the first revocation.
+        check_objects()
+        cluster.start(NEW, "b")
+        check_objects()
+
+        # While a runs 0.2.0, no revocation is written, although b has a's report of the newer release.
+        [listed] = cluster.officer(NEW, "kmip-certs", "list")["Certificates"]
+        assert (
+            "a must first run release 0.3.0" in cluster.officer(NEW, "kmip-certs", "revoke", listed["Serial"])["error"]
+        )
+        assert "there is no KMIP client" in cluster.officer(NEW, "users", "delete", "kmip/g/app")["error"]
+        assert not cluster.officer(NEW, "users", "delete", "kmip/g/app", "--force")["CertificatesRevoked"]
+        assert "stays shut out" in cluster.officer(NEW, "users", "set", "kmip/g/app")["error"]
+        assert cluster.refusals(stolen, uids[0]) == {DENIED}
+        assert cluster.refusals(cluster.certify(NEW, "g/new", "new"), uids[0]) == {""}
+        assert len(cluster.officer(old, "keys", "list")["Keys"]) == 1
+        cluster.officer(NEW, "join", "--config", "c.toml")
+        cluster.start(NEW, "c")
+        check_objects()
+        assert cluster.officer(NEW, "remove", "a") == {"Node": "a", "Missing": []}
+        cluster.stop("a")
+        check_objects()
+
+        replacement = cluster.certify(NEW, "g/app", "replacement")
+        assert cluster.officer(old, "users", "set", "kmip/g/app")["Missing"] == []
+        assert (cluster.refusals(stolen, uids[0]), cluster.refusals(replacement, uids[0])) == ({DENIED}, {""})
+        assert cluster.officer(NEW, "kmip-certs", "revoke", listed["Serial"])["Missing"] == []
+        assert cluster.refusals(db, uids[0]) == {DENIED}
+
+        # A member of 0.2.0 that joins now would ignore the revocations, so it gets no records.
+        (tmp_path / "d.toml").write_text(CONFIG.format(name="d", address=free_address()))
+        cluster.officer(old, "join", "--config", "d.toml")
+        cluster.start(old, "d")
+        until(lambda: all(b"upgrade it" in (tmp_path / f"{name}.out").read_bytes() for name in "bcd"))
+        assert "no other member has answered" in cluster.officer(NEW, "status")["Members"][2]["Trouble"]
+        cluster.start(NEW, "d")
+        cluster.until_all_serve()
