@@ -37,7 +37,7 @@ KINDS_KEPT: Final = 1_024
 _EVENT_LABEL: Final = b"keycluster/audit-event/1"
 _COPY_LABEL: Final = b"keycluster/audit-copy/1"
 _UNKNOWN: Final = "Unknown"
-_READING: Final = ("List", "Describe", "Get", "Read", "NodeStatus")
+_READING: Final = ("List", "Describe", "Get", "Read", "NodeStatus", "DeliverAuditRecords")
 """The names of operators' calls that change nothing begin with one of these."""
 _TAGS: Final = "tags"
 _CONSTRAINTS: Final = "constraints"

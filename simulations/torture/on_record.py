@@ -21,8 +21,9 @@ from itertools import islice
 from typing import Final
 
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
-from keycluster.cluster.wire.errors import KmsError, ThrottlingException
+from keycluster.cluster.wire.errors import AccessDeniedException, KmsError, ThrottlingException
 from keycluster.cluster.wire.operations import Shape
+from keycluster.node.audit.trail import ACCESS_DENIED
 from keycluster.simulations.checkers.history import History
 from keycluster.simulations.runs import Failure
 from keycluster.simulations.torture.records import Record
@@ -82,7 +83,7 @@ class Answers:
             request_id = (record.request_id or "").replace("-", "")
             if request_id:
                 unrecorded.pop(bytes.fromhex(request_id), None)
-            error = record.error_code
+            error = AccessDeniedException.code if record.error_code == ACCESS_DENIED else record.error_code
             kind = record.event_name, "" if error else _used(record.event_name, record.key), error
             if kind in uncounted:
                 uncounted[kind] -= 1

@@ -239,6 +239,7 @@ _WITHOUT_FIELDS = (
     "ListHsmClusters",
     "ListNodes",
     "NodeStatus",
+    "DeliverAuditRecords",
     "TransferLeadership",
     "ListAccessKeys",
     "ListAuditHeads",

@@ -26,6 +26,7 @@ WITHOUT_COMMAND = {"TransferLeadership", "CreateBackup"}
 READ_ONLY_AT_AWS = {"GetParametersForImport": True, "ReplicateKey": False, "UpdatePrimaryRegion": False}
 OPERATORS_READS = {
     "NodeStatus",
+    "DeliverAuditRecords",
     "ListAccessKeys",
     "DescribeAccount",
     "ListAuditHeads",

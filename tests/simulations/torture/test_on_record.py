@@ -7,7 +7,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from keycluster.cluster.wire.errors import DisabledException, KeyUnavailableException, ThrottlingException
+from keycluster.cluster.wire.errors import (
+    AccessDeniedException,
+    DisabledException,
+    KeyUnavailableException,
+    ThrottlingException,
+)
 from keycluster.cluster.wire.operations import DecryptResponse, ListKeysResponse
 from keycluster.node.audit.frames import encode_frame, segment_name
 from keycluster.node.audit.reading.files import DamagedFile
@@ -61,6 +66,13 @@ def test_calls_without_an_id_are_counted() -> None:
     assert missing(answers, used, used, used, used, refused) == []
     assert missing(answers, used, used, other, refused) == ["Decrypt k was answered without a record, times 1"]
     assert missing(answers, used, used, used) == ["Decrypt DisabledException was answered without a record, times 1"]
+
+
+@pytest.mark.parametrize("code", ["AccessDenied", "AccessDeniedException"])
+def test_denial_is_found_by_either_code(code: str) -> None:
+    answers = Answers()
+    answers.hear_native("Decrypt", AccessDeniedException("no"), None)
+    assert missing(answers, recorded("Decrypt", errorCode=code)) == []
 
 
 def test_answers_that_are_recorded_together_are_left_out() -> None:
