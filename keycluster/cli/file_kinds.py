@@ -100,10 +100,13 @@ def _kind_of_text(text: str) -> Kind:
 
 
 def _is_authority(pem: str) -> bool:
-    """Raises ValueError if the PEM is malformed."""
     from cryptography import x509
 
-    return _AUTHORITY_NAME.search(x509.load_pem_x509_certificate(pem.encode()).subject.rfc4514_string()) is not None
+    try:
+        subject = x509.load_pem_x509_certificate(pem.encode()).subject.rfc4514_string()
+    except (ValueError, x509.InvalidVersion):
+        return False
+    return _AUTHORITY_NAME.search(subject) is not None
 
 
 def _is_in_data_directory(path: Path) -> bool:

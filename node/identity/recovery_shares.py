@@ -23,7 +23,7 @@ PREFIX_CHARACTERS: Final = 4
 ITERATION_EXPONENT: Final = 0
 """Stretches a passphrase. There is none, and the secret is random."""
 
-_BY_PREFIX: Final = {word[:PREFIX_CHARACTERS]: word for word in WORDLIST}
+_BY_PREFIX: Final[dict[str, str]] = {word[:PREFIX_CHARACTERS]: word for word in WORDLIST}
 
 
 class ShareRefused(Exception):
