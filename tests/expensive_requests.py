@@ -231,7 +231,7 @@ def _refused_write(shape: str, tenant: Tenant) -> Send:
 
 
 def _many_policies(tenant: Tenant) -> Send:
-    user = tenant.user(*(document([], label=next(_labels)) for _ in range(120)))
+    user = tenant.user(*(document([], label=next(_labels)) for _ in range(100)))
     return user.sending("kms", "encrypt", KeyId=tenant.key(), Plaintext=b"x")
 
 
@@ -328,7 +328,7 @@ ABUSES: dict[str, Callable[[Tenant], Send]] = {
     **{f"PutKeyPolicy over the budget, {shape}": partial(_store, shape, storable=False) for shape in SHAPES},
     **{f"SimulateAccess, {shape}": partial(_simulate, shape) for shape in _SIMULATED},
     "refused write, question marks in ARNs": partial(_refused_write, "question marks in ARNs"),
-    "Encrypt, 120 policies of one user": _many_policies,
+    "Encrypt, 100 policies of one user": _many_policies,
     "Encrypt, 100 forms of grants": _grant_forms,
     "PutKeyPolicy, 100 users": _many_principals,
     "CreateKey, largest": _largest_key,

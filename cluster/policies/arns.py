@@ -34,7 +34,7 @@ PARTS: Final = 6  # arn:PARTITION:SERVICE:REGION:ACCOUNT:RESOURCE
 SPLIT_STEPS: Final = 700
 PARTS_STEPS: Final = 500
 """For one pattern with a wildcard before its last part: comparing the parts without wildcards."""
-RESOLVE_STEPS: Final = 8_000
+RESOLVE_STEPS: Final = 12_000
 
 _TOO_FEW: Final = "an ARN has six parts"
 

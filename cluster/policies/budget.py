@@ -1,6 +1,6 @@
 """Limits on the work that policies may cause, counted in steps.
 
-A step stands for about a nanosecond on a typical server. Work is charged before it is done, by formulas that depend
+A step stands for a nanosecond or less on a typical server. Work is charged before it is done, by formulas that depend
 only on the policy and the request, never on a clock or a cache. So all members of a region reach the same decision.
 The limits and every `…_STEPS` constant in this package are part of the replicated format, from version 3 on.
 """
@@ -10,12 +10,12 @@ from typing import Final
 SINCE: Final = 3
 """The region version from which `apply` enforces the limits."""
 
-DECISION_STEPS_MAX: Final = 4_000_000
+DECISION_STEPS_MAX: Final = 3_000_000
 """A decision that needs more is a denial."""
 POLICY_STEPS_MAX: Final = DECISION_STEPS_MAX // 2
 """The most that a policy may need for an ordinary request. A decision has two sides: the resource's policy, and all
 identity policies of the caller together."""
-READ_STEPS_MAX: Final = 6_000_000
+READ_STEPS_MAX: Final = 5_000_000
 """The most that reading and compiling one side may take. A request pays this when the policy is not cached."""
 UNLIMITED: Final = 1 << 62
 

@@ -42,7 +42,7 @@ CURRENT: Final = "2012-10-17"
 OLD: Final = "2008-10-17"
 """Also that of a policy that names none."""
 
-READ_DOCUMENT_STEPS: Final = 25_000
+READ_DOCUMENT_STEPS: Final = 20_000
 READ_CHARACTER_STEPS: Final = 15
 READ_ITEM_STEPS: Final = 400
 """For each comma and opening bracket: parsing the JSON."""

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from keycluster.cluster.policies.budget import Meter, OverBudget
+from keycluster.cluster.policies.budget import POLICY_STEPS_MAX, Meter, OverBudget
 from keycluster.cluster.policies.compiling import Policy, Rule
 from keycluster.cluster.policies.document import PolicyKind
 from keycluster.cluster.policies.question import Question
@@ -49,9 +49,9 @@ def refusal(question: Question, verdict: Verdict, *, resource: str | None = None
 def near_misses(question: Question, policies: Sequence[Policy]) -> tuple[Verdict, ...]:
     """The statements that allow this principal the action, but on another resource or under a condition that isn't met.
 
-    Each is told by the verdict that it would have given. The list ends where the question's budget does.
+    Each is told by the verdict that it would have given. The search ends after `POLICY_STEPS_MAX` steps.
     """
-    meter, found = Meter(question.steps_max), []
+    meter, found = Meter(POLICY_STEPS_MAX), []
     with suppress(OverBudget):
         for policy in policies:
             for rule in policy.rules[question.action][1]:

@@ -31,7 +31,7 @@ Comparison = Callable[[Sequence[Template]], Matcher]
 
 BOUND_STEPS: Final = 150
 """Comparing with one number, date or address range."""
-FOLD_STEPS: Final = 40
+FOLD_STEPS: Final = 70
 """Folding the case of one character."""
 
 _NUMBER: Final = re.compile(r"-?[0-9]{1,19}(\.[0-9]{1,9})?")
@@ -226,7 +226,7 @@ _ADDRESS: Final = Operator(
     frozenset({ValueType.STRING, ValueType.ADDRESS}),
     is_search=True,
     read_steps=1_600,
-    read_colon_steps=2_500,
+    read_colon_steps=3_500,
     parse_steps=10_000,
 )
 _NUMERIC: Final = {

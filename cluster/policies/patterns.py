@@ -36,7 +36,7 @@ SUBSTITUTED_CHARACTER_STEPS: Final = 2
 """The last two are for a string with variables, which is compiled again for each request."""
 READ_STAR_STEPS: Final = 1_000
 READ_MARK_STEPS: Final = 5_000
-READ_VARIABLE_STEPS: Final = 5_000
+READ_VARIABLE_STEPS: Final = 3_000
 
 _VARIABLES: Final = re.compile(r"(\$\{[^}]*\}?)")
 _VARIABLE: Final = re.compile(r"\$\{([^,{}']+)(?:, '([^']*)')?\}")

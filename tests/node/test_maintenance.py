@@ -7,17 +7,20 @@ import trio
 
 from keycluster.cluster.schema.commands import (
     CompleteKeyDeletion,
+    DisableKey,
     Outcome,
     RotateKeyAutomatically,
     Tick,
 )
 from keycluster.cluster.schema.records import Table, load_key
+from keycluster.cluster.state_machine.row_charges import is_surveyed
 from keycluster.cluster.types import KeyId, NodeId
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node import maintenance
 from keycluster.node.maintenance import Maintenance
 from tests.applying_context import ApplyingContext
+from tests.identity_machine import IdentityMachine
 
 DAY_S = 24 * 3600
 
@@ -135,3 +138,21 @@ async def test_run_looks_again_and_again(autojump_clock: Any) -> None:
         await trio.sleep(3.5 * maintenance.LOOK_EVERY_S)
         nursery.cancel_scope.cancel()
     assert region.consensus.proposed == [Tick()] * 3
+
+
+async def test_requests_of_many_quiet_principals_are_forgotten_at_one_look() -> None:
+    """A tenant can create principals faster than one tick at each look would visit them."""
+    region = ApplyingContext(IdentityMachine())
+    for number in range(100):
+        region.machine.apply(DisableKey("none"), caller=region.machine.traveller(f"user{number}"))
+    region.machine.pass_time(601)
+    await maintenance_of(region).look()
+    assert len(region.machine.rows().get(Table.PRINCIPALS, ())) <= 1
+
+
+async def test_rows_from_before_version_3_are_surveyed() -> None:
+    region = ApplyingContext(IdentityMachine())
+    for number in range(100):
+        region.machine.create_user(f"user{number}")
+    await maintenance_of(region).look()
+    assert is_surveyed(region.machine.state)

@@ -27,8 +27,12 @@ def cpu_ms(pid: int) -> tuple[float, float]:
 
 
 def measure(pid: int, send: Callable[[], str]) -> tuple[float, float, str]:
-    loop, others = cpu_ms(pid)
-    outcome = send()
+    while True:
+        loop, others = cpu_ms(pid)
+        outcome = send()
+        if outcome != "ThrottlingException":  # The account pays for the requests before this one.
+            break
+        time.sleep(0.2)
     time.sleep(0.005)  # The kernel updates the counters when a thread stops running.
     loop_after, others_after = cpu_ms(pid)
     return loop_after - loop, max(0.0, others_after - others), outcome

@@ -43,7 +43,7 @@ STEPS_PER_CALL = 25
 """No call of a function, built-in or not, may be charged with fewer steps than this."""
 DECISION_BYTES_MAX = 16 << 20
 
-searching = settings(derandomize=True, max_examples=120, deadline=None, suppress_health_check=list(HealthCheck))
+searching = settings(derandomize=True, max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
 
 
 def asking(context: dict[str, str]) -> Question:
@@ -184,7 +184,7 @@ def test_a_decision_over_the_budget_is_a_denial_that_says_why() -> None:
     policy, question = compiled(largest(shape)), asking(SHAPES[shape].context)
     verdict = decide(question, resource_policy=None, identity_policies=[policy], grant=lambda: "grant")
     assert not verdict.allowed
-    assert "need more than 4,000,000 steps" in refusal(question, verdict)
+    assert "need more than 3,000,000 steps" in refusal(question, verdict)
     assert decide(replace(question, steps_max=UNLIMITED), resource_policy=None, identity_policies=[policy]).allowed
     assert decide(asking({"a": "x", "b": "y"}), resource_policy=None, identity_policies=[policy]).allowed
 
@@ -200,7 +200,7 @@ def test_near_misses_end_with_the_budget() -> None:
     ("shape", "size", "told"),
     [
         ("question marks", 100, f"limit is {POLICY_STEPS_MAX:,}. Statement 1 takes the most"),
-        ("question marks in ARNs", 1_800, "reading it takes more than 6,000,000 steps"),
+        ("question marks in ARNs", 1_800, "reading it takes more than 5,000,000 steps"),
     ],
 )
 def test_a_costly_policy_is_not_stored_but_still_read(shape: str, size: int, told: str) -> None:

@@ -93,9 +93,9 @@ def test_decisions_are_metered_from_version_3_on() -> None:
     machine.ok(tagging)
     machine.ok(machine.new_session("app", external_id="x" * 1_000), caller=traveller)
     machine.upgrade()
-    assert "4,000,000 steps" in machine.refusal(tagging)[1]
+    assert "3,000,000 steps" in machine.refusal(tagging)[1]
     assuming = machine.new_session("app", external_id="x" * 1_000)
-    assert "4,000,000 steps" in machine.refusal(assuming, caller=traveller)[1]
+    assert "3,000,000 steps" in machine.refusal(assuming, caller=traveller)[1]
     machine.ok(TagResource(key, ((NAME, "x"),)))
 
 

@@ -9,14 +9,18 @@ from keycluster.cluster.schema.commands import (
     DeleteAlias,
     DisableKey,
     NewBackingKey,
+    PutKeyPolicy,
     Tick,
     encode_command,
     region_caller,
 )
+from keycluster.cluster.schema.identity_commands import DeleteUserPolicy, PutUserPolicy
 from keycluster.cluster.schema.records import AliasRecord, KeyRecord, KeyState, Table, alias_row, encode_record, key_row
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId
 from keycluster.node.consensus.command_cost import SMALLEST, UNIT_BYTES, CommandCost, cost_of
 from tests.context_on_memory import MemoryState
+from tests.expensive_requests import document, largest
+from tests.identity_machine import IdentityMachine, trust_policy
 
 ACCOUNT = AccountId("111122223333")
 KEY = KeyId("1234abcd-12ab-34cd-56ef-1234567890ab")
@@ -68,3 +72,28 @@ def test_a_large_new_key_counts_its_texts(state: MemoryState) -> None:
 def test_what_meets_no_key_counts_once(state: MemoryState, command: bytes) -> None:
     """`apply` refuses it, or it concerns no key."""
     assert cost_of(command, state) == SMALLEST
+
+
+def units(machine: IdentityMachine, body: CommandBody, caller: Caller | None = None) -> int:
+    return cost_of(encode_command(body, caller or machine.caller), machine.state).units
+
+
+def test_a_small_command_pays_for_the_policies_that_decide_about_it() -> None:
+    """The caller's own, and the trust policy of a role. Short ones cost nothing."""
+    machine = IdentityMachine()
+    alice = machine.traveller()
+    machine.create_role("plain")
+    machine.create_role("long", trust_policy=trust_policy({"AWS": ACCOUNT}).ljust(8_192))
+    assert units(machine, DeleteAlias("alias/none"), alice) == units(machine, machine.new_session("plain"), alice) == 1
+    assert units(machine, machine.new_session("long"), alice) == 3
+    machine.ok(PutUserPolicy("alice", "p", document([]).ljust(30_000)))
+    assert units(machine, DeleteAlias("alias/none"), alice) == 8
+    assert units(machine, DeleteUserPolicy("alice", "none")) == 30  # It may rewrite her row.
+    machine.ok(PutUserPolicy("alice", "p", document(largest("question marks"))))
+    assert units(machine, DeleteAlias("alias/none"), alice) > 4
+
+
+def test_a_new_policy_pays_for_the_users_that_it_names() -> None:
+    machine = IdentityMachine()
+    policy = document([], {"AWS": [f"arn:aws:iam::{ACCOUNT}:user/{number}" for number in range(400)]})
+    assert units(machine, PutKeyPolicy(KEY, policy)) > 100
