@@ -5,6 +5,7 @@ import trio
 
 from keycluster.cluster.schema.commands import EnableKeyRotation, ScheduleKeyDeletion
 from keycluster.cluster.schema.records import Table
+from keycluster.node.audit.changes import STAND_IN_AFTER_S
 from keycluster.node.audit.digests.announcements import Announcements
 from keycluster.node.processes.board import ALIVE_AT
 from keycluster.node.processes.supervised import ServerState, SupervisedServer
@@ -44,7 +45,7 @@ def test_file_that_is_never_announced_is_found(announces: bool, monkeypatch: pyt
 
     async def body(region: SimRegion) -> list[str]:
         await region.operate("ConfirmTime")
-        await trio.sleep(2 * DELIVER_SECONDS)
+        await trio.sleep(STAND_IN_AFTER_S + 4 * DELIVER_SECONDS)  # `operate` passes no gate, so the leader records it.
         assert any("/CloudTrail/" in name for name in region.objects.objects)
         await demand_digests(region.objects.objects, region.checks.found, intact=region.nodes)
         return [failure.checker for failure in region.checks.failures]
