@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -93,8 +94,11 @@ def test_ctrl_c_is_quiet_from_the_start(changes: int, status: int, tmp_path: Pat
     while changes:
         if catches_ctrl_c(process.pid) is not is_caught:
             is_caught, changes = not is_caught, changes - 1
-    process.send_signal(signal.SIGINT)
-    assert process.communicate(timeout=60) == (b"", b"")
+    with ExitStack() as waiting:
+        if is_caught:  # Wait until it reads: during a late import, Ctrl-C may end it by the signal instead.
+            waiting.enter_context(pipe.open("wb"))
+        process.send_signal(signal.SIGINT)
+        assert process.communicate(timeout=60) == (b"", b"")
     assert process.returncode == status
 
 
