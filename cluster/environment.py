@@ -36,6 +36,10 @@ class Clock(Protocol):
         """Nanoseconds since 1970 by this machine's clock. Only cluster time may compare it with other nodes' clocks."""
         ...
 
+    def cpu_seconds(self) -> float:
+        """The CPU time that the calling thread has used."""
+        ...
+
 
 @dataclass(frozen=True, slots=True)
 class WrapKeyPair:

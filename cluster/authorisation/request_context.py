@@ -58,6 +58,11 @@ def context_of(sender: Callable[[], Sender], *, of_request: Values = NO_VALUES, 
     return context
 
 
+@lru_cache(maxsize=4)  # Every condition on a time asks again.
+def _iso(time: ClusterTime) -> str:
+    return datetime.fromtimestamp(time // SECOND, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
 def _token_issue_time(sender: Sender) -> tuple[str, ...]:
     return () if sender.session_begin is None else (_iso(sender.session_begin),)
 
@@ -102,11 +107,6 @@ SAME_KEY: Final = "kms:ReEncryptOnSameKey"
 def session_begin(access_key: AccessKeyRecord | None) -> ClusterTime | None:
     """None for credentials that last."""
     return access_key.created if access_key is not None and access_key.expires else None
-
-
-@lru_cache(maxsize=4)  # Every condition on a time asks again.
-def _iso(time: ClusterTime) -> str:
-    return datetime.fromtimestamp(time // SECOND, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def values_of_key(key: KeyRecord) -> Values:

@@ -5,8 +5,7 @@ debt for each, and once the debt exceeds a burst its work is delayed. Ordinary r
 anything while no other account uses the process.
 
 The charge is CPU time, so that an account doesn't pay for a busy machine. Reading that clock is a system call, so it is
-read only for accounts that had a slow request lately. The simulation's clock stands still during a request, so there
-it is never read.
+read only for accounts that had a slow request lately.
 """
 
 from dataclasses import dataclass, field

@@ -135,7 +135,7 @@ class Dispatch:
         self._slow = SlowWork(helpers, tally.of("slow work"))
         self._room = room or SpoolRoom()
         self._settles_seconds = settles_seconds
-        self.scheduler = FairScheduler()
+        self.scheduler = FairScheduler(cpu_time=clock.cpu_seconds)
         """For all work that callers ask for: `begin`, and the handlers behind `perform` except operators'."""
         self.stores = StoreCalls(
             context, scheduler=self.scheduler, sessions=sessions, again=self._again, refused=self.refusal

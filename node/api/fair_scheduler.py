@@ -18,7 +18,6 @@ it makes the next task in line the driver of the next turn. Work that no task wa
 from collections import OrderedDict
 from collections.abc import Callable
 from math import inf
-from time import thread_time
 from typing import Any, Final, TypeVar, cast
 
 import outcome
@@ -49,8 +48,9 @@ class FairScheduler:
         *,
         turn_seconds: float = TURN_SECONDS,
         now: Callable[[], float] = trio.current_time,
-        cpu_time: Callable[[], float] = thread_time,
+        cpu_time: Callable[[], float] = lambda: 0.0,
     ) -> None:
+        """`cpu_time` is `Clock.cpu_seconds`. Without it no request is charged."""
         self._cpu_time = cpu_time
         self._debts = CpuDebts()
         self._payer = ""  # The account whose work is running. Empty before a connection's first request is verified.

@@ -43,6 +43,8 @@ SKEW_MINUTES_MAX: Final = 5
 SIGNING_KEYS_MAX: Final = 1_024
 """Cached signing keys, one for each access key. Each saves four HMACs a request."""
 FORMS_MAX: Final = 1_024
+FORM_BYTES_MAX: Final = 2_048
+"""Of the header names and the Authorization header of a form that is cached. An SDK's have 500."""
 SIGNATURE_DIGITS: Final = 64
 
 _AUTHORIZATION = re.compile(
@@ -165,6 +167,8 @@ class Verifier(Generic[C]):
         return credential
 
     def _keep_form(self, kind: tuple[bytes, ...], form: _Form) -> None:
+        if sum(map(len, kind)) > FORM_BYTES_MAX:
+            return
         if len(self._forms) >= FORMS_MAX:
             self._forms.clear()
         self._forms[kind] = form

@@ -68,7 +68,7 @@ def cost_of(command: bytes, state: StateReader) -> CommandCost:
     body = decoded.body
     keys, target = _key_rows(decoded, state), _target(decoded, state)
     written = max(len(command), sum(map(len, keys)), 0 if target is None else len(encode_record(target)))
-    new = getattr(body, "policy", None) or getattr(body, "trust_policy", None) or getattr(body, "document", "")
+    new = "".join(getattr(body, field, None) or "" for field in ("policy", "trust_policy", "document"))
     policies = [
         new,
         *(decode_record(row, KeyRecord).policy or "" for row in keys),

@@ -20,7 +20,7 @@ from hashlib import sha256
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import dsa, ec, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
@@ -216,9 +216,17 @@ def check_issued(certificate: bytes, *, authority_certificate: bytes, now: WallT
 
 
 def is_issued_by(certificate: bytes, authority_certificate: bytes) -> bool:
-    """Whether that authority has signed the certificate, for whatever use and time."""
+    """Whether that authority has signed the certificate, for whatever use and time.
+
+    Tenants bring such certificates. DSA keys and RSA keys with a long exponent would take long to verify with, so they
+    have signed nothing.
+    """
     try:
-        _load(certificate).verify_directly_issued_by(_load(authority_certificate))
+        authority = _load(authority_certificate)
+        key = authority.public_key()
+        if isinstance(key, dsa.DSAPublicKey) or (isinstance(key, rsa.RSAPublicKey) and key.public_numbers().e >> 33):
+            return False
+        _load(certificate).verify_directly_issued_by(authority)
     except (InvalidSignature, ValueError, TypeError):
         return False
     return True

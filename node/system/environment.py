@@ -81,6 +81,9 @@ class RealClock:
     def wall(self) -> WallTime:
         return WallTime(time.time_ns())
 
+    def cpu_seconds(self) -> float:
+        return time.thread_time()
+
 
 class RealEntropy:
     """Random bytes from the kernel, and HPKE.

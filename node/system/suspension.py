@@ -65,6 +65,9 @@ class WatchedClock:
     def wall(self) -> WallTime:
         return self._clock.wall()
 
+    def cpu_seconds(self) -> float:
+        return self._clock.cpu_seconds()
+
     def session_without_handshake(self) -> int:
         """The value of `suspensions` for a session that begins without a handshake.
 

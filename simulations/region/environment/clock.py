@@ -51,6 +51,10 @@ class SimClock:
     def wall(self) -> WallTime:
         return WallTime(self.now() + self._wall_minus_now_ns + self._wire.leapt_ns)
 
+    def cpu_seconds(self) -> float:
+        """Work takes no simulated time."""
+        return 0.0
+
     def set_rate(self, ppm: int) -> None:
         """Changes the rate from now on. `now` doesn't jump."""
         require(abs(ppm) <= DRIFT_PPM_MAX, f"a clock that drifts by {ppm} ppm is outside of what the product promises")

@@ -78,6 +78,9 @@ class ClockByHand:
     def wall(self) -> WallTime:
         return WallTime(NOW)
 
+    def cpu_seconds(self) -> float:
+        return 0.0
+
     def move(self, by_ns: int) -> None:
         self.at = Instant(self.at + by_ns)
 

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
@@ -9,6 +10,10 @@ import msgspec
 import pytest
 import trio
 import trio.testing
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from keycluster.cluster.schema.identity_commands import PutUserPolicy
 from keycluster.cluster.wire import iam
@@ -19,6 +24,7 @@ from keycluster.cluster.wire.strict import BYTES_MAX, VALUES_MAX, StrictDecoder
 from keycluster.node.api.cpu_debts import BURST_SECONDS, SHARE
 from keycluster.node.api.fair_scheduler import FairScheduler
 from keycluster.node.api.limits import BATCH_SECONDS
+from keycluster.node.identity.pki import is_issued_by
 from keycluster.node.operations.identity_reads import PAGE_CHARACTERS_MAX
 from tests.context_on_memory import ACCOUNT
 from tests.expensive_requests import MANY_NAMES, document
@@ -155,6 +161,21 @@ def test_repeated_operations_of_a_grant_reach_the_log_once() -> None:
     operations = ("Decrypt", "Encrypt") * 1_000
     request = wire.CreateGrantRequest(key_id=region.key(), grantee_principal=ROOT, operations=operations)
     assert region.body("CreateGrant", request).operations == ("Decrypt", "Encrypt")
+
+
+def test_a_trust_anchor_with_a_long_exponent_has_issued_nothing() -> None:
+    def self_signed(key: rsa.RSAPrivateKey) -> bytes:
+        name, day = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "CA")]), datetime(2026, 1, 1, tzinfo=UTC)
+        builder = x509.CertificateBuilder(name, name, key.public_key(), 1, day, day)
+        return builder.sign(key, SHA256()).public_bytes(Encoding.DER)
+
+    usual = rsa.generate_private_key(65_537, 2_048)
+    numbers = usual.private_numbers()
+    p, q, d = numbers.p, numbers.q, 65_537  # The two exponents change places.
+    public = rsa.RSAPublicNumbers(numbers.d, p * q)
+    slow = rsa.RSAPrivateNumbers(p, q, d, d % (p - 1), d % (q - 1), numbers.iqmp, public).private_key()
+    assert is_issued_by(self_signed(usual), self_signed(usual))
+    assert not is_issued_by(self_signed(slow), self_signed(slow))
 
 
 def test_pages_of_users_and_roles_end_early_if_policies_are_long() -> None:

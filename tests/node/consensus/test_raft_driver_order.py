@@ -47,6 +47,9 @@ class TrioClock:
     def wall(self) -> WallTime:
         return WallTime(self.now())
 
+    def cpu_seconds(self) -> float:
+        return 0.0
+
 
 class Bench:
     """A driver between a replica that hands out what the test gives it and stores that note what is done."""
