@@ -202,7 +202,7 @@ class StoredRegion:
                 check=False,
                 cwd=self.folder,  # Python imports from here first, so not from a checkout.
             )
-        assert done.returncode == 0, done.stderr
+        assert done.returncode == 0, done.stderr or done.stdout
         return done.stdout
 
     def start(self, *names: str, program: tuple[str | Path, ...] = KEYCLUSTER) -> None:
