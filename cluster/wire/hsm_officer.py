@@ -82,6 +82,8 @@ class HsmStatus(HsmMessage, frozen=True, gc=False):
     log_head: bytes
     """The hash that the log's chain has come to."""
     link_version: int
+    unbudgeted: int = 0
+    """Keys for which no other member has shared its encryptions with this one yet."""
 
 
 class SetPassword(HsmRequest, frozen=True, gc=False):

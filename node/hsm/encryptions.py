@@ -53,9 +53,9 @@ class Encryptions:
         async with self._turn:
             if self._set_aside[material] > 0:
                 return
-            if trio.current_time() < self._exhausted.get(material, 0.0):
-                raise _exhausted(fact)
             state = self._sharing.store.keys.get(material)
+            if (state is None or not state.left) and trio.current_time() < self._exhausted.get(material, 0.0):
+                raise _exhausted(fact)
             if state is not None and state.left < self._block:
                 await self._ask_for_more(material)
             taken = 0

@@ -67,9 +67,11 @@ class TenantKeys:
 
     # Changes.
 
-    async def make(self, request: MakeKey, request_id: bytes) -> KeyMade:
+    async def make(self, request: MakeKey, request_id: bytes, *, is_additional: bool = False) -> KeyMade:
         """A repeated request finds the key, and tells those of it that haven't got it yet."""
-        await self._sharing.new_key(request.key, request_id=request_id, made_at=self._clock.wall())
+        await self._sharing.new_key(
+            request.key, request_id=request_id, made_at=self._clock.wall(), is_additional=is_additional
+        )
         if request.key not in self._sharing.keys:
             raise HsmRefusal(HsmCode.INVALID, f"key {request.key.hex()} was deleted, and no other gets its name")
         azs = await self._spread(request.key)
@@ -152,13 +154,22 @@ class TenantKeys:
     async def _encrypting(self, key: bytes, facts: dict[bytes, Fact]) -> bytes:
         """The material to encrypt with. Counts the encryption."""
         for _ in range(2):
+            exhausted: list[HsmRefusal] = []
             for material, fact in list(facts.items()):
                 state = self._sharing.store.keys.get(material)
                 if state is None or len(state.azs) < AZS_MIN:
                     continue
-                while not self._encryptions.take_nowait(material):
-                    await self._encryptions.set_aside(fact)
-                return material
+                try:
+                    while not self._encryptions.take_nowait(material):
+                        await self._encryptions.set_aside(fact)
+                except HsmRefusal as refusal:
+                    if refusal.code is not HsmCode.KEY_EXHAUSTED:
+                        raise
+                    exhausted.append(refusal)
+                else:
+                    return material
+            if len(exhausted) == len(facts):
+                raise exhausted[0]
             await self._spread(key)  # This member may not have heard that another AZ has the key.
         raise HsmRefusal(HsmCode.TOO_FEW_COPIES, f"key {key.hex()} isn't in two AZs yet")
 

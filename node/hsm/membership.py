@@ -106,6 +106,7 @@ class MembershipCommands:
             log_entries=self._log.entries,
             log_head=self._log.head,
             link_version=HSM_LINK_VERSION,
+            unbudgeted=len(self._sharing.without_encryptions()),
         )
 
     async def change(self, fact: Fact) -> Spread:

@@ -5,7 +5,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
-import msgspec
 import trio
 
 from keycluster.cluster.environment import Environment
@@ -33,6 +32,8 @@ STATUS_S_MAX: Final = 5.0
 PATIENCE_S: Final = 20.0
 """How long a removal waits without progress. Members poll each other every 5 s, and give up on one after 10 s more."""
 POLL_S: Final = 0.25
+REMOVAL_LEAP: Final = 1 << 20
+"""Added to a record's version by a removal, so that it outlasts moves that the members who respond have missed."""
 
 T = TypeVar("T")
 
@@ -200,11 +201,9 @@ class Officer:
         survivors = [member for member in self.members if member.node != node and member.node not in silent]
         if not survivors:
             raise _nobody_answers({other: reason for other, reason in silent.items() if other != node})
-        if node not in self.member_records:
-            raise OfficerFailed(f"no member that responds has heard of {node} yet: start another one, or wait")
         if not force and (node not in silent or await self._comes_back(removed, survivors, patience_s)):
             await self._until_copied(removed, survivors, patience_s, progress)
-        fact = self._removal(self.member_records[node])
+        fact = self._removal(removed)
         told = await self.ask_each(lambda link: link.ask(ChangeMember(fact), Spread), survivors)
         if not told.answers:
             raise _nobody_answers(told.missing)
@@ -217,11 +216,7 @@ class Officer:
     async def zeroise(self) -> dict[NodeId, bool]:
         """Destroys all keys of the cluster. Says of each member whether it has done so."""
         await self.learn_members()
-        ended = {}
-        for member in self.members:
-            record = self.member_records.get(member.node)
-            ended[member.node] = record is not None and await self._tell_removed(member, self._removal(record))
-        return ended
+        return {member.node: await self._tell_removed(member, self._removal(member)) for member in self.members}
 
     async def _comes_back(self, removed: HsmMember, survivors: Sequence[HsmMember], patience_s: float) -> bool:
         """Waits until a silent member responds (True), or no other member reaches it either (False).
@@ -264,6 +259,8 @@ class Officer:
                 progress(f"checking that {reading.node} has all {len(source.facts):,} of them")
                 async with self.link(reading) as link:
                     lacking = await _lacking(link, list(source.facts.values()), patience_s)
+                    if not lacking:
+                        await _until_budgeted(link, patience_s)
                 if lacking:
                     raise OfficerFailed(
                         f"{removed.node} has records that {reading.node} lacks ({summary(lacking)}): nothing was "
@@ -272,9 +269,13 @@ class Officer:
         except (LinkLost, HsmRefusal) as error:
             raise OfficerFailed(f"the records of {reading.node} can't be read ({error}): nothing was removed") from None
 
-    def _removal(self, fact: Fact) -> Fact:
-        member = msgspec.structs.replace(content_of(fact, MemberFact), is_removed=True, transport_key=b"")
-        return self.tenant.signer.say(FactKind.MEMBER, fact.name, member, version=fact.version + 1)
+    def _removal(self, member: HsmMember) -> Fact:
+        """Also works for a member of which only the tenant's directory knows."""
+        known = self.member_records.get(member.node)
+        token = "" if known is None else content_of(known, MemberFact).token
+        removed = MemberFact(member.az, member.address, member.identity_key, token, is_removed=True)
+        version = REMOVAL_LEAP + (0 if known is None else known.version)
+        return self.tenant.signer.say(FactKind.MEMBER, member.node.encode(), removed, version=version)
 
     async def _tell_removed(self, member: HsmMember, fact: Fact) -> bool:
         """Returns whether the member has destroyed its keys."""
@@ -304,6 +305,13 @@ async def _lacking(link: HsmLink, facts: Sequence[Fact], patience_s: float) -> S
             facts, until = left, trio.current_time() + patience_s
         if not facts or trio.current_time() >= until:
             return facts
+        await trio.sleep(POLL_S)
+
+
+async def _until_budgeted(link: HsmLink, patience_s: float) -> None:
+    """Gives a new member time to get its share of each key's encryptions: a removed member's share is lost."""
+    until = trio.current_time() + patience_s
+    while (await read_status(link)).unbudgeted and trio.current_time() < until:  # noqa: ASYNC110
         await trio.sleep(POLL_S)
 
 

@@ -170,8 +170,7 @@ class Others:
         try:
             while True:
                 await self._catch_up(node, link)
-                if node not in self._links:
-                    await self._get_encryptions(link)
+                await self._get_encryptions(link)  # Each time: an older key may arrive late, through a third member.
                 self._links[node] = link
                 self._heard.add(node)
                 self._tried.add(node)

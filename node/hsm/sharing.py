@@ -256,10 +256,16 @@ class Sharing:
 
     # Keys.
 
-    async def new_key(self, key: bytes, *, request_id: bytes, made_at: int) -> None:
-        """Makes a key, unless there is one of this name or was one. Raises `TokenError`."""
+    async def new_key(self, key: bytes, *, request_id: bytes, made_at: int, is_additional: bool = False) -> None:
+        """Makes a key, unless there is one of this name or was one. Raises `TokenError`.
+
+        `is_additional`: adds this member's own material to an existing key, unless it has one.
+        """
         async with self._changing_keys:
-            if key in self.keys or self.store.get(FactKind.KEY_DELETED, key) is not None:
+            has_own = self.store.get(FactKind.KEY, key_fact_name(key, self.me.node)) is not None
+            if (has_own if is_additional else key in self.keys) or self.store.get(
+                FactKind.KEY_DELETED, key
+            ) is not None:
                 return
             wrapped, check = await self.materials.make(key, self.me.node)
             content = KeyFact(wrapped, check, made_at, request_id, tuple(sorted((self.me.node, *self.others()))))

@@ -49,14 +49,19 @@ class KmipHost:
             raise refusal_of(error) from None
 
     async def encrypt(self, content: bytes, aad: bytes) -> bytes:
-        """Under a key that all tokens of the cluster have, and that no user of the link may use."""
+        """Under a key that all tokens of the cluster have, and that no user of the link may use.
+
+        If its encryptions are used up, or were lost with other members, this member adds material of its own to that
+        key: unlike a region's caller, a KMIP client can't switch to another key.
+        """
         try:
             return await self._use(Encrypt(KMIP_KEY, content, aad))
         except HsmRefusal as refusal:
-            if refusal.code is not HsmCode.KEY_NOT_FOUND:
+            is_exhausted = refusal.code is HsmCode.KEY_EXHAUSTED
+            if not is_exhausted and refusal.code is not HsmCode.KEY_NOT_FOUND:
                 raise
         try:
-            await self._keys.make(MakeKey(KMIP_KEY), b"")
+            await self._keys.make(MakeKey(KMIP_KEY), b"", is_additional=is_exhausted)
         except TokenError as error:
             raise refusal_of(error) from None
         return await self._use(Encrypt(KMIP_KEY, content, aad))

@@ -93,7 +93,6 @@ class Model:
         self.officer = cluster.officer
         self.living: dict[int, HsmNode] = dict(cluster.running)
         """Members that are neither lost nor removed. A stopped one's node shows what its disk has."""
-        self.lost: list[int] = []
         self.items: list[Key | Object] = []
         self.failed_names: list[str] = []
         self.counts: Counter[str] = Counter()
@@ -167,7 +166,6 @@ class Model:
         if place in self.cluster.running:
             await self.cluster.stop(place)
         gone = self.living.pop(place)
-        self.lost.append(place)
         # The only excuse: the lost member was the last holder.
         self.items = [
             item
@@ -207,10 +205,13 @@ class Model:
         self.counts["removed"] += 1
 
     async def remove_lost(self) -> None:
-        for place in list(self.lost):
-            with suppress(OfficerFailed):
-                await self.officer.remove(self.cluster.members[place].node, patience_s=0.05)
-                self.lost.remove(place)
+        """Removes all that `status` shows as missing. That includes a removed member if all who knew of it are lost."""
+        living = {node.config.node for node in self.living.values()}
+        with suppress(OfficerFailed):
+            await self.officer.learn_members()
+            for member in self.officer.members:
+                if member.node not in living:
+                    await self.officer.remove(member.node, patience_s=1)
 
     # Checks.
 
@@ -224,6 +225,7 @@ class Model:
         cluster.cuts.clear()
         for place in self.living.keys() - cluster.running.keys():
             await self._start(place)
+        self.officer.member_records.clear()
         await self.remove_lost()
         await self._until_settled()
         for item in self.items:
@@ -255,6 +257,7 @@ async def test_nothing_acknowledged_is_lost_and_nothing_deleted_comes_back(tmp_p
         model = Model(cluster, seed)
         for step in random.Random(seed).choices(list(WEIGHTS), list(WEIGHTS.values()), k=STEPS):
             print(step.__name__)
+            model.officer.member_records.clear()  # Between commands, the tenant's directory keeps only `members`.
             await step(model)
             model.check_held()
         await model.heal()

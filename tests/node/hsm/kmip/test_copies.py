@@ -7,8 +7,10 @@ import pytest
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.wire.hsm import HsmCode
 from keycluster.node.hsm.facts import is_kmip_object
+from keycluster.node.hsm.keys import KMIP_KEY
 from keycluster.node.hsm.kmip.spec import Operation, ResultReason
 from keycluster.node.hsm.run import HsmNode
+from tests.node.hsm.cluster_in_process import hsm_cluster
 from tests.node.hsm.kmip.kmip_cluster import call, create, kmip_cluster, name
 
 pytestmark = pytest.mark.usefixtures("quick_polls")
@@ -80,6 +82,18 @@ async def test_an_object_stays_hidden_if_the_second_az_fails_during_the_write(tm
         for node in hsm.running.values():
             assert await located(node) == (retried.payload[-1],)
         assert (await call(a, *create(name("master")))).refusal.reason is ResultReason.INVALID_FIELD
+
+
+async def test_objects_are_created_after_the_keys_encryptions_are_used_up(tmp_path: Path) -> None:
+    async with hsm_cluster(tmp_path, encryptions_max=4) as cluster:
+        a, b = cluster.running.values()
+        made = [await call(a, *create()) for _ in range(5)]
+        assert len(a.sharing.keys[KMIP_KEY]) == 1  # One material for each member.
+        made += [await call(b, *create()) for _ in range(2)]
+        assert len(a.sharing.keys[KMIP_KEY]) == 2
+        for answer in (answer for answer in made if answer.refusal is None):
+            assert (await call(a, Operation.GET, [answer.payload[-1]])).refusal is None
+        assert made[-1].refusal is None
 
 
 async def test_a_copy_comes_with_the_key_that_opens_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
