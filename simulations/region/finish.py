@@ -20,6 +20,7 @@ from keycluster.cluster.schema.records import MemberRecord, MemberState
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import KmsError
+from keycluster.node.audit.drain import DELIVER_S_MAX
 from keycluster.node.membership.joining import JoinFailed
 from keycluster.node.membership.steps import next_membership
 from keycluster.node.release import THIS_RELEASE
@@ -69,7 +70,8 @@ async def demand_liveness(
         _lose(region, node, nemesis.clients, rng)
     _heal(nemesis, kept)
     nemesis.note("liveness", f"of {names(members)} only {names(kept)}")
-    with trio.move_on_after(LIVENESS_S_MAX) as waiting:
+    drain_s = DELIVER_S_MAX if any(node.is_stopping for node in kept) else 0  # The object store may hang.
+    with trio.move_on_after(LIVENESS_S_MAX + drain_s) as waiting:
         await region.until(lambda: all(node.serves or node.name in region.removed for node in kept))
     if waiting.cancelled_caught:
         region.checks.found(LIVENESS, f"only {names(kept)} are left, and not all serve: {_state_of(region)}")

@@ -34,6 +34,10 @@ class _File(Struct, frozen=True, gc=False):
     records: list[Raw] = msgspec.field(name="Records")
 
 
+class _Dated(Struct, frozen=True, gc=False):
+    time: str = msgspec.field(name="eventTime")
+
+
 _FILE: Final = msgspec.json.Decoder(_File)
 _RECORD: Final = msgspec.json.Decoder(_Record)
 
@@ -75,6 +79,15 @@ def pieces_in(name: str, content: bytes) -> tuple[list[Piece], int]:
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         raise Damaged("has something else than records") from None
     return pieces, len(records)
+
+
+def is_timeless(content: bytes) -> bool:
+    """Whether all records of a readable file were made by a node that didn't know the time."""
+    try:
+        dated = (msgspec.json.decode(text, type=_Dated) for text in _FILE.decode(content).records)
+        return all(record.time == "1970-01-01T00:00:00Z" for record in dated)
+    except msgspec.DecodeError:
+        return False
 
 
 def breaks_in(pieces: Iterable[Piece], *, is_whole: bool = True) -> Iterator[tuple[str, str]]:

@@ -27,9 +27,10 @@ from keycluster.node.audit.checking.digest_files import FILE_BYTES_MAX, Damaged,
 from keycluster.node.audit.checking.files import TrailFiles
 from keycluster.node.audit.checking.head import Head, NotedDigest
 from keycluster.node.audit.checking.incidents import Incidents
-from keycluster.node.audit.checking.record_chains import Piece, breaks_in, pieces_in
+from keycluster.node.audit.checking.record_chains import Piece, breaks_in, is_timeless, pieces_in
 from keycluster.node.audit.checking.removal_notes import EARLIEST, Removals, check_notes
 from keycluster.node.audit.checking.report import Finding, LostNode, Report, Restore
+from keycluster.node.audit.reading.files import DATED
 from keycluster.node.audit.reading.sources import FileTooLarge
 
 __all__ = ["AFTER_RESTORE", "DELIVERED_WITHIN", "EARLIEST", "SIGNED_WITHIN", "Finding", "Report", "check_trail"]
@@ -149,6 +150,8 @@ class _Check:
         self._progress = progress
         self._incidents = defaultdict[str, Incidents](Incidents)
         self._restores: dict[tuple[str, datetime], Restore] = {}
+        self._timeless: set[str] = set()
+        """Unsigned files of 1970. Nothing tells whether their digest is overdue."""
         self._claimed = Counter[str]()
         """By region: the absent files that only an unsigned note accounts for."""
         self._delivered: dict[tuple[str, str], datetime] = {}
@@ -207,6 +210,8 @@ class _Check:
         self.report.records += count
         self._incidents[region].read(name, content, is_signed=expected is not None)
         self._checked(name, expected)
+        if expected is None and _is_before(name, DATED) and is_timeless(content):
+            self._timeless.add(name)
         if pieces and (time := time_of(name)) is not None:
             writer = region, pieces[0].node
             self._delivered[writer] = max(time, self._delivered.get(writer, time))
@@ -229,9 +234,9 @@ class _Check:
         unproven = []
         for name in chain.unnamed:
             restored = next((time for time in confirmed if _awaited_digest(name, chain, times, at=time)), None)
-            if restored is not None:
+            if restored is not None and name not in self._timeless:
                 self._restore(chain.region, restored).never_signed.append(name)
-            elif _awaited_digest(name, chain, times, at=_LATEST):
+            elif name in self._timeless or _awaited_digest(name, chain, times, at=_LATEST):
                 self.report.unsigned.append(name)
             else:
                 unproven.append(name)

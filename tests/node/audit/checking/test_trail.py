@@ -17,6 +17,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from keycluster.cli.main import main
 from keycluster.node.audit.digests.signing_key import DigestKey, to_pem
 from keycluster.node.audit.folder import metadata_path
+from keycluster.node.audit.frames import encode_frame
+from keycluster.node.audit.packing import Question, pack
+from keycluster.node.audit.record import AuditRecord, Origin
+from tests.context_on_memory import ACCOUNT, REGION
 from tests.node.audit.checking.small_trail import (
     Members,
     SmallTrail,
@@ -285,3 +289,16 @@ def test_key_can_be_given(copy: Path, made: SmallTrail, capsys: pytest.CaptureFi
     (copy.parent / "key.pem").write_bytes(to_pem(made.key.public_key))
     resign_with_own_key(copy, made)
     assert verify(copy, "--public-key", copy.parent / "key.pem", capsys=capsys)[0] == 1
+
+
+def test_new_file_of_1970_awaits_its_digest(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """A node that has just started makes such files. One with dated records doesn't pass for it."""
+    record = msgspec.msgpack.encode(AuditRecord(ACCOUNT, 1, 0, "Encrypt", "", "AKIA", Origin()))
+    (file,) = pack(Question(REGION, "n1", "new life", 1, encode_frame([record]), {})).files
+    path = copy / file.name
+    path.parent.mkdir(parents=True)
+    path.write_bytes(file.content)
+    status, lines = verify(copy, capsys=capsys)
+    assert (status, lines[1][:23]) == (0, "not signed yet: 2 new f")
+    write_records(path, [{**records_in(path)[0], "eventTime": "2027-01-15T08:00:00Z"}])
+    assert verify(copy, capsys=capsys)[1][0] == f"{file.name}: no digest names it"
