@@ -82,7 +82,9 @@ def _open_buckets(buckets: "Sequence[Bucket]") -> "Iterator[list[Source]]":
             try:
                 has_trail = any(source.folders([ROOT]))
             except OSError as error:
-                raise CommandFailed(f"{bucket}: {error.strerror}", status=MISTAKEN) from None
+                is_denied = error.strerror == "AccessDenied"
+                hint = "reading a trail needs s3:ListBucket and s3:GetObject" if is_denied else ""
+                raise CommandFailed(f"{bucket}: {error.strerror}", hint=hint, status=MISTAKEN) from None
             if not has_trail:
                 raise _no_trail(bucket)
         yield found
