@@ -95,6 +95,8 @@ _CREATE_BACKUP = reading("CreateBackup", admin.CreateBackupResponse)
 _READ_BACKUP = reading("ReadBackup", admin.ReadBackupResponse)
 _RECORD_BACKUP = changing("RecordBackup", admin.RecordBackupResponse)
 _SET_RECOVERY_KEY = changing("SetRecoveryKey", admin.SetRecoveryKeyResponse)
+_DESCRIBE_RESTORE = reading("DescribeRestore", admin.DescribeRestoreResponse)
+_REPLAY_REVOCATION = changing("ReplayRevocation", admin.ReplayRevocationResponse)
 _CONFIRM_RESTORE = changing("ConfirmRestore", admin.ConfirmRestoreResponse)
 _ROTATE_DOMAIN_KEY = changing("RotateDomainKey", admin.RotateDomainKeyResponse)
 _RENEW_AUTHORITIES = changing("RenewAuthorities", admin.RenewAuthoritiesResponse)
@@ -1102,6 +1104,37 @@ class Operations(Calls):
             public_key=public_key, authentication_key=authentication_key, replace=replace
         )
         return await self._call(_SET_RECOVERY_KEY, request, timeout)
+
+    async def describe_restore(self, *, timeout: float | None = None) -> admin.DescribeRestoreResponse:
+        """Returns the times of an unconfirmed restore and of its backup."""
+        request = admin.DescribeRestoreRequest()
+        return await self._call(_DESCRIBE_RESTORE, request, timeout)
+
+    async def replay_revocation(
+        self,
+        *,
+        kind: str,
+        account: str | None = None,
+        target: str | None = None,
+        name: str | None = None,
+        value: str | None = None,
+        time: int | None = None,
+        event_id: str | None = None,
+        dry_run: bool | None = None,
+        timeout: float | None = None,
+    ) -> admin.ReplayRevocationResponse:
+        """Repeats a revocation in any account, until a restore is confirmed."""
+        request = admin.ReplayRevocationRequest(
+            kind=kind,
+            account=account,
+            target=target,
+            name=name,
+            value=value,
+            time=time,
+            event_id=event_id,
+            dry_run=dry_run,
+        )
+        return await self._call(_REPLAY_REVOCATION, request, timeout)
 
     async def confirm_restore(self, *, timeout: float | None = None) -> admin.ConfirmRestoreResponse:
         """Lets access keys from before a restore work again, and deletions go on a day later."""

@@ -18,6 +18,7 @@ from tools.python_types import attribute_name, plain_type
 CHANGE_NOTHING: Final = frozenset(
     {
         "NodeStatus",
+        "DescribeRestore",
         "DescribeRotation",
         "ListAccessKeys",
         "ListAuditHeads",

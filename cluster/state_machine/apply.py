@@ -39,6 +39,7 @@ from keycluster.cluster.schema import (
     identity_commands,
     import_commands,
     key_store_commands,
+    replay_commands,
     rotation_commands,
     service_commands,
 )
@@ -73,6 +74,7 @@ from keycluster.cluster.state_machine import (
     apply_keys,
     apply_recovery,
     apply_region,
+    apply_replay,
     apply_rotation,
     apply_services,
     apply_sessions,
@@ -157,6 +159,7 @@ OPERATORS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     commands.ConfirmRestore: apply_recovery.confirm_restore,
     commands.RecordBackup: apply_recovery.record_backup,
     commands.CreateScopedAccessKey: apply_region.create_scoped_access_key,
+    replay_commands.ReplayRevocation: apply_replay.replay_revocation,
     identity_commands.RegisterIssuer: apply_sessions.register_issuer,
     identity_commands.DeregisterIssuer: apply_sessions.deregister_issuer,
     service_commands.RegisterService: apply_services.register_service,

@@ -99,7 +99,7 @@ def revoke_grant(transition: Transition, body: commands.RevokeGrant) -> operatio
     grant = load_grant(transition.state, key.key_id, grant_id)
     if grant is None:
         raise NotFoundException(f"Grant ID {body.grant_id} not found")
-    _drop(transition, grant)
+    drop_grant(transition, grant)
     _end_dry_run(body)
     return operations.RevokeGrantResponse()
 
@@ -114,7 +114,7 @@ def retire_grant(transition: Transition, body: commands.RetireGrant) -> operatio
     if grant is None:
         raise unseen(transition.caller.principal, "kms:RetireGrant")
     _authorise_retiring(transition, grant)
-    _drop(transition, grant)
+    drop_grant(transition, grant)
     _end_dry_run(body)
     return operations.RetireGrantResponse()
 
@@ -285,7 +285,7 @@ def _add(transition: Transition, grant: GrantRecord) -> None:
         _count_form(transition, grant, 1)
 
 
-def _drop(transition: Transition, grant: GrantRecord) -> None:
+def drop_grant(transition: Transition, grant: GrantRecord) -> None:
     state, key_id = transition.state, grant.key_id
     had, size = load_key_grants(state, key_id), in_blocks(encode_record(grant)) + INDEX_BYTES
     if had.grants > 1:

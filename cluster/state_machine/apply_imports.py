@@ -150,7 +150,7 @@ def delete_imported_key_material(
     if body.key_material_id not in (None, material_id):
         raise NotFoundException(f"{arn} has no key material {body.key_material_id}")
     if key.backing_keys and key.current.token:
-        _erase_material(transition, key)
+        erase_material(transition, key)
     return operations.DeleteImportedKeyMaterialResponse(key_id=arn, key_material_id=material_id)
 
 
@@ -162,7 +162,7 @@ def delete_expired_key_material(transition: Transition, body: commands.DeleteExp
         raise KMSInvalidStateException("The key has no material that has expired")
     if destruction_held(transition.clock):
         raise KMSInvalidStateException("Time has leapt: nothing is destroyed until it is confirmed")
-    _erase_material(transition, key)
+    erase_material(transition, key)
 
 
 def forget_import_tokens(transition: Transition, body: commands.ForgetImportTokens) -> None:
@@ -182,7 +182,7 @@ def _valid_secrets(key: KeyRecord, now: ClusterTime) -> tuple[ImportSecret, ...]
     return tuple(secret for secret in imported_of(key).secrets if secret.valid_to > now)
 
 
-def _erase_material(transition: Transition, key: KeyRecord) -> None:
+def erase_material(transition: Transition, key: KeyRecord) -> None:
     emptied = replace(key.current, token=b"")
     transition.change_key(key, backing_keys=(emptied,), imported=replace(imported_of(key), valid_to=None))
     change_rotation(transition.state, erased_at=transition.index)

@@ -310,6 +310,42 @@ class SetRecoveryKeyResponse(Shape, frozen=True, kw_only=True):
     """Backups are encrypted to this key from now on."""
 
 
+class DescribeRestoreRequest(Shape, frozen=True, kw_only=True):
+    """Asks whether the region waits for the confirmation of a restore."""
+
+
+class DescribeRestoreResponse(Shape, frozen=True, kw_only=True):
+    region: str
+    restore_time: UnixSeconds | None = None
+    """Absent unless the region was restored and that isn't confirmed."""
+    backup_time: UnixSeconds | None = None
+    """The time of the backup's last write. Also absent if the backup was in version 2."""
+    public_key: bytes | None = None
+    """The key that signs the audit trail's digests (PKCS #1, DER). Absent until there is one."""
+
+
+class ReplayRevocationRequest(Shape, frozen=True, kw_only=True):
+    """`Revocation` in cluster/schema/replay_commands.py lists the kinds, and the fields that each one uses."""
+
+    kind: Annotated[str, Length(1, 64)]
+    account: AccountText | None = None
+    target: Annotated[str, Length(1, 256)] | None = None
+    name: Annotated[str, Length(1, 4_096)] | None = None
+    value: Annotated[str, Length(0, 32_768)] | None = None
+    time: Annotated[int, Range(0, 2**32 - 1)] | None = None
+    """Unix seconds."""
+    event_id: Annotated[str, Length(1, 64)] | None = None
+    """The audit record that is replayed. It only goes into this call's record."""
+    dry_run: bool | None = None
+
+
+class ReplayRevocationResponse(Shape, frozen=True, kw_only=True):
+    changed: bool
+    """Whether the region changed, or would in a dry run. False if it has nothing that this would revoke."""
+    resource: str | None = None
+    """The ARN of the key, alias, user, role or root that changed."""
+
+
 class ConfirmRestoreRequest(Shape, frozen=True, kw_only=True):
     """Says that everything is withdrawn, disabled or cancelled again that was so since the backup."""
 

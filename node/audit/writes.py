@@ -69,6 +69,7 @@ OPERATOR_RESPONSES: Final[dict[str, tuple[str, ...]]] = {
     "CreateScopedAccessKey": ("AccessKeyId", "Account", "Scope"),
     "CreateBackup": ("BackupId", "NodeId"),
     "RegisterService": ("Name", "Account"),
+    "ReplayRevocation": ("Changed", "Resource"),
     "SetAccountQuota": ("Account", "KeysMax", "AliasesMax", "BytesMax"),
 }
 """The fields of operators' responses that records show. Others may be secret, such as a join token."""

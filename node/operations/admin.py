@@ -40,6 +40,7 @@ from keycluster.cluster.schema.records import (
 from keycluster.cluster.schema.rotation_commands import RenewAuthorities, RotateDomainKey
 from keycluster.cluster.schema.service_commands import RegisterService
 from keycluster.cluster.schema.services import ServiceRecord
+from keycluster.cluster.state_machine.apply_replay import find_change
 from keycluster.cluster.state_machine.journal import receipt_of
 from keycluster.cluster.state_machine.quotas import as_response
 from keycluster.cluster.store.state import StateView
@@ -57,6 +58,7 @@ from keycluster.node.identity.recovery_key import RecoveryKey
 from keycluster.node.membership.token_issue import join_token_text, new_join_token
 from keycluster.node.operations.node_context import NodeContext
 from keycluster.node.operations.policy_warnings import policy_warnings
+from keycluster.node.operations.replay import replay_command, with_narrowed_policy
 from keycluster.node.rotation.description import describe_rotation
 
 ACCESS_KEYS_PAGE_DEFAULT = 100
@@ -319,6 +321,24 @@ class AdminHandlers:
         key = RecoveryKey(asked.public_key, asked.authentication_key)
         await self._change(call, self._maker().seal(key, replaces=b"" if present is None else present.public_key))
         return admin.SetRecoveryKeyResponse()
+
+    async def describe_restore(self, call: OperatorCall) -> msgspec.Struct:
+        region, key = await self._read(lambda view: (self.context.region_record, load_digest_key(view)))
+        return admin.DescribeRestoreResponse(
+            region=region.region,
+            restore_time=region.held_before / SECOND or None,
+            backup_time=(region.held_before and region.backup_time) / SECOND or None,
+            public_key=None if key is None else key.public_key,
+        )
+
+    async def replay_revocation(self, call: OperatorCall) -> msgspec.Struct:
+        context, body = self.context, replay_command(call.request)
+        commands.check_version(body, context.region_record.version)
+        body = await with_narrowed_policy(body, context.view, context.region_record)
+        if not call.request.dry_run:
+            return msgspec.msgpack.decode(await self._change(call, body), type=admin.ReplayRevocationResponse)
+        change = await self._read(lambda view: find_change(view, context.region_record, body))
+        return admin.ReplayRevocationResponse(changed=change is not None, resource=change.resource if change else None)
 
     async def confirm_restore(self, call: OperatorCall) -> msgspec.Struct:
         await self._change(call, commands.ConfirmRestore())

@@ -1,0 +1,394 @@
+"""Repeats a revocation after a restore, for an operator and in any account.
+
+No policy is evaluated: the account's own principals can't call before the restore is confirmed, and a key policy may
+not allow its root. In return the command works only until that confirmation, and it has no way to enable a key, to add
+a grant, an access key or an identity, or to widen a policy.
+
+`find_change` only reads, so a node can also use it for a dry run. A revocation that is in effect, or whose target the
+backup doesn't have, changes nothing: each may be repeated.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from hashlib import sha256
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from keycluster.cluster.authorisation.policy import default_policy
+from keycluster.cluster.authorisation.resolve import alias_arn, key_arn
+from keycluster.cluster.authorisation.sharing import accounts_allowed
+from keycluster.cluster.policies import Document, NamedIdentity, PolicyKind, read_policy
+from keycluster.cluster.schema import commands
+from keycluster.cluster.schema.grants import load_grant
+from keycluster.cluster.schema.identities import (
+    POLICIES_BYTES_MAX,
+    IdentityKind,
+    PolicyRecord,
+    RoleRecord,
+    UserRecord,
+    load_issuer,
+    load_role,
+    load_user,
+    role_arn,
+    role_row,
+    unique_id_of,
+    user_arn,
+    user_row,
+)
+from keycluster.cluster.schema.identity_commands import DeregisterIssuer
+from keycluster.cluster.schema.limits import check_alias_name, check_tags, merge_tags
+from keycluster.cluster.schema.records import (
+    AliasRecord,
+    KeyRecord,
+    KeyState,
+    RegionRecord,
+    StateReader,
+    Table,
+    access_key_row,
+    alias_row,
+    load,
+    load_access_key,
+    load_authority,
+    load_key,
+    store,
+)
+from keycluster.cluster.schema.replay_commands import ReplayRevocation, Revocation
+from keycluster.cluster.schema.rotation import Renewal, change_rotation, load_rotation
+from keycluster.cluster.state_machine import apply_grants, apply_identities, apply_imports
+from keycluster.cluster.state_machine.apply_region import deactivate_access_key
+from keycluster.cluster.state_machine.apply_sessions import deregister_issuer
+from keycluster.cluster.state_machine.describe import days_from
+from keycluster.cluster.state_machine.transition import PROPOSER_BEHIND, Transition
+from keycluster.cluster.types import SECOND, AccountId, ClusterTime, KeyId
+from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.errors import (
+    ConflictException,
+    DependencyTimeoutException,
+    LimitExceededException,
+    ValidationException,
+)
+
+DELETION_DAYS_MIN: Final = 7
+"""A key that the backup had in use gets AWS's shortest waiting period, even if its deletion date has passed."""
+SAME_DATE_NS: Final = 60 * SECOND
+"""A deletion date that was computed from a record may be this much later than the stored one."""
+POLICY_KINDS: Final = {
+    Revocation.NARROW_KEY_POLICY: PolicyKind.KEY,
+    Revocation.NARROW_USER_POLICY: PolicyKind.IDENTITY,
+    Revocation.NARROW_ROLE_POLICY: PolicyKind.IDENTITY,
+    Revocation.NARROW_TRUST_POLICY: PolicyKind.TRUST,
+}
+
+
+class Change(NamedTuple):
+    """A revocation that isn't in effect yet."""
+
+    resource: str | None
+    """The ARN of the key, alias, user or role that it changes."""
+    make: Callable[[Transition], object]
+
+
+class StoredPolicy(NamedTuple):
+    """The policy that a revocation narrows."""
+
+    resource: str
+    text: str
+    """Empty if the user or role has no policy of this name."""
+    unique_ids: tuple[tuple[str, str], ...] = ()
+
+
+def replay_revocation(transition: Transition, body: ReplayRevocation) -> admin.ReplayRevocationResponse:
+    change = find_change(transition.state, transition.region, body)
+    if change is None:
+        return admin.ReplayRevocationResponse(changed=False)
+    change.make(transition)
+    transition.authorised.append(change.resource or "")  # The owner of a key or role gets a copy of the record.
+    return admin.ReplayRevocationResponse(changed=True, resource=change.resource)
+
+
+def find_change(state: StateReader, region: RegionRecord, body: ReplayRevocation) -> Change | None:
+    """None if there is nothing to do. Raises KmsError."""
+    if not region.held_before:
+        raise ConflictException("Revocations can only be replayed between a restore and its confirmation")
+    if not 0 <= body.time * SECOND <= commands.TIME_MAX:
+        raise ValidationException("The command's time is malformed")
+    return _FINDERS[body.kind](_Replay(state, region, body))
+
+
+def stored_policy(state: StateReader, region: RegionRecord, body: ReplayRevocation) -> StoredPolicy | None:
+    """For the kinds in `POLICY_KINDS`. None if there is no such key, user or role."""
+    return _Replay(state, region, body).stored_policy()
+
+
+def current_unique_id(state: StateReader, named: NamedIdentity) -> str | None:
+    """The unique id of the user or role that has this ARN today."""
+    kind = IdentityKind.ROLE if named.is_role else IdentityKind.USER
+    return unique_id_of(state, AccountId(named.account), named.name, named.path, kind)
+
+
+@dataclass(frozen=True, slots=True)
+class _Replay:
+    """Finds the change for one revocation."""
+
+    state: StateReader
+    region: RegionRecord
+    body: ReplayRevocation
+
+    @property
+    def _time(self) -> ClusterTime:
+        return ClusterTime(self.body.time * SECOND)
+
+    # Keys.
+
+    @property
+    def _key(self) -> KeyRecord | None:
+        return load_key(self.state, KeyId(self.body.target))
+
+    def _arn(self, key: KeyRecord) -> str:
+        return key_arn(self.region, key.account, key.key_id)
+
+    def _changing(self, key: KeyRecord, **fields: Any) -> Change:
+        return Change(self._arn(key), lambda transition: transition.change_key(key, **fields))
+
+    def disable_key(self) -> Change | None:
+        key = self._key
+        if key is None or key.state is not KeyState.ENABLED:
+            return None
+        return self._changing(key, state=KeyState.DISABLED)
+
+    def schedule_key_deletion(self) -> Change | None:
+        """A deletion is never brought forward."""
+        key, date = self._key, self._time
+        if key is None or (key.deletion_at is not None and date <= key.deletion_at + SAME_DATE_NS):
+            return None
+
+        def schedule(transition: Transition) -> None:
+            earliest = days_from(transition.now, DELETION_DAYS_MIN) if key.deletion_at is None else date
+            transition.change_key(key, state=KeyState.PENDING_DELETION, deletion_at=max(date, earliest))
+
+        return Change(self._arn(key), schedule)
+
+    def cancel_key_deletion(self) -> Change | None:
+        """Revokes nothing, but without it the restore would destroy the key. The key stays unusable."""
+        key = self._key
+        if key is None or key.state is not KeyState.PENDING_DELETION:
+            return None
+        return self._changing(key, state=KeyState.DISABLED, deletion_at=None)
+
+    def delete_key_material(self) -> Change | None:
+        key = self._key
+        if key is None or not _has_imported_material(key):
+            return None
+        return Change(self._arn(key), lambda transition: apply_imports.erase_material(transition, key))
+
+    def expire_key_material(self) -> Change | None:
+        key, expiry = self._key, self._time
+        if key is None or not _has_imported_material(key):
+            return None
+        imported = apply_imports.imported_of(key)
+        if imported.valid_to is not None and imported.valid_to <= expiry + SECOND:  # Records have whole seconds.
+            return None
+        return self._changing(key, imported=replace(imported, valid_to=expiry))
+
+    def revoke_grant(self) -> Change | None:
+        key, grant_id = self._key, apply_grants.parse_grant_id(self.body.name)
+        grant = None if key is None else load_grant(self.state, key.key_id, grant_id)
+        if key is None or grant is None:
+            return None
+        return Change(self._arn(key), lambda transition: apply_grants.drop_grant(transition, grant))
+
+    # Tags and aliases. Conditions can allow or deny by them, so only their later values are certain to revoke.
+
+    def set_tag(self) -> Change | None:
+        key, name, value = self._key, self.body.name, self.body.value
+        if key is None or dict(key.tags).get(name) == value:
+            return None
+        if value is None:
+            return self._changing(key, tags=tuple(tag for tag in key.tags if tag[0] != name))
+        check_tags(((name, value),))
+        return Change(
+            self._arn(key), lambda transition: transition.change_key(key, tags=merge_tags(key.tags, ((name, value),)))
+        )
+
+    def set_alias(self) -> Change | None:
+        """Deletes the alias if its later key was created after the backup: nothing may use the old key through it."""
+        account, name = AccountId(self.body.account), self.body.target
+        check_alias_name(name)
+        row = alias_row(account, name)
+        alias = load(self.state, Table.ALIASES, row, AliasRecord)
+        old = None if alias is None else load_key(self.state, alias.key_id)
+        new = None if self.body.value is None else load_key(self.state, KeyId(self.body.value))
+        if new is not None and new.account != account:
+            raise ValidationException(f"{name} and its key must be in the same account")
+        if old == new:
+            return None
+
+        def move(transition: Transition) -> None:
+            if old is not None:
+                transition.change_key(old, aliases=tuple(other for other in old.aliases if other != name))
+                transition.state.delete(Table.ALIASES, row)
+            if new is not None:
+                transition.change_key(new, aliases=tuple(sorted((*new.aliases, name))))
+                created = transition.now if alias is None else alias.created
+                store(transition.state, Table.ALIASES, row, AliasRecord(new.key_id, created, transition.now))
+
+        return Change(alias_arn(self.region, account, name), move)
+
+    # Policies.
+
+    def stored_policy(self) -> StoredPolicy | None:
+        if self.body.kind is Revocation.NARROW_KEY_POLICY:
+            key = self._key
+            if key is None:
+                return None
+            text = key.policy or default_policy(key.account, self.region.partition)
+            return StoredPolicy(self._arn(key), text, key.policy_names)
+        owner = self._identity
+        if owner is None:
+            return None
+        if isinstance(owner, RoleRecord) and self.body.kind is Revocation.NARROW_TRUST_POLICY:
+            return StoredPolicy(self._identity_arn(owner), owner.trust_policy, owner.trusted)
+        text = next((policy.document for policy in owner.policies if policy.name == self.body.name), "")
+        return StoredPolicy(self._identity_arn(owner), text)
+
+    def narrow_policy(self) -> Change | None:
+        stored, text = self.stored_policy(), self.body.narrowed
+        if stored is None or stored.text == text:
+            return None
+        if sha256(stored.text.encode()).digest() != self.body.replaces:
+            raise DependencyTimeoutException(PROPOSER_BEHIND)
+        kind, key, owner = POLICY_KINDS[self.body.kind], self._key, self._identity
+        if kind is PolicyKind.KEY and key is not None:
+            document = read_policy(text, kind)
+            shared_with = accounts_allowed(document, key.account)
+            return self._changing(key, policy=text, policy_names=self._unique_ids(document), shared_with=shared_with)
+        if kind is PolicyKind.TRUST and isinstance(owner, RoleRecord):
+            owner = replace(owner, trust_policy=text, trusted=self._unique_ids(read_policy(text, kind)))
+        elif owner is not None:
+            owner = replace(owner, policies=self._policies_of(owner))
+        return None if owner is None else Change(stored.resource, partial(_put_identity, owner))
+
+    def _policies_of(self, owner: UserRecord | RoleRecord) -> tuple[PolicyRecord, ...]:
+        policies = [policy for policy in owner.policies if policy.name != self.body.name]
+        if self.body.narrowed:
+            read_policy(self.body.narrowed, PolicyKind.IDENTITY)
+            policies.append(PolicyRecord(self.body.name, self.body.narrowed))
+        if sum(len(policy.document.encode()) for policy in policies) > POLICIES_BYTES_MAX:
+            raise LimitExceededException(f"The policies of {owner.name} would exceed {POLICIES_BYTES_MAX} bytes")
+        return tuple(sorted(policies, key=lambda policy: policy.name))
+
+    def _unique_ids(self, document: Document) -> tuple[tuple[str, str], ...]:
+        """Leaves out users and roles that were created after the backup: their names match nobody."""
+        found = ((named.arn, current_unique_id(self.state, named)) for named in document.names)
+        return tuple((arn, unique_id) for arn, unique_id in found if unique_id is not None)
+
+    # Users, roles and access keys.
+
+    @property
+    def _identity(self) -> UserRecord | RoleRecord | None:
+        is_user = self.body.kind in (Revocation.NARROW_USER_POLICY, Revocation.DELETE_USER)
+        return (load_user if is_user else load_role)(self.state, AccountId(self.body.account), self.body.target)
+
+    def _identity_arn(self, owner: UserRecord | RoleRecord) -> str:
+        partition = self.region.partition
+        return user_arn(partition, owner) if isinstance(owner, UserRecord) else role_arn(partition, owner)
+
+    def delete_identity(self) -> Change | None:
+        owner = self._identity
+        if owner is None or owner.unique_id == self.body.value:
+            return None
+        return Change(self._identity_arn(owner), partial(_delete_identity, owner))
+
+    def suspend_access_key(self) -> Change | None:
+        access_key = load_access_key(self.state, self.body.target)
+        if access_key is None or not access_key.active:
+            return None
+        if not access_key.identity or access_key.expires:
+            raise ValidationException(f"{self.body.target} is not an access key of a user")
+        row = access_key_row(self.body.target)
+        inactive = replace(access_key, active=False, version=access_key.version + 1)
+        return Change(
+            access_key.principal, lambda transition: store(transition.state, Table.ACCESS_KEYS, row, inactive)
+        )
+
+    def deactivate_access_key(self) -> Change | None:
+        """A user's access key is deleted even if it is inactive: IAM could activate it again."""
+        access_key = load_access_key(self.state, self.body.target)
+        if access_key is None or not (access_key.active or access_key.identity):
+            return None
+        command = commands.DeactivateAccessKey(self.body.target)
+        return Change(access_key.principal, lambda transition: deactivate_access_key(transition, command))
+
+    # The region.
+
+    def narrow_issuer(self) -> Change | None:
+        issuer = load_issuer(self.state, self.body.target)
+        if issuer is None:
+            return None
+        hashes, named = self.body.name.split("\n"), (self.body.value or "").split("\n")
+        keys = tuple(key for key in issuer.keys if sha256(key.public_key).hexdigest() in hashes)
+        audiences = tuple(audience for audience in issuer.audiences if audience in named)
+        if not keys or not audiences:
+            return self.deregister_issuer()
+        narrowed, row = replace(issuer, keys=keys, audiences=audiences), issuer.url.encode()
+        if narrowed == issuer:
+            return None
+        return Change(None, lambda transition: store(transition.state, Table.ISSUERS, row, narrowed))
+
+    def deregister_issuer(self) -> Change | None:
+        if load_issuer(self.state, self.body.target) is None:
+            return None
+        return Change(None, lambda transition: deregister_issuer(transition, DeregisterIssuer(self.body.target)))
+
+    def replace_authorities(self) -> Change | None:
+        """`time` is that of the original request. Keys from after it are good."""
+        authority = load_authority(self.state, "client")
+        is_replaced = authority is not None and any(former.replaced >= self._time for former in authority.former)
+        if is_replaced or load_rotation(self.state).renewal_due is Renewal.REPLACE:
+            return None
+        return Change(None, lambda transition: change_rotation(transition.state, renewal_due=Renewal.REPLACE))
+
+
+_FINDERS: Final[dict[Revocation, Callable[[_Replay], Change | None]]] = {
+    Revocation.DISABLE_KEY: _Replay.disable_key,
+    Revocation.SCHEDULE_KEY_DELETION: _Replay.schedule_key_deletion,
+    Revocation.CANCEL_KEY_DELETION: _Replay.cancel_key_deletion,
+    Revocation.DELETE_KEY_MATERIAL: _Replay.delete_key_material,
+    Revocation.EXPIRE_KEY_MATERIAL: _Replay.expire_key_material,
+    Revocation.REVOKE_GRANT: _Replay.revoke_grant,
+    Revocation.SET_TAG: _Replay.set_tag,
+    Revocation.SET_ALIAS: _Replay.set_alias,
+    **dict.fromkeys(POLICY_KINDS, _Replay.narrow_policy),
+    Revocation.DELETE_USER: _Replay.delete_identity,
+    Revocation.DELETE_ROLE: _Replay.delete_identity,
+    Revocation.SUSPEND_ACCESS_KEY: _Replay.suspend_access_key,
+    Revocation.DEACTIVATE_ACCESS_KEY: _Replay.deactivate_access_key,
+    Revocation.NARROW_ISSUER: _Replay.narrow_issuer,
+    Revocation.DEREGISTER_ISSUER: _Replay.deregister_issuer,
+    Revocation.REPLACE_AUTHORITIES: _Replay.replace_authorities,
+}
+
+
+def _has_imported_material(key: KeyRecord) -> bool:
+    return key.imported is not None and bool(key.backing_keys) and bool(key.current.token)
+
+
+def _put_identity(owner: UserRecord | RoleRecord, transition: Transition) -> None:
+    if isinstance(owner, RoleRecord):
+        apply_identities.put_role(transition, owner)
+    else:
+        store(transition.state, Table.USERS, user_row(owner.account, owner.name), owner)
+
+
+def _delete_identity(owner: UserRecord | RoleRecord, transition: Transition) -> None:
+    """Deletes a user or role together with its policies and access keys."""
+    if isinstance(owner, RoleRecord):
+        transition.state.delete(Table.ROLES, role_row(owner.account, owner.name))
+    else:
+        for access_key in (load_access_key(transition.state, name) for name in owner.access_keys):
+            if access_key is not None:
+                apply_identities.drop_access_key(transition, access_key)
+        transition.state.delete(Table.USERS, user_row(owner.account, owner.name))
+    apply_identities.drop_identity(transition, owner)

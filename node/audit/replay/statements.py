@@ -1,0 +1,215 @@
+"""Policy statements as sets, so that two can be intersected.
+
+An intersection never applies to a request that one of the two statements doesn't apply to. If the policy language can't
+express it exactly, as for two resource patterns that overlap in part, it applies to fewer requests.
+"""
+
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field, replace
+from fnmatch import fnmatchcase
+from typing import Any, Final
+
+from keycluster.cluster.policies.elements import condition_values, strings
+from keycluster.cluster.schema.operations import OPERATIONS
+
+ACTIONS: Final = frozenset(
+    action for operation in OPERATIONS.values() for action in (operation.action, operation.destination_action) if action
+)
+"""All actions that a region evaluates."""
+EVERYBODY: Final = ("AWS", "*")
+IF_EXISTS: Final = "IfExists"
+PRINCIPAL_ARN: Final = ("StringEquals", "aws:PrincipalArn")
+ARN_PARTS: Final = 6
+
+_USER_OR_ROLE: Final = re.compile(r"(arn:[^:]+:iam::[0-9]{12}:)(?:user|role)/[^$]+")
+
+Principals = frozenset[tuple[str, str]]
+"""Pairs such as ("AWS", ARN). An account is named by the ARN of its root."""
+Conditions = dict[tuple[str, str], frozenset[str]]
+"""The values by operator and condition key."""
+
+
+@dataclass(frozen=True, slots=True)
+class Statement:
+    """A statement of a valid policy. Two are equal if they say the same, whatever their layout."""
+
+    effect: str
+    principals: Principals
+    """`EVERYBODY` in an identity policy."""
+    excludes_principals: bool
+    actions: frozenset[str]
+    resources: frozenset[str]
+    excludes_resources: bool
+    conditions: Conditions
+    action_element: dict[str, Any] = field(compare=False)
+    """Action or NotAction as written, with wildcards."""
+    sid: str = field(compare=False, default="")
+
+    @classmethod
+    def read(cls, written: dict[str, Any], partition: str) -> "Statement":
+        element = "NotAction" if "NotAction" in written else "Action"
+        patterns = [pattern.lower() for pattern in strings(written[element])]
+        named = {action for action in ACTIONS if any(_matches(action.lower(), pattern) for pattern in patterns)}
+        return cls(
+            effect=written["Effect"],
+            principals=_principals(written.get("Principal", written.get("NotPrincipal", "*")), partition),
+            excludes_principals="NotPrincipal" in written,
+            actions=ACTIONS - named if element == "NotAction" else frozenset(named),
+            resources=frozenset(strings(written.get("Resource", written.get("NotResource", "*")))),
+            excludes_resources="NotResource" in written,
+            conditions={
+                (operator, key): frozenset(condition_values(values))
+                for operator, keys in written.get("Condition", {}).items()
+                for key, values in keys.items()
+            },
+            action_element={element: written[element]},
+            sid=written.get("Sid", ""),
+        )
+
+    def write(self, *, has_principal: bool, has_resource: bool) -> dict[str, Any]:
+        """The statement as JSON values."""
+        written: dict[str, Any] = {"Sid": self.sid} if self.sid else {}
+        written["Effect"] = self.effect
+        if has_principal:
+            kinds = sorted({kind for kind, _ in self.principals})
+            written["NotPrincipal" if self.excludes_principals else "Principal"] = {
+                kind: _one_or_list(name for other, name in self.principals if other == kind) for kind in kinds
+            }
+        written |= self.action_element
+        if has_resource:
+            written["NotResource" if self.excludes_resources else "Resource"] = _one_or_list(self.resources)
+        for (operator, key), values in self.conditions.items():
+            written.setdefault("Condition", {}).setdefault(operator, {})[key] = _one_or_list(values)
+        return written
+
+    def is_within(self, other: "Statement") -> bool:
+        """Whether `other` applies to every request that this statement applies to. False if that isn't certain."""
+        if self.excludes_principals or other.excludes_principals:
+            return self == other
+        return self in self.intersect(other)
+
+    def intersect(self, other: "Statement") -> Iterator["Statement"]:
+        """Statements that apply only where both do. Neither may have NotPrincipal, which an Allow never has."""
+        actions = self.actions & other.actions
+        if not actions:
+            return
+        resources, excludes_resources = _common_resources(self, other)
+        conditions = _both(self.conditions, other.conditions)
+        if not resources or conditions is None:
+            return
+        as_written = next((one.action_element for one in (self, other) if one.actions == actions), None)
+        common = replace(
+            self,
+            actions=actions,
+            action_element=as_written or {"Action": _one_or_list(actions)},
+            resources=resources,
+            excludes_resources=excludes_resources,
+            conditions=conditions,
+        )
+        principals = _common_principals(self.principals, other.principals)
+        if principals:
+            yield replace(common, principals=principals)
+        # Naming an account leaves the decision to identity policies. Naming one of its users allows that user without
+        # any. Both together are the account, with a condition on the user.
+        for root, arns in _members(self.principals, other.principals, principals).items():
+            limited = _both(conditions, {PRINCIPAL_ARN: frozenset(arns)})
+            if limited is not None:
+                yield replace(common, principals=frozenset({("AWS", root)}), conditions=limited)
+
+
+def _principals(element: str | dict[str, Any], partition: str) -> Principals:
+    if isinstance(element, str):
+        return frozenset({EVERYBODY})
+    named = ((kind, name) for kind, names in element.items() for name in strings(names))
+    return frozenset((kind, f"arn:{partition}:iam::{name}:root" if name.isdigit() else name) for kind, name in named)
+
+
+def _common_principals(first: Principals, second: Principals) -> Principals:
+    if EVERYBODY in second:
+        return first
+    return second if EVERYBODY in first else first & second
+
+
+def _members(first: Principals, second: Principals, common: Principals) -> dict[str, set[str]]:
+    """The users and roles that one side names while the other names their account, by the ARN of its root."""
+    members: dict[str, set[str]] = {}
+    if EVERYBODY in first or EVERYBODY in second:
+        return members
+    for named, accounts in ((first, second), (second, first)):
+        for _, arn in sorted(named - common):
+            found = _USER_OR_ROLE.fullmatch(arn)
+            if found is not None and ("AWS", root := f"{found[1]}root") in accounts - common:
+                members.setdefault(root, set()).add(arn)
+    return members
+
+
+def _common_resources(first: Statement, second: Statement) -> tuple[frozenset[str], bool]:
+    """The patterns, and whether they are a NotResource."""
+    if first.excludes_resources and second.excludes_resources:
+        return first.resources | second.resources, True
+    if first.excludes_resources or second.excludes_resources:
+        included, excluded = (second, first) if first.excludes_resources else (first, second)
+        if "*" in included.resources:
+            return excluded.resources, True
+        outside = (arn for arn in included.resources if all(_is_outside(arn, other) for other in excluded.resources))
+        return frozenset(outside), False
+    kept = {arn for arn in first.resources if any(_covers(other, arn) for other in second.resources)}
+    if kept != first.resources:
+        kept |= {arn for arn in second.resources if any(_covers(other, arn) for other in first.resources)}
+    return frozenset(kept), False
+
+
+def _covers(pattern: str, arn: str) -> bool:
+    """Whether the pattern matches all that `arn`, itself a pattern, matches."""
+    if pattern in ("*", arn):
+        return True
+    if arn == "*" or "$" in pattern or ("?" in pattern and not _is_literal(arn)):
+        return False
+    if "$" in arn:  # A variable stands in the last part only.
+        arn = f"{arn.partition('$')[0]}*"
+    return all(_matches(part, wanted) for part, wanted in zip(_parts(arn), _parts(pattern), strict=True))
+
+
+def _is_outside(arn: str, pattern: str) -> bool:
+    return _is_literal(arn) and "$" not in pattern and not _covers(pattern, arn)
+
+
+def _is_literal(arn: str) -> bool:
+    return not any(character in arn for character in "*?$")
+
+
+def _parts(arn: str) -> list[str]:
+    parts = arn.split(":", ARN_PARTS - 1)
+    return parts + ["*"] * (ARN_PARTS - len(parts))
+
+
+def _matches(text: str, pattern: str) -> bool:
+    return fnmatchcase(text, pattern.replace("[", "[[]"))
+
+
+def _both(first: Conditions, second: Conditions) -> Conditions | None:
+    """Conditions that hold only if both do. None if no request could meet them."""
+    merged = dict(first)
+    for (operator, key), values in second.items():
+        present = merged.setdefault((operator, key), values)
+        twin = (f"{operator}{IF_EXISTS}", key)
+        if "Not" in operator:
+            merged[operator, key] = present | values
+        elif present <= values or values <= present or not _may_overlap(operator):
+            merged[operator, key] = present & values
+        elif merged.setdefault(twin, values) != values:
+            # A statement has each operator once for a key. The form with IfExists is a second place for it, and means
+            # the same here because the first needs the key to exist. If that is taken too, only common values are safe.
+            merged[operator, key] = present & values
+    return merged if all(merged.values()) else None
+
+
+def _may_overlap(operator: str) -> bool:
+    """Whether different values, such as two networks, can match one request, and a form with IfExists is free."""
+    return operator not in ("StringEquals", "Bool", "Null") and not operator.endswith(IF_EXISTS)
+
+
+def _one_or_list(values: Iterable[str]) -> str | list[str]:
+    listed = sorted(values)
+    return listed[0] if len(listed) == 1 else listed

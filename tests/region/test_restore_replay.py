@@ -1,0 +1,138 @@
+"""`keycluster confirm-restore --trail --replay` after a real backup and restore, each step a process of its own."""
+
+import gzip
+import json
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import trio
+
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.node.audit.reading.catalogue import WRITES
+from tests.region.every_write import ACCOUNT, DROPPED_URL, KEPT_URL, Scene
+from tests.region.machines import WAIT_S_MAX, Machines
+
+SHARES = [word for number in (1, 2, 3) for word in ("--shares-file", f"shares/share-{number}.txt")]
+CONFIRM = ("confirm-restore", "--trail", "trail")
+
+REVOKED = {
+    *(("root", key) for key in ("disabled", "doomed", "imported", "alias/moved", "alias/deleted")),
+    *((user, "login") for user in ("old_root", "leaver", "suspended", "keyless")),
+    *((user, "aliased") for user in ("narrowed", "denied", "unlisted", "role/narrowed", "role/unlisted")),
+    *((user, key) for user in ("grantee", "guest") for key in ("shared", "granted")),
+    ("by_tag", "tagged"),
+    ("by_tag", "untagged"),
+    ("grantee", "role/retrusted"),
+    ("keeper", "role/deleted"),
+    ("service", "role"),
+}
+GRANTED = {
+    *(("gainer", what) for what in ("plain", "shared", "granted", "role/retrusted")),
+    ("namesake", "login"),
+    ("new_root", "login"),
+    ("keeper", "role/new"),
+}
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[Machines]:
+    made = Machines(tmp_path)
+    yield made
+    made.end()
+
+
+def configure(machines, name, **options):
+    machines.configure(name, az="room-a", processes=1, **options)
+    with (machines.folder / name / "node.toml").open("a") as file:
+        file.write('[audit]\nobjects = "../trail"\ndeliver_seconds = 1\ndigest_seconds = 2\n')
+
+
+def restore(machines, backup, name):
+    configure(machines, name)
+    machines.endpoints = machines.folder / f"{name}.json"
+    machines.run("restore", backup, *machines.config(name), "--endpoints", str(machines.endpoints), *SHARES)
+    machines.start(name)
+    machines.until_serves(name, "voter")
+
+
+def until_signed(machines, operation):
+    """Waits until digests name all files, including one with this operation."""
+    deadline = time.monotonic() + WAIT_S_MAX
+    trail = machines.folder / "trail" / "AWSLogs"
+    while not machines.run("audit", "query", "trail", "--operation", operation, "--json"):
+        assert time.monotonic() < deadline
+    time.sleep(2)  # Files of the same second may still be on their way.
+    files = {path.name.encode() for path in trail.glob("*/CloudTrail/**/*.json.gz")}
+    while files:
+        assert time.monotonic() < deadline, files
+        time.sleep(0.2)
+        digests = b"".join(gzip.decompress(path.read_bytes()) for path in trail.glob("*/*-Digest/**/*.json.gz"))
+        files = {name for name in files if name not in digests}
+
+
+def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> None:
+    """The old region comes from a restore itself: only there can ReplayRevocation be one of its writes."""
+    configure(machines, "a")
+    machines.run("init", *machines.config("a"), "--endpoints", str(machines.endpoints), "--shares-to", "shares")
+    machines.start("a")
+    machines.until_serves("a", "voter")
+    assert "no restore that waits" in machines.run(*CONFIRM, status=1)
+    machines.run("backup", "first.backup")
+    machines.kill("a")
+    restore(machines, "first.backup", "b")
+
+    scene = Scene(machines.endpoints)
+    trio.run(scene.set_up)
+    at_backup = trio.run(lambda: scene.access(with_tokens=False))  # Tokens don't work before a confirmation.
+    machines.run("backup", "region.backup")
+    configure(machines, "c", role="learner")
+    token = machines.run("token", "--az", "room-a", "--role", "learner")
+    machines.run("join", *machines.config("c"), given=token.encode() + b"\n")
+    trio.run(scene.write_everything)
+    at_loss = trio.run(scene.access)
+    assert at_backup - at_loss >= REVOKED
+    assert at_loss - at_backup >= GRANTED
+    trio.run(remove_node, scene)
+    until_signed(machines, "RemoveNode")
+    machines.kill("b")
+
+    restore(machines, "region.backup", "d")
+    scene.endpoints = machines.endpoints
+    listed = json.loads(machines.run(*CONFIRM, "--json"))
+    assert {write["Operation"] for write in listed["Writes"]} >= WRITES & OPERATIONS.keys()
+    assert (listed["NotTrusted"], listed["Confirmed"]) == ([], False)
+    assert listed["NotCovered"]
+    assert "nothing was changed" in machines.run(*CONFIRM, "--replay", given=b"n\n", status=1)
+    assert json.loads(machines.run(*CONFIRM, "--json"))["Writes"] == listed["Writes"]
+
+    print(printed := machines.run(*CONFIRM, "--replay", given=b"y\n"))
+    assert "access keys from before the restore work again" in printed
+    after = trio.run(scene.access)
+    tokens = {pair for pair in after if pair[0] in (KEPT_URL, DROPPED_URL)}
+    assert tokens == {(KEPT_URL, "good")}
+    assert after - tokens == at_backup & at_loss
+    trio.run(check_keys, scene)
+    assert "no restore that waits" in machines.run(*CONFIRM, "--replay", "--yes", status=1)
+
+    until_signed(machines, "ReplayRevocation")
+    replays = machines.run("audit", "query", "trail", "--key", scene.keys["doomed"], "--operation", "Replay*", "--json")
+    records = [json.loads(line) for line in replays.splitlines()]
+    assert {record["recipientAccountId"] for record in records} == {"123456789012", ACCOUNT}
+
+
+async def remove_node(scene):
+    async with scene.client() as operator:
+        await operator.remove_node(node_id="c")
+
+
+async def check_keys(scene):
+    async with scene.client("root") as root:
+        found = {
+            name: (await root.describe_key(key_id=scene.keys[name])).key_metadata
+            for name in ("saved", "doomed", "expiring")
+        }
+    assert found["saved"].key_state == "Disabled"
+    assert 19 < (found["doomed"].deletion_date - time.time()) / 86_400 <= 20
+    assert found["expiring"].valid_to == scene.expiry
