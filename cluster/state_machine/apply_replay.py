@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.authorisation.resolve import alias_arn, key_arn
 from keycluster.cluster.authorisation.sharing import accounts_allowed
+from keycluster.cluster.authorisation.stored_policies import check_identity_budget
 from keycluster.cluster.policies import Document, NamedIdentity, PolicyKind, read_policy
 from keycluster.cluster.schema import commands
 from keycluster.cluster.schema.grants import load_grant
@@ -277,6 +278,7 @@ class _Replay:
             policies.append(PolicyRecord(self.body.name, self.body.narrowed))
         if sum(len(policy.document.encode()) for policy in policies) > POLICIES_BYTES_MAX:
             raise LimitExceededException(f"The policies of {owner.name} would exceed {POLICIES_BYTES_MAX} bytes")
+        check_identity_budget(owner.policies, policies, owner.name, self.region.version)
         return tuple(sorted(policies, key=lambda policy: policy.name))
 
     def _unique_ids(self, document: Document) -> tuple[tuple[str, str], ...]:

@@ -3,6 +3,7 @@
 import json
 import os
 import time
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,7 +11,7 @@ from keycluster import Credentials, KeyClient, errors, read_endpoints
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm_clusters import Hsm
 from keycluster.node.identity import pki
-from keycluster.node.identity.recovery_key import derive_recovery_key
+from keycluster.node.identity.recovery_key import derive_recovery_key, recovery_key_id
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.system.environment import RealEntropy
 from tests.key_material import RSA_AES, prepared_import, wrap
@@ -130,6 +131,7 @@ class Scene:
         await operator.replay_revocation(kind="DisableKey", target="no-such-key")
         await operator.confirm_restore()
         await operator.confirm_time()
+        await operator.deliver_audit_records()
         await operator.deactivate_access_key(access_key_id=self._id("old_root"))
         self._keep("new_root", await operator.create_access_key(account=ACCOUNT))
         await operator.create_scoped_access_key(account=ACCOUNT, scope="read")
@@ -145,7 +147,7 @@ class Scene:
             public_key=new.public_key, authentication_key=new.authentication_key, replace=True
         )
         await operator.create_backup()
-        await operator.record_backup(taken=time.time_ns() - SECOND, recovery_key="0" * 16)
+        await operator.record_backup(taken=time.time_ns() - SECOND, recovery_key=recovery_key_id(new.public_key))
         await operator.renew_authorities()
         await operator.rotate_domain_key()
 
@@ -253,8 +255,9 @@ class Scene:
             return response
 
         for who in list(self.credentials):
-            async with self.client(who) as client:
-                if await attempt(who, "login", client.sts.get_caller_identity()) is None:
+            async with AsyncExitStack() as stack:
+                client = await attempt(who, "login", stack.enter_async_context(self.client(who)))
+                if client is None:
                     continue
                 for name, key in (self.keys | {alias: alias for alias in ("alias/moved", "alias/deleted")}).items():
                     await attempt(who, name, client.encrypt(key_id=key, plaintext=b"x"))
@@ -276,7 +279,7 @@ class Scene:
         return works
 
     async def _try_session(self, role, given, attempt):
-        credentials = Credentials(given.access_key_id, given.secret_access_key, given.session_token)
+        credentials = Credentials(given.access_key_id, given.secret_access_key)
         async with KeyClient(replace(read_endpoints(self.endpoints), credentials=credentials), follows=False) as client:
             for name in ("plain", "aliased"):
                 await attempt(role, name, client.encrypt(key_id=self.keys[name], plaintext=b"x"))

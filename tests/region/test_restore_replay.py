@@ -2,6 +2,7 @@
 
 import gzip
 import json
+import shutil
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -106,6 +107,7 @@ def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> 
     assert listed["NotCovered"]
     assert "nothing was changed" in machines.run(*CONFIRM, "--replay", given=b"n\n", status=1)
     assert json.loads(machines.run(*CONFIRM, "--json"))["Writes"] == listed["Writes"]
+    check_that_only_signed_records_count(machines, listed["Writes"])
 
     print(printed := machines.run(*CONFIRM, "--replay", given=b"y\n"))
     assert "access keys from before the restore work again" in printed
@@ -120,6 +122,33 @@ def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> 
     replays = machines.run("audit", "query", "trail", "--key", scene.keys["doomed"], "--operation", "Replay*", "--json")
     records = [json.loads(line) for line in replays.splitlines()]
     assert {record["recipientAccountId"] for record in records} == {"123456789012", ACCOUNT}
+
+
+def check_that_only_signed_records_count(machines, writes):
+    """Whoever can write to the store could have a key deleted by a record of their own."""
+    copy = shutil.copytree(machines.folder / "trail", machines.folder / "copy")
+    [event] = [write["EventId"] for write in writes if write["Operation"] == "ScheduleKeyDeletion"]
+
+    def review(*options):
+        listed = json.loads(machines.run("confirm-restore", "--trail", "copy", "--json", *options))
+        return {write["EventId"]: write["Status"] for write in listed["Writes"]}, listed["NotTrusted"]
+
+    assert review("--ignore", event)[0][event] == "ignored"
+    assert "no write since the backup" in machines.run(*CONFIRM, "--ignore", "mistyped", status=2)
+    files = {path: gzip.decompress(path.read_bytes()) for path in copy.glob(f"*/{ACCOUNT}/CloudTrail/**/*.json.gz")}
+    [path] = [path for path, content in files.items() if event.encode() in content]
+    path.write_bytes(gzip.compress(files[path].replace(b'"pendingWindowInDays":20', b'"pendingWindowInDays":7')))
+    statuses, problems = review("--accept-unsigned")
+    assert event not in statuses
+    assert any(path.name in problem for problem in problems)
+
+    path.write_bytes(gzip.compress(files[path]))
+    for digests in copy.glob("*/*/CloudTrail-Digest"):
+        shutil.rmtree(digests)
+    assert review("--accept-unsigned")[0][event] == "to replay"
+    refusal = machines.run("confirm-restore", "--trail", "copy", "--replay", "--yes", status=1)
+    assert "not confirmed: unsigned records would change the region" in refusal
+    assert review()[0][event] == "unsigned"
 
 
 async def remove_node(scene):

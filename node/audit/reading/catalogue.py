@@ -6,6 +6,7 @@ Names are those of `OPERATIONS`, such as `iam:CreateUser`. A record has only the
 from typing import Final
 
 from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane
+from keycluster.node.audit.cloudtrail import is_read_only
 
 REGION_WRITES: Final = frozenset(
     {
@@ -40,12 +41,10 @@ OTHER_EVENTS: Final = frozenset(
 UNLOGGED_WRITES: Final = frozenset({"TransferLeadership", "CreateBackup", "DeliverAuditRecords"})
 """Operators' actions without a command in the Raft log. Nothing remembers their request ids."""
 
-_OPERATOR_READS: Final = ("List", "Describe", "Read", "NodeStatus")
-
 
 def _is_write(operation: Operation) -> bool:
     if operation.plane is Plane.OPERATOR:
-        return not operation.name.startswith(_OPERATOR_READS)
+        return not is_read_only(operation)
     return operation.plane is Plane.WRITE
 
 

@@ -135,7 +135,7 @@ class Narrowing:
         ]
         text = json.dumps({"Version": CURRENT, "Statement": written}, separators=(",", ":"), ensure_ascii=False)
         try:
-            read_policy(text, self.kind)
+            read_policy(text, self.kind, within_budget=True)
         except KmsError as refusal:
             raise type(refusal)(f"The two policies can't be combined: {refusal.message}") from None
         return text

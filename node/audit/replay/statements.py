@@ -126,9 +126,10 @@ def _principals(element: str | dict[str, Any], partition: str) -> Principals:
 
 
 def _common_principals(first: Principals, second: Principals) -> Principals:
+    """In an Allow, `*` includes neither services nor the holders of identity tokens."""
     if EVERYBODY in second:
-        return first
-    return second if EVERYBODY in first else first & second
+        return frozenset(principal for principal in first if principal[0] == "AWS" or principal in second)
+    return _common_principals(second, first) if EVERYBODY in first else first & second
 
 
 def _members(first: Principals, second: Principals, common: Principals) -> dict[str, set[str]]:

@@ -1,0 +1,122 @@
+"""ReplayRevocation works in any account, but only for an operator and only until a restore is confirmed."""
+
+from hashlib import sha256
+
+import pytest
+from msgspec.structs import replace
+
+from keycluster.cluster.authorisation.policy import default_policy
+from keycluster.cluster.schema import commands
+from keycluster.cluster.schema.identities import load_user
+from keycluster.cluster.schema.records import KeyState, Table, alias_row, load_access_key
+from keycluster.cluster.schema.replay_commands import ReplayRevocation, Revocation
+from keycluster.cluster.schema.rotation import Renewal, load_rotation
+from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire.admin import ReplayRevocationResponse
+from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.identity_machine import IdentityMachine
+from tests.key_machine import caller_of, new_access_key, new_member
+
+OPERATOR, NEW_ROOT = "AKIANEWOPERATOR00000", "AKIANEWROOT000000000"
+DAY_S = 86_400
+
+
+def restore(machine):
+    machine.pass_time(1)
+    access_key = new_access_key(OPERATOR, ACCOUNT, operator=True)
+    body = commands.RestoreRegion(machine.entries[-1].index, new_member("node-a", "az-1"), access_key)
+    machine.ok(body, caller=machine.region_speaks)
+    machine.caller = caller_of(ACCOUNT, OPERATOR)
+
+
+def revocation(kind, target="", **fields):
+    return replace(ReplayRevocation(kind, "", target, "", None, 0, "event"), **fields)
+
+
+def changes(machine, body):
+    """Whether it changes anything. Repeating it never does."""
+    changed = machine.ok(body, ReplayRevocationResponse).changed
+    assert not machine.ok(body, ReplayRevocationResponse).changed
+    return changed
+
+
+def test_only_an_operator_replays_and_only_before_the_confirmation():
+    machine = IdentityMachine()
+    key = machine.create_key(caller=machine.other)
+    disable = revocation(Revocation.DISABLE_KEY, key.key_id)
+    assert machine.code(disable) == "ConflictException"
+    restore(machine)
+    machine.ok(commands.CreateAccessKey(new_access_key(NEW_ROOT, OTHER_ACCOUNT)))
+    assert machine.code(disable, caller=caller_of(OTHER_ACCOUNT, NEW_ROOT)) == "AccessDeniedException"
+    assert changes(machine, disable)
+    assert machine.key(key.key_id).state is KeyState.DISABLED
+    machine.ok(commands.ConfirmRestore())
+    assert machine.code(disable) == "ConflictException"
+
+
+def test_a_region_in_version_2_does_not_know_the_command():
+    machine = IdentityMachine(version=2)
+    key = machine.create_key()
+    restore(machine)
+    assert machine.code(revocation(Revocation.DISABLE_KEY, key.key_id)) == "KMSInternalException"
+    assert machine.key(key.key_id).state is KeyState.ENABLED
+
+
+@pytest.mark.parametrize("kind", sorted(set(Revocation) - {Revocation.REPLACE_AUTHORITIES}))
+def test_a_target_that_the_backup_lacks_changes_nothing(kind):
+    machine = IdentityMachine()
+    restore(machine)
+    assert not changes(machine, revocation(kind, "alias/new", account=ACCOUNT, name="0" * 64))
+
+
+def test_a_deletion_leaves_a_week_and_is_never_brought_forward():
+    machine = IdentityMachine()
+    used, pending = machine.create_key().key_id, machine.create_key().key_id
+    machine.ok(commands.ScheduleKeyDeletion(pending, 20))
+    restore(machine)
+    now, planned = machine.time // SECOND, machine.key(pending).deletion_at
+    assert changes(machine, revocation(Revocation.SCHEDULE_KEY_DELETION, used, time=now - DAY_S))
+    assert machine.key(used).deletion_at == machine.time + 7 * DAY_S * SECOND
+    assert not changes(machine, revocation(Revocation.SCHEDULE_KEY_DELETION, pending, time=now + 7 * DAY_S))
+    assert machine.key(pending).deletion_at == planned
+    assert changes(machine, revocation(Revocation.SCHEDULE_KEY_DELETION, pending, time=now + 30 * DAY_S))
+
+
+def test_an_alias_whose_key_is_lost_is_deleted_and_none_crosses_accounts():
+    machine = IdentityMachine()
+    old, foreign = machine.create_key().key_id, machine.create_key(caller=machine.other).key_id
+    machine.ok(commands.CreateAlias("alias/app", old))
+    restore(machine)
+    move = revocation(Revocation.SET_ALIAS, "alias/app", account=ACCOUNT)
+    assert machine.code(replace(move, value=foreign)) == "ValidationException"
+    assert changes(machine, replace(move, value="created-after-the-backup"))
+    assert machine.key(old).aliases == ()
+    assert machine.state.get(Table.ALIASES, alias_row(ACCOUNT, "alias/app")) is None
+
+
+def test_a_user_is_deleted_with_its_access_keys_unless_it_is_the_later_namesake():
+    machine = IdentityMachine()
+    machine.create_user("alice")
+    access_key = machine.create_access_key("alice")
+    restore(machine)
+    delete = revocation(Revocation.DELETE_USER, "ALICE", account=ACCOUNT)
+    assert not changes(machine, replace(delete, value=access_key.identity))
+    assert changes(machine, delete)
+    assert load_user(machine.state, ACCOUNT, "alice") is None
+    assert load_access_key(machine.state, access_key.access_key_id) is None
+
+
+def test_a_policy_that_changed_since_it_was_narrowed_is_narrowed_again():
+    machine = IdentityMachine()
+    key, default = machine.create_key().key_id, default_policy(ACCOUNT, "aws")
+    restore(machine)
+    narrow = revocation(Revocation.NARROW_KEY_POLICY, key, narrowed=default.replace("kms:*", "kms:Put*"))
+    assert machine.code(narrow) == "DependencyTimeoutException"
+    assert changes(machine, replace(narrow, replaces=sha256(default.encode()).digest()))
+
+
+def test_the_authorities_of_a_stolen_node_are_replaced_again():
+    machine = IdentityMachine()
+    restore(machine)
+    assert changes(machine, revocation(Revocation.REPLACE_AUTHORITIES))
+    assert load_rotation(machine.state).renewal_due is Renewal.REPLACE
