@@ -152,10 +152,12 @@ def _review(options: argparse.Namespace) -> "Review":
     unknown = set(options.ignore) - {write.record.event.event_id for write in writes}
     if unknown:
         raise CommandFailed(f"--ignore: no write since the backup has the event id {min(unknown)}", status=MISTAKEN)
-    problems = [*map(str, coverage.findings), *(f"{place}: {why}" for place, why in reading.unreadable.items())]
+    damage = (str(finding) for finding in coverage.findings if finding.is_damage)
+    problems = [*damage, *(f"{place}: {why}" for place, why in reading.unreadable.items())]
     if not any(write.first.time < restore_time for write in writes):
         problems.append(f"the trail has no write of region {restore.region} since the backup, not even the backup")
-    return Review(writes, backup_time, coverage.gaps, problems)
+    warnings = [str(finding) for finding in coverage.findings if not finding.is_damage]
+    return Review(writes, backup_time, coverage.gaps, problems, warnings)
 
 
 def _times(restore: "DescribeRestoreResponse", since: datetime | None) -> tuple[datetime, datetime]:
@@ -258,6 +260,6 @@ async def _send_one(client: "KeyClient", task: "Task", *, dry_run: bool, seconds
         task.status, task.note = Status.FAILED, refusal.message or refusal.code
         return
     if not response.changed and not task.contradicts:
-        task.status = Status.IN_EFFECT
+        task.status = Status.NOTHING_TO_REVOKE
     elif not dry_run:
         task.status = Status.REPLAYED

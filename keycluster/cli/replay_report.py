@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from keycluster.cli.output import Output, printable
+from keycluster.cluster.schema.replay_commands import Revocation
 from keycluster.node.audit.checking.coverage import Gap
 from keycluster.node.audit.replay.effects import Effect
 from keycluster.node.audit.replay.plan import Status, Task, Write
@@ -34,6 +35,8 @@ class Review:
     gaps: Sequence[Gap]
     problems: Sequence[str]
     """Files that are changed, missing or unreadable."""
+    warnings: Sequence[str]
+    """Records or signatures that the old region lost. They don't stop the confirmation."""
 
     def tasks(self, *statuses: Status) -> list[Task]:
         return [task for write in self.writes for task in write.tasks if task.status in statuses]
@@ -58,11 +61,15 @@ class Review:
         for write in listed:
             for note in _notes(write):
                 yield f"{write.status}: {write.record.event.event_id}: {note}"
+        if any(task.step.kind in (Revocation.SET_TAG, Revocation.SET_ALIAS) for task in self.tasks(Status.TO_REPLAY)):
+            yield "note: tags and aliases get their last values. A policy with conditions on them may then allow more"
         advice = Counter((write.record.event.operation, write.rule.advice) for write in listed if write.rule.advice)
         for (operation, text), count in advice.items():
             yield f"left to you: {operation} ({count:,}): {text}"
         for problem in self.problems:
             yield f"not trusted: {problem}"
+        for warning in self.warnings:
+            yield f"warning: {warning}"
         for gap in self._gaps():
             yield f"not covered: {_time(gap.begin)} to {_time(gap.end)}: {gap.reason}"
 
@@ -81,6 +88,7 @@ class Review:
                 {"From": _time(gap.begin), "To": _time(gap.end), "Reason": gap.reason} for gap in self._gaps()
             ],
             "NotTrusted": list(self.problems),
+            "Warnings": list(self.warnings),
             "Confirmed": is_confirmed,
         }
 
@@ -127,7 +135,7 @@ def _as_json(write: Write) -> dict[str, Any]:
 
 def _target(write: Write) -> str:
     named = (write.record.parameters.get(name) for name in TARGETS)
-    key = write.record.event.key.rpartition("/")[2]
+    key = str(write.record.parameters.get("targetKeyId") or write.record.event.key).rpartition("/")[2]
     return " ".join(name for name in (key, *named) if isinstance(name, str) and name)
 
 
@@ -135,7 +143,7 @@ def _notes(write: Write) -> list[str]:
     if write.status is Status.INCOMPLETE:
         is_unknown = write.effect is Effect.UNKNOWN
         return ["this release doesn't know the operation" if is_unknown else f"the record has no {write.missing}"]
-    return sorted({task.note for task in write.tasks if task.note and task.status is not Status.IN_EFFECT})
+    return sorted({task.note for task in write.tasks if task.note and task.status is not Status.NOTHING_TO_REVOKE})
 
 
 def _time(moment: datetime) -> str:

@@ -58,19 +58,19 @@ def restore(machines, backup, name):
     machines.until_serves(name, "voter")
 
 
-def until_signed(machines, operation):
-    """Waits until digests name all files, including one with this operation."""
-    deadline = time.monotonic() + WAIT_S_MAX
-    trail = machines.folder / "trail" / "AWSLogs"
-    while not machines.run("audit", "query", "trail", "--operation", operation, "--json"):
-        assert time.monotonic() < deadline
-    time.sleep(2)  # Files of the same second may still be on their way.
-    files = {path.name.encode() for path in trail.glob("*/CloudTrail/**/*.json.gz")}
+def until_signed(machines, node):
+    """Waits until digests name all files that this node has delivered."""
+    deadline, trail = time.monotonic() + WAIT_S_MAX, machines.folder / "trail" / "AWSLogs"
+
+    def contents(pattern):
+        return {path.name: gzip.decompress(path.read_bytes()) for path in trail.glob(f"*/{pattern}/**/*.json.gz")}
+
+    files = {name for name, content in contents("CloudTrail").items() if f'"node":"{node}"'.encode() in content}
     while files:
         assert time.monotonic() < deadline, files
         time.sleep(0.2)
-        digests = b"".join(gzip.decompress(path.read_bytes()) for path in trail.glob("*/*-Digest/**/*.json.gz"))
-        files = {name for name in files if name not in digests}
+        digests = b"".join(contents("CloudTrail-Digest").values())
+        files = {name for name in files if name.encode() not in digests}
 
 
 def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> None:
@@ -96,7 +96,7 @@ def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> 
     assert at_backup - at_loss >= REVOKED
     assert at_loss - at_backup >= GRANTED
     trio.run(remove_node, scene)
-    until_signed(machines, "RemoveNode")
+    until_signed(machines, "b")
     machines.kill("b")
 
     restore(machines, "region.backup", "d")
@@ -109,8 +109,7 @@ def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> 
     assert json.loads(machines.run(*CONFIRM, "--json"))["Writes"] == listed["Writes"]
     check_that_only_signed_records_count(machines, listed["Writes"])
 
-    print(printed := machines.run(*CONFIRM, "--replay", given=b"y\n"))
-    assert "access keys from before the restore work again" in printed
+    assert "access keys from before the restore work again" in machines.run(*CONFIRM, "--replay", given=b"y\n")
     after = trio.run(scene.access)
     tokens = {pair for pair in after if pair[0] in (KEPT_URL, DROPPED_URL)}
     assert tokens == {(KEPT_URL, "good")}
@@ -118,7 +117,7 @@ def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> 
     trio.run(check_keys, scene)
     assert "no restore that waits" in machines.run(*CONFIRM, "--replay", "--yes", status=1)
 
-    until_signed(machines, "ReplayRevocation")
+    assert machines.stop("d") == 0
     replays = machines.run("audit", "query", "trail", "--key", scene.keys["doomed"], "--operation", "Replay*", "--json")
     records = [json.loads(line) for line in replays.splitlines()]
     assert {record["recipientAccountId"] for record in records} == {"123456789012", ACCOUNT}
@@ -154,6 +153,7 @@ def check_that_only_signed_records_count(machines, writes):
 async def remove_node(scene):
     async with scene.client() as operator:
         await operator.remove_node(node_id="c")
+        await operator.deliver_audit_records()
 
 
 async def check_keys(scene):

@@ -317,7 +317,7 @@ RULES: Final[dict[str, Rule]] = {
     ),
     "iam:DeleteRolePolicy": Rule(_REVOKES, _on_identity(Revocation.NARROW_ROLE_POLICY, "roleName", name="policyName")),
     "iam:CreateAccessKey": Rule(_GRANTS),
-    "iam:UpdateAccessKey": Rule(_BOTH, _update_access_key),
+    "iam:UpdateAccessKey": Rule(_REVOKES, _update_access_key),
     "iam:DeleteAccessKey": Rule(_REVOKES, _named_by(Revocation.DEACTIVATE_ACCESS_KEY, "accessKeyId")),
     "sts:AssumeRole": Rule(_GRANTS),
     "sts:AssumeRoleWithWebIdentity": Rule(_GRANTS),

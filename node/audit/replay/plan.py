@@ -35,8 +35,7 @@ class Status(StrEnum):
     """It would change the region, but no digest proves its record."""
     TO_REPLAY = "to replay"
     REPLAYED = "replayed"
-    IN_EFFECT = "in effect"
-    """The region has nothing that it would revoke."""
+    NOTHING_TO_REVOKE = "nothing to revoke"
     SUPERSEDED = "superseded"
     IGNORED = "ignored"
     NOT_REPLAYED = "not replayed"
@@ -94,7 +93,7 @@ class Write:
             return Status.INCOMPLETE
         statuses = {task.status for task in self.tasks}
         is_done = self.effect is Effect.REVOKES and not self.rule.advice
-        default = Status.IN_EFFECT if is_done else Status.NOT_REPLAYED
+        default = Status.NOTHING_TO_REVOKE if is_done else Status.NOT_REPLAYED
         return next((status for status in Status if status in statuses), default)
 
     @property
