@@ -18,7 +18,7 @@ from tests.runbook.wheels import build_release, pack_dependencies
 WAIT_S_MAX = 90
 LINES_MAX = 40
 TRAIL = "/srv/trail"
-AUDIT = f'\n[audit]\nobjects = "{TRAIL}"\ndeliver_seconds = 5\n'
+AUDIT = f'\n[audit]\nobjects = "{TRAIL}"\ndeliver_seconds = 5\ndigest_seconds = 5\n'
 REMEMBER = '\nprintf %s "${KEYCLUSTER_ENDPOINTS-}" > /run/endpoints'
 
 

@@ -73,20 +73,21 @@ def test_restore(reader: Reader) -> None:
         assert "is whole" in step(desk)
     desk.run(f"keycluster access-key deactivate {withdrawn}; keycluster key disable {key}")
     until(lambda: key in reader.recorded("DisableKey") and withdrawn in reader.recorded("DeactivateAccessKey"))
+    until(lambda: '"unsigned": []' in desk.run(f"keycluster audit verify {TRAIL} --json || true"))
     reader.lose("abc")
 
     first = reader.prepare("a", hosts["a"])
     shutil.copy(desk.file("region.backup"), first.file("."))
     with section("Restore") as step:
-        [since] = re.findall(r"changed after (\S+ \d\d:\d\d)", step(first, reader.shares))
+        step(first, reader.shares)
         reader.fetch_endpoints(first)
         assert reader.is_refused("before.json")
         desk.run("keycluster access-key create --account 210987654321 --save other.json")
         assert not reader.is_refused("other.json")
-        found = step(desk, TRAIL=TRAIL, SINCE=since.replace(" ", "T"))
+        found = step(desk, TRAIL=TRAIL)
         assert key in found
         assert withdrawn in found
-        step(desk, WITHDRAWN=withdrawn, KEY=key)
+        assert "work again" in step(desk, [("[y/N] ", "y")], TRAIL=TRAIL)
     for room in "bc":
         reader.join(room, hosts[room])
     reader.check_ciphertexts("billing.json")
