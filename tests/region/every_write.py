@@ -131,7 +131,6 @@ class Scene:
         await operator.replay_revocation(kind="DisableKey", target="no-such-key")
         await operator.confirm_restore()
         await operator.confirm_time()
-        await operator.deliver_audit_records()
         await operator.deactivate_access_key(access_key_id=self._id("old_root"))
         self._keep("new_root", await operator.create_access_key(account=ACCOUNT))
         await operator.create_scoped_access_key(account=ACCOUNT, scope="read")

@@ -38,7 +38,7 @@ OTHER_EVENTS: Final = frozenset(
 )
 """Events that are neither operations of the catalogue nor writes."""
 
-UNLOGGED_WRITES: Final = frozenset({"TransferLeadership", "CreateBackup", "DeliverAuditRecords"})
+UNLOGGED_WRITES: Final = frozenset({"TransferLeadership", "CreateBackup"})
 """Operators' actions without a command in the Raft log. Nothing remembers their request ids."""
 
 

@@ -345,7 +345,6 @@ RULES: Final[dict[str, Rule]] = {
     "RenewAuthorities": Rule(_BOTH, _replace_authorities_if("newKeys"), advice=_NEW_CA),
     "ActivateAuthorities": Rule(_NEITHER),
     "TransferLeadership": Rule(_NEITHER),
-    "DeliverAuditRecords": Rule(_NEITHER),
     "ConfirmTime": Rule(_NEITHER),
     "CreateBackup": Rule(_NEITHER),
     "RecordBackup": Rule(_NEITHER),

@@ -20,6 +20,7 @@ FAILS_ANYWAY = {
     "ReplicateKey": "UnsupportedOperationException",
     "UpdatePrimaryRegion": "UnsupportedOperationException",
     "TransferLeadership": "ValidationException",  # The region has one voter.
+    "ReplayRevocation": "ConflictException",  # The region wasn't restored.
 }
 SECRETS = {"SecretAccessKey", "SessionToken", "Token", "GrantToken", "KeyStorePassword", "WebIdentityToken"}
 WITHOUT_COMMAND = {"TransferLeadership", "CreateBackup"}
@@ -31,6 +32,7 @@ OPERATORS_READS = {
     "DescribeAccount",
     "ListAuditHeads",
     "ReadBackup",
+    "DescribeRestore",
     "DescribeRotation",
     "ListServices",
     "ListIssuers",
