@@ -327,6 +327,8 @@ ABUSES: dict[str, Callable[[Tenant], Send]] = {
     **{f"PutKeyPolicy, {shape}": partial(_store, shape, storable=True) for shape in SHAPES},
     **{f"PutKeyPolicy over the budget, {shape}": partial(_store, shape, storable=False) for shape in SHAPES},
     **{f"SimulateAccess, {shape}": partial(_simulate, shape) for shape in _SIMULATED},
+    "for comparison, a new connection to the AWS API": lambda tenant: tenant.user().sending("kms", "list_keys"),
+    "for comparison, a login at the native API": _frame("GenerateRandom", lambda: {"NumberOfBytes": 1}),
     "refused write, question marks in ARNs": partial(_refused_write, "question marks in ARNs"),
     "Encrypt, 100 policies of one user": _many_policies,
     "Encrypt, 100 forms of grants": _grant_forms,
