@@ -1,4 +1,4 @@
-"""Ciphertext blobs, version 1: what Encrypt and GenerateDataKey return (security.md, 4).
+"""Ciphertext blobs, version 1, as returned by Encrypt and GenerateDataKey (security.md, 4).
 
 There are two suites. Suite 1 is for keys of the region. Each blob is encrypted under its own key, derived from the
 backing key, a fresh salt and the encryption context. So no limit on the number of nonces is ever reached, and the
@@ -10,7 +10,7 @@ context needn't be part of the additional data.
     additional = header ‖ nonce 12 ‖ commitment 32
     blob       = additional ‖ ciphertext length u16 ‖ ciphertext ‖ tag 16            (AES-256-GCM under key, nonce)
 
-The commitment makes a blob open under one backing key and one context only, which GCM alone doesn't guarantee. Salt and
+The commitment binds a blob to exactly one backing key and one context, which GCM alone doesn't guarantee. Salt and
 nonce are 28 fresh random bytes for each blob, never from a pool, so that a cloned or restored node can't repeat them.
 
 Suite 2 is for keys in a custom key store. Their HSMs do plain AES-256-GCM and count how often each key encrypts. The
@@ -20,7 +20,7 @@ context is additional data here, and nothing commits to the key.
     additional = header ‖ canonical encryption context
     blob       = header ‖ ciphertext length u16 ‖ nonce 12 ‖ ciphertext ‖ tag 16
 
-Every field has a fixed length or a length prefix, each value has one encoding, and trailing bytes are refused.
+Every field has a fixed length or a length prefix, each value has one encoding, and trailing bytes are rejected.
 docs/formats.md, "Blob", has the layout byte by byte and the test vectors.
 """
 
@@ -82,14 +82,14 @@ class BlobMalformed(Exception):
 
 
 class BlobUnverified(Exception):
-    """The blob doesn't open: another backing key, another context, or changed bytes. The error doesn't say which."""
+    """The blob failed authentication: wrong backing key, wrong context or altered bytes. It doesn't say which."""
 
     def __init__(self) -> None:
         super().__init__("a ciphertext blob doesn't verify")
 
 
 class Blob(NamedTuple):
-    """A parsed blob. The ids are what the bytes claim: they are unverified until the blob is decrypted."""
+    """A parsed blob of suite 1. Its ids are unauthenticated until the blob has been decrypted."""
 
     key_id: KeyId
     backing_key_id: bytes
@@ -97,26 +97,26 @@ class Blob(NamedTuple):
 
 
 class StoreBlob(NamedTuple):
-    """A parsed blob of suite 2. An HSM verifies it."""
+    """A parsed blob of suite 2, for a key in a custom key store. Only the HSM can authenticate it."""
 
     key_id: KeyId
     backing_key_id: bytes
     header: bytes
     sealed: bytes
-    """As the HSM made it: nonce, ciphertext and tag."""
+    """The HSM's output: nonce, ciphertext and tag."""
 
 
 class BlobKey(msgspec.Struct, eq=False, gc=False):
-    """A backing key ready for use: its part of the header, and an HMAC that is keyed with it.
+    """A backing key prepared for use: holds its blob header prefix and an HMAC that is already keyed.
 
-    Each blob needs two HMACs. Copying the keyed one takes a third of the time of keying a new one. A node may hold very
-    many of these objects, so the garbage collector is spared them.
+    Each blob needs two HMACs, and copying a keyed HMAC takes a third of the time of keying a new one. A node may hold
+    very many of these objects, so the garbage collector doesn't track them.
     """
 
     key_id: KeyId
     backing_key_id: bytes
     backing: bytes
-    """The key itself: the 32 bytes sealed in its key token. Only the HMAC keeps it."""
+    """The 32 bytes of key material from the key token. Cleared after construction: only the HMAC retains the key."""
     _header: bytes = b""
     _mac: HMAC = _NOT_KEYED
 
@@ -130,7 +130,7 @@ class BlobKey(msgspec.Struct, eq=False, gc=False):
     def encrypt(self, plaintext: bytes, context: bytes, random28: bytes) -> bytes:
         """Encrypts `plaintext`, 1 to 4,096 bytes, and returns the blob.
 
-        `context` is the canonical encryption context. `random28` is 28 fresh random bytes, used for this blob alone.
+        `context` is the canonical encryption context. `random28` is 28 fresh random bytes that must never be reused.
         """
         if not 1 <= len(plaintext) <= PLAINTEXT_BYTES_MAX or len(random28) != RANDOM_BYTES:
             raise ValueError("a blob takes 1 to 4,096 bytes of plaintext and 28 random bytes")
@@ -142,7 +142,7 @@ class BlobKey(msgspec.Struct, eq=False, gc=False):
         return additional + _LENGTH.pack(len(plaintext)) + sealed
 
     def decrypt(self, blob: Blob, context: bytes) -> bytes:
-        """Returns the plaintext. Raises `BlobUnverified` after the same work, whichever check fails."""
+        """Returns the plaintext, or raises `BlobUnverified`. The work done is the same whichever check fails."""
         whole = blob.whole
         key, commitment = self._derive(whole[:_HEADER_END], context)
         committed = compare_digest(commitment, whole[_NONCE_END:_ADDITIONAL_END])
@@ -157,7 +157,7 @@ class BlobKey(msgspec.Struct, eq=False, gc=False):
         return plaintext
 
     def _derive(self, header: bytes, context: bytes) -> tuple[bytes, bytes]:
-        """The blob's encryption key and its commitment."""
+        """Derives the blob's encryption key and its key commitment."""
         fixed = header + sha256(context).digest() + _LENGTH_IN_BITS
         first, second = self._mac.copy(), self._mac.copy()
         first.update(_BEFORE_KEY + fixed)
@@ -174,14 +174,14 @@ class BlobKey(msgspec.Struct, eq=False, gc=False):
 
 
 def store_blob_header(key_id: KeyId, backing_key_id: bytes) -> bytes:
-    """What all blobs of a key in a custom key store begin with. Their additional data is this and the context."""
+    """Returns the header of a custom key store key's blobs. Their additional data is this header and the context."""
     if len(backing_key_id) != BACKING_KEY_ID_BYTES:
         raise ValueError("the id of a backing key has 16 bytes")
     return _STORE_START + key_reference(key_id) + backing_key_id
 
 
 def store_blob(header: bytes, sealed: bytes) -> bytes:
-    """The blob of what an HSM has encrypted: `sealed` is nonce, ciphertext and tag."""
+    """Builds a suite 2 blob from its header and the HSM's output, `sealed` (nonce, ciphertext and tag)."""
     length = len(sealed) - _NONCE_BYTES - _TAG_BYTES
     if not 1 <= length <= PLAINTEXT_BYTES_MAX:
         raise ValueError("a blob takes 1 to 4,096 bytes of ciphertext")

@@ -2,7 +2,7 @@
 
     pairs u16 ‖ for each pair, ascending by its key's bytes: key length u16 ‖ key ‖ value length u16 ‖ value
 
-Text is encoded as UTF-8 without normalisation or case folding, so a context matches only itself. Each map has exactly
+Strings are UTF-8 without normalisation or case folding, so a context matches only itself. Each map has exactly
 one canonical form, and no two maps share one. An empty map is the same as none.
 """
 
@@ -19,10 +19,7 @@ _PAIRS_MAX = (CONTEXT_BYTES_MAX - _LENGTH.size) // _PAIR_OVERHEAD  # More pairs 
 
 
 class ContextInvalid(Exception):
-    """The context has no canonical form: it is too large, or its text is not valid Unicode.
-
-    The message is meant for the caller of the API.
-    """
+    """The encryption context is too large or is not valid Unicode. The message is meant for the API's caller."""
 
 
 def canonical_context(context: Mapping[str, str] | None) -> bytes:
@@ -33,7 +30,7 @@ def canonical_context(context: Mapping[str, str] | None) -> bytes:
         raise _too_large()
     try:
         pairs = sorted((key.encode(), value.encode()) for key, value in context.items())
-    except UnicodeEncodeError:  # A lone surrogate: JSON can spell one, UTF-8 has no bytes for it.
+    except UnicodeEncodeError:  # A lone surrogate, which JSON can express but UTF-8 can't encode.
         raise ContextInvalid("The encryption context has text that is not valid Unicode.") from None
     parts = [_LENGTH.pack(len(pairs))]
     size = _LENGTH.size

@@ -1,4 +1,4 @@
-"""Derives the keys that are used from a domain key generation (design.md, "Key hierarchy"; security.md, 1 and 2).
+"""Derives purpose keys from a domain key generation (design.md, "Key hierarchy"; security.md, 1 and 2).
 
 A generation is 32 fresh random bytes. Nothing is encrypted or authenticated under it directly. HKDF-SHA-256 (RFC 5869)
 derives one key for each purpose, bound to region, generation and purpose. So no key ever serves two formats, and
@@ -28,7 +28,7 @@ PURPOSE_KEY_BYTES = 32
 HKDF_SALT = b"keycluster/domain-key/1"
 
 Generations = tuple[tuple[int, bytes], ...]
-"""Domain keys by their numbers, ascending."""
+"""Pairs of generation number and domain key, in ascending order."""
 
 
 class GenerationUnknown(Exception):
@@ -40,16 +40,16 @@ class GenerationUnknown(Exception):
 
 
 class Purpose(StrEnum):
-    """The purposes of derived keys. The text enters the derivation: never change one, never use one twice."""
+    """The purposes of derived keys. Each value is an input to the derivation: never change or reuse one."""
 
     TOKEN = "token"  # Seals backing keys: token.py.  # noqa: S105
     ACCESS_KEY = "access-key"  # Seals the secrets of access keys.
     AUTHORITY = "authority"  # Seals the private keys of the region's certificate authorities.
     JOIN_TOKEN = "join-token"  # Seals the secrets of join tokens.  # noqa: S105
     DIGEST_KEY = "digest-key"  # Seals the private key that signs digests of the audit trail.
-    HSM_CLIENT = "hsm-client"  # Seals the private keys by which nodes are known to tenants' HSMs.
+    HSM_CLIENT = "hsm-client"  # Seals the private keys that authenticate nodes to tenants' HSMs.
     HSM_PASSWORD = "hsm-password"  # Seals the passwords of `kmsuser`.  # noqa: S105
-    RECOVERY = "recovery"  # Seals the key by which a restore knows the region's own backups.
+    RECOVERY = "recovery"  # Seals the key with which a restore authenticates the region's backups.
     MARKER = "marker"  # Authenticates the markers of paginated lists.
     STATE_ROW_MAC = "state-row-mac"
     STATE_SET_HASH = "state-set-hash"
@@ -60,21 +60,21 @@ class Purpose(StrEnum):
 class Keyring:
     """The domain key generations that an unsealed node holds, and their purpose keys.
 
-    All parts of a node share one keyring. The event loop changes it; worker threads may read it meanwhile.
+    All parts of a node share one keyring. Only the event loop modifies it; worker threads may read it concurrently.
 
-    Purpose keys are derived at first use and kept: there are a dozen per generation. A keyring shows no key in its
-    `repr` and refuses to be pickled or copied, so that no key leaves the process by accident.
+    Purpose keys are derived on first use and cached: there are about a dozen per generation. A keyring shows no key in
+    its `repr` and can't be pickled or copied, so that no key leaves the process by accident.
     """
 
     __slots__ = ("_held", "_pins", "newest", "region")
 
     def __init__(self, region: str, generations: Mapping[int, bytes], newest: int) -> None:
-        """`generations` maps numbers to keys of 32 random bytes. `newest` is the number of the one to seal under."""
+        """`generations` maps generation numbers to 32-byte keys. New secrets are sealed under generation `newest`."""
         if newest not in generations:
             raise ValueError(f"the newest generation, {newest}, is not among those given")
         self.region = region
         self.newest = newest
-        self._held: dict[int, tuple[bytes, dict[Purpose, bytes]]] = {}  # Each key, with what was derived from it.
+        self._held: dict[int, tuple[bytes, dict[Purpose, bytes]]] = {}  # Each domain key and its purpose keys.
         self._pins = 0
         for number, key in generations.items():
             self.add(number, key)
@@ -88,11 +88,11 @@ class Keyring:
         return tuple(sorted(self._held))
 
     def export(self) -> Generations:
-        """The domain keys in the clear, to be sealed or wrapped at once."""
+        """Returns the domain keys in plaintext. The caller must seal or wrap them immediately."""
         return tuple((number, self._held[number][0]) for number in self.generations)
 
     def add(self, number: int, key: bytes) -> None:
-        """Takes one more generation. One that is held already stays as it is."""
+        """Adds a generation. Does nothing if the keyring already holds that number."""
         if not 1 <= number <= GENERATION_MAX:
             raise ValueError(f"a generation's number is 1 to {GENERATION_MAX}, not {number}")
         if len(key) != GENERATION_BYTES:
@@ -100,13 +100,13 @@ class Keyring:
         self._held.setdefault(number, (key, {}))
 
     def drop_below(self, number: int) -> None:
-        """Forgets older generations, unless the keyring is pinned."""
+        """Drops the generations below `number`, but never the newest. Does nothing while the keyring is pinned."""
         if not self._pins:
             self._held = {held: keys for held, keys in self._held.items() if held >= min(number, self.newest)}
 
     @contextmanager
     def pinned(self) -> Iterator[None]:
-        """No generation is dropped within the block. For long work on a state that may be outdated before it ends."""
+        """Keeps all generations for the duration of the block, so that long work on an older state can finish."""
         self._pins += 1
         try:
             yield
@@ -114,7 +114,7 @@ class Keyring:
             self._pins -= 1
 
     def purpose_key(self, generation: int, purpose: Purpose) -> bytes:
-        """The key for a purpose, 32 bytes. Raises `GenerationUnknown`."""
+        """Returns the 32-byte key for `purpose` in `generation`. Raises `GenerationUnknown`."""
         held = self._held.get(generation)
         if held is None:
             raise GenerationUnknown(generation)
@@ -143,6 +143,6 @@ class Keyring:
 
 
 def hkdf_info(region: str, generation: int, purpose: Purpose) -> bytes:
-    """HKDF's `info`, which makes each purpose key different from every other."""
+    """Builds HKDF's `info` parameter, which is unique to each region, generation and purpose."""
     place, use = region.encode(), purpose.value.encode()
     return struct.pack(f">H{len(place)}sIH{len(use)}s", len(place), place, generation, len(use), use)

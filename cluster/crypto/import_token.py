@@ -1,10 +1,10 @@
-"""Import tokens, and the key material that comes wrapped with them (docs/formats.md, "Import token").
+"""Import tokens, and the unwrapping of imported key material (docs/formats.md, "Import token").
 
     version 1 byte (2) ‖ wrapping algorithm 1 ‖ bits of the wrapping key u16 ‖ valid to u64 ‖ blob      (big-endian)
 
-The blob (`blob.py`) has the private wrapping key, with the bytes before it in the place of an encryption context. Its
-backing key serves this token alone, and is in the KMS key's row until the token's end. So any node opens the token,
-under whichever domain key, and after its end nobody does.
+The blob (`blob.py`) contains the private wrapping key, and uses the preceding bytes as its encryption context. Its
+backing key is used for this token only, and is stored in the KMS key's row until the token expires. So any node can
+open the token, even after a domain key rotation, and none can once it has expired.
 """
 
 import struct
@@ -25,14 +25,14 @@ WRAPPING_ALGORITHMS: Final = (
     "RSA_AES_KEY_WRAP_SHA_1",
     "RSA_AES_KEY_WRAP_SHA_256",
 )
-"""A token names one by its place here."""
+"""A token stores its algorithm as an index into this tuple."""
 
 _HEADER: Final = struct.Struct(">BBHQ")
 _FINGERPRINT_LABEL: Final = b"keycluster/imported-material/2"
 
 
 class ImportToken(NamedTuple):
-    """What a token claims. It is unverified until `open_import_token` has opened it."""
+    """A parsed import token. Its fields are unauthenticated until `open_import_token` succeeds."""
 
     algorithm: str
     wrapping_spec: KeySpec
@@ -48,7 +48,7 @@ def make_import_token(
 
 
 def parse_import_token(token: bytes) -> ImportToken | None:
-    """None if the bytes are no token."""
+    """Parses an import token without authenticating it. Returns None if it is malformed."""
     try:
         version, place, bits, valid_to = _HEADER.unpack_from(token)
         algorithm, spec, blob = WRAPPING_ALGORITHMS[place], KEY_SPECS[f"RSA_{bits}"], parse_blob(token[_HEADER.size :])
@@ -60,7 +60,7 @@ def parse_import_token(token: bytes) -> ImportToken | None:
 
 
 def open_import_token(token: ImportToken, under: BlobKey) -> PrivateKey | None:
-    """The wrapping key. None if the token was altered."""
+    """Decrypts the token's private wrapping key. Returns None if the token was altered."""
     header = _header(token.algorithm, token.wrapping_spec, token.valid_to)
     try:
         return PrivateKey(token.wrapping_spec, under.decrypt(token.blob, header))
@@ -73,12 +73,12 @@ def _header(algorithm: str, wrapping_spec: KeySpec, valid_to: ClusterTime) -> by
 
 
 def wraps_directly(algorithm: str) -> bool:
-    """If not, RSA wraps an AES key, and behind that comes the material under this key (RFC 5649)."""
+    """Whether RSA encrypts the key material itself, rather than an AES key that wraps the material (RFC 5649)."""
     return algorithm.startswith("RSAES_")
 
 
 def unwrap_material(wrapping_key: PrivateKey, algorithm: str, wrapped: bytes) -> bytes | None:
-    """None for every fault alike."""
+    """Unwraps imported key material. Returns None on any failure, without revealing the cause."""
     if wraps_directly(algorithm):
         return decrypt(wrapping_key, algorithm, wrapped)
     rsa_bytes = wrapping_key.spec.size // 8
@@ -90,5 +90,5 @@ def unwrap_material(wrapping_key: PrivateKey, algorithm: str, wrapped: bytes) ->
 
 
 def fingerprint(key_id: KeyId, material: bytes) -> bytes:
-    """By which a key knows its material again. Of a key pair, `material` is the public key: it has one encoding."""
+    """Returns the hash that a reimport must match. Pass a key pair's public key, whose encoding is unique."""
     return sha256(_FINGERPRINT_LABEL + key_id.encode() + material).digest()

@@ -1,10 +1,10 @@
-"""Key pairs and their algorithms by AWS's names, computed by `cryptography`.
+"""Asymmetric key operations under AWS's algorithm names, implemented with the `cryptography` library.
 
-Private keys are PKCS #8 and public ones SubjectPublicKeyInfo, both DER. ML-DSA's and ML-KEM's private keys are their
-seeds. Callers have checked that algorithm and message type fit the key (`cluster/key_specs.py`).
+Private keys are PKCS #8 and public keys are SubjectPublicKeyInfo, both in DER. ML-DSA and ML-KEM private keys are
+stored as seeds. Callers must have checked that the algorithm and message type fit the key (`cluster/key_specs.py`).
 
-The library draws random numbers by itself in `new_private_key`, `sign`, `encrypt` and `encapsulate`. A node calls these
-through its `Entropy`. The library lets other threads run while it computes.
+The library uses its own random source in `new_private_key`, `sign`, `encrypt` and `encapsulate`, so a node calls these
+through its `Entropy`. The library releases the GIL while it computes.
 """
 
 from typing import Any, Final
@@ -40,21 +40,21 @@ SEEDED: Final[dict[str, Any]] = {
     "ML_KEM_768": mlkem.MLKEM768PrivateKey,
     "ML_KEM_1024": mlkem.MLKEM1024PrivateKey,
 }
-"""The library's classes of keys that are no more than random bytes."""
+"""The library's classes for the key specs whose private key is just a random seed."""
 
 _HASHES: Final[dict[str, hashes.HashAlgorithm]] = {
-    "1": hashes.SHA1(),  # noqa: S303  # For OAEP alone, which doesn't rest on resistance to collisions.
+    "1": hashes.SHA1(),  # noqa: S303  # Only for OAEP, which doesn't rely on collision resistance.
     "224": hashes.SHA224(),
     "256": hashes.SHA256(),
     "384": hashes.SHA384(),
     "512": hashes.SHA512(),
 }
 _EC_PUBLIC_KEY: Final = bytes.fromhex("06072a8648ce3d0201")  # The object identifier id-ecPublicKey.
-_EC_HEAD_BYTES: Final = 14  # With a named curve it stands within so many, which leaves no room for another before it.
+_EC_HEAD_BYTES: Final = 14  # With a named curve the OID lies within this prefix, and no other OID fits before it.
 
 
 class PublicKey:
-    """The public half of one of the region's own keys. It is parsed at its first use, in whichever thread."""
+    """The public key of one of the region's key pairs. It is parsed on first use, in the calling thread."""
 
     __slots__ = ("_loaded", "der", "spec")
 
@@ -65,14 +65,14 @@ class PublicKey:
 
     @property
     def loaded(self) -> Any:
-        """The library's object. Its class follows from the spec."""
+        """The parsed `cryptography` object. Its class depends on the key spec."""
         if self._loaded is None:
             self._loaded = load_der_public_key(self.der)
         return self._loaded
 
 
 class PrivateKey:
-    """The same for a private key that was made here, or checked when it was imported."""
+    """A private key that was generated here or validated on import. It is parsed on first use."""
 
     __slots__ = ("_loaded", "der", "spec")
 
@@ -84,7 +84,7 @@ class PrivateKey:
     @property
     def loaded(self) -> Any:
         if self._loaded is None:
-            # To test an RSA key's primes again would stop all threads for up to half a second.
+            # Validating an RSA key's primes again would hold the GIL for up to half a second.
             self._loaded = load_der_private_key(self.der, None, unsafe_skip_rsa_key_validation=True)
         return self._loaded
 
@@ -93,7 +93,7 @@ class PrivateKey:
 
 
 def pkcs8(loaded: Any) -> bytes:
-    """One of the library's private keys, as it is sealed."""
+    """Serialises a `cryptography` private key as unencrypted PKCS #8 DER, the form that is sealed in key tokens."""
     return bytes(loaded.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption()))
 
 
@@ -106,12 +106,12 @@ def new_private_key(spec: KeySpec) -> bytes:
 
 
 def hash_of(algorithm: str) -> hashes.HashAlgorithm:
-    """For the algorithms whose names end with `_SHA_` and a number."""
+    """Returns the hash function of an algorithm whose name ends in `_SHA_` and a number."""
     return _HASHES[algorithm.rpartition("_SHA_")[2]]
 
 
 def message_types(spec: KeySpec, algorithm: str) -> dict[str, int | None]:
-    """The message types that a signing algorithm takes, each with the length that a message must have, if any."""
+    """Maps each message type that a signing algorithm accepts to the required message length, or None for any."""
     if spec.family is Family.EDWARDS:
         return {RAW: None}
     if spec.family is Family.ML_DSA:
@@ -126,7 +126,7 @@ def sign(key: PrivateKey, algorithm: str, message: bytes, message_type: str) -> 
 
 
 def verifies(key: PublicKey, algorithm: str, message: bytes, message_type: str, signature: bytes) -> bool:
-    # OpenSSL takes a PSS signature without its leading zeros. RFC 8017, 8.1.2 doesn't.
+    # OpenSSL accepts a PSS signature without its leading zeros, but RFC 8017, 8.1.2 doesn't.
     if key.spec.family is Family.RSA and len(signature) != key.spec.size // 8:
         return False
     try:
@@ -140,7 +140,7 @@ def verifies(key: PublicKey, algorithm: str, message: bytes, message_type: str, 
 
 
 def signature_parameters(spec: KeySpec, algorithm: str, message_type: str) -> tuple[Any, ...]:
-    """What the library wants to know behind the message. As at AWS, a PSS salt is as long as the hash."""
+    """Returns the extra arguments of the library's `sign` and `verify`. As at AWS, PSS salt length = hash length."""
     if spec.family not in (Family.RSA, Family.ECC):
         return ()
     digest = hash_of(algorithm)
@@ -152,7 +152,7 @@ def signature_parameters(spec: KeySpec, algorithm: str, message_type: str) -> tu
 
 
 def plaintext_bytes_max(spec: KeySpec, algorithm: str) -> int:
-    """Of RSAES-OAEP (RFC 8017, 7.1.1)."""
+    """Returns the longest plaintext that RSAES-OAEP can encrypt (RFC 8017, 7.1.1)."""
     return spec.size // 8 - 2 * hash_of(algorithm).digest_size - 2
 
 
@@ -161,7 +161,7 @@ def encrypt(key: PublicKey, algorithm: str, plaintext: bytes) -> bytes:
 
 
 def decrypt(key: PrivateKey, algorithm: str, ciphertext: bytes) -> bytes | None:
-    """None for every fault alike. OpenSSL checks the padding in constant time."""
+    """Decrypts with RSAES-OAEP. Returns None on any failure; OpenSSL checks the padding in constant time."""
     try:
         return bytes(key.loaded.decrypt(ciphertext, _oaep(algorithm)))
     except ValueError:
@@ -174,8 +174,8 @@ def _oaep(algorithm: str) -> padding.OAEP:
 
 
 def agree(key: PrivateKey, peers_key: bytes) -> bytes | None:
-    """ECDH's shared secret. None unless `peers_key`, which anybody may have made, is a point on the key's curve."""
-    # The library must not even parse other kinds: it tests the primes of some, and no other thread runs meanwhile.
+    """Returns the ECDH shared secret, or None if the untrusted `peers_key` is not a point on the key's curve."""
+    # Don't let the library parse other key types: it validates the primes of some, holding the GIL meanwhile.
     if _EC_PUBLIC_KEY not in peers_key[:_EC_HEAD_BYTES]:
         return None
     try:
@@ -188,13 +188,16 @@ def agree(key: PrivateKey, peers_key: bytes) -> bytes | None:
 
 
 def encapsulate(key: PublicKey) -> tuple[bytes, bytes]:
-    """A new shared secret, and its ciphertext."""
+    """Returns a new ML-KEM shared secret and its ciphertext."""
     secret, ciphertext = key.loaded.encapsulate()
     return secret, ciphertext
 
 
 def decapsulate(key: PrivateKey, ciphertext: bytes) -> bytes | None:
-    """None for a wrong length. Any other ciphertext gives a secret: FIPS 203 calls that implicit rejection."""
+    """Returns the ML-KEM shared secret, or None if the ciphertext has the wrong length.
+
+    Any other invalid ciphertext yields a pseudorandom secret (implicit rejection, FIPS 203).
+    """
     try:
         return bytes(key.loaded.decapsulate(ciphertext))
     except ValueError:

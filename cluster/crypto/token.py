@@ -8,8 +8,8 @@ encrypted with AES-256-GCM under a purpose key (`hierarchy.py`) and have one lay
 The owner of a secret is not stored in it, but bound to it as additional data. Opening takes the owner's fields from the
 record in which the secret was found. So a secret moved to another record, region, purpose or generation doesn't open.
 
-Nonces are random and made by the proposer. NIST SP 800-38D, 8.3 allows 2^32 seals under one key. A generation is active
-for 90 days at most, so that is 550 seals a second for each purpose.
+Nonces are random and come from the proposer. NIST SP 800-38D, 8.3 allows 2^32 seals under one key. A generation is
+active for 90 days at most, which permits 550 seals a second for each purpose.
 
 docs/formats.md, "Key token", has the layouts byte by byte and the test vectors.
 """
@@ -29,15 +29,15 @@ NONCE_BYTES = 12
 TAG_BYTES = 16
 BACKING_KEY_BYTES = 32
 BACKING_KEY_ID_BYTES = 16
-SECRET_BYTES_MAX = 16_384  # Far above need: a CA's private key has 150 bytes, an access key's secret 40.
+SECRET_BYTES_MAX = 16_384  # Generous: a CA's private key has 150 bytes, and a secret access key has 40.
 
 _HEADER = struct.Struct(">BI")  # Format version, generation.
 _OVERHEAD = _HEADER.size + NONCE_BYTES + TAG_BYTES
-TOKEN_BYTES = _OVERHEAD + BACKING_KEY_BYTES  # Of a symmetric encryption key.
+TOKEN_BYTES = _OVERHEAD + BACKING_KEY_BYTES  # The size of a symmetric encryption key's token.
 
 
 class TokenInvalid(Exception):
-    """A sealed secret doesn't parse, or doesn't belong to the record it was found in. The error doesn't say which."""
+    """A sealed secret is malformed, or belongs to another record. The error doesn't say which."""
 
     def __init__(self) -> None:
         super().__init__("a sealed secret doesn't open where it was found")
@@ -80,7 +80,7 @@ def open_backing_key(keyring: Keyring, token: bytes, meta: TokenMeta) -> bytes:
 
 
 def is_token_length(length: int, spec: str) -> bool:
-    """Whether the token of a key of this spec may have so many bytes."""
+    """Whether `length` is a valid size for the key token of a key with this spec."""
     return spec in KEY_SPECS and length - _OVERHEAD in KEY_SPECS[spec].material_bytes
 
 
@@ -112,7 +112,7 @@ def open_secret(keyring: Keyring, purpose: Purpose, sealed: bytes, *, owner: byt
 
 
 def generation_of(sealed: bytes) -> int:
-    """The generation that a sealed secret names. It is unverified until the secret is opened. Raises `TokenInvalid`."""
+    """Returns the generation in a sealed secret's header, without authenticating it. Raises `TokenInvalid`."""
     if len(sealed) < _OVERHEAD:
         raise TokenInvalid
     version, generation = _HEADER.unpack_from(sealed)
