@@ -1,7 +1,7 @@
-"""What a follower tells its leader: requests for leases (L1), and how far it has applied the log (L5).
+"""The follower's side of the lease protocol: lease requests (L1) and applied-index reports (L5).
 
-It asks a new leader for a lease at once and then every L/4. It reports whenever it has applied more. As a report may
-get lost, it is repeated until the leader says that the index is settled.
+A follower requests a lease from a new leader immediately, and then every L/4. It sends a report whenever its applied
+index rises. A report may be lost, so it is repeated until the leader says that the index is settled.
 """
 
 from collections.abc import Callable
@@ -13,7 +13,7 @@ from keycluster.cluster.types import Instant, LogIndex, NodeId, Term, WallTime
 
 
 class Followership:
-    """Remembers what this member has told which leader. It lives as long as the process."""
+    """Decides when this member sends lease requests and reports to its leader. It lives as long as the process."""
 
     def __init__(
         self,
@@ -33,23 +33,23 @@ class Followership:
         self._own_wall = own_wall
         self._renew_ns = renew_ns
         self._report_ns = report_ns
-        self._asked: NodeId | None = None  # The leader last asked for a lease, and its term.
+        self._asked: NodeId | None = None  # The leader that got the last lease request; its term is `_asked_term`.
         self._asked_term = Term(0)
         self._asked_at = now
         self._reported = LogIndex(0)  # The applied index last reported to that leader.
         self._reported_at = now
 
     def reset(self) -> None:
-        """This member has become leader. When it follows again, it asks for a lease at once."""
+        """Call when this member becomes leader, so that it requests a lease as soon as it is a follower again."""
         self._asked = None
 
     def message(
         self, *, applied: LogIndex, settled: LogIndex, now: Instant
     ) -> tuple[NodeId, LeaseAsk | AppliedReport] | None:
-        """The message to send now, with its receiver; None if there is nothing to say.
+        """Returns the receiver and the message to send now, or None if none is due.
 
-        A request for a lease carries the applied index too. So a report follows only when more has been applied since
-        the last message, or when the last index reported isn't settled after `report_ns`.
+        A lease request also carries the applied index. So a separate report is sent only if the index has risen since
+        the last message, or if the last reported index still isn't settled after `report_ns`.
         """
         leader = self._core.leader
         if leader is None or leader == self._node:
@@ -64,10 +64,10 @@ class Followership:
         return leader, AppliedReport(self._core.term, applied, settled)
 
     def _ask(self, leader: NodeId, applied: LogIndex, now: Instant) -> tuple[NodeId, LeaseAsk] | None:
-        """Asks for a lease (L1). t0 is `now`, from before the request leaves; the holder keeps it under the nonce."""
+        """Builds a lease request (L1). The holder stores `now`, read before sending, as t0 under the nonce."""
         wall = self._own_wall(now)
         if wall is None:
-            return None  # No input has brought this node's own clock yet.
+            return None  # No input has supplied this node's wall clock yet.
         nonce, term = self._nonces(), self._core.term
         self._holder.asks(nonce, leader=leader, term=term, now=now)
         self._asked, self._asked_term, self._asked_at = leader, term, now
@@ -75,7 +75,7 @@ class Followership:
         return leader, LeaseAsk(term, nonce, applied, wall)
 
     def due(self, *, applied: LogIndex, settled: LogIndex) -> Instant | None:
-        """When `message` has something to say if nothing else happens; None if no leader is known."""
+        """Returns the time at which the next message is due, barring other input, or None if no leader is known."""
         if self._core.leader is None:
             return None
         due = self._asked_at + self._renew_ns

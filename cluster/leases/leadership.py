@@ -1,11 +1,11 @@
-"""The lease rules of one leadership: when the leader serves, grants leases and removes members (L2, L4, L8, L9).
+"""The leader's side of the lease protocol: when it serves, grants leases and removes members (L2, L4, L8, L9).
 
 A `Leadership` lives from the election until the leader steps down. It reads the quorum lease and the configurations
 from the Raft core.
 
-A request that can't be granted yet is kept, the newest of each member, and checked again after every input. Right after
-an election it waits until the leader's own entry is committed, and a member that lags waits until it has caught up. The
-clock of the later input was read after the request came, as L2 demands.
+If a request can't be granted yet, the newest one of each member is kept and checked again after every input. Right
+after an election, requests wait until the leader's own entry is committed, and a lagging member's request waits until
+it has caught up. The later input's clock value was read after the request arrived, as L2 requires.
 """
 
 from typing import Final
@@ -27,7 +27,7 @@ _STEPS_ASIDE = Mark("a leader whose apply hangs steps aside", within=("core",))
 # already hands over because of the disk.
 
 APPLY_STALL_NS: Final = 2 * SECOND
-"""How long a leader's apply may hang: as long as its disk may stall (`RaftConfig.disk_stall_ns`), and longer than L."""
+"""Timeout for the leader's apply. It equals the disk timeout (`RaftConfig.disk_stall_ns`) and is longer than L."""
 
 
 class Leadership:
@@ -38,7 +38,7 @@ class Leadership:
         self._core = core
         self.term = core.term
         self._lease_ns = lease_ns
-        self._asks: dict[NodeId, tuple[LeaseAsk, Instant]] = {}  # Open requests and when they came.
+        self._asks: dict[NodeId, tuple[LeaseAsk, Instant]] = {}  # Pending requests and their arrival times.
         self._change: WaitingChange | None = None
         self._applied = LogIndex(0)
         self._applied_at = now  # When the applied index last rose or equalled the commit index.
@@ -63,15 +63,15 @@ class Leadership:
     # Granting
 
     def ask(self, member: NodeId, ask: LeaseAsk, now: Instant) -> None:
-        """A member asked for a lease in this term. `granted` returns its request, at once or later."""
+        """Queues a member's lease request of this term. `granted` returns it as soon as it can be granted."""
         self.book.reported(member, ask.applied)
         self._asks[member] = (ask, now)
 
     def granted(self, now: Instant) -> list[tuple[NodeId, LeaseAsk]]:
-        """The requests that are granted now. Their leases are already noted in `book`."""
+        """Grants all pending requests that can be granted now, records their leases in `book`, and returns them."""
         if not self._asks or not self._core.own_term_committed or not self._quorum_lease_lives(now):
             return []
-        # A lease for a request older than L would be over before it arrives, but noting it could hold writes back.
+        # A lease for a request older than L would expire before it arrives, but recording it could delay writes.
         self._asks = {m: (ask, came) for m, (ask, came) in self._asks.items() if now - came < self._lease_ns}
         granted = [(member, ask) for member, (ask, _) in sorted(self._asks.items()) if self._may_hold(member, now)]
         for member, _ in granted:
@@ -97,7 +97,7 @@ class Leadership:
 
     @property
     def change_waits(self) -> bool:
-        """Whether a membership change waits for leases to run out before its first entry is appended."""
+        """Whether a membership change is waiting for leases to expire before its first entry is appended."""
         return self._change is not None
 
     def propose_membership(self, target: Membership, now: Instant, *, context: bytes) -> None:
@@ -127,7 +127,7 @@ class Leadership:
             try:
                 self._core.propose_membership(change.target, now, context=change.context)
             except RaftError:
-                return  # The configuration has changed since. The caller sees that its change isn't in the log.
+                return  # The configuration has changed meanwhile. The caller sees that its change isn't in the log.
         if self._core.can_leave_joint and self._hold_nothing(leaving(self._core.membership), now):
             self._core.leave_joint(now)
 
@@ -137,19 +137,19 @@ class Leadership:
     # After every input
 
     def keep_up(self, applied: LogIndex, now: Instant) -> None:
-        """Call after every input: notes the applied index, continues a membership change, steps aside if necessary."""
+        """Call after every input: records the applied index, continues a membership change, steps aside if needed."""
         self.book.advanced(applied, now)
         if self._change is not None or self._core.membership.outgoing:
             self.step_change(now)
         self.step_aside(applied, now)
 
-    # Leading on or not
+    # Stepping aside
 
     def step_aside(self, applied: LogIndex, now: Instant) -> None:
-        """Hands over if this leader's own apply hangs.
+        """Transfers leadership if this leader's own apply hangs.
 
-        Nothing is settled before the leader has applied it (L5), so otherwise every write would wait for ever. The
-        successor is a voter heard from lately that has applied more. If there is none, no other leader would do better.
+        Nothing is settled before the leader has applied it (L5), so otherwise every write would wait indefinitely. The
+        successor is a recently heard voter that has applied more. If there is none, no other leader would do better.
         """
         if applied > self._applied or applied >= self._core.commit_index:
             self._applied, self._applied_at = applied, now
@@ -162,10 +162,10 @@ class Leadership:
             _STEPS_ASIDE.hit()
             self._core.transfer_leadership(best, now)
 
-    # What tick must not miss
+    # Timers
 
     def due(self, applied: LogIndex, now: Instant) -> Instant | None:
-        """When a lease that holds back an acknowledgement or a removal ends, or this leader has to step aside."""
+        """Returns the next deadline: a lease that blocks an acknowledgement or removal expires, or apply times out."""
         end = self.book.next_end(applied, now)
         if self._change is None and applied >= self._core.commit_index and not self._core.membership.outgoing:
             return end  # The usual case.

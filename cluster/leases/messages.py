@@ -1,7 +1,7 @@
-"""Messages between replicas about leases, cluster time, and what they have applied and acknowledged.
+"""Messages between replicas about leases, cluster time, and applied and acknowledged indexes.
 
-A `LeaseAnswer` doesn't say when the lease begins or ends, because an instant means nothing on another node's clock. The
-holder counts from its own t0, which it keeps in memory under the nonce (L1).
+A `LeaseAnswer` doesn't say when the lease begins or expires, because a monotonic clock value means nothing on another
+node. The holder counts from its own t0, which it keeps in memory under the nonce (L1).
 """
 
 from typing import Annotated
@@ -28,25 +28,26 @@ ClusterTimeField = Annotated[ClusterTime, _Count]
 
 
 class LeaseAsk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=16):
-    """A member asks the leader of `term` for a lease (L1)."""
+    """A member's request for a lease from the leader of `term` (L1)."""
 
     term: TermField
     nonce: Nonce
-    applied: IndexField  # What the member has applied, visible to all its readers.
+    applied: IndexField  # The member's applied index, as visible to all its readers.
     wall: WallField  # The member's own clock, from which the leader computes cluster time.
 
 
 class LeaseAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=17):
-    """The leader grants a lease (L2). It never refuses one: a request waits there until it is granted or too old."""
+    """The leader's grant of a lease (L2). There is no denial: a request waits until it is granted or too old."""
 
     term: TermField
     nonce: Nonce
     commit: IndexField  # The holder serves only once it has applied this (L3).
     settled: IndexField
-    time: ClusterTimeField | None  # None: the leader hasn't heard a majority's clocks yet.
+    time: ClusterTimeField | None  # None until the leader has clock readings from a majority.
     median: WallField | None  # The median of the majority's clocks. `time` may be ahead of it after a wrong clock.
     running_ns: Count
-    digest_index: IndexField  # With `digest`: the leader's applied state, for comparison with the holder's.
+    # The index of `digest`, the leader's state digest, which the holder compares with its own.
+    digest_index: IndexField
     digest: Digest
 
 
@@ -55,7 +56,7 @@ class AppliedReport(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
     term: TermField
     applied: IndexField
-    settled: IndexField  # The newest settled index that the sender knows. By it the leader notices a lost notice.
+    settled: IndexField  # The sender's newest known settled index, so the leader can detect a lost notice.
 
 
 class SettledNotice(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=19):
@@ -71,7 +72,7 @@ WitnessRow = tuple[
 
 
 class Witness(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=20):
-    """The leader's table of what each member, itself included, has acknowledged (witness.py)."""
+    """The leader's table of the last entry that each member, itself included, has acknowledged (witness.py)."""
 
     term: TermField
     table: Annotated[tuple[WitnessRow, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
@@ -81,9 +82,9 @@ LeaseMessage = LeaseAsk | LeaseAnswer | AppliedReport | SettledNotice
 
 
 def digests_differ(one: bytes, other: bytes) -> bool:
-    """Whether two digests at one index show different states.
+    """Whether two digests at the same index prove that the states differ.
 
-    That can be told only under one domain key generation, which a digest names before its MAC. A state that is moving
-    to another generation has an empty digest.
+    Digests are comparable only under the same domain key generation, which a digest names before its MAC. A state that
+    is migrating to another generation has an empty digest.
     """
     return bool(one) and bool(other) and one != other and one[:-DIGEST_MAC_BYTES] == other[:-DIGEST_MAC_BYTES]

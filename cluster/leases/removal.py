@@ -1,14 +1,14 @@
-"""Removal of members: which entries remove a member, and what they wait for (L9).
+"""Removal of members: which log entries remove a member, and when they may be appended (L9).
 
 Later leaders don't count a member that has left the configuration, so no member may leave while it holds a lease. The
-leader first stops granting to it, then waits until the leases that it noted (or must assume, L6) have run out, and only
-then appends the entry.
+leader first stops granting it leases, then waits until those that it has recorded (or must assume, L6) have expired,
+and only then appends the entry.
 
 Members are removed by the entry that ends a joint phase, and by a change that drops learners; the entry that begins a
-joint phase removes none. Which members the end of a joint phase removes follows from the configuration itself, so a new
-leader continues by the same rule without being told.
+joint phase removes none. The configuration itself determines which members the end of a joint phase removes, so a new
+leader can continue by the same rule without further state.
 
-The leader needn't wait for itself: it serves under its quorum lease alone, which ends before there is another leader
+The leader needn't wait for itself: it serves only under its quorum lease, which expires before there is another leader
 (L4).
 """
 
@@ -21,7 +21,7 @@ from keycluster.cluster.types import NodeId
 
 @dataclass(frozen=True, slots=True)
 class WaitingChange:
-    """A change whose first entry removes learners, and which therefore waits until their leases have run out."""
+    """A membership change whose first entry removes learners, and which therefore waits for their leases to expire."""
 
     target: Membership
     context: bytes
@@ -34,5 +34,5 @@ def leaving(membership: Membership) -> frozenset[NodeId]:
 
 
 def taken_out(current: Membership, step: Membership) -> frozenset[NodeId]:
-    """The members that an entry with `step` removes."""
+    """Returns the members that are in configuration `current` but not in the next one, `step`."""
     return frozenset(current.members) - frozenset(step.members)

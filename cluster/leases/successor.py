@@ -1,6 +1,6 @@
-"""The members that a leader may hand over to: other voters that it has heard from lately.
+"""Candidates for a leadership transfer: the other voters that the leader has heard from recently.
 
-A voter that is dead or cut off couldn't campaign, and the region would have no leader until an election time-out.
+A dead or partitioned voter couldn't campaign, so the region would have no leader until an election timeout.
 """
 
 from keycluster.cluster.raft.core import RaftCore
@@ -8,18 +8,18 @@ from keycluster.cluster.types import Instant, NodeId
 
 
 def voters_heard_lately(core: RaftCore, now: Instant) -> list[NodeId]:
-    """The other voters that this leader has heard from within E, sorted; empty when not leading."""
+    """Returns the other voters heard from within the election timeout, sorted. Empty unless this node leads."""
     return [node for node in members_heard_lately(core, now) if node in core.membership.voters]
 
 
 def best_successor(core: RaftCore, now: Instant) -> NodeId | None:
-    """As leader: the other voter with the longest log, of those heard lately. None if there is none."""
+    """Returns the recently heard voter with the longest log, or None if there is none or this node doesn't lead."""
     fit = [(core.progress[node].match, node) for node in voters_heard_lately(core, now)]
     return max(fit, default=(0, None))[1]
 
 
 def members_heard_lately(core: RaftCore, now: Instant) -> list[NodeId]:
-    """The same for all other members, learners included."""
+    """Returns the other members, learners included, that this leader heard from within the election timeout, sorted."""
     return sorted(
         node
         for node, progress in core.progress.items()
