@@ -1,14 +1,14 @@
-"""How rows, log entries and snapshots are authenticated (security.md, 5).
+"""Authentication of rows, log entries and snapshots (security.md, 5).
 
-Three constructions, all HMAC-SHA-256:
+There are three constructions, all based on HMAC-SHA-256:
 
 - *Records*: every stored record begins with `format ‖ generation ‖ MAC`. The MAC covers the record's use, its table and
   key, and its value. So a row can't be altered, nor moved to another table or key.
 - *The chain*: each log entry's MAC covers the one before it. So entries can't be altered, reordered or dropped from the
   middle. The last link is stored in the log's meta record, so none can be dropped from the end either.
 - *The set hash*: the sum mod 2^256 of one keyed term per row. Writing a row updates it at the cost of that row alone.
-  It does not depend on the order of writes, and is equal on replicas with equal rows. It detects a row that was put
-  back to an older value together with the MAC that was valid then. Neither terms nor sum are ever stored in the clear:
+  It does not depend on the order of writes, and is equal on replicas with equal rows. It detects a row that was rolled
+  back to an older value together with the MAC that was valid then. Neither terms nor sum are ever stored in plaintext:
   an attacker who sees enough of either can find other rows with the same sum by linear algebra. The sum is stored
   encrypted and bound to its index. Peers compare HMAC(sum, index).
 
@@ -16,8 +16,8 @@ The sum is sealed with AES-256-GCM-SIV (RFC 8452), with its index as the nonce. 
 the same sum at the same index, so their ciphertexts agree. A region restored from a backup may reach the same index
 with another sum, and so repeat a nonce: GCM-SIV tolerates that, plain GCM does not.
 
-Each node moves its stores to a new domain key generation at its own pace. Meanwhile a row's MAC and its term are of the
-generation that its record names, so the sum goes on covering every row.
+Each node migrates its stores to a new domain key generation at its own pace. During the migration, a row's MAC and its
+term use the generation that its record names, so the sum still covers every row.
 """
 
 import hmac
@@ -51,7 +51,7 @@ _NOT_IN_USE = "its format or key generation is not the one in use"
 
 
 class Use(IntEnum):
-    """The first byte under each MAC, so that a MAC made for one use of a key is never valid for another."""
+    """Domain separation: the first input byte of each MAC, so that a MAC for one use is never valid for another."""
 
     ROW = 1
     STATE_META = 2
@@ -65,12 +65,12 @@ class Use(IntEnum):
 
 
 class NotAuthentic(Exception):
-    """A MAC, seal or format that doesn't verify. The stores turn it into an error that names the file."""
+    """A MAC, seal or format failed verification. The stores convert this into an error that names the file."""
 
 
 @dataclass(frozen=True, slots=True)
 class StateKeys:
-    """The purpose keys of one domain key generation that authenticate state: 32 bytes each, never shown."""
+    """The 32-byte purpose keys of one domain key generation that authenticate the stores. `repr` omits them."""
 
     generation: int
     row_mac: bytes = field(repr=False)
@@ -78,10 +78,10 @@ class StateKeys:
     sum_seal: bytes = field(repr=False)
     log_mac: bytes = field(repr=False)
     of_generation: "Callable[[int], StateKeys | None]" = field(default=lambda _number: None, repr=False, compare=False)
-    """Finds the keys of another generation, if the node holds it."""
+    """Looks up the keys of another generation. Returns None if the node doesn't hold it."""
 
     def other(self, generation: int) -> "StateKeys":
-        """Raises `NotAuthentic` if the node doesn't hold that generation."""
+        """Returns the keys of `generation`. Raises `NotAuthentic` if the node doesn't hold it."""
         keys = self if generation == self.generation else self.of_generation(generation)
         if keys is None:
             raise NotAuthentic(_NOT_IN_USE)
@@ -115,7 +115,7 @@ class _Mac:
 
 
 class StateAuthentication:
-    """Seals and opens the records of the state store. Safe to use from two threads at once."""
+    """Seals and opens the state store's records under one domain key generation. Thread-safe."""
 
     def __init__(self, keys: StateKeys) -> None:
         self.generation = keys.generation
@@ -129,7 +129,7 @@ class StateAuthentication:
         self._others: dict[int, StateAuthentication] = {}
 
     def under(self, generation: int) -> "StateAuthentication":
-        """The same for any generation. Raises `NotAuthentic` if the node doesn't hold it, or no longer does."""
+        """Returns the authenticator for `generation`. Raises `NotAuthentic` if the node doesn't hold it now."""
         if generation == self.generation:
             return self
         keys = self.keys.other(generation)
@@ -138,7 +138,7 @@ class StateAuthentication:
         return self._others[generation]
 
     def of(self, record: bytes) -> "StateAuthentication":
-        """The same for the generation that a record names."""
+        """Returns the authenticator for the generation that `record` names."""
         return self if record[: _PREFIX.size] == self._prefix else self.under(generation_named(record))
 
     def seal_row(self, table: int, key: bytes, value: bytes) -> bytes:
@@ -147,7 +147,7 @@ class StateAuthentication:
         return self._prefix + self._row_mac(head + key + value) + value
 
     def open_row(self, table: int, key: bytes, record: bytes) -> bytes:
-        """The row's value. Raises `NotAuthentic`."""
+        """Verifies a row's record and returns its value. Raises `NotAuthentic`."""
         value = _record_value(record, self._prefix)
         head = _ROW.pack(Use.ROW, self.generation, table, len(key))
         if not hmac.compare_digest(self._row_mac(head + key + value), record[5:RECORD_HEAD_BYTES]):
@@ -160,7 +160,7 @@ class StateAuthentication:
         return int.from_bytes(self._set_hash(head + key + value), "big")
 
     def verified_term(self, table: int, key: bytes, record: bytes) -> int:
-        """`set_term` of what `open_row` gives, in four fifths of their time: a start takes that for every row."""
+        """Combines `open_row` and `set_term` in four fifths of their time. Start-up calls this for every row."""
         covered = _ROW_AFTER_USE.pack(self.generation, table, len(key)) + key + _record_value(record, self._prefix)
         mac, term = self._row_begun.copy(), self._term_begun.copy()
         mac.update(covered)
@@ -170,7 +170,7 @@ class StateAuthentication:
         return int.from_bytes(term.finalize(), "big")
 
     def set_digest(self, total: int, index: LogIndex) -> bytes:
-        """The digest that peers compare. Two for one `index` and generation are equal exactly if the sums are."""
+        """Returns the digest that peers compare. At one index and generation, digests are equal iff the sums are."""
         named = b"" if self.generation == FIRST_GENERATION else self.generation.to_bytes(4, "big")
         return named + self._set_hash(_INDEX.pack(Use.SET_DIGEST, self.generation, index) + total.to_bytes(32, "big"))
 
@@ -179,7 +179,7 @@ class StateAuthentication:
         return self._seal.encrypt(index.to_bytes(12, "big"), total.to_bytes(32, "big"), bound)
 
     def open_sum(self, sealed: bytes, index: LogIndex) -> int:
-        """Raises `NotAuthentic` for another index, another key or changed bytes."""
+        """Decrypts the set hash's sum. Raises `NotAuthentic` if the index or key is wrong or the bytes were altered."""
         bound = _INDEX.pack(Use.SET_SUM, self.generation, index)
         try:
             return int.from_bytes(self._seal.decrypt(index.to_bytes(12, "big"), sealed, bound), "big")
@@ -197,9 +197,9 @@ class StateAuthentication:
         return body
 
     def snapshot_mac(self) -> hmac.HMAC:
-        """A running MAC for a snapshot file. Update it with the whole database file, then with the trailer's body.
+        """Returns an incremental MAC for a snapshot file. Feed it the whole database file, then the trailer's body.
 
-        Python's own lets other threads run while it takes long inputs.
+        This uses the standard library's HMAC, which releases the GIL for long inputs.
         """
         return hmac.new(self.keys.row_mac, _USE.pack(Use.SNAPSHOT, self.generation), "sha256")
 
@@ -232,7 +232,7 @@ class LogAuthentication:
 
 
 def generation_named(record: bytes) -> int:
-    """The generation that a record claims. Raises `NotAuthentic` if it is too short to be one."""
+    """Returns the generation in a record's prefix, unverified. Raises `NotAuthentic` if the record is too short."""
     if len(record) < RECORD_HEAD_BYTES:
         raise NotAuthentic(_NOT_IN_USE)
     return int(_PREFIX.unpack_from(record)[1])

@@ -1,14 +1,14 @@
 """One SQLite database of a store: creation, opening, transactions and checkpoints.
 
-There are two kinds of connection. The *writer* is used by one worker thread at a time. *Readers* see synced commits
-only and never wait for the writer. (On one shared connection an inline read saw uncommitted rows and waited for the
-sync: tried.)
+There are two kinds of connection. The *writer* is used by one worker thread at a time. *Readers* see only synced
+commits and never wait for the writer. With a single shared connection, a read on the event loop would see uncommitted
+rows and wait for the sync.
 
 Opening a database takes three precautions:
 
 - The WAL is scanned for damage before SQLite reads it (`wal.py`).
 - The schema must be exactly ours: a trigger planted in the file would run inside our writes.
-- The WAL is emptied, so that frames of a torn commit never stand behind newer ones.
+- The WAL is emptied, so that frames of a torn commit never follow newer ones.
 """
 
 import threading
@@ -32,8 +32,8 @@ from keycluster.cluster.store.errors import (
 from keycluster.cluster.store.wal import scan_wal
 
 PAGE_BYTES = 4096  # SQLite's default since 3.12; checked when a store is opened.
-WAL_PAGES_LARGE = 1_000  # 4 MiB. From here on a checkpoint is worth its two syncs. Also bounds the scan at a start.
-BUSY_MS = 5_000  # Our own connections hold locks only briefly. Another program that has the file open gets this long.
+WAL_PAGES_LARGE = 1_000  # 4 MiB. At this size a checkpoint is worth its two syncs. Also bounds the start-up scan.
+BUSY_MS = 5_000  # Our own connections hold locks only briefly. This is the wait for another program's lock.
 CACHE_KIB = 8_192
 
 _UNFINISHED = ".unfinished"
@@ -41,16 +41,16 @@ _UNFINISHED = ".unfinished"
 
 @dataclass(frozen=True, slots=True)
 class Schema:
-    """The statements that create the tables, in order of the tables' names.
+    """The statements that create the tables, sorted by table name.
 
-    They are in SQLite's own spelling: `sqlite_schema` keeps them word for word, and `check_schema` compares them.
+    They use SQLite's own spelling: `sqlite_schema` stores them verbatim, and `check_schema` compares them.
     """
 
     statements: tuple[str, ...]
 
 
 class Database:
-    """See the module's docstring. `create` makes the file, `open` returns an instance; the caller closes it."""
+    """A locked SQLite database in WAL mode. `create` creates the file; `open` returns an instance to close later."""
 
     def __init__(self, disk: Disk, path: Path, unlock: Callable[[], None], wal_pages_large: int) -> None:
         self.path = path
@@ -66,9 +66,9 @@ class Database:
 
     @classmethod
     def create(cls, disk: Disk, path: Path, schema: Schema, fill: Callable[[apsw.Connection], None]) -> None:
-        """Makes the file with its tables and first rows, atomically, and its folder if necessary.
+        """Atomically creates the file with its tables and first rows, and its directory if necessary.
 
-        Raises `StoreFailed` if the file exists, `StoreLocked` if another process uses the folder.
+        Raises `StoreFailed` if the file exists, or `StoreLocked` if another process uses the directory.
         """
         with store_errors(path):
             disk.make_folder(path.parent)
@@ -88,8 +88,8 @@ class Database:
     def open(cls, disk: Disk, path: Path, schema: Schema, *, wal_pages_large: int | None = None) -> "Database":
         """Opens the database after the checks described at the top of this module.
 
-        `wal_pages_large` is the size of the WAL from which on it is checkpointed, 4 MiB by default. Raises
-        `StoreDamaged`, `StoreFailed` or `StoreLocked`.
+        `wal_pages_large` is the WAL size in pages that triggers a checkpoint, 4 MiB by default. Raises `StoreDamaged`,
+        `StoreFailed` or `StoreLocked`.
         """
         with store_errors(path):
             if not disk.size(path):
@@ -130,10 +130,10 @@ class Database:
 
     @contextmanager
     def transaction(self) -> Iterator[apsw.Connection]:
-        """One synced transaction. An exception rolls it back and propagates.
+        """Runs the block in one synced transaction. An exception rolls it back and propagates.
 
-        An `apsw.Error` is raised as a `StoreError`. No further transaction begins after that: each attempt raises the
-        same error, because nobody knows what is on the disk. Only `DiskFull` is no such error.
+        An `apsw.Error` is raised as a `StoreError`. After that the disk's content is unknown, so every later
+        transaction raises the same error. The exception is `DiskFull`, which may be retried.
         """
         with self.writing:
             if self._failed is not None:
@@ -146,7 +146,7 @@ class Database:
                 except BaseException:
                     self._roll_back()
                     raise
-            except StoreError as error:  # Translated by the code that uses the connection.
+            except StoreError as error:  # Already translated by the code that uses the connection.
                 self._note(error)
                 raise
             except apsw.Error as error:
@@ -159,9 +159,9 @@ class Database:
             self._failed = error
 
     def replace_content(self, source: apsw.Connection) -> None:
-        """Replaces the whole content by that of `source`, in one synced transaction.
+        """Replaces the whole content with that of `source`, in one synced transaction.
 
-        Readers with an open transaction go on seeing the commit at which it began.
+        A reader with an open transaction keeps seeing the commit at which that transaction began.
         """
         with self.writing:
             if self._failed is not None:
@@ -173,7 +173,7 @@ class Database:
             except apsw.Error as error:
                 self._failed = StoreFailed(self.path, f"{type(error).__name__}: {error}")
                 raise self._failed from error
-            # The end of a copy is no commit to SQLite, so it doesn't call `_wal_written`.
+            # SQLite doesn't treat the end of a backup as a commit, so it doesn't call `_wal_written`.
             self.wal_pages = self._disk.size(self.path.with_name(self.path.name + "-wal")) // PAGE_BYTES
 
     def checkpoint(self) -> None:
@@ -186,8 +186,7 @@ class Database:
             self._checkpoint_at = self.wal_pages + self._wal_pages_large
 
     def empty_wal(self) -> bool:
-        """Copies all commits into the database file, and cuts the WAL to nothing. Returns whether that was possible:
-        a reader that still uses the WAL prevents it."""
+        """Checkpoints all commits and truncates the WAL. Returns False if a reader that uses the WAL prevents it."""
         with self.writing, store_errors(self.path):
             self.writer.set_busy_timeout(0)
             try:
@@ -232,7 +231,7 @@ class Database:
 
 
 def connect_read_only(path: Path, vfs: str | None = None) -> apsw.Connection:
-    """For another process than the one that has opened and checked the database. The caller closes it."""
+    """Opens a database that another process has already opened and checked. The caller closes the connection."""
     connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY, vfs=vfs)
     connection.set_busy_timeout(BUSY_MS)
     connection.pragma("trusted_schema", False)
@@ -256,7 +255,7 @@ def copy_database(target: apsw.Connection, source: apsw.Connection) -> None:
     try:
         backup.step()  # Also commits at the target.
     finally:
-        with suppress(apsw.Error):  # The error that `step` raised says more.
+        with suppress(apsw.Error):  # An error that `step` raised is more informative.
             backup.close(True)
 
 

@@ -1,13 +1,13 @@
 """The errors of a store, by their cause.
 
     StoreError
-    ├── StoreDamaged     the content is not what this node wrote: it is never served, the node stops and is rebuilt
-    ├── StoreFailed      the disk refused to read, write or sync: fatal too, since nobody knows what is on it now
-    │   └── DiskFull     a write found no room and was undone: it may be tried again
-    ├── StoreLocked      another process has the folder open
-    └── SnapshotRefused  a snapshot file doesn't verify or is not the one announced: the store itself is unchanged
+    ├── StoreDamaged     the content differs from this node's writes: it is never served; the node stops and is rebuilt
+    ├── StoreFailed      a read, write or sync failed: also fatal, since the disk's content is now unknown
+    │   └── DiskFull     a write ran out of space and was rolled back: it may be retried
+    ├── StoreLocked      another process has the directory open
+    └── SnapshotRefused  a snapshot file fails verification or is not the one announced: the store itself is unchanged
 
-Each message is one line for an operator, without any row's content.
+Each message is one line for an operator, and never includes a row's content.
 """
 
 from collections.abc import Iterator
@@ -34,12 +34,12 @@ _DISK_ERRORS = (
     apsw.NoLFSError,
     apsw.InterruptError,
 )
-# A bug in how this code uses a connection. These propagate untranslated, so that they aren't taken for damage.
+# Bugs in this code's use of a connection. They propagate untranslated, so that they aren't mistaken for damage.
 _PROGRAM_ERRORS = (apsw.MisuseError, apsw.ThreadingViolationError, apsw.ConnectionClosedError, apsw.BindingsError)
 
 
 class StoreError(Exception):
-    """The base class of the errors below."""
+    """The base class of all errors of the log store and the state store."""
 
 
 class StoreDamaged(StoreError):
@@ -52,7 +52,7 @@ class StoreDamaged(StoreError):
 
 
 class StoreFailed(StoreError):
-    """The disk is full, read-only or broken. Never retried: after a failed sync nobody knows what is on the disk."""
+    """The disk is full, read-only or broken. Never retried: after a failed sync the disk's content is unknown."""
 
     def __init__(self, path: Path, what: str) -> None:
         super().__init__(f"{path}: the disk failed: {what}; check the disk, then start the node again")
@@ -60,9 +60,9 @@ class StoreFailed(StoreError):
 
 
 class DiskFull(StoreFailed):
-    """There is no room for a write. SQLite has undone its transaction, so it may be tried again.
+    """A write ran out of disk space. SQLite has rolled back its transaction, so it may be retried.
 
-    A sync that fails for lack of room is a `StoreFailed`, as any other one.
+    A sync that fails for lack of space raises `StoreFailed`, like any other failed sync.
     """
 
     def __init__(self, path: Path, what: str) -> None:
@@ -77,7 +77,7 @@ class StoreLocked(StoreError):
 
 
 class SnapshotRefused(StoreError):
-    """A snapshot file that doesn't verify, or isn't the one that was announced."""
+    """A snapshot file failed verification, or isn't the one that the leader announced."""
 
     def __init__(self, path: Path, what: str) -> None:
         super().__init__(f"snapshot {path} is refused: {what}")
@@ -89,7 +89,7 @@ READ_ERRORS = (apsw.Error, UnicodeDecodeError)
 
 
 def translated(error: Exception, path: Path) -> Exception:
-    """The `StoreError` for an error of SQLite or the disk. Errors that are bugs of ours are returned unchanged."""
+    """Converts a SQLite or disk error to a `StoreError`. Programming errors are returned unchanged."""
     if isinstance(error, _PROGRAM_ERRORS):
         return error
     if isinstance(error, UnicodeDecodeError):

@@ -1,14 +1,14 @@
 """The Raft log with term and vote: entries chained by MAC, one synced transaction per write.
 
-Invariant: `entries` returns exactly what `write` was given. The terms and links of all entries are kept in memory (40
-bytes an entry). So an entry read from the disk is checked against what this process wrote, or verified at its start,
-and not against what the disk holds now.
+Invariant: `entries` returns exactly the entries that `write` was given. The terms and links of all entries are kept in
+memory (40 bytes an entry). So an entry read from disk is checked against the links that this process wrote or verified
+at start-up, not against the disk's current content.
 
 The record of an entry is link 32 ‖ term u64 ‖ kind u8 ‖ payload, stored by index. The meta record holds the last index
-and its link, so opening a log detects that its end was cut off.
+and its link, so opening a log detects a truncated end.
 
-Under a new domain key generation the chain goes on from its last link. Older entries keep their links until they are
-compacted away, so nothing has to be rewritten.
+Under a new domain key generation the chain continues from its last link. Older entries keep their links until they are
+compacted, so nothing has to be rewritten.
 
 Threads: `write`, `compact`, `reset_to` and `move_to` run in worker threads, one at a time. Everything else runs inline
 on the event loop.
@@ -42,7 +42,7 @@ from keycluster.cluster.types import LogIndex, NodeId, Term
 from keycluster.cluster.versions import Since, encode
 
 FILE_NAME = "log.db"
-TAIL_BYTES_MAX = 8 << 20  # Newest entries kept in memory, measured by `entry_bytes`, for followers that keep up.
+TAIL_BYTES_MAX = 8 << 20  # Size of the cache of newest entries (by `entry_bytes`), for followers that keep up.
 
 _SCHEMA = Schema(
     (
@@ -65,10 +65,10 @@ class LogMeta(msgspec.Struct, frozen=True, array_like=True):
     base_link: bytes
     last_index: LogIndex
     last_link: bytes
-    node: Annotated[NodeId | None, Since(2)] = None  # Whose log it is. A vote counts only for the node that gave it.
+    node: Annotated[NodeId | None, Since(2)] = None  # The log's owner. A vote is valid only for the node that cast it.
     decided_index: Annotated[LogIndex, Since(2)] = LogIndex(0)  # `LogStore.decided_index`.
     older: Annotated[tuple[tuple[int, LogIndex], ...], Since(2)] = ()
-    """Generations before this record's own, the oldest first, each with the last index that is chained under it."""
+    """Older generations still in use, oldest first, each with the last index that is chained under it."""
 
 
 _decoder = msgspec.msgpack.Decoder(LogMeta)
@@ -95,7 +95,7 @@ class LogStore:
 
     @classmethod
     def create(cls, disk: Disk, folder: Path, keys: StateKeys, *, base: SnapshotMeta | None = None) -> "LogStore":
-        """Makes an empty log that begins after `base`, if given, and opens it. Raises `StoreFailed` if one exists."""
+        """Creates and opens an empty log that begins after `base`, if given. Raises `StoreFailed` if one exists."""
         authentication = LogAuthentication(keys)
         index = base.index if base else LogIndex(0)
         term = base.term if base else Term(0)
@@ -130,28 +130,28 @@ class LogStore:
 
     @property
     def node(self) -> NodeId | None:
-        """Whose log this is; None if nobody has noted it."""
+        """The node that owns this log, or None if `bind` hasn't recorded one."""
         return self._meta.node
 
     @property
     def decided_index(self) -> LogIndex:
-        """Up to here the log counts as committed, though no majority has it: an operator decided so. 0 if never."""
+        """The index up to which an operator has declared the log committed without a majority, or 0 if none has."""
         return self._meta.decided_index
 
     @property
     def generations(self) -> tuple[int, ...]:
-        """The domain key generations that are needed to open the log, ascending. New entries are under the last."""
+        """The domain key generations needed to open the log, ascending. New entries use the last one."""
         with self._guard:
             return (*self._older, self._authentication.generation)
 
     @property
     def moved_at(self) -> LogIndex:
-        """Once the log is compacted up to here, it needs no older generation."""
+        """The last index chained under an older generation. Once it is compacted, the log needs only the newest."""
         return max((last for _, last in self._meta.older), default=LogIndex(0))
 
     @property
     def risen_at(self) -> LogIndex:
-        """Where the region's version last rose. 0 if no such entry is kept."""
+        """The index of the entry that last raised the region's version, or 0 if the log has no such entry."""
         return self._risen_at if self._risen_at > self._meta.base_index else LogIndex(0)
 
     @property
@@ -174,14 +174,14 @@ class LogStore:
 
     @property
     def last_index(self) -> LogIndex:
-        """The base's index if the log is empty."""
+        """The index of the last entry, or the base's index if the log is empty."""
         return self._meta.last_index
 
     def term(self, index: LogIndex) -> Term:
-        """The term of an entry that is kept, or of the base.
+        """Returns the term of an entry in the log, or of the base.
 
-        Also answers for entries erased by the last compaction or reset: that may happen in the worker thread between a
-        caller's look at `first_index` and this call. Raises `InvariantBroken` for any other index.
+        This also works for entries erased by the last compaction or reset, which may happen in the worker thread
+        between the caller's check of `first_index` and this call. Raises `InvariantBroken` for any other index.
         """
         with self._guard:
             meta = self._meta
@@ -193,11 +193,11 @@ class LogStore:
         raise InvariantBroken(f"no entry {index} in {self._bounds(meta)}")
 
     def entries(self, lo: LogIndex, hi: LogIndex, bytes_max: int) -> list[Entry]:
-        """The entries with lo ≤ index < hi, cut off at `bytes_max` (measured by `entry_bytes`) but at least one.
+        """Returns the entries with lo ≤ index < hi, up to `bytes_max` (by `entry_bytes`) but at least one.
 
-        Returns an empty list if `lo` isn't kept. That is no mistake of the caller: the worker thread may compact or
-        reset the log between a look at `first_index` and this call. Raises `StoreDamaged` if the disk holds other
-        entries than were written.
+        Returns an empty list if `lo` isn't in the log. That is not the caller's mistake: the worker thread may compact
+        or reset the log between a check of `first_index` and this call. Raises `StoreDamaged` if the entries on disk
+        differ from those written.
         """
         with self._guard:
             end = min(hi, self._meta.last_index + 1)
@@ -209,7 +209,7 @@ class LogStore:
         found = self._read(lo, hi, bytes_max)
         if found is None:
             # A write may have committed a change to these very entries and not yet updated the fields in memory.
-            # `writing` waits for it to finish. What still differs then is damage.
+            # `writing` waits for it to finish. Any difference that remains after that is damage.
             with self._database.writing:
                 if not self._meta.base_index < lo <= self._meta.last_index:
                     return []
@@ -264,7 +264,7 @@ class LogStore:
                 self._note(meta, keep=keep, entries=entries, links=links)
 
     def bind(self, node: NodeId) -> None:
-        """Notes for good whose log this is. To be called from the region's version 2 on. Blocking."""
+        """Permanently records the log's owner. Call only from region version 2 on. Blocking."""
         with self._database.writing:
             if self._meta.node is None:
                 meta = msgspec.structs.replace(self._meta, node=node)
@@ -274,7 +274,7 @@ class LogStore:
                     self._meta = meta
 
     def move_to(self, generation: int) -> None:
-        """Chains further entries under a newer generation, which is in the node's sealed file. Blocking."""
+        """Chains future entries under a newer generation, which must be in the node's sealed file. Blocking."""
         with self._database.writing:
             old, before = self._meta, self._authentication
             if generation <= before.generation:
@@ -290,7 +290,7 @@ class LogStore:
                 self._meta, self._authentication = meta, authentication
 
     def scrub(self) -> bool:
-        """Empties the WAL, so that nothing is left in it of what was erased. Blocking. Returns whether it could."""
+        """Empties the WAL, so that no erased entry remains in it. Returns whether that succeeded. Blocking."""
         with self._database.writing, self._reading:
             return self._database.empty_wal()
 
@@ -463,14 +463,14 @@ def _bounded(entries: Iterator[Entry], bytes_max: int) -> Iterator[Entry]:
 
 
 def _without_erased(meta: LogMeta) -> LogMeta:
-    """Leaves out the generations whose entries are all gone."""
+    """Returns `meta` without the older generations whose entries have all been compacted."""
     return msgspec.structs.replace(meta, older=tuple(part for part in meta.older if part[1] > meta.base_index))
 
 
 def _read_meta(
     connection: apsw.Connection, path: Path, keys: StateKeys
 ) -> tuple[LogMeta, LogAuthentication, dict[int, LogAuthentication]]:
-    """The meta record's content, and what authenticates its own generation and the older ones that it names."""
+    """Returns the verified meta record, and the authenticators for its own generation and its older ones."""
     rows = connection.execute("SELECT id, record FROM meta").fetchall()
     if len(rows) != 1 or not isinstance(rows[0][1], bytes):
         raise StoreDamaged(path, "it has no meta record")

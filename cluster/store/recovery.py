@@ -1,8 +1,8 @@
-"""Checks that a node's log and its key state belong together, once both are open, and ends what a crash cut short.
+"""Start-up recovery: checks that a node's log and state are consistent, and finishes work that a crash interrupted.
 
-The state is written only from entries that the log holds durably, and the log is compacted only up to what the state
-holds durably. So a state that is ahead of the log, or a gap between the two, means that one of the files was rolled
-back or lost its end. There is one exception: a crash after a snapshot was installed and before the log was reset to it.
+The state is written only from entries that are durable in the log, and the log is compacted only up to the state's
+durable index. So a state that is ahead of the log, or a gap between the two, means that one of the files was rolled
+back or truncated. There is one exception: a crash after a snapshot was installed and before the log was reset to it.
 """
 
 from collections.abc import Callable
@@ -18,13 +18,13 @@ from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import LogIndex
 
 APPLIED_BYTES: Final = 1 << 20
-"""How much of the log is applied in one transaction."""
+"""The amount of log that is applied in one transaction."""
 
 
 def join_up(log: LogStore, state: StateStore, *, folder: Path) -> None:
-    """Raises `StoreDamaged` if log and state don't join up. Completes a snapshot's installation that a crash cut short.
+    """Checks that the log continues the state, and completes a snapshot installation that a crash interrupted.
 
-    `folder` is named in the error.
+    Raises `StoreDamaged`, which names `folder`, if log and state are inconsistent.
     """
     meta = state.view.snapshot_meta
     base_index, _ = log.base
@@ -42,10 +42,10 @@ def join_up(log: LogStore, state: StateStore, *, folder: Path) -> None:
 
 
 def apply_decided(log: LogStore, state: StateStore, apply_one: Callable[[StateTx, Entry], object]) -> None:
-    """Applies all that counts as committed by an operator's decision (`LogStore.decided_index`).
+    """Applies all entries that an operator has declared committed (`LogStore.decided_index`).
 
-    Only then may the node speak to others. By its older state it would still know the members that were forgotten, and
-    a leader among them could have it cut off the decided end of its log.
+    The node must not contact its peers before this. Its older state would still list the members that were forcibly
+    removed, and a leader among them could make it truncate the entries that were declared committed.
     """
     while state.view.applied_index < log.decided_index:
         first = LogIndex(state.view.applied_index + 1)

@@ -1,10 +1,10 @@
-"""Rows of the state database: the schema, authenticated reads, and the check of a whole database.
+"""Rows of the state database: the schema, authenticated reads, and verification of a whole database.
 
 A row is (table, key) → record. The record's MAC covers table and key too (`authentication.py`). Tables are plain
 numbers here; `cluster/schema/records.py` gives them a meaning.
 
-A row's MAC can't show that a row is missing, is one too many, or was put back to an older value. The set hash shows
-that when the whole database is checked: at every start, and for a snapshot before it is installed.
+A row's MAC can't reveal a missing row, an extra row, or a row that was rolled back to an older value. The set hash
+reveals these when the whole database is verified: at every start, and before a snapshot is installed.
 """
 
 import struct
@@ -33,7 +33,7 @@ SCHEMA = Schema(
 ALL_ROWS = -1
 
 SumElsewhere = Callable[[Path, StateKeys, int], int | None]
-"""`sum_terms` by other means, for a database with so many rows under these keys. None: it wasn't done."""
+"""An alternative to `sum_terms`, given the database's path, keys and row count. It returns None to decline."""
 
 # Errors for a row that this code didn't write. The last two come from values of another type or out of range.
 _NOT_OURS = (NotAuthentic, TypeError, struct.error)
@@ -51,10 +51,10 @@ class StateMeta(msgspec.Struct, frozen=True, array_like=True):
     applied_term: Term
     membership: Membership
     last_leader: NodeId | None
-    installed_index: LogIndex  # Index of the snapshot that the state was installed from, 0 if from none.
+    installed_index: LogIndex  # Index of the snapshot that the state was installed from, or 0.
     sealed_sum: bytes
     unmoved: Annotated[tuple[int, bytes] | None, Since(2)] = None
-    """Rows from this table and key on may be of an older generation than this record. None: no row is."""
+    """The (table, key) from which rows may still use an older generation. None if no migration is in progress."""
 
     @property
     def snapshot(self) -> SnapshotMeta:
@@ -67,13 +67,13 @@ _decoder = msgspec.msgpack.Decoder(StateMeta)
 
 
 class RowReader:
-    """Authenticated reads through one connection. Not safe to use from two threads at once."""
+    """Authenticated reads through one connection. Not thread-safe."""
 
     def __init__(self, connection: apsw.Connection, path: Path, authentication: StateAuthentication) -> None:
         self._cursor = connection.cursor()
         self._path = path
         self.authentication = authentication
-        """Of the database's own generation, once `meta` was called."""
+        """The authenticator for the database's own generation, once `meta` has been called."""
 
     def get(self, table: int, key: bytes) -> bytes | None:
         """The row's value, or None if there is no such row. Raises `StoreDamaged` or `StoreFailed`."""
@@ -81,7 +81,7 @@ class RowReader:
         return self._open(table, key, found[0][0]) if found else None
 
     def read(self, table: int, key: bytes) -> tuple[bytes, StateAuthentication] | None:
-        """As `get`, and what authenticates the generation that the row is of."""
+        """Like `get`, but also returns the authenticator for the row's generation."""
         found = self._select(_GET, (table, key))
         if not found:
             return None
@@ -89,7 +89,7 @@ class RowReader:
         return self._open(table, key, record), self.authentication.of(record)
 
     def rows_from(self, table: int, key: bytes, *, limit: int) -> list[tuple[int, bytes, bytes]]:
-        """Table, key and value of up to `limit` rows from this one on, over all tables."""
+        """Returns (table, key, value) of up to `limit` rows, starting at the given row and continuing across tables."""
         found = self._select(_ALL_FROM, (table, key, limit))
         return [(tab, row, self._open(tab, row, record)) for tab, row, record in found]
 
@@ -106,7 +106,7 @@ class RowReader:
         return [(key, self._open(table, key, record)) for key, record in found]
 
     def count(self, table: int) -> int:
-        """The number of rows in the table. Takes time in proportion to it."""
+        """Returns the number of rows in the table, in linear time."""
         return int(self._select("SELECT count(*) FROM rows WHERE tab = ?", (table,))[0][0])
 
     def meta(self) -> StateMeta:
@@ -166,7 +166,10 @@ def sum_terms(
     skip: int = 0,
     count: int = ALL_ROWS,
 ) -> int:
-    """Verifies rows, and adds up their terms. `is_moving`: some may be of another generation. Raises `StoreDamaged`."""
+    """Verifies rows and returns the sum of their set hash terms. Raises `StoreDamaged`.
+
+    With `is_moving`, rows may use another generation than `authentication`.
+    """
     total = 0
     for table, key, record in connection.execute("SELECT tab, key, record FROM rows LIMIT ? OFFSET ?", (count, skip)):
         try:
@@ -179,7 +182,7 @@ def sum_terms(
 def read_meta(
     connection: apsw.Connection, path: Path, authentication: StateAuthentication
 ) -> tuple[StateMeta, StateAuthentication]:
-    """The meta record's content, and what authenticates the generation that it is of. Raises `StoreDamaged`."""
+    """Returns the verified meta record and the authenticator for its generation. Raises `StoreDamaged`."""
     rows = RowReader(connection, path, authentication)
     return rows.meta(), rows.authentication
 

@@ -1,9 +1,8 @@
-"""A view of the state for another process than the one that writes it.
+"""A read-only view of the state, for processes other than the one that writes it.
 
-SQLite begins a read transaction at the newest commit, whichever that is. A process that comes late may find one that it
-hasn't been told of: it doesn't know which of its cached rows are out of date there, and may lack the keys for it. So
-the view has two connections. It tries the newest commit with the spare one, and goes over only if that is the expected
-one.
+SQLite always begins a read transaction at the newest commit. A process that is late may find a commit that it hasn't
+been notified of: it doesn't know which of its cached rows are stale there, and may lack the keys for it. So the view
+has two connections. It tries the newest commit on the spare one, and switches only if that is the expected commit.
 """
 
 from contextlib import ExitStack
@@ -19,10 +18,10 @@ from keycluster.cluster.types import LogIndex
 
 
 class SharedView(StateView):
-    """Only `move_to` moves it. The writer has verified the whole state, and each row is verified when it is read."""
+    """A state view that only `move_to` advances. It verifies each row that it reads; the writer has verified all."""
 
     def __init__(self, disk: Disk, folder: Path, keys: StateKeys) -> None:
-        """Begins at the newest commit. Raises `StoreFailed`, or `StoreDamaged` if the keys don't fit that."""
+        """Opens the view at the newest commit. Raises `StoreFailed`, or `StoreDamaged` if `keys` can't verify it."""
         path = folder / FILE_NAME
         with ExitStack() as opened, store_errors(path):
             first = connect_read_only(path, disk.vfs)
@@ -39,7 +38,8 @@ class SharedView(StateView):
             self._spare.execute("BEGIN")
             try:
                 meta = rows.meta()
-            except StoreDamaged:  # Or of a generation whose key is still on its way. The writer's own view tells which.
+            # Damage, or a generation whose key hasn't arrived yet. The writer's own view detects which.
+            except StoreDamaged:
                 meta = None
             is_expected = meta is not None and meta.applied_index == index
             if meta is not None and is_expected:

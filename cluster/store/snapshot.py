@@ -44,7 +44,7 @@ def write_snapshot(
         disk.remove(unfinished.with_name(unfinished.name + "-journal"))
         disk.write_at(unfinished, 0, b"")
         with _opened(disk, unfinished, apsw.SQLITE_OPEN_READWRITE) as target:
-            # `disk.rename` syncs the file before it takes its final name: no sync is needed before that.
+            # `disk.rename` syncs the file before giving it its final name, so no earlier sync is needed.
             target.pragma("synchronous", "OFF")
             copy_database(target, source)
             target.pragma("journal_mode", "DELETE")  # The copy is in WAL mode, but must be a single file.
@@ -79,13 +79,13 @@ def verified_snapshot(
 
 
 def snapshot_generation(disk: Disk, path: Path) -> int:
-    """The domain key generation that a snapshot claims, unverified. 0 if the file is too short to name one."""
+    """Returns the domain key generation in a snapshot's trailer, unverified, or 0 if the file is too short."""
     size = disk.size(path)
     return int(_HEAD.unpack(disk.read_at(path, size - PAGE_BYTES, _HEAD.size))[1]) if size >= PAGE_BYTES else 0
 
 
 def _mark_installed(target: apsw.Connection, meta: StateMeta, authentication: StateAuthentication) -> None:
-    """Notes in the copy that a state made from it comes from a snapshot. `recovery.py` needs to know that."""
+    """Sets the copy's `installed_index`, so that `recovery.py` can tell that the state came from a snapshot."""
     meta = msgspec.structs.replace(meta, installed_index=meta.applied_index)
     record = authentication.seal_meta(encode_meta(meta))
     target.execute("UPDATE meta SET record = ? WHERE id = 1", (record,))

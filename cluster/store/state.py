@@ -7,10 +7,10 @@ moves it to the newest. So handlers and caches see exactly one index.
 The view holds a read transaction open, and SQLite can restart a WAL only if no reader uses it. So `apply` checkpoints a
 large WAL *before* it writes, while the view is at the newest commit and everything can be copied. Then it ends the
 view's transaction and begins another at that same commit, which is now read from the database file instead of the WAL.
-What the view shows doesn't change.
+The view's content doesn't change.
 
-Threads: `apply`, `install_snapshot`, `move_to` and `checkpoint_if_large` run in worker threads, and take turns.
-`write_snapshot` and `verify` may run beside them. `refresh` and the view are used inline on the event loop.
+Threads: `apply`, `install_snapshot`, `move_to` and `checkpoint_if_large` run in worker threads, one at a time.
+`write_snapshot` and `verify` may run concurrently with them. `refresh` and the view are used inline on the event loop.
 """
 
 import threading
@@ -46,9 +46,9 @@ from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import LogIndex, NodeId, Term
 
 FILE_NAME = "state.db"
-COPY_LEAVES_BYTES = 1 << 30  # Free space that a snapshot leaves on the disk; less if the state itself is smaller.
-DIGESTS_KEPT = 4_096  # Digests of so many recent indexes are kept for comparison. Peers ask only about recent ones.
-_BEHIND_ALL = (2**32 - 1, b"")  # Where a move stands whose rows are only left to be verified.
+COPY_LEAVES_BYTES = 1 << 30  # Free space that must remain after a snapshot; less if the state itself is smaller.
+DIGESTS_KEPT = 4_096  # Number of recent indexes whose digests are kept. Peers compare only recent ones.
+_BEHIND_ALL = (2**32 - 1, b"")  # Migration cursor once all rows are rewritten and only verification remains.
 
 T = TypeVar("T")
 
@@ -66,7 +66,7 @@ class StateView:
     """The state at exactly `applied_index`. Only `StateStore.refresh` moves it."""
 
     def __init__(self, connection: apsw.Connection, path: Path, authentication: StateAuthentication) -> None:
-        """Internal: `StateStore` makes the only one."""
+        """Internal: only `StateStore` creates a view."""
         self._connection = connection
         self._path = path
         self._rows = RowReader(connection, path, authentication)
@@ -85,7 +85,7 @@ class StateView:
 
     @property
     def membership(self) -> Membership:
-        """As of `applied_index`."""
+        """The Raft membership at `applied_index`."""
         return self._meta.membership
 
     @property
@@ -109,7 +109,7 @@ class StateView:
 
     @property
     def generation(self) -> int:
-        """The domain key generation that authenticates all rows. 0 while they move to another one."""
+        """The domain key generation that authenticates all rows, or 0 while they are migrating to another one."""
         with self._lock:
             return self._rows.authentication.generation if self._meta.unmoved is None else 0
 
@@ -126,7 +126,7 @@ class StateView:
             return self._rows.scan(table, prefix=prefix, after=after, limit=limit)
 
     def count(self, table: int) -> int:
-        """The number of rows in the table. Takes time in proportion to it."""
+        """Returns the number of rows in the table, in linear time."""
         with self._lock:
             return self._rows.count(table)
 
@@ -142,12 +142,12 @@ class StateView:
             self._connection.execute("BEGIN")
         except apsw.Error as error:
             raise translated(error, self._path) from error
-        self._meta = self._rows.meta()  # BEGIN alone fixes no commit, the first read does.
+        self._meta = self._rows.meta()  # BEGIN alone doesn't pin a commit; the first read does.
         self._digest = None
 
 
 class StateStore:
-    """See the module's docstring. Use `create` or `open` to get one."""
+    """The state database: applies entries, and writes and installs snapshots. Use `create` or `open` to get one."""
 
     def __init__(
         self, disk: Disk, database: Database, authentication: StateAuthentication, meta: StateMeta, total: int
@@ -167,9 +167,9 @@ class StateStore:
     def create(
         cls, disk: Disk, folder: Path, keys: StateKeys, *, membership: Membership, base: SnapshotMeta | None = None
     ) -> "StateStore":
-        """Makes an empty state and opens it. Raises `StoreFailed` if one exists.
+        """Creates and opens an empty state. Raises `StoreFailed` if one exists.
 
-        It begins at index 0 with `membership`, or at `base`, whose own membership then counts.
+        It begins at index 0 with `membership`, or, if `base` is given, at `base` with that snapshot's membership.
         """
         authentication = StateAuthentication(keys)
         start = base or SnapshotMeta(LogIndex(0), Term(0), membership, None)
@@ -213,7 +213,7 @@ class StateStore:
 
     @property
     def installed_index(self) -> LogIndex:
-        """Index of the snapshot that this state was installed from, 0 if from none."""
+        """The index of the snapshot that this state was installed from, or 0 if there was none."""
         return self._meta.installed_index
 
     def refresh(self) -> None:
@@ -244,10 +244,10 @@ class StateStore:
         return Applied(meta.applied_index, tuple(batch.results), batch.tx.touched)
 
     def move_to(self, generation: int) -> None:
-        """Moves some more rows to a generation that is in the node's sealed file. Blocking.
+        """Migrates one batch of rows to `generation`, which must be in the node's sealed file. Blocking.
 
-        Repeat it until the view's `generation` is that one. No value changes. A state that has begun to move to a
-        newer generation goes on with that. Raises `StoreDamaged`.
+        Repeat until the view reports that `generation`. No value changes. If a migration to a newer generation has
+        begun, that one continues instead. Raises `StoreDamaged`.
         """
         with self._database.writing:
             authentication = self._authentication.under(max(generation, self._authentication.generation))
@@ -257,17 +257,17 @@ class StateStore:
             self._move(authentication, start, then=_BEHIND_ALL)
             if self._meta.unmoved != _BEHIND_ALL:
                 return
-        # A row that the disk has lost leaves its old term in the sum. With the digest of that, a leader would make all
-        # sound members stop. So there is no digest before the sum is verified.
+        # A row that the disk has lost leaves its old term in the sum. If a leader sent that digest, all healthy members
+        # would stop. So no digest is published until the sum is verified.
         self.verify()
         with self._database.writing:
-            if self._meta.unmoved == _BEHIND_ALL:  # A snapshot may have come meanwhile.
+            if self._meta.unmoved == _BEHIND_ALL:  # A snapshot may have been installed meanwhile.
                 self._move(self._authentication, _BEHIND_ALL, then=None)
 
     def _move(
         self, authentication: StateAuthentication, start: tuple[int, bytes], *, then: tuple[int, bytes] | None
     ) -> None:
-        """One transaction of a move. `then`: where the move stands if no row is left."""
+        """Runs one transaction of a migration. `then` is the cursor to store if no row is left."""
         self.checkpoint_if_large()
         with self._database.transaction() as connection:
             tx = StateTx(connection, self._path, authentication, self._total)
@@ -277,7 +277,7 @@ class StateStore:
             meta = msgspec.structs.replace(self._meta, sealed_sum=sealed_sum, unmoved=unmoved)
             _put_meta(connection, meta, authentication)
         self._authentication, self._meta, self._total = authentication, meta, tx.total
-        if self.view.applied_index == meta.applied_index:  # Otherwise a `refresh` is about to come.
+        if self.view.applied_index == meta.applied_index:  # Otherwise a `refresh` is imminent.
             self.view.repin()
 
     def digest_at(self, index: LogIndex) -> bytes | None:
@@ -286,7 +286,7 @@ class StateStore:
 
     @property
     def wal_is_large(self) -> bool:
-        """Whether `checkpoint_if_large` has something to do."""
+        """Whether the WAL is large enough for `checkpoint_if_large` to checkpoint it."""
         return self._database.wal_is_large
 
     def checkpoint_if_large(self) -> bool:
@@ -297,7 +297,7 @@ class StateStore:
         """
         with self._database.writing:
             # A view at the newest commit stays there: it only moves forwards, and `writing` keeps others from
-            # committing. So `repin` changes the file it reads from, not what it shows.
+            # committing. So `repin` changes the file that it reads from, not its content.
             if not self._database.wal_is_large or self.view.applied_index != self._meta.applied_index:
                 return False
             self._database.checkpoint()
@@ -305,8 +305,10 @@ class StateStore:
             return True
 
     def scrub(self) -> bool:
-        """Empties the WAL, so that nothing is left in it of rows that were deleted or replaced. Blocking. Returns
-        whether it could: not while the view is behind the newest commit, or a snapshot is being made."""
+        """Empties the WAL, so that no deleted or replaced row remains in it. Blocking.
+
+        Returns False if it can't: the view is behind the newest commit, or a snapshot is being written.
+        """
         with self._database.writing:
             if self.view.applied_index != self._meta.applied_index:
                 return False
@@ -315,7 +317,7 @@ class StateStore:
             return self._database.empty_wal()
 
     def write_snapshot(self, path: Path) -> SnapshotMeta:
-        """Writes a snapshot of the newest commit to `path`. Blocking; may run beside `apply` without delaying it."""
+        """Writes a snapshot of the newest commit to `path`. Blocking, but doesn't delay a concurrent `apply`."""
         source = self._database.connect()
         try:
             return snapshot.write_snapshot(self._disk, path, source, self._authentication)
@@ -328,12 +330,12 @@ class StateStore:
             pass
 
     def fits_copy(self, folder: Path) -> bool:
-        """Whether a snapshot fits into `folder` and leaves room for what else is written meanwhile. Blocking."""
+        """Whether `folder` has space for a snapshot, plus headroom for concurrent writes. Blocking."""
         size = self._disk.size(self._path)
         return self._disk.free(folder) >= size + min(size, COPY_LEAVES_BYTES)
 
     def verify(self) -> None:
-        """Verifies all rows of the newest commit, as `open` does. Blocking; may run beside `apply`.
+        """Verifies all rows of the newest commit, as `open` does. Blocking; may run concurrently with `apply`.
 
         Takes about 15 µs a row. Raises `StoreDamaged`.
         """
@@ -347,11 +349,11 @@ class StateStore:
     def install_snapshot(
         self, path: Path, meta: SnapshotMeta, *, accept: Callable[[RowReader], None] | None = None
     ) -> None:
-        """Replaces the state by that of a snapshot, in one transaction: a crash leaves the old or the new. Blocking.
+        """Atomically replaces the state with a snapshot's: a crash leaves either the old or the new. Blocking.
 
-        Raises `SnapshotRefused`, and leaves the state unchanged, if the file doesn't verify or isn't the one that
+        Raises `SnapshotRefused`, and leaves the state unchanged, if the file fails verification or isn't the one that
         `meta` describes. The view shows the new state after the next `refresh`. The log must then be reset to `meta`
-        (`recovery.py`). `accept` gets the verified rows before anything is changed.
+        (`recovery.py`). `accept` is called with the verified rows before anything is changed.
         """
         verified = snapshot.verified_snapshot(self._disk, path, meta, self._authentication)
         with verified as (source, new, total), self._database.writing:
@@ -419,14 +421,15 @@ def _put_meta(connection: apsw.Connection, meta: StateMeta, authentication: Stat
 
 
 def _digest(authentication: StateAuthentication, meta: StateMeta, total: int, index: LogIndex) -> bytes:
-    """Empty while rows move to another generation: no other node has the same mix of terms."""
+    """Returns the state's digest. It is empty during a migration, when no other node has the same mix of terms."""
     return authentication.set_digest(total, index) if meta.unmoved is None else b""
 
 
 def read_unverified(disk: Disk, folder: Path, table: int, key: bytes) -> bytes | None:
-    """The value of one row, without the keys by which it could be verified. None if there is no such row. Blocking.
+    """Returns one row's value without verifying it, or None if there is no such row. Blocking.
 
-    For the one row that leads to these keys. Raises `StoreDamaged`, `StoreFailed` or `StoreLocked`.
+    Use this only for the row that is needed to obtain the verification keys themselves. Raises `StoreDamaged`,
+    `StoreFailed` or `StoreLocked`.
     """
     database = Database.open(disk, folder / FILE_NAME, SCHEMA)
     try:

@@ -1,10 +1,11 @@
-"""The state inside a batch's transaction.
+"""The state inside a batch's transaction: a write-back cache in front of SQLite.
 
-Changed rows stay in memory, and go to SQLite together. Most commands read and write the same few rows (the clock, the
-caller's, the account's counts), which are then verified once and sealed once for the whole batch. And each statement
-lets go of the interpreter, which a busy event loop takes at once: few statements matter more than small ones.
+Modified rows stay in memory and are written to SQLite together. Most commands read and write the same few rows (the
+clock, the caller's, the account's counts), which are then verified once and sealed once for the whole batch. Also, each
+SQL statement releases the GIL, which a busy event loop takes immediately, so the number of statements matters more than
+their size.
 
-Savepoints are undone in memory too. A row that SQLite has already got is then written again as it was.
+Savepoints are rolled back in memory too. If a row was already flushed to SQLite, its old value is written again.
 """
 
 from collections.abc import Iterator, Sequence, Set
@@ -21,33 +22,33 @@ from keycluster.cluster.store.errors import translated
 from keycluster.cluster.store.rows import RowReader
 
 HELD_BYTES_MAX: Final = 4 << 20
-"""Of rows in memory. Beyond it they are written and forgotten."""
-MOVED_BYTES: Final = 64 << 10  # Moved to another generation in one transaction, which the next entries wait for.
-MOVED_ROWS: Final = 16  # Read at a time for that: one row may have 180 kB.
+"""The size limit of the row cache. Beyond it, the cache is flushed and cleared."""
+MOVED_BYTES: Final = 64 << 10  # Bytes migrated to a new generation per transaction. Applying entries waits meanwhile.
+MOVED_ROWS: Final = 16  # Rows read at a time during a migration: one row may have 180 kB.
 
-_ROW_BYTES: Final = 400  # What a row takes in memory beside its value.
-_STATEMENT_ROWS: Final = 32  # Each number of rows is another statement, and a connection keeps 100 prepared ones.
+_ROW_BYTES: Final = 400  # Memory overhead of a cached row, excluding its value.
+_STATEMENT_ROWS: Final = 32  # Each row count needs its own prepared statement, and a connection caches 100.
 
 Place = tuple[int, bytes]
-"""Table and key."""
+"""A row's address: table and key."""
 
 
 class _Row(Struct, frozen=True, gc=False):
     value: bytes | None
-    """None: there is no such row."""
+    """The row's value, or None if the row doesn't exist."""
     authentication: StateAuthentication
-    """Of the generation that its MAC and its term are of."""
+    """The authenticator for the generation of the row's MAC and set hash term."""
     term: int | None = None
-    """Its term in the set hash, once that is computed."""
+    """The row's term in the set hash, or None if it hasn't been computed."""
 
 
 class StateTx:
-    """The state with the transaction's own uncommitted writes. `flush` must come before the commit."""
+    """The state, including the transaction's own uncommitted writes. Call `flush` before the commit."""
 
     def __init__(
         self, connection: apsw.Connection, path: Path, authentication: StateAuthentication, total: int
     ) -> None:
-        """Internal: `StateStore.apply` makes one per batch."""
+        """Internal: `StateStore.apply` creates one per batch."""
         self._connection = connection
         self._path = path
         self._authentication = authentication
@@ -56,15 +57,15 @@ class StateTx:
         self._held: dict[Place, _Row] = {}
         self._held_bytes = 0
         self._unwritten: dict[Place, _Row | None] = {}
-        """Rows that may differ from SQLite's, each with what SQLite has, if that is known."""
+        """Dirty rows, each with the version that SQLite has, or None if that is unknown."""
         self._touched: list[Place] = []
         self._undo: list[tuple[Place, _Row]] | None = None
-        """Inside savepoints: what each change has replaced."""
+        """The undo log of the open savepoints: each write's previous row. None outside savepoints."""
         self.total = total
 
     @property
     def touched(self) -> Set[Place]:
-        """Rows put or deleted so far, in that order: a set's own differs between processes, and simulations with it."""
+        """The rows put or deleted so far, in write order. A plain set's order would make simulations irreproducible."""
         return dict.fromkeys(self._touched).keys()
 
     def get(self, table: int, key: bytes) -> bytes | None:
@@ -90,7 +91,7 @@ class StateTx:
             self._replace((table, key), self._absent)
 
     def rewrite_from(self, start: Place) -> Place | None:
-        """Writes some rows again as they are, under this transaction's generation. Returns where to go on."""
+        """Rewrites a batch of rows under this transaction's generation. Returns the next row, or None at the end."""
         written = 0
         while written < MOVED_BYTES:
             self.flush()
@@ -105,7 +106,7 @@ class StateTx:
 
     @contextmanager
     def savepoint(self) -> Iterator[None]:
-        """Undoes all changes made inside it when an exception leaves it. The exception propagates. May be nested."""
+        """Rolls back the block's writes if it raises an exception, which then propagates. May be nested."""
         outer = self._undo
         undo = self._undo = [] if outer is None else outer
         total, touched, kept = self.total, len(self._touched), len(undo)
@@ -121,7 +122,7 @@ class StateTx:
             self._undo = outer
 
     def flush(self) -> None:
-        """Hands all changes to SQLite."""
+        """Writes all dirty rows to SQLite."""
         records: list[tuple[int, bytes, bytes]] = []
         deleted: list[Place] = []
         for place in sorted(self._unwritten):

@@ -13,14 +13,14 @@ Format (https://sqlite.org/fileformat2.html, "The Write-Ahead Log"), all numbers
 
 The commit size is the database's size in pages in the last frame of a commit, and 0 in all others.
 The checksum is cumulative: it continues from the previous frame over the first 8 bytes of the frame's header and its
-page. So a frame behind a bad one can still be checked, from the *stored* checksum of its predecessor. The checksum
+page. So a frame after a bad one can still be checked, from the *stored* checksum of its predecessor. The checksum
 doesn't cover the frames' salts.
 
 Assumptions:
 
 - The header is synced before the first frame is written (SQLite's `syncHeader`).
 - A sector of 512 bytes reaches the disk whole or not at all.
-- A store's WAL is emptied when the store is opened, so remains of a torn commit never stand behind newer frames.
+- A store's WAL is emptied when the store is opened, so remains of a torn commit never follow newer frames.
 
 Damage inside the very last commit can't be told from a torn tail. The node then comes back with less than it had
 acknowledged, which its peers detect (security.md, 5).
@@ -50,7 +50,7 @@ Checksum = tuple[int, int]
 
 @dataclass(frozen=True, slots=True)
 class WalScan:
-    """What SQLite will replay: `commits` whole commits in `frames` frames.
+    """The result of scanning a WAL: SQLite will replay `commits` whole commits in `frames` frames.
 
     `torn` says whether frames of an incomplete commit follow, which SQLite will drop.
     """
