@@ -1,1 +1,1 @@
-"""The region's members: founding a region, joining it, changing addresses, leaving, and which members vote."""
+"""Cluster membership: founding a region, joining and leaving it, address changes, and choosing the voters."""

@@ -1,12 +1,12 @@
-"""Changes Raft's membership to match the member rows, at the node that leads.
+"""Reconciles Raft's membership with the member rows. Only the leader acts.
 
-Commands change only rows: a join token admits a node (its row is JOINING), an operator's removal marks one REMOVING.
-Raft's membership follows the rows, one change at a time (`steps.py`). A new node comes in as a learner, and becomes a
-voter once it has caught up, if it was admitted as one. A node that is being removed is taken out. So a leader that dies
-half-way leaves nothing half-done: the next one continues from the same rows.
+Commands write only rows: a join token admits a node (its row is JOINING), and an operator's removal marks one REMOVING.
+Raft's membership follows the rows, one change at a time (`steps.py`). A new node is added as a learner and, if it was
+admitted as a voter, promoted once it has caught up. A node marked REMOVING is removed. If the leader dies partway, the
+next leader continues from the same rows.
 
-The leader never takes itself out. It hands over first (rule L8), and the next leader takes it out. While it has no
-successor it goes on with the other changes, because a newcomer that begins to vote can become one.
+The leader never removes itself. It transfers leadership first (rule L8), and the next leader removes it. While it has
+no successor it continues with the other changes, because a newly promoted voter can become the successor.
 """
 
 from collections import deque
@@ -35,44 +35,44 @@ from keycluster.node.membership.late_removals import CAUGHT_UP_NS, LateRemovals
 from keycluster.node.membership.steps import next_membership
 
 LOOK_AGAIN_S = 0.1
-REST_S = 5.0  # The longest time between looks while no change is wanted and nothing is applied.
-HAND_OVER_AGAIN_NS = 5 * SECOND  # From a hand-over that failed to the next try. Other changes go on in the meantime.
-ARRIVES_NS = 15 * SECOND  # How long a newcomer may be silent and still be awaited: its process has to start.
+REST_S = 5.0  # Longest interval between checks while no change is needed and nothing is applied.
+HAND_OVER_AGAIN_NS = 5 * SECOND  # Delay before retrying a failed leadership transfer. Other changes continue.
+ARRIVES_NS = 15 * SECOND  # A new node may be silent this long and still be awaited: its process has to start.
 CATCHES_UP_NS = 600 * SECOND
-"""How long after its admission a newcomer is awaited: enough for a large region's snapshot over a slow line. One that
-takes longer may never be ready."""
+"""Time to wait for a new node to catch up after its admission: enough to send a large region's snapshot over a slow
+link. A node that takes longer may never be ready."""
 log = structlog.get_logger(__name__)
 
 
 class Pump(Protocol):
-    """`RaftDriver.pump`: passes on the replica's outputs after an input."""
+    """The signature of `RaftDriver.pump`, which processes the replica's outputs after an input."""
 
     def __call__(self) -> None: ...
 
 
 class CommitHistory:
-    """Knows what this leader had committed a while ago. Members that have as much on disk have caught up."""
+    """The leader's recent commit indexes, used to decide which members have caught up."""
 
     def __init__(self) -> None:
         self._noted: deque[tuple[Instant, LogIndex]] = deque()
 
     def note(self, commit_index: LogIndex, now: Instant) -> None:
-        """Records the present commit index. Of the records older than `CAUGHT_UP_NS` only the newest is kept."""
+        """Records the current commit index. Keeps only the newest of the samples older than `CAUGHT_UP_NS`."""
         self._noted.append((now, commit_index))
         while len(self._noted) > 1 and now - self._noted[1][0] >= CAUGHT_UP_NS:
             self._noted.popleft()
 
     def index_before(self, now: Instant) -> LogIndex | None:
-        """What was committed at least `CAUGHT_UP_NS` ago; None if the records don't go back so far."""
+        """Returns the commit index of at least `CAUGHT_UP_NS` ago, or None if the history is shorter than that."""
         if not self._noted or now - self._noted[0][0] < CAUGHT_UP_NS:
             return None
         return self._noted[0][1]
 
 
 def is_awaited(*, known_ns: int, admitted_ns_ago: int, heard_ns_ago: int | None) -> bool:
-    """Whether to wait for a newcomer that shall vote and isn't ready yet.
+    """Whether to keep waiting for a new node that was admitted as a voter and isn't ready yet.
 
-    `known_ns` is how long this leader has known the newcomer. The time since its admission isn't enough, because
+    `known_ns` is the time since this leader first saw the node. The time since its admission isn't enough, because
     cluster time may stand still.
     """
     silent_ns = known_ns if heard_ns_ago is None else min(known_ns, heard_ns_ago)
@@ -81,21 +81,21 @@ def is_awaited(*, known_ns: int, admitted_ns_ago: int, heard_ns_ago: int | None)
 
 @dataclass(slots=True)
 class Tenure:
-    """What the actor remembers while its node leads."""
+    """The membership actor's state for one period of leadership."""
 
     late: LateRemovals = field(default_factory=LateRemovals)
     commits: CommitHistory = field(default_factory=CommitHistory)
     newcomers: dict[NodeId, Instant] = field(default_factory=dict)
-    """The nodes that shall vote and weren't ready at the last look, and since when each is known."""
+    """Future voters that weren't ready at the last check, with the time when this leader first saw each."""
     handed_over_at: Instant | None = None
-    """When this leader last tried to hand over."""
+    """Time of this leader's last attempt to transfer leadership."""
     rows: Mapping[NodeId, MemberRecord] = field(default_factory=dict)
     rows_at: LogIndex | None = None
-    """The applied index that `rows` are of."""
+    """The applied index at which `rows` was read."""
 
 
 class MembershipActor:
-    """Runs at every node, but changes the membership only at the leader."""
+    """Proposes Raft membership changes. Runs on every node, but acts only on the leader."""
 
     def __init__(
         self,
@@ -108,7 +108,7 @@ class MembershipActor:
         until_leading: Callable[[], Awaitable[None]],
         may_leave: Callable[[MemberRecord, int | None], bool] = lambda member, silent_ns: True,
     ) -> None:
-        """`until_leading` returns once this node leads. `may_leave`: as in `Departures`."""
+        """`until_leading` returns once this node is the leader. For `may_leave`, see `Departures.may_leave`."""
         self._may_leave = may_leave
         self._node = node
         self._until_leading = until_leading
@@ -118,10 +118,10 @@ class MembershipActor:
         self._pump = pump
         self._tenure: Tenure | None = None
         self.alarm = Alarm(Table.MEMBERS, Table.CLOCK)
-        """Each command rings it, by its stamp. So a rest leaves no gap in the history of commits."""
+        """Wakes the actor on every command (each updates the clock table), so the commit history has no gaps."""
 
     def warning(self) -> str | None:
-        """For operators: which removals wait, and for what. Only the leader knows."""
+        """Returns a warning that lists delayed removals and their cause, or None. Only the leader reports it."""
         return self._tenure.late.warning if self._tenure is not None else None
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -155,7 +155,7 @@ class MembershipActor:
         core = self._replica.core
         membership = core.membership
         if core.term_start is None or self._view.applied_index < core.term_start:
-            return  # A new leader may not have applied its whole log yet, so its rows may be old.
+            return  # A new leader may not have applied its whole log yet, so its rows may be stale.
         if tenure.rows_at != self._view.applied_index:
             tenure.rows = {member.node: member for member in load_members(self._view)}
             tenure.rows_at = self._view.applied_index
@@ -164,7 +164,7 @@ class MembershipActor:
             return  # The entries that admitted them are committed, but not applied yet.
         before = tenure.commits.index_before(now)
         if before is None:
-            return  # It isn't known yet which members have caught up.
+            return  # The history is too short to tell which members have caught up.
         heard = members_heard_lately(core, now)
         ready = frozenset([self._node, *(node for node in heard if core.progress[node].match >= before)])
         ready -= self._lacking_domain_keys(rows, membership.learners)
@@ -185,7 +185,7 @@ class MembershipActor:
                 log.info("membership changes", voters=target.voters, learners=target.learners)
 
     def _may_all_leave(self, nodes: Set[NodeId], rows: Mapping[NodeId, MemberRecord], now: Instant) -> bool:
-        """Asks about every node, so that all of them drain their spools concurrently."""
+        """Calls `may_leave` for every node, without short-circuiting, so that they drain their spools concurrently."""
         allowed = []
         for node in sorted(nodes):
             progress = self._replica.core.progress.get(node)
@@ -194,7 +194,10 @@ class MembershipActor:
         return all(allowed)
 
     def _lacking_domain_keys(self, rows: Mapping[NodeId, MemberRecord], learners: Iterable[NodeId]) -> set[NodeId]:
-        """Those that may have missed a generation. If they took the voters' places, it could be lost."""
+        """Returns the learners that may lack a domain key generation.
+
+        If they replaced the current voters, that generation could be lost.
+        """
         unregistered = {node for node in learners if not rows[node].hybrid_key}
         region = load_region(self._view) if unregistered else None
         return unregistered if region is not None and region.generation > FIRST_GENERATION else set()
@@ -210,9 +213,10 @@ class MembershipActor:
         )
 
     def _hand_over(self, fit: Set[NodeId], tenure: Tenure, now: Instant) -> bool:
-        """Tries to hand over to the voter in `fit` with the longest log. Returns whether a hand-over is under way.
+        """Tries to transfer leadership to the voter in `fit` with the longest log.
 
-        Doesn't try if there is no such voter, or if the last try was less than `HAND_OVER_AGAIN_NS` ago.
+        Returns whether a transfer is in progress. Doesn't start one if there is no such voter, or if the last attempt
+        was less than `HAND_OVER_AGAIN_NS` ago.
         """
         core = self._replica.core
         successors = [(core.progress[node].match, node) for node in fit if core.membership.is_voter(node)]

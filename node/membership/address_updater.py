@@ -1,13 +1,13 @@
-"""Updates this node's member row when the node was restarted with other addresses.
+"""Updates this node's member row after the node was restarted with different addresses.
 
-The other members dial a node by its row. While the row differs from the node's configuration, the node proposes the
-configured addresses.
+Other members dial a node at the address in its row. While the row differs from the node's configuration, the node
+proposes the configured addresses.
 
-Until that is applied, the others may not reach the node, so it hears from no leader and gets no answer. If it knows no
-leader, it forwards the command to all members that it can dial itself. The leader among them puts the command into the
-log, and each member dials the new address as soon as it has applied the entry.
+Until that command is applied, the others may be unable to reach the node, so it hears from no leader and gets no
+responses. If it knows no leader, it forwards the command to every member that it can dial. The leader among them
+appends the command to the log, and each member dials the new address as soon as it has applied the entry.
 
-So change the addresses of one node at a time: the other nodes must have a leader among them.
+Addresses must therefore be changed one node at a time: the remaining nodes need a leader.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,16 +25,16 @@ from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.alarm import Alarm
 from keycluster.node.consensus.interface import Consensus
 
-LOOK_EVERY_S = 1.0  # One look at the start isn't enough: the row may be out of date then.
-REST_S = 60.0  # The longest time between looks while the row is right and no member changes.
+LOOK_EVERY_S = 1.0  # A single check at startup isn't enough: the row may be stale then.
+REST_S = 60.0  # Longest interval between checks while the row is correct and no member changes.
 PROPOSAL_S = 5.0
-NO_REPLY = 0  # The number of a forward whose reply is ignored. `Proposals` counts from a random number.
+NO_REPLY = 0  # Request number for a forward whose reply is ignored. `Proposals` starts at a random number.
 
 log = structlog.get_logger(__name__)
 
 
 class AddressUpdater:
-    """Runs at every node. It keeps no state, so restarting it loses nothing."""
+    """Keeps the addresses in this node's member row up to date. Stateless, so it is safe to restart."""
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class AddressUpdater:
         connected: Callable[[], Sequence[NodeId]],
         send: Callable[[NodeId, Forward], bool],
     ) -> None:
-        """`connected` returns the members that this node has a stream to."""
+        """`connected` returns the members to which this node has an open stream."""
         self._config = config
         self._consensus = consensus
         self._connected = connected
@@ -52,7 +52,7 @@ class AddressUpdater:
         self.alarm = Alarm(Table.MEMBERS)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Compares row and configuration until cancelled."""
+        """Compares the row with the configuration until cancelled."""
         task_status.started()
         while True:
             await trio.sleep_until(next_look(LOOK_EVERY_S))
@@ -73,7 +73,7 @@ class AddressUpdater:
         return UpdateMemberAddresses(config.node, peer_address=peer, native_address=native, aws_address=aws)
 
     async def _announce(self, command: bytes) -> None:
-        """Proposes the command once. If it is lost, the next look repeats it; a repeat changes nothing."""
+        """Proposes the address update once. If it is lost, the next check retries; the command is idempotent."""
         if self._consensus.leader is None:
             for peer in self._connected():
                 self._send(peer, Forward(NO_REPLY, command))

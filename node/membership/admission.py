@@ -1,10 +1,10 @@
 """The region's side of a join: checks the join token and admits the new node (security.md, 8).
 
-Every fault of a token gives the same refusal: unknown, expired, used, for another role or AZ, or a proof that doesn't
-verify. Once the token is proven, the refusal says what else is wrong with the question.
+Every token failure produces the same error: unknown, expired, already used, issued for another role or AZ, or an
+invalid proof. Once the joiner has proved that it holds the token, errors name their specific cause.
 
-The token is checked here under a lease, and again by `apply`. So if two nodes are asked with one token at the same
-time, only one new node is admitted.
+The token is checked here under a lease, and again by `apply`. If two nodes receive requests with the same token
+concurrently, only one new node is admitted.
 """
 
 import hmac
@@ -64,8 +64,8 @@ from keycluster.node.membership.join_token import (
 from keycluster.node.membership.token_issue import introducible
 
 CONTACTS_MAX = 15
-"""How many members a joiner is told of, voters first. That is all of any sensible region, and they fit into one frame
-before log-in."""
+"""Maximum number of members listed in a join response, voters first. This covers any reasonable region and fits in one
+pre-login frame."""
 
 TOKEN_REFUSED = "The join token is not valid for this node"  # noqa: S105
 
@@ -77,7 +77,7 @@ class _Standing(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Admitter:
-    """Answers joins at one node. `secrets` returns the node's secrets as they are when a question comes."""
+    """Handles join requests on one node. `secrets` returns the node's current secrets."""
 
     secrets: Callable[[], NodeSecrets]
     consensus: Consensus
@@ -85,10 +85,10 @@ class Admitter:
     timing: LeaseTiming
 
     async def admit(self, question: bytes, *, source: str) -> bytes:
-        """Admits the node that asks. Returns the answer once the admission may be acknowledged (L5). Raises KmsError.
+        """Admits the requesting node and returns the response once it may be acknowledged (L5). Raises KmsError.
 
-        It has no deadline of its own: the server sets one. `source` is where the question came from; the command's
-        caller names it.
+        The server must set the deadline. `source` is the request's source address, which is recorded in the command's
+        caller.
         """
         while True:
             version = region_version(self.consensus.view)
@@ -97,7 +97,7 @@ class Admitter:
             except KMSInternalException:
                 if region_version(self.consensus.view) == version:
                     raise
-                # The region's version rose in between, so the command was of an older one.
+                # The region was upgraded meanwhile, so the command was built for an older version. Retry.
 
     async def _admit(self, question: bytes, source: str) -> bytes:
         if not self.consensus.may_serve():
@@ -111,7 +111,7 @@ class Admitter:
             question, view=view, secrets=self.secrets(), entropy=self.entropy, now=now, timing=self.timing
         )
         if prepared.command is None:
-            await self.consensus.settled(seen)  # The answer to a repeat, too, waits until all have applied it (L5).
+            await self.consensus.settled(seen)  # A retry's response also waits until the admission is settled (L5).
         else:
             caller = region_caller(f"{self.secrets().node} for {source}")
             outcome = await self.consensus.propose(encode_command(prepared.command, caller))
@@ -123,10 +123,10 @@ class Admitter:
 
 @dataclass(frozen=True, slots=True)
 class PreparedAdmission:
-    """The command to propose, and the answer to send once it is applied."""
+    """The command that admits a node, and the response to send once the command is applied."""
 
     command: AdmitMember | None
-    """None if the node was admitted before and asks again."""
+    """None if the node is already admitted and this request is a retry."""
     answer: bytes
 
     def __repr__(self) -> str:
@@ -136,10 +136,10 @@ class PreparedAdmission:
 def prepare_admission(
     question: bytes, *, view: StateReader, secrets: NodeSecrets, entropy: Entropy, now: ClusterTime, timing: LeaseTiming
 ) -> PreparedAdmission:
-    """Checks the token and makes everything that the joiner gets. Raises KmsError. Never waits.
+    """Checks the token and prepares the joiner's certificates and wrapped domain keys. Raises KmsError. Never waits.
 
-    Takes about 1 ms, for two signatures and a wrap of each generation. Only a joiner that has proved a token's secret
-    can cause that work.
+    Takes about 1 ms, for two signatures and one wrap per generation. Only a joiner that has proved that it holds a
+    token's secret can cause this work.
     """
     try:
         request = read_question(question)
@@ -154,7 +154,7 @@ def prepare_admission(
         )
     if request.region != secrets.region:
         raise ValidationException(f"This is region {secrets.region}, the new node is configured for {request.region}")
-    if request.timing != timing:  # Members with other settings would close its streams (peer_link.py).
+    if request.timing != timing:  # Members with different timing would close its streams (peer_link.py).
         raise ValidationException("lease_ms and election_ms must be what the region's other nodes have")
     authority = load_authority(view, AuthorityName.CLIENT)
     if authority is None or authority.certificate != secrets.client_ca:
@@ -168,7 +168,7 @@ def prepare_admission(
         raise ConflictException(f"A node {request.node} is or was a member: an id is never given again")
     admitted = _new_member(request, view=view, keyring=keyring, entropy=entropy, now=now)
     admission = _admission(admitted, request, view, secrets, entropy)
-    reads = FIRST if version == FIRST else request.version  # The field came with version 2.
+    reads = FIRST if version == FIRST else request.version  # The field was added in version 2.
     return _prepare(AdmitMember(request.token_id, admitted, reads), admission, question, secret, secrets)
 
 
@@ -181,7 +181,10 @@ def _check_token(
     secrets: NodeSecrets,
     now: ClusterTime,
 ) -> tuple[bytes, _Standing]:
-    """The token's secret, and whether this node has used it before. Any fault raises the same AccessDeniedException."""
+    """Returns the token's secret and whether this node has used the token before.
+
+    Every failure raises the same AccessDeniedException.
+    """
     token = load_join_token(view, request.token_id)
     secret = _token_secret(token, keyring)
     proven = is_question_proven(
@@ -211,15 +214,15 @@ def _token_secret(token: JoinTokenRecord | None, keyring: Keyring) -> bytes | No
 
 
 def _is_admitted_so(member: MemberRecord, request: JoinRequest) -> bool:
-    """Whether the node was admitted before with the same keys, role and AZ.
+    """Whether the node was already admitted with the same keys, role and AZ.
 
-    Then the answer was lost, and it asks again with another token: the first one may have expired.
+    If so, the response was lost and the node is retrying with another token, perhaps because the first one expired.
     """
     return _is_same_node(member, request) and (member.wanted, member.az) == (request.role, request.az)
 
 
 def _is_same_node(member: MemberRecord, request: JoinRequest) -> bool:
-    """Whether the keys are the member's. Never true for a removed member, because its keys were erased."""
+    """Whether the request has the member's keys. Never true for a removed member, whose keys are erased."""
     same_identity = hmac.compare_digest(member.identity_key, request.peer_public_key)
     return same_identity and hmac.compare_digest(member.wrap_key, request.wrap_public_key)
 
@@ -232,7 +235,7 @@ def _new_member(
     entropy: Entropy,
     now: ClusterTime,
 ) -> NewMember:
-    if NAME_PATTERN.fullmatch(request.node) is None:  # Before it is put into a certificate.
+    if NAME_PATTERN.fullmatch(request.node) is None:  # Validate the name before it goes into a certificate.
         raise ValidationException("The new node's name: 1 to 64 letters, digits, and any of _ . -")
     try:
         peer_host, native_host, aws_host = (
@@ -264,12 +267,12 @@ def _new_member(
         peer_address=request.peer_address,
         native_address=request.native_address,
         aws_address=request.aws_address,
-        wraps=(),  # They are for the joiner alone. What enters the log is on every disk.
+        wraps=(),  # Wrapped keys go only to the joiner: anything in the log reaches every disk.
     )
 
 
 def _reachable_host(address: str) -> str:
-    """The host of an address that others will dial. Raises `AddressMalformed`."""
+    """Returns the host of an address that other nodes will dial. Raises `AddressMalformed`."""
     host, port = split_address(address)
     if port == 0:
         raise AddressMalformed(f"{address!r} names no port")
@@ -307,7 +310,7 @@ def _prepare(
 def _wraps(
     node: NodeId, to: bytes, view: StateReader, secrets: NodeSecrets, entropy: Entropy
 ) -> tuple[tuple[int, bytes], ...]:
-    """Wraps each generation that this node has to the joiner's key, unless it is retired."""
+    """Wraps each of this node's domain key generations to the joiner's key, except retired ones."""
     oldest = load_generations(view)[0].number
     try:
         return tuple(

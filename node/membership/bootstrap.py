@@ -1,8 +1,8 @@
-"""Founds a region: makes its first node in an empty folder, for `keycluster init` (security.md, 1 and 8).
+"""Founds a region by creating its first node in an empty directory, for `keycluster init` (security.md, 1 and 8).
 
-This makes the node's keys, domain key generation 1, both certificate authorities, one operator's access key, an empty
-state, and a log of two entries: the command that founds the region, and the membership with one voter. The node applies
-them at its first start, like any other entries.
+This creates the node's keys, domain key generation 1, both CAs, an operator's access key, an empty state, and a log
+with two entries: the command that founds the region, and a membership with one voter. The node applies them on its
+first start, like any other entries.
 """
 
 from dataclasses import dataclass
@@ -50,15 +50,15 @@ from keycluster.node.identity.sealing import NodeSecrets, write_secrets
 FIRST_TERM = Term(1)
 
 NO_MEMBERSHIP = Membership(voters=())
-"""The membership in an empty state. The real one comes from the log."""
+"""Placeholder membership for an empty state. The real one comes from the log."""
 
 
 @dataclass(frozen=True, slots=True)
 class FoundedRegion:
-    """The result for the operator, who is never shown the access key again."""
+    """The credentials of a new region. The operator is shown the access key only this once."""
 
     access_key: AccessKeySecret
-    client_ca: bytes  # The CA certificate by which clients check nodes, DER.
+    client_ca: bytes  # The CA certificate with which clients verify nodes, in DER.
 
 
 def found_region(
@@ -69,12 +69,12 @@ def found_region(
     environment: Environment,
     recovery: NewRecoveryKey | None = None,
 ) -> FoundedRegion:
-    """Makes the region's first node, a voter, in the configuration's data folder. Blocking: run it in a thread.
+    """Creates the region's first node, a voter, in the configured data directory. Blocking: run it in a thread.
 
-    The shares of the recovery key are handed out last. If that fails, no region was founded. So there are no shares
-    that open nothing, and no region whose shares nobody has.
+    The recovery key's shares are handed out last, and if that fails the region is not founded. So there are never
+    shares without a region, or a region whose shares nobody holds.
 
-    If it is interrupted, the next try clears the folder. A folder that holds a node is refused.
+    After an interruption, the next attempt clears the directory. A directory that already holds a node is rejected.
     Raises `FolderTaken`, `SealError`, `AccessKeyUnfit`, `ConfigError` or `OSError`.
     """
     if config.role is not MemberRole.VOTER:
@@ -128,7 +128,7 @@ def new_secrets(
     entropy: Entropy,
     now: WallTime,
 ) -> NodeSecrets:
-    """Fresh keys for the first node of a region, certified by these authorities."""
+    """Generates keys for a region's first node, with certificates issued by the given CAs."""
     peer_key, native_key = new_private_key(entropy), new_private_key(entropy)
     wrap_keys = entropy.new_wrap_key_pair()
     peer_hosts, native_hosts = node_hosts(config)
@@ -187,10 +187,11 @@ def _create_stores(
     environment: Environment,
     now: WallTime,
 ) -> None:
-    """Entry 1 founds the region, entry 2 is its membership. In this order the member's row exists when the membership
-    is applied.
+    """Creates the initial log and an empty state.
 
-    Regions begin in the first version. One with a recovery key rises at once to the version that knows such keys.
+    Entry 1 founds the region and entry 2 sets its membership, so the member's row exists when the membership is
+    applied. A region starts in the first version. If it has a recovery key, two more entries raise it to the version
+    that supports recovery keys and set the key.
     """
 
     def command(body: FoundRegion | SetRecoveryKey, caller: Caller) -> tuple[EntryKind, bytes]:

@@ -1,6 +1,7 @@
-"""Delays a node's removal until it has drained its audit spool: once it is out, it can't announce files any more.
+"""Delays a node's removal until it has drained its audit spool, because a removed node can't announce audit files.
 
-The node stops serving for that. If its removal then has to wait, because another voter has failed, it serves again.
+The node stops serving in order to drain. If its removal is then blocked because another voter has failed, it resumes
+serving.
 """
 
 from typing import Final
@@ -15,31 +16,33 @@ from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
 
 SILENT_NS_MAX: Final = 3 * SECOND
-"""A node that the leader hasn't heard for this long is taken for dead. A busy one is silent for much less."""
+"""The leader treats a node as dead after this much silence. A busy node is silent for far less."""
 WAIT_S_MAX: Final = 20.0
-"""Longer than a node takes to stop serving and to give up on its spool (`node/audit/drain.py`)."""
+"""Longest wait for a drain. Exceeds the time a node takes to stop serving and give up on its spool
+(`node/audit/drain.py`)."""
 BLOCKED_S: Final = 5.0
-"""A removal that wasn't the next change of the membership for this long has to wait. Carrying one out takes less."""
+"""A removal counts as blocked if it hasn't been the next membership change for this long. Completing one takes less."""
 POLL_S: Final = 0.5
 IDLE_S: Final = 3600.0
 
 
 class Departures:
-    """Runs at every node, and acts at the leader."""
+    """Asks departing nodes to drain their audit spools. Runs on every node, but acts only on the leader."""
 
     def __init__(self, *, node: NodeId, consensus: Consensus) -> None:
         self._node = node
         self._consensus = consensus
         self._asked_at: dict[NodeId, float] = {}
         self._due_at: dict[NodeId, float] = {}
-        """When each node's removal was first and last the next change of the membership."""
+        """When each node's removal first (`_asked_at`) and last (`_due_at`) came up as the next membership change."""
         self._alarm = Alarm(Table.MEMBERS)
         consensus.subscribe(self._alarm)
 
     def may_leave(self, member: MemberRecord, silent_ns: int | None) -> bool:
-        """Called when nothing else delays the removal. If it returns False, the node is asked to drain its spool.
+        """Whether the member can be removed now. If not, it is asked to drain its spool.
 
-        `silent_ns`: for how long this leader hasn't heard the node; None if it never has.
+        Called when nothing else delays the removal. `silent_ns` is the time since this leader last heard from the node,
+        or None if it never has.
         """
         view = self._consensus.view
         is_dead = silent_ns is None or silent_ns > SILENT_NS_MAX
@@ -54,7 +57,7 @@ class Departures:
         return now - self._asked_at[member.node] > WAIT_S_MAX
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Proposes and withdraws the requests to drain, until cancelled."""
+        """Proposes drain requests, and cancels those of blocked removals. Runs until cancelled."""
         task_status.started()
         while True:
             leaving = [row.node for row in load_members(self._consensus.view) if row.state is MemberState.REMOVING]

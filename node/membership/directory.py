@@ -20,10 +20,10 @@ from keycluster.node.membership.forgotten import farewell
 
 
 class Directory:
-    """Takes the members from this node's applied state, or from another member that has applied more.
+    """The current list of peers, from this node's applied state or from a member that has applied more.
 
-    The second is needed because only the leader sends entries, and this node's state may not have the leader yet, or
-    have an old address for it. Until either is there, the contacts from the admission count.
+    Another member's list is needed because only the leader sends entries, and this node's state may lack the leader or
+    have a stale address for it. Until either source is available, the contacts from the join response are used.
     """
 
     def __init__(
@@ -37,7 +37,7 @@ class Directory:
         self._peers: Mapping[NodeId, Peer] | None = None
 
     def forget(self) -> None:
-        """To be called when member rows have changed: the next `peers` reads them again."""
+        """Invalidates the cached peer list. Call it when member rows have changed."""
         self._peers = None
 
     def peers(self) -> Mapping[NodeId, Peer]:
@@ -68,22 +68,23 @@ class Directory:
         )
 
     def be_told(self, introduction: Introduction) -> None:
-        """Takes the members in another member's state. Only the newest such introduction is kept."""
+        """Records another member's list of members. Only the list with the highest applied index is kept."""
         if self._told is None or introduction.applied > self._told.applied:
             self._told = introduction
             self.forget()
 
     def farewell_to(self, certificate: bytes) -> str | None:
-        """For a node that was removed, or that the region was told to go on without.
+        """Returns the message for a node that was removed or dropped by `keycluster recover`, or None for any other.
 
-        The survivor of a lost majority may never have heard of a member that came just before. While it serves, it
-        knows all that may be members: a node is admitted once every node that serves has its row (L5).
+        The survivor of a lost majority may never have heard of a member that joined just before. While the survivor
+        serves, it knows every current member: an admission completes only once every serving node has the new row (L5).
+        So it can treat an unknown node as dropped.
         """
         names = x509.load_der_x509_certificate(certificate).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
         if not names:
             return None
         node = NodeId(str(names[0].value))
-        is_current = self._may_serve()  # Before the rows are read (L3).
+        is_current = self._may_serve()  # Check the lease before reading the rows (L3).
         member, forgotten = load_member(self._view, node), load_forgotten(self._view)
         if forgotten and (any(other.node == node for other in forgotten) or (member is None and is_current)):
             return farewell(node, forgotten)

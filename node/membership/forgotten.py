@@ -1,8 +1,9 @@
-"""Members that the region was told to go on without (`recovery.py`). They may still run, and not know that.
+"""Notifies members that `keycluster recover` dropped (`recovery.py`). They may still be running, unaware of it.
 
-One that starts again dials the region, is told (`directory.py`), and stops. But if it was told to go on alone too, both
-have forgotten each other, and neither dials. So the leader calls such members now and then and says farewell. Whoever
-answers with a farewell is a region of its own, with the same name and keys: operators have to end one of the two.
+A dropped member that restarts dials the region, gets a `Farewell` (`directory.py`), and stops. But if it was also
+recovered as a lone survivor, each side has dropped the other and neither dials. So the leader periodically calls
+dropped members and sends them a `Farewell`. One that replies with its own `Farewell` is a separate region with the same
+name and keys (split brain), and operators must shut one of the two down.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,11 +22,11 @@ from keycluster.node.identity.sealing import NodeSecrets
 
 CALL_EVERY_S: Final = 10.0
 CALLED_FOR_NS: Final = 30 * 24 * 3600 * SECOND
-"""After this time somebody else may have the address."""
+"""Calls to a dropped member stop after this time, because its address may have been reassigned."""
 
 
 def farewell(node: NodeId, forgotten: Sequence[ForgottenRecord]) -> str:
-    """What a node is told that isn't among the members of a region with these forgotten ones."""
+    """Returns the message for a node that is no longer a member because the region was recovered without it."""
     newest = max(forgotten, key=lambda record: record.since)
     survivor = next((record.survivor for record in forgotten if record.node == node), newest.survivor)
     return (
@@ -35,7 +36,7 @@ def farewell(node: NodeId, forgotten: Sequence[ForgottenRecord]) -> str:
 
 
 class ForgottenMembers:
-    """Runs at every node, but calls only from the leader."""
+    """Calls dropped members to detect a split brain. Runs on every node, but calls only from the leader."""
 
     def __init__(
         self,
@@ -62,7 +63,7 @@ class ForgottenMembers:
             self._others = await self._call() if self._leader() == self._node else ()
 
     async def _call(self) -> tuple[NodeId, ...]:
-        """Says farewell to all that are called still. Returns who answers with one."""
+        """Sends a `Farewell` to each recently dropped member. Returns those that reply with one."""
         now, forgotten = self._cluster_time(), load_forgotten(self._view)
         if not forgotten:
             return ()
@@ -82,7 +83,7 @@ class ForgottenMembers:
         return tuple(answering)
 
     def warning(self) -> str | None:
-        """For operators: who else goes on as this region."""
+        """Returns a warning if other nodes are running as a separate copy of this region, or None."""
         if not self._others:
             return None
         others, region = ", ".join(self._others), self._secrets().region

@@ -1,16 +1,17 @@
-"""The two messages of a join: a new node's question and the region's answer (security.md, 8).
+"""The two messages of a join: the new node's request and the region's response (security.md, 8).
 
-They are sent at the native port, before any log-in.
+They are exchanged on the native port, before any login.
 
-    question = msgpack [body, proof]        body = msgpack of `JoinRequest`
-    answer   = msgpack [body, proof]        body = msgpack of `Admission`
+    request  = msgpack [body, proof]        body = msgpack of `JoinRequest`
+    response = msgpack [body, proof]        body = msgpack of `Admission`
 
     K              = HMAC-SHA-256(token secret, "keycluster-join-1")
     joiner's proof = HMAC(K, label ‖ 1 ‖ SHA-256(server's certificate) ‖ body)
-    region's proof = HMAC(K, label ‖ 2 ‖ SHA-256(server's certificate) ‖ SHA-256(question) ‖ body)
+    region's proof = HMAC(K, label ‖ 2 ‖ SHA-256(server's certificate) ‖ SHA-256(request) ‖ body)
 
-The token's secret is never sent. An attacker between the two has to show another certificate, so neither proof verifies
-at the other end. An attacker that replays a question gets an answer whose domain keys only the first joiner can open.
+The token's secret is never sent. A man in the middle has to present a different certificate, so neither proof verifies
+at the other end. An attacker who replays a request gets a response whose domain keys only the original joiner can
+unwrap.
 """
 
 import hashlib
@@ -31,17 +32,17 @@ from keycluster.node.identity.sealing import Contact, GenerationNumber
 from keycluster.node.membership.join_token import SECRET_BYTES
 
 VERSION = 1
-"""The version of an admission. A question's version says more: see `JoinRequest`."""
+"""Format version of an `Admission`. The version in a request has a different meaning: see `JoinRequest`."""
 MALFORMED_TEXT = "The join is malformed"
-"""How a node's refusal begins if it can't read the question. A joiner then asks as older releases do."""
-VERSION_MAX = 2**32 - 1  # The log has no room for more.
+"""Prefix of the error for a request that a node can't decode. The joiner then retries in an older release's format."""
+VERSION_MAX = 2**32 - 1  # The largest version that the log can store.
 NONCE_BYTES = 32
 PROOF_BYTES = 32
 WRAP_KEY_BYTES = 32
 ANSWER_KEY_BYTES_MAX = 1_216
 
 PAYLOAD_BYTES_MAX = GREETING_BYTES_MAX - 16
-"""The payload that fits into a frame before log-in, beside the frame's own few bytes."""
+"""The largest payload that fits in a pre-login frame, allowing for the frame's own overhead."""
 
 SESSION_LABEL = b"keycluster-join-1"
 PROOF_LABEL = b"keycluster/join/1"
@@ -53,21 +54,24 @@ Certificate = Annotated[bytes, Meta(min_length=1, max_length=4_096)]
 
 
 class JoinMalformed(Exception):
-    """The bytes are no proven question or answer of this version. The text quotes nothing of them but the version."""
+    """The bytes are not an authentic join request or response of this version.
+
+    The message quotes nothing from them except the version.
+    """
 
 
 class Side(IntEnum):
-    """The side that makes a proof."""
+    """The side of a join that computes a proof."""
 
     JOINER = 1
     REGION = 2
 
 
 class JoinRequest(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The question's body: the new node, the role and AZ that it wants, and the public keys that will be pinned."""
+    """The body of a join request: the new node, its requested role and AZ, and the public keys to pin."""
 
     version: Annotated[int, Meta(ge=1, le=VERSION_MAX)]
-    """The newest version that the new node's release knows (`cluster/versions.py`). Release 0.1.0 reads only 1."""
+    """The newest version that the new node's release supports (`cluster/versions.py`). Release 0.1.0 accepts only 1."""
     token_id: Annotated[bytes, Meta(min_length=TOKEN_ID_BYTES, max_length=TOKEN_ID_BYTES)]
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
     region: Text
@@ -82,12 +86,12 @@ class JoinRequest(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tr
     aws_address: AddressText
     timing: LeaseTiming
     answer_key: Annotated[bytes, Meta(max_length=ANSWER_KEY_BYTES_MAX), Since(2)] = b""
-    """The domain keys in the answer are wrapped to this one. The joiner makes it for this question alone and never
-    stores it, so a recorded join can't be opened later. Without it they are wrapped to `wrap_public_key`."""
+    """Ephemeral public key to which the response's domain keys are wrapped. The joiner never stores the pair, so a
+    recorded join can't be decrypted later. If empty, the domain keys are wrapped to `wrap_public_key`."""
 
 
 class Admission(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The answer's body: certificates, authorities, the domain keys wrapped to the joiner, and other members."""
+    """The body of a join response: certificates, CAs, the domain keys wrapped to the joiner, and other members."""
 
     version: int
     peer_certificate: Certificate
@@ -112,13 +116,13 @@ _admissions: msgspec.msgpack.Decoder[Admission] = msgspec.msgpack.Decoder(Admiss
 
 
 def ask(request: JoinRequest, *, secret: bytes, server_certificate: bytes) -> bytes:
-    """Encodes the question with its proof. `server_certificate` (DER) is the one that the server showed in TLS."""
+    """Encodes a join request with its proof. `server_certificate` (DER) is the one that the server presented in TLS."""
     body = encode(request)
     return _encoder.encode(_Proven(body, _prove(secret, Side.JOINER, server_certificate, body)))
 
 
 def read_question(question: bytes) -> JoinRequest:
-    """Decodes a question without checking its proof: only the question says which token to check it with.
+    """Decodes a join request without verifying its proof, since the request names the token needed to verify it.
 
     Raises `JoinMalformed`.
     """
@@ -126,14 +130,14 @@ def read_question(question: bytes) -> JoinRequest:
 
 
 def is_question_proven(question: bytes, *, secret: bytes, server_certificate: bytes) -> bool:
-    """Whether the joiner has the token's secret and was shown this server's certificate. Compares in constant time."""
+    """Whether the joiner holds the token's secret and saw this server's certificate. Compares in constant time."""
     proven = _open(question)
     expected = _prove(secret, Side.JOINER, server_certificate, proven.body)
     return hmac.compare_digest(proven.proof, expected)
 
 
 def answer(admission: Admission, *, question: bytes, secret: bytes, server_certificate: bytes) -> bytes:
-    """Encodes the answer to this question with its proof. Raises `JoinMalformed` if it doesn't fit into a frame."""
+    """Encodes the response to a join request, with its proof. Raises `JoinMalformed` if it doesn't fit in a frame."""
     body = _encoder.encode(admission)
     proof = _prove(secret, Side.REGION, server_certificate, hashlib.sha256(question).digest() + body)
     payload = _encoder.encode(_Proven(body, proof))
@@ -143,7 +147,7 @@ def answer(admission: Admission, *, question: bytes, secret: bytes, server_certi
 
 
 def read_answer(payload: bytes, *, question: bytes, secret: bytes, server_certificate: bytes) -> Admission:
-    """Checks the answer's proof, and only then decodes the admission. Raises `JoinMalformed`."""
+    """Verifies a join response's proof, and only then decodes the admission. Raises `JoinMalformed`."""
     proven = _open(payload)
     expected = _prove(secret, Side.REGION, server_certificate, hashlib.sha256(question).digest() + proven.body)
     if not hmac.compare_digest(proven.proof, expected):
@@ -169,7 +173,7 @@ def _open(payload: bytes) -> _Proven:
         proven = _proven.decode(payload)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         raise JoinMalformed("not a message of a join") from None
-    if _encoder.encode(proven) != payload:  # With one encoding per value, no surplus bytes can be hidden in it.
+    if _encoder.encode(proven) != payload:  # Requiring the canonical encoding rules out hidden extra bytes.
         raise JoinMalformed("not a message's one encoding")
     return proven
 

@@ -1,10 +1,10 @@
-"""The text of a join token, which an operator copies from the region to a new node (security.md, 8).
+"""The string form of a join token, which an operator copies from the region to a new node (security.md, 8).
 
     `keycluster-join-1.` ‖ Base64url without padding of
-    token id 16 ‖ secret 32 ‖ SHA-256 of the client CA 32 ‖ count u8 ‖ (length u8 ‖ address)… ‖ check 4
+    token id 16 ‖ secret 32 ‖ SHA-256 of the client CA 32 ‖ count u8 ‖ (length u8 ‖ address)… ‖ checksum 4
 
-The addresses are native ports at which the new node can ask. The check is the first bytes of the SHA-256 of all bytes
-before it. It tells a text that was cut off in copying from a token that the region refuses.
+The addresses are native API endpoints to which the new node can send its request. The checksum is the start of the
+SHA-256 of all preceding bytes. It distinguishes a token that was truncated in copying from one that the region rejects.
 """
 
 import base64
@@ -21,13 +21,13 @@ FINGERPRINT_BYTES = 32
 CHECK_BYTES = 4
 ADDRESSES_MAX = 8
 ADDRESS_BYTES_MAX = 255
-TEXT_CHARS_MAX = 4_096  # Longer than any token: eight addresses of 255 bytes make 2,900 characters.
+TEXT_CHARS_MAX = 4_096  # Longer than any token: eight addresses of 255 bytes give 2,900 characters.
 
 _FIXED_BYTES = TOKEN_ID_BYTES + SECRET_BYTES + FINGERPRINT_BYTES + 1
 
 
 class JoinTokenMalformed(ValueError):
-    """The text is not a whole join token."""
+    """The string is not a complete join token."""
 
     def __init__(self) -> None:
         super().__init__(f"this is not a whole join token: one begins with {PREFIX!r} and has no blanks in it")
@@ -35,7 +35,7 @@ class JoinTokenMalformed(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class JoinToken:
-    """Lets one node join, once, within an hour. Treat it as a password, because a join needs nothing else."""
+    """Lets one node join, once, within an hour. Treat it as a password: a join needs nothing else."""
 
     token_id: bytes
     secret: bytes
@@ -47,7 +47,7 @@ class JoinToken:
 
 
 def format_join_token(token: JoinToken) -> str:
-    """The token's only text. Raises ValueError if a part has a wrong length or an address is malformed."""
+    """Returns the token's canonical string. Raises ValueError for a part of the wrong length or a malformed address."""
     if not 0 < len(token.addresses) <= ADDRESSES_MAX:
         raise ValueError(f"a join token has 1 to {ADDRESSES_MAX} addresses, not {len(token.addresses)}")
     lengths = (len(token.token_id), len(token.secret), len(token.client_ca_fingerprint))
@@ -63,7 +63,7 @@ def format_join_token(token: JoinToken) -> str:
 
 
 def parse_join_token(text: str) -> JoinToken:
-    """Parses exactly what `format_join_token` makes. Raises `JoinTokenMalformed` for any other text."""
+    """Parses the output of `format_join_token`. Raises `JoinTokenMalformed` for any other string."""
     if len(text) > TEXT_CHARS_MAX or not text.startswith(PREFIX) or not text.isascii():
         raise JoinTokenMalformed
     encoded = text.removeprefix(PREFIX)
@@ -82,7 +82,7 @@ def parse_join_token(text: str) -> JoinToken:
             client_ca_fingerprint=body[secret_end : _FIXED_BYTES - 1],
             addresses=_parse_addresses(body[_FIXED_BYTES - 1 :]),
         )
-        # Comparing the texts verifies the check, the order and lengths of all parts, and Base64's unused last bits.
+        # Re-encoding verifies the checksum, the order and lengths of all parts, and Base64's unused trailing bits.
         if format_join_token(token) == text:
             return token
     except (ValueError, IndexError):

@@ -1,16 +1,16 @@
-"""A new node's side of a join: `keycluster join` (security.md, 8; node/membership/admission.py is the region's side).
+"""The new node's side of a join, for `keycluster join` (security.md, 8). `admission.py` is the region's side.
 
-The joiner makes its keys, seals them in its folder, and asks at the token's addresses until one admits it. It accepts
-an answer only if all of this is true:
+The joiner generates its keys, seals them in its data directory, and tries the token's addresses until one admits it. It
+accepts a response only if all of these hold:
 
-- The answer's proof shows that the region knows the token's secret and saw the same server certificate.
-- The client CA has the token's fingerprint, and issued that certificate.
+- The response's proof shows that the region knows the token's secret and saw the same server certificate.
+- The client CA matches the token's fingerprint and issued that certificate.
 - The new certificates are for the joiner's own keys.
-- Every domain key opens.
+- Every domain key unwraps.
 
-Then the folder holds a node: its secrets, an empty log and an empty state. The leader fills both once the node runs.
+The directory then holds a node: its secrets, an empty log and an empty state. The leader fills both once the node runs.
 
-An interrupted join can be repeated with the same token: the keys are the same, so the region answers again.
+An interrupted join can be retried with the same token: the keys are unchanged, so the region responds again.
 """
 
 from contextlib import suppress
@@ -70,25 +70,25 @@ from keycluster.node.membership.join_messages import (
 from keycluster.node.membership.join_token import JoinToken
 
 ANSWER_SECONDS_MAX = 60.0
-"""For each address. The region may have to elect a leader before it can answer."""
+"""Timeout per address. The region may have to elect a leader before it can respond."""
 
 RECEIVE_BYTES = 16_384
 
 
 class JoinFailed(Exception):
-    """The node did not become a member. The text has the region's refusal, or a reason for each address."""
+    """The node did not become a member. The message has the region's error, or the reason why each address failed."""
 
 
 class _NotRead(JoinFailed):
-    """The node that was asked can't read the question: its release is older."""
+    """The contacted node can't decode the join request, because it runs an older release."""
 
 
 class _NotHere(Exception):
-    """This address can't admit the node at the moment; another one may."""
+    """This address can't admit the node right now, but another one may."""
 
 
 class PendingKeys(Struct, frozen=True, array_like=True):
-    """The keys of a node that has asked to be admitted."""
+    """The keys of a node whose join hasn't completed yet."""
 
     peer_key: bytes
     native_key: bytes
@@ -101,12 +101,12 @@ class PendingKeys(Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class JoinedRegion:
-    """The result for the operator."""
+    """The result of a successful join, shown to the operator."""
 
     region: str
     client_ca: bytes  # DER.
     members: int
-    """How many other members the node was told of."""
+    """Number of other members listed in the join response."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -114,12 +114,12 @@ _pending: msgspec.msgpack.Decoder[PendingKeys] = msgspec.msgpack.Decoder(Pending
 
 
 async def join_region(config: NodeConfig, token: JoinToken, *, environment: Environment) -> JoinedRegion:
-    """Has the region admit this node, and makes it in the configuration's data folder.
+    """Asks the region to admit this node, and creates the node in the configured data directory.
 
-    Waits up to `ANSWER_SECONDS_MAX` for each address of the token. Raises `JoinFailed`, `FolderTaken`, `SealError` or
-    `OSError`. A cancelled or failed join may be repeated.
+    Waits up to `ANSWER_SECONDS_MAX` for each of the token's addresses. Raises `JoinFailed`, `FolderTaken`, `SealError`
+    or `OSError`. A cancelled or failed join can be retried.
     """
-    # The folder stays locked while the region is asked, so no other process can work in it until the join has ended.
+    # The directory stays locked during the request, so no other process can use it until the join has finished.
     with new_data_folder(config.data, environment.disk, keep_pending=True):
         seal = await environment.disk.run(lambda: new_seal(config, disk=environment.disk, entropy=environment.entropy))
         keys = await environment.disk.run(lambda: _pending_keys(config, seal, environment))
@@ -138,10 +138,10 @@ def check_admission(
     server: bytes,
     environment: Environment,
 ) -> NodeSecrets:
-    """Checks all that the region answered. Returns the new node's secrets.
+    """Validates the region's join response and returns the new node's secrets.
 
-    `answer_keys` is the pair that domain keys are wrapped to. `server` is the certificate that the region's server
-    showed on this connection.
+    `answer_keys` is the key pair to which the domain keys are wrapped. `server` is the certificate that the region's
+    server presented on this connection.
 
     Raises `CertificateRefused` or `SealError`.
     """
@@ -184,7 +184,7 @@ def new_request(
     version: int = KNOWN.newest,
     answer_key: bytes = b"",
 ) -> JoinRequest:
-    """This node's question, as a release that knows `version` asks it. The first version has no `answer_key`."""
+    """Builds this node's join request in the format of `version`. The first version has no `answer_key`."""
     return JoinRequest(
         version=version,
         token_id=token.token_id,
@@ -205,7 +205,7 @@ def new_request(
 
 
 def new_pending_keys(entropy: Entropy) -> PendingKeys:
-    """Fresh keys for a node that is going to join."""
+    """Generates the keys for a node that is about to join."""
     wrap_keys = entropy.new_wrap_key_pair()
     return PendingKeys(new_private_key(entropy), new_private_key(entropy), wrap_keys.private, wrap_keys.public)
 
@@ -213,7 +213,7 @@ def new_pending_keys(entropy: Entropy) -> PendingKeys:
 async def _ask_everywhere(
     config: NodeConfig, token: JoinToken, keys: PendingKeys, *, environment: Environment
 ) -> NodeSecrets:
-    """Asks at each address once. A refusal that isn't retryable ends the join, because all nodes would refuse."""
+    """Tries each address once. A non-retryable error fails the join, because every node would return it."""
     setbacks = []
     for address in token.addresses:
         try:
@@ -229,7 +229,7 @@ async def _ask_everywhere(
 async def _ask_at(
     address: str, config: NodeConfig, token: JoinToken, keys: PendingKeys, *, environment: Environment
 ) -> NodeSecrets:
-    """Asks as this release does, and then as older ones: the node there may not be upgraded yet."""
+    """Tries the newest request format and then older ones: the node at this address may not be upgraded yet."""
     for version in range(KNOWN.newest, FIRST, -1):
         with suppress(_NotRead):
             return await _ask_as(version, address, config, token, keys, environment=environment)
@@ -265,14 +265,14 @@ async def _ask_as(
             environment=environment,
         )
     except (JoinMalformed, CertificateRefused, SealError) as error:
-        # This isn't the token's region. Another address may be, and the question told this one nothing of use.
+        # This isn't the token's region, but another address may be. The request revealed nothing useful to this server.
         raise _NotHere(str(error)) from None
     finally:
         await stream.aclose()
 
 
 async def _exchange(stream: ByteStream, question: bytes) -> bytes:
-    """Sends the question and returns the answer. Raises `JoinFailed` for a refusal that is final, else `_NotHere`."""
+    """Sends the join request and returns the response. Raises `JoinFailed` for a final error, otherwise `_NotHere`."""
     splitter = FrameSplitter(GREETING_BYTES_MAX)
     try:
         await stream.send_all(encode_greeting(Join(question)))
@@ -299,7 +299,7 @@ def _read_reply(body: bytes) -> bytes:
 
 
 def _pending_keys(config: NodeConfig, seal: Seal, environment: Environment) -> PendingKeys:
-    """The keys of an earlier try in this folder, else fresh ones. They are on disk, sealed, before the node asks."""
+    """Loads the keys of an earlier join attempt, or generates new ones and seals them to disk before they are used."""
     if environment.disk.size(config.data / PENDING_NAME):
         content = open_bytes(read_sealed(config.data, environment.disk, PENDING_NAME), seal)
         try:

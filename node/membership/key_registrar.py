@@ -1,7 +1,8 @@
-"""Registers the public half of this node's hybrid key pair, which domain keys made later are wrapped to.
+"""Registers this node's hybrid public key, to which later domain key generations are wrapped.
 
-The pair is made when the region has reached version 2: before that, another release may have to read `node.sealed`.
-It is registered only when the node has all domain keys made so far. So a member with such a key lacks none.
+The key pair is generated once the region has reached version 2: before that, an older release may have to read
+`node.sealed`. It is registered only when the node holds all existing domain keys, so a member with a registered key
+lacks none.
 """
 
 from collections.abc import Callable
@@ -19,11 +20,11 @@ from keycluster.node.consensus.proposing import carry_out
 from keycluster.node.consensus.store_work import StoreWork
 
 LOOK_EVERY_S: Final = 1.0
-REST_S: Final = 60.0  # The longest time between looks while the key is registered and no member changes.
+REST_S: Final = 60.0  # Longest interval between checks while the key is registered and no member changes.
 
 
 class KeyRegistrar:
-    """Runs at every node. Restarting it loses nothing."""
+    """Keeps this node's hybrid public key registered in its member row. Safe to restart."""
 
     def __init__(
         self,
@@ -34,14 +35,14 @@ class KeyRegistrar:
         hybrid_key: Callable[[], bytes],
         has_domain_keys: Callable[[], bool],
     ) -> None:
-        """`hybrid_key` returns the public key. It blocks, because it may have to make the pair."""
+        """`hybrid_key` returns the public key. It blocks, because it may have to generate the pair."""
         self._node = node
         self._consensus = consensus
         self._work = work
         self._hybrid_key = hybrid_key
         self._has_domain_keys = has_domain_keys
         self._registered: bytes | None = None
-        """The key that was last found in the node's row."""
+        """The key last found in the node's row."""
         self.alarm = Alarm(Table.MEMBERS)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

@@ -1,4 +1,4 @@
-"""Tells operators which removals were accepted but have to wait."""
+"""Warns operators about removals that were accepted but are delayed."""
 
 from collections.abc import Set
 
@@ -7,31 +7,33 @@ import structlog
 from keycluster.cluster.types import SECOND, Instant, NodeId
 
 CAUGHT_UP_NS = SECOND
-"""A member has caught up if it has on disk what was committed this long ago. It then delays the next commit by not much
-more than that.
+"""A member has caught up if its disk has everything that was committed this long ago. It then delays the next commit by
+little more than this.
 
-A number of entries would be a worse measure: where little is written, a member whose disk hangs lacks few entries."""
-REMOVAL_LATE_NS = 5 * SECOND  # Longer than leases take to run out and leadership to be handed over.
+An entry count would be a worse measure: in a region with few writes, a member with a hung disk lacks only a few
+entries.
+"""
+REMOVAL_LATE_NS = 5 * SECOND  # Longer than it takes for leases to expire and leadership to be transferred.
 
 
 log = structlog.get_logger(__name__)
 
 
 class LateRemovals:
-    """Watches removals that were accepted. Operators must know if one has to wait, above all if the node was stolen."""
+    """Tracks accepted removals. Operators must know if one is delayed, especially if the node was stolen."""
 
     def __init__(self) -> None:
         self._since: dict[NodeId, Instant] = {}
         self.is_news = False
-        """Whether a removal was asked for less than `CAUGHT_UP_NS` ago. It isn't known yet which members have its entry
-        on disk, and whose disk hangs."""
+        """Whether a removal was requested less than `CAUGHT_UP_NS` ago, too recently to tell which members have its
+        entry on disk and which have a hung disk."""
         self.warning: str | None = None
 
     def look(self, leaving: Set[NodeId], *, unready: Set[NodeId], now: Instant) -> None:
-        """Call it repeatedly, as the leader.
+        """Updates the warning about delayed removals. The leader calls this repeatedly.
 
-        `leaving`: the nodes that are to be removed and are still members. `unready`: the nodes that the region needs
-        once those are gone, and that don't answer or are far behind.
+        `leaving` holds the nodes that are to be removed and are still members. `unready` holds the nodes that the
+        region needs once those are gone, but that are unresponsive or far behind.
         """
         self._since = {node: self._since.get(node, now) for node in sorted(leaving)}
         self.is_news = any(now - since < CAUGHT_UP_NS for since in self._since.values())

@@ -1,14 +1,14 @@
-"""Lets one node go on as its region alone, after most voters were lost for good: `keycluster recover`.
+"""Lets one node continue as its region alone after the permanent loss of most voters, for `keycluster recover`.
 
-The survivor ends its log with a term of its own. In it, it forgets all other members and becomes the only voter. From
-then on all that its log had before counts as committed. A part of that may never have been, but the survivor can't tell
-which, and what was committed may be in no other log any more.
+The survivor appends a new term to its log, in which it drops ("forgets") all other members and becomes the only voter.
+From then on every earlier entry in its log counts as committed. Some may never have been, but the survivor can't tell
+which, and its log may hold the only remaining copy of a committed entry.
 
-Forgotten members are kept out by their keys, which are erased from the state, and are told so (`forgotten.py`). Terms
-couldn't keep them out: two logs that go on from one entry may have entries of equal terms.
+Dropped members are locked out by erasing their keys from the state, and are notified (`forgotten.py`). Terms alone
+couldn't fence them: two logs that diverge from one entry may contain entries with equal terms.
 
-All this is one transaction of the log, so a crash leaves the node as it was, or recovered. What the state lacks then is
-applied when its folder is opened next (`cluster/store/recovery.py`).
+All of this is one log transaction, so a crash leaves the node either unchanged or recovered. Entries that the state
+still lacks are applied when the data directory is next opened (`cluster/store/recovery.py`).
 """
 
 from contextlib import suppress
@@ -52,24 +52,24 @@ from keycluster.node.identity.sealing import NodeSecrets, SealedFile
 
 
 class RecoveryRefused(Exception):
-    """The node can't go on alone, or needn't. The text is for the operator."""
+    """The node can't continue alone, or doesn't need to. The message is for the operator."""
 
 
 @dataclass(frozen=True, slots=True)
 class Survivor:
-    """How much of its region a stopped node has."""
+    """Describes how up to date a stopped node is, so that the operator can choose which node to recover."""
 
-    term: Term  # Of the last entry in its log. The next is that entry's index.
+    term: Term  # Term of the last log entry.
     last_index: LogIndex
     applied_index: LogIndex
-    changed: ClusterTime  # When the newest command in its log was made.
-    acknowledged: LogIndex  # The newest entry that, to its knowledge, any member had on disk.
-    others: tuple[MemberRecord, ...]  # The members that it would forget.
+    changed: ClusterTime  # Timestamp of the newest command in the log.
+    acknowledged: LogIndex  # The highest index that any member is known to have had on disk.
+    others: tuple[MemberRecord, ...]  # The members that recovery would drop.
 
 
 @dataclass(frozen=True, slots=True)
 class _End:
-    """What holds at the end of the log, with all of it applied."""
+    """The membership, version and time that result from applying the whole log."""
 
     membership: Membership
     version: int
@@ -78,7 +78,10 @@ class _End:
 
 
 def look_at_survivor(node: NodeId, stores: Stores) -> Survivor:
-    """Raises `RecoveryRefused` if the node can't go on alone, or could already."""
+    """Inspects a stopped node.
+
+    Raises `RecoveryRefused` if it can't continue alone, or is already a quorum by itself.
+    """
     log, view, end = stores.log, stores.state.view, _end_of(stores)
     members = [member for member in load_members(view) if member.state is not MemberState.REMOVED]
     if node not in [member.node for member in members] or not end.membership.is_member(node):
@@ -100,7 +103,7 @@ def look_at_survivor(node: NodeId, stores: Stores) -> Survivor:
 async def check_others_are_gone(
     survivor: Survivor, config: NodeConfig, *, secrets: NodeSecrets, environment: Environment
 ) -> None:
-    """Calls all other members. Raises `RecoveryRefused` if one answers: it may be part of a region that lives."""
+    """Calls all other members. Raises `RecoveryRefused` if one responds: it may be part of a running region."""
     found: list[str] = []
 
     async def call(member: MemberRecord) -> None:
@@ -119,10 +122,10 @@ async def check_others_are_gone(
 
 
 async def go_on_alone(config: NodeConfig, stores: Stores, sealed_file: SealedFile, *, environment: Environment) -> None:
-    """Makes the node the only voter of its region. Raises `StoreError`; the node may be recovered then, or not.
+    """Makes the node its region's only voter. Raises `StoreError`, after which the node may or may not be recovered.
 
-    First it waits until all leases have ended that a leader had granted who is dead now. The leader itself could have
-    led on for E, and others serve for L after that.
+    First waits for all leases granted by a now-dead leader to expire. That leader could have kept leading for the
+    election timeout E, and other nodes could serve for the lease time L after that.
     """
     await trio.sleep((config.timing.election_ns + config.timing.lease_ns) / SECOND)
     now = environment.clock.wall()
@@ -163,7 +166,7 @@ def _end_of(stores: Stores) -> _End:
         elif entry.kind is EntryKind.VERSION:
             version = decode_version(entry.payload)
         elif entry.kind is EntryKind.COMMAND:
-            with suppress(CommandMalformed):  # As `apply`, which refuses it.
+            with suppress(CommandMalformed):  # Skip it, since `apply` rejects it.
                 payload = decode_payload(entry.payload)
                 time, running_ns = payload.time, payload.running_ns
     return _End(membership, version, time, running_ns)

@@ -1,8 +1,8 @@
-"""Restores a region from a backup: makes its first node in an empty folder, for `keycluster restore`.
+"""Restores a region from a backup by creating its first node in an empty directory, for `keycluster restore`.
 
-The node begins with the backup's state and domain keys. Two log entries follow: the command that makes a new region of
-that state (`apply_recovery.py`), and the membership with this node as the only voter. Both are applied here. So a
-backup that can't be used shows now, and not at the node's first start.
+The node starts with the backup's state and domain keys. Two log entries follow: the command that turns this state into
+a new region (`apply_recovery.py`), and a membership with this node as the only voter. Both are applied here, so an
+unusable backup is detected now rather than on the node's first start.
 """
 
 from dataclasses import dataclass
@@ -50,17 +50,17 @@ BACKUP_TIME_SINCE: Final = 3
 
 
 class RestoreFailed(Exception):
-    """The backup can't be restored here. The text is one line for the operator."""
+    """The backup can't be restored here. The message is one line for the operator."""
 
 
 @dataclass(frozen=True, slots=True)
 class RestoredRegion(FoundedRegion):
-    """The result for the operator."""
+    """The result of a restore, shown to the operator."""
 
     last_change: ClusterTime
-    """The backup has nothing that came later."""
+    """Time of the last write in the backup."""
     last_digest: ClusterTime
-    """The end of the newest digest of the audit trail that the backup knows. 0 if there was none."""
+    """End time of the newest audit trail digest recorded in the backup, or 0 if there is none."""
 
 
 def restore_region(
@@ -71,10 +71,11 @@ def restore_region(
     access_key: AccessKeySecret,
     environment: Environment,
 ) -> RestoredRegion:
-    """Makes the region's first node, a voter, in the configuration's data folder. Blocking: run it in a thread.
+    """Creates the region's first node, a voter, in the configured data directory. Blocking: run it in a thread.
 
-    If it is interrupted, the next try clears the folder. A folder that holds a node is refused. Raises `RestoreFailed`,
-    `FolderTaken`, `SealError`, `AccessKeyUnfit`, `ConfigError`, `StoreError` or `OSError`, and what `content` raises.
+    After an interruption, the next attempt clears the directory. A directory that already holds a node is rejected.
+    Raises `RestoreFailed`, `FolderTaken`, `SealError`, `AccessKeyUnfit`, `ConfigError`, `StoreError` or `OSError`, and
+    any exception from `backup.content`.
     """
     if config.role is not MemberRole.VOTER:
         raise ConfigError("role: a region's first node is a voter")
@@ -131,7 +132,8 @@ def restore_region(
 
 
 def _check_room(data: Path, backup: OpenedBackup, environment: Environment) -> None:
-    """The copy and the state that is made of it are there at the same time, and SQLite writes the state twice."""
+    """Requires free space for three times the snapshot: one for its copy, and two because SQLite writes the state
+    twice."""
     needed, free = 3 * backup.snapshot_bytes, environment.disk.free(data)
     if free < needed:
         raise RestoreFailed(f"{data}: restoring takes {needed >> 20:,} MiB of room, and there are {free >> 20:,} MiB")
@@ -166,7 +168,7 @@ def _begin(
     *,
     environment: Environment,
 ) -> None:
-    """Writes and applies the two entries by which the new region begins."""
+    """Writes and applies the first two log entries of the restored region."""
     term = Term(snapshot.term + 1)
     membership = encode_membership_entry(Membership(voters=(config.node,)))
     entries = (

@@ -1,10 +1,10 @@
 """Chooses the steps by which Raft's membership follows the member rows: which nodes are members, and which vote.
 
-These functions are pure. They compute one step from the present membership, the rows, and the nodes that are ready.
-`node/membership/actor.py` finds out which nodes are ready, and proposes the step.
+These functions are pure. They compute one step from the current membership, the rows, and the set of ready nodes.
+`actor.py` determines which nodes are ready and proposes the step.
 
-Voters change by joint consensus, which can replace several voters by several others at once. So a region of three
-voters still has three while a machine is replaced, and no AZ gets a forbidden majority in between.
+Voters change by joint consensus, which can replace several voters in one step. So a three-voter region keeps three
+voters while a machine is replaced, and no AZ gets a forbidden majority in between.
 """
 
 from collections import Counter
@@ -24,19 +24,19 @@ def next_membership(
     ready: Set[NodeId],
     awaited: Set[NodeId],
 ) -> Membership | None:
-    """The next single step from `membership`, which must not be joint, to what the rows ask for; None if there is none.
+    """Returns the next step from `membership` (which must not be joint) towards the rows, or None if there is none.
 
-    The order of steps: voters leave and learners take their places; then learners leave, because Raft can't remove both
-    in one step; then new nodes come in as learners; then learners become voters. The leader stays: it has to hand over
-    before it can leave.
+    Steps come in this order: voters leave and learners replace them; learners leave (Raft can't remove both in one
+    step); new nodes are added as learners; learners are promoted. The leader is never removed: it has to transfer
+    leadership first.
 
-    `ready`: the nodes that answer now and have on disk what was committed a moment ago. The voters change only if a
-    majority of the new ones is ready, because the change counts as soon as it is in the log. If too many of the new
-    voters were silent, the region would stop until they are back, perhaps for ever. If too many were far behind, it
-    would stop until they have caught up.
+    `ready` holds the nodes that are responsive and have recently committed entries on disk. The voters change only if a
+    majority of the new voters is ready, because the change takes effect as soon as it is in the log. If too many new
+    voters were unresponsive, the region would stop until they return, perhaps permanently. If too many were far behind,
+    it would stop until they catch up.
 
-    `awaited`: the nodes that shall vote and will probably be ready soon. Until then, no voter leaves if the region
-    would be frail without it.
+    `awaited` holds the future voters that will probably be ready soon. Until they are, no voter is removed if that
+    would leave the region fragile (see `_is_frail`).
     """
     learners = set(membership.learners)
     leaving = {node for node, row in rows.items() if row.state in LEAVING}
@@ -60,10 +60,10 @@ def _next_voters(
     ready: Set[NodeId],
     is_growing: bool,
 ) -> Set[NodeId]:
-    """The voters to have next: as many leaving ones as possible are gone, and all newcomers that may vote have come.
+    """Returns the next set of voters: removes as many departing voters as possible and adds all eligible learners.
 
-    Leaving voters that aren't ready go first. One goes only if a voter is left that stays: otherwise the region would
-    end.
+    Departing voters that aren't ready are removed first. None is removed unless a permanent voter remains, or the
+    region would end up with no voters.
     """
     voters = set(membership.voters)
     newcomers = {
@@ -82,9 +82,9 @@ def _next_voters(
 
 
 def _with_newcomers(voters: Set[NodeId], newcomers: Set[NodeId], rows: Mapping[NodeId, MemberRecord]) -> set[NodeId]:
-    """Adds to `voters` all newcomers but those that would give their AZ a forbidden majority.
+    """Adds the newcomers to `voters`, except those that would give their AZ a forbidden majority.
 
-    If an AZ has such a majority already, newcomers in other AZs are added all the same: each makes it smaller.
+    If an AZ already has such a majority, newcomers in other AZs are still added: each one reduces it.
     """
     chosen = {*voters, *newcomers}
     while not is_spread(rows[node].az for node in chosen):
@@ -97,9 +97,9 @@ def _with_newcomers(voters: Set[NodeId], newcomers: Set[NodeId], rows: Mapping[N
 
 
 def _is_frail(voters: Set[NodeId], rows: Mapping[NodeId, MemberRecord], ready: Set[NodeId]) -> bool:
-    """Whether the region would stop if these voters lost one more.
+    """Whether one more voter failure would cost these voters their quorum.
 
-    Also true if the loss of an AZ would hit them harder than it would hit the voters that the rows ask for.
+    Also true if they would tolerate the loss of an AZ worse than the voters that the rows call for.
     """
     able = voters & ready
     if 2 * (len(able) - 1) <= len(voters):
@@ -109,7 +109,7 @@ def _is_frail(voters: Set[NodeId], rows: Mapping[NodeId, MemberRecord], ready: S
 
 
 def _without_an_az(able: Set[NodeId], voters: Set[NodeId], rows: Mapping[NodeId, MemberRecord]) -> int:
-    """Whether the able voters are more than half of all (1), half (0) or less (-1) after the loss of the worst AZ."""
+    """Returns 1, 0 or -1 if more than, exactly or less than half of the voters are `able` after the worst AZ loss."""
     left = min(sum(rows[node].az != az for node in able) for az in {rows[node].az for node in voters})
     return (2 * left > len(voters)) - (2 * left < len(voters))
 

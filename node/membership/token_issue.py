@@ -1,4 +1,4 @@
-"""Issues join tokens: the command that makes one, and the text that an operator copies to the new node."""
+"""Issues join tokens: builds the command that creates one, and the string that an operator copies to the new node."""
 
 from collections.abc import Iterable
 
@@ -27,7 +27,7 @@ from keycluster.node.membership.join_token import (
 
 
 def new_join_token(*, role: MemberRole, az: str, keyring: Keyring, entropy: Entropy) -> IssueJoinToken:
-    """The command that issues a fresh token; `join_token_text` gives its text once it is applied."""
+    """Builds the command that issues a new token. Once it is applied, `join_token_text` returns the token's string."""
     token_id = entropy.random_bytes(TOKEN_ID_BYTES)
     sealed = seal_secret(
         keyring,
@@ -41,7 +41,7 @@ def new_join_token(*, role: MemberRole, az: str, keyring: Keyring, entropy: Entr
 
 
 def join_token_text(record: JoinTokenRecord, *, view: StateReader, keyring: Keyring) -> str:
-    """The token's text, which the operator is shown once and copies to the new node. Raises KmsError."""
+    """Returns the token's string, which the operator is shown once and copies to the new node. Raises KmsError."""
     authority = load_authority(view, AuthorityName.CLIENT)
     addresses = addresses_to_name(load_members(view))
     if authority is None or not addresses:
@@ -61,16 +61,16 @@ def join_token_text(record: JoinTokenRecord, *, view: StateReader, keyring: Keyr
 
 
 def addresses_to_name(members: Iterable[MemberRecord]) -> tuple[str, ...]:
-    """Where a new node can ask. Leaves out addresses too long for a token: those of the longest names that DNS has."""
+    """Returns the addresses to list in a join token. Omits those too long for a token (the very longest DNS names)."""
     addresses = [member.native_address for member in introducible(members)]
     return tuple(address for address in addresses if len(address) <= ADDRESS_BYTES_MAX)[:ADDRESSES_MAX]
 
 
 def introducible(members: Iterable[MemberRecord]) -> list[MemberRecord]:
-    """The members that a new node is told of, voters first, because one of them leads and will be the first to dial it.
+    """Returns the members to list for a new node, voters first: one of them is the leader and will dial it first.
 
-    Members that are being removed come last. They may be the only ones that still run, and then they stay until the new
-    node votes.
+    Members that are being removed come last. They may be the only ones still running, in which case they stay until the
+    new node is a voter.
     """
     serving = [member for member in members if member.state in (MemberState.ACTIVE, MemberState.REMOVING)]
     return sorted(

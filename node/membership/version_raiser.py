@@ -1,7 +1,7 @@
-"""Raises the region's version once the release of every member knows the next one (`cluster/versions.py`).
+"""Raises the region's version once every member's release supports the next one (`cluster/versions.py`).
 
-A member counts as long as it isn't removed: a dead one may come back with its older release. What a release knows is
-said in its hello, so only members that the leader has a stream to can agree.
+Every member counts until it is removed, since a dead one may return with its older release. A node announces its
+supported versions in its `Hello`, so the leader must be connected to every member.
 """
 
 from collections.abc import Callable, Mapping
@@ -28,7 +28,7 @@ log = structlog.get_logger(__name__)
 
 
 class VersionRaiser:
-    """Runs at every node, but raises the version only at the leader."""
+    """Proposes region version upgrades. Runs on every node, but acts only on the leader."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class VersionRaiser:
         pump: Pump,
         known: Callable[[], Mapping[NodeId, Versions]],
     ) -> None:
-        """`known` returns what the releases of this node and of all connected members know."""
+        """`known` returns the versions supported by this node and by each connected member."""
         self._node = node
         self._replica = replica
         self._view = view
@@ -49,7 +49,7 @@ class VersionRaiser:
         self._known = known
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Ends when the region is in the newest version that this release knows."""
+        """Runs until the region is in the newest version that this release supports."""
         task_status.started()
         while region_version(self._view) < self._known()[self._node].newest:
             await trio.sleep_until(next_look(LOOK_EVERY_S))
@@ -75,7 +75,7 @@ class VersionRaiser:
         self._pump()
 
     def warning(self) -> str | None:
-        """For operators: which members keep the region in an older version."""
+        """Returns a warning that lists the members holding the region at an older version, or None."""
         present, newest = region_version(self._view), self._known()[self._node].newest
         if newest == present:
             return None
@@ -88,7 +88,7 @@ class VersionRaiser:
         )
 
     def _held_back(self, version: int) -> list[str]:
-        """The members that can't be in `version`, each with the reason."""
+        """Lists the members that aren't known to support `version`, each with the reason."""
         known = self._known()
         return [
             f"{node} (knows {known[node]})" if node in known else f"{node} (not connected)"
