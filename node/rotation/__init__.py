@@ -1,5 +1,5 @@
-"""Rotates the region's own keys: domain key generations, authorities and certificates (docs/rotation.md).
+"""Rotates the region's own keys: domain key generations, CAs and certificates (docs/rotation.md).
 
-The leader proposes each step (`rotator.py`). Every node follows by itself, from its applied state (`domain_keys.py`,
-`certificates.py`).
+The leader proposes each step (`rotator.py`). Every node follows independently, based on its applied state
+(`domain_keys.py`, `certificates.py`).
 """

@@ -1,4 +1,4 @@
-"""Renews one node's certificates while it runs. Connections that are open stay as they are."""
+"""Renews a running node's certificates. Open connections are not affected."""
 
 from functools import partial
 from typing import Final
@@ -30,7 +30,7 @@ log = structlog.get_logger(__name__)
 
 
 class CertificateKeeper:
-    """Runs at every node. Its certificates are good from its construction on, however long the node was down."""
+    """Keeps this node's certificates valid. The constructor renews them if needed, however long the node was down."""
 
     def __init__(
         self, config: NodeConfig, *, stores: Stores, sealed_file: SealedFile, environment: Environment, work: StoreWork
@@ -46,7 +46,7 @@ class CertificateKeeper:
         self._renew()
 
     def secrets(self) -> NodeSecrets:
-        """The node's keys, with its present certificates and domain keys."""
+        """Returns the node's keys with its current certificates and domain keys."""
         return replace(self._certified, generations=self._keyring.export())
 
     async def run(
@@ -69,7 +69,7 @@ class CertificateKeeper:
             log.info("clients' authority was renewed", fingerprint=fingerprint(self._certified.client_ca).hex())
 
     async def _report(self, consensus: Consensus) -> bool:
-        """Tells the region that this node needs no replaced authority any more. Returns whether the region knows."""
+        """Reports to the region that this node no longer needs a replaced CA. Returns False if that must be retried."""
         own, certified = load_member(self._view, self._config.node), self._certified
         authority = load_authority(self._view, AuthorityName.PEER)
         if authority is not None and authority.certificate != certified.peer_ca:

@@ -1,4 +1,4 @@
-"""Tells operators about the region's own keys."""
+"""Builds the DescribeRotation response: the status of the region's domain keys and CAs."""
 
 from typing import Final
 
@@ -29,7 +29,10 @@ def describe_rotation(state: StateReader) -> admin.DescribeRotationResponse:
 
 
 def _percent(place: Place | None) -> int:
-    """Most secrets are key tokens, and key ids are random. So the id that was reached tells it without a count."""
+    """Estimates resealing progress from the key id reached, without counting rows.
+
+    This works because most secrets are key tokens and key ids are random.
+    """
     if place is None:
         return ALL
     table, key = place

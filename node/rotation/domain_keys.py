@@ -1,13 +1,14 @@
-"""Keeps one node's keyring, sealed file and stores in step with the region's domain key generations.
+"""Keeps a node's keyring, sealed file and stores in sync with the region's domain key generations.
 
-The order lets the node open its stores after a crash at any point:
+This order lets the node open its stores after a crash at any point:
 
-1. A new generation gets into the sealed file.
-2. The log and the state move to it.
-3. Once the region has retired an old generation, the log is purged of it.
-4. When neither store needs it any more, it leaves the keyring and then the sealed file.
+1. A new generation is written to the sealed file.
+2. The log and the state switch to it.
+3. Once the region has retired an old generation, log entries that use it are purged.
+4. When neither store needs it, it is removed from the keyring and then from the sealed file.
 
-`apply` waits for none of this. A node that lacks a generation refuses what needs it, and clients go to another one.
+`apply` waits for none of this. A node that lacks a generation rejects requests that need it, and clients fail over to
+another node.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -34,13 +35,17 @@ from keycluster.node.rotation.exchange import DomainKeyExchange
 TRY_AGAIN_S: Final = 0.5
 LOOK_EVERY_S: Final = 60.0
 PURGE_EVERY_S: Final = 3600.0
-"""Deleted keys are purged this often at most: a member that is down at that moment needs a snapshot afterwards."""
+"""Minimum interval between purges of deleted keys from the log. A member that is down during a purge needs a snapshot
+afterwards."""
 
 log = structlog.get_logger(__name__)
 
 
 class DomainKeyKeeper:
-    """Runs at every node, and is subscribed as a `StateCache` before anything that opens secrets."""
+    """Acquires and retires this node's domain keys.
+
+    Subscribe it as a `StateCache` before anything that opens secrets.
+    """
 
     def __init__(
         self,
@@ -54,7 +59,7 @@ class DomainKeyKeeper:
         peers: Callable[[], Sequence[NodeId]],
         purge: Callable[[LogIndex], None],
     ) -> None:
-        """`peers`: the members that can be asked, the most promising first. `purge`: as `RaftDriver.purge`."""
+        """`peers` returns the members to ask for keys, most promising first. For `purge`, see `RaftDriver.purge`."""
         self._stores = stores
         self._keyring = stores.keyring
         self._view = stores.state.view
@@ -80,7 +85,7 @@ class DomainKeyKeeper:
         self._alarm.clear()
 
     def has_all(self) -> bool:
-        """Whether every generation that is in use is in the sealed file."""
+        """Whether the sealed file holds every generation that is in use."""
         return not lacking(self._sealed_file.secrets.keyring(), self._view)
 
     def warning(self) -> str | None:
@@ -88,7 +93,7 @@ class DomainKeyKeeper:
         return f"this node lacks domain key {missing[-1]}, and asks the other members for it" if missing else None
 
     async def prepare_snapshot(self) -> None:
-        """Gets the keys of the snapshot that was received into the sealed file. Without them it is refused."""
+        """Fetches and seals the domain key that a received snapshot needs. Without it the snapshot is rejected."""
         named = await self._work.run(partial(snapshot_generation, self._environment.disk, self._stores.incoming))
         await self._obtain([named] if named >= FIRST_GENERATION else [])
 
@@ -98,7 +103,7 @@ class DomainKeyKeeper:
             await self._alarm.wait(LOOK_EVERY_S if await self._look() else TRY_AGAIN_S)
 
     async def _look(self) -> bool:
-        """Does what can be done now. Returns whether nothing is left."""
+        """Performs every rotation step that is possible now. Returns whether this node is fully up to date."""
         in_use = [generation.number for generation in load_generations(self._view)]
         if not in_use:
             return True
@@ -116,7 +121,7 @@ class DomainKeyKeeper:
         return self._keyring.generations[0] >= in_use[0] and self.has_all()
 
     async def _obtain(self, numbers: Collection[int]) -> None:
-        """Asks for those that this node lacks. Afterwards the sealed file has all that it holds."""
+        """Asks peers for any of these generations that this node lacks, and writes all held ones to the sealed file."""
         async with self._turn:
             await self._seal({})
             for peer in self._peers():
@@ -124,7 +129,10 @@ class DomainKeyKeeper:
                     await self._seal(await self._exchange.ask(peer))
 
     async def _seal(self, new: Mapping[int, bytes]) -> None:
-        """Writes the keyring to the sealed file. `new` ones enter the keyring only then: a snapshot may use them."""
+        """Writes the keyring and the `new` generations to the sealed file.
+
+        The new ones enter the keyring only afterwards, because a snapshot may use them as soon as they are there.
+        """
         generations = tuple(sorted({**new, **dict(self._keyring.export())}.items()))
         if generations != self._sealed_file.secrets.generations:
             await self._work.run(partial(self._sealed_file.keep_generations, generations))
@@ -140,7 +148,7 @@ class DomainKeyKeeper:
         while self._view.generation < generation:
             began = trio.current_time()
             await self._state.move_to(generation)
-            await trio.sleep(min(trio.current_time() - began, TRY_AGAIN_S))  # Leaves half of the time to `apply`.
+            await trio.sleep(min(trio.current_time() - began, TRY_AGAIN_S))  # Leaves half the time for `apply`.
 
     def _purge_if_due(self, *, at_once: bool) -> None:
         upto, now = load_rotation(self._view).erased_at, trio.current_time()

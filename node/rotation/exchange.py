@@ -1,7 +1,7 @@
-"""Members ask each other for domain keys that their own state has no wrap of.
+"""Lets a member fetch domain keys from its peers when its own state has no wrapped copy for it.
 
-That is needed by a node that joined while a generation was made, and by one that was away: it can't verify the snapshot
-in which its wrap is. The stream proves who asks and who answers, by their pinned keys.
+This is needed by a node that joined while a generation was being created, and by one that was offline: it can't verify
+the snapshot that contains its wrapped copy. The peer stream authenticates both sides by their pinned keys.
 """
 
 from collections.abc import Callable
@@ -30,7 +30,7 @@ class _Question:
 
 
 class DomainKeyExchange:
-    """Both sides of it, at one node."""
+    """Requests domain keys from peers and responds to their requests."""
 
     def __init__(
         self,
@@ -49,7 +49,10 @@ class DomainKeyExchange:
         self._question: _Question | None = None
 
     async def ask(self, peer: NodeId) -> dict[int, bytes]:
-        """The generations that the peer has and this node lacks; none if it doesn't answer. One call at a time."""
+        """Returns the generations that the peer has and this node lacks; empty on a timeout.
+
+        Don't call concurrently.
+        """
         question = self._question = _Question(peer, self._entropy.new_wrap_key_pair(hybrid=True))
         if self._send(peer, DomainKeysAsk(self._keyring.generations, question.key_pair.public)):
             with trio.move_on_after(ANSWER_S_MAX):
@@ -61,7 +64,7 @@ class DomainKeyExchange:
         question, secrets = self._question, self._sealed_file.secrets
         if question is None or sender != question.peer:
             return
-        with suppress(SealError):  # It is the late answer to an earlier question.
+        with suppress(SealError):  # A late response to an earlier request doesn't unwrap.
             question.keys = {
                 number: unwrap_generation(secrets, number, wrapped, key_pair=question.key_pair, entropy=self._entropy)
                 for number, wrapped in answer.wraps
@@ -69,7 +72,10 @@ class DomainKeyExchange:
             question.answered.set()
 
     def answer(self, sender: NodeId, ask: DomainKeysAsk) -> None:
-        """Gives no generation that is newer than this node's state: the sender may have been removed in between."""
+        """Sends a peer the generations that it lacks.
+
+        Omits any that are newer than this node's state, because the peer may have been removed in the meantime.
+        """
         member, region = load_member(self._view, sender), load_region(self._view)
         if member is None or member.state is MemberState.REMOVED or region is None:
             self._send(sender, DomainKeysAnswer(()))

@@ -1,4 +1,4 @@
-"""Proposes the steps of a rotation, one after the other, so that callers' commands wait for one at most."""
+"""Proposes rotation steps one at a time, so that a client's write waits behind at most one of them."""
 
 from typing import Final
 
@@ -21,7 +21,10 @@ LOOK_EVERY_S: Final = 2.0
 
 
 class Rotator:
-    """Runs at every node, acts at the leader. Restarting it loses nothing."""
+    """Drives the rotation of domain keys and CAs.
+
+    Runs on every node, acts only on the leader, and is safe to restart.
+    """
 
     def __init__(self, *, node: NodeId, consensus: Consensus, keyring: Keyring, entropy: Entropy) -> None:
         self._node = node
@@ -34,13 +37,13 @@ class Rotator:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
         while True:
-            await self.alarm.wait(LOOK_EVERY_S)  # Each step that is carried out rings it.
+            await self.alarm.wait(LOOK_EVERY_S)  # Each applied step ends this wait early.
             command = self._next()
             if command is not None:
                 await carry_out(self._consensus, self._node, command)
 
     def warning(self) -> str | None:
-        """For operators: why a rotation doesn't go on."""
+        """Returns a warning that says why rotation is stalled, or None."""
         if self._is_stuck:
             return "a sealed secret in the region's state doesn't open, so no old domain key is retired"
         view = self._consensus.view

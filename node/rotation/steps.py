@@ -1,4 +1,4 @@
-"""Decides the next step in the rotation of the region's own keys, and makes its command. No I/O."""
+"""Chooses the next step in the rotation of the region's own keys and builds its command. No I/O."""
 
 from typing import Final
 
@@ -41,11 +41,15 @@ from keycluster.node.identity.sealing import wrap_info
 
 ACTIVE_NS: Final = 90 * 24 * 3600 * SECOND
 RETIRING_NS: Final = REMEMBERED_NS
-"""An old generation still opens the markers of lists, and the secrets in answers that are remembered for repeats."""
+"""Time for which a replaced generation is kept. It still decrypts pagination markers and the secrets in responses
+stored for idempotent retries."""
 
 
 def next_command(state: StateReader, *, now: ClusterTime, keyring: Keyring, entropy: Entropy) -> CommandBody | None:
-    """None if nothing can be done now. Raises `TokenInvalid` or KmsError for a secret that doesn't open."""
+    """Returns the next rotation command, or None if there is nothing to do now.
+
+    Raises `TokenInvalid` or KmsError if a sealed secret can't be decrypted.
+    """
     if region_version(state) < SINCE or lacking(keyring, state):
         return None
     rotation, generations = load_rotation(state), load_generations(state)
@@ -68,8 +72,11 @@ def next_command(state: StateReader, *, now: ClusterTime, keyring: Keyring, entr
 
 
 def _new_generation(state: StateReader, active: int, keyring: Keyring, entropy: Entropy) -> ActivateDomainKey:
-    """The proposer doesn't keep the key. Like all members it gets it from its wrap, if the command is carried out."""
-    # The survivor of a lost majority may hold a generation that its state has never heard of.
+    """Builds the command that activates a new domain key.
+
+    The proposer discards the key. Like every other member, it unwraps its own copy if the command succeeds.
+    """
+    # The survivor of a lost majority may hold a generation that isn't in its state.
     number, key = keyring.generations[-1] + 1, entropy.random_bytes(GENERATION_BYTES)
     wraps = tuple(
         (member.node, entropy.wrap(key, to=member.hybrid_key, info=wrap_info(keyring.region, number, member.node)))
@@ -93,7 +100,7 @@ def _resealed(secret: SealedSecret, generation: int, keyring: Keyring, entropy: 
 
 
 def _authorities_age(state: StateReader, now: ClusterTime) -> bool:
-    """Both are always renewed together."""
+    """Whether the CAs are due for renewal. Checks only the client CA, since both are always renewed together."""
     authority = load_authority(state, AuthorityName.CLIENT)
     return authority is not None and is_to_be_renewed(authority.certificate, WallTime(now), AUTHORITY_VALIDITY)
 
