@@ -1,1 +1,1 @@
-"""Backups of a region: their format, how a node makes one, and how one is checked and opened without a node."""
+"""Region backups: the file format, creating a backup on a node, and verifying and opening one offline."""

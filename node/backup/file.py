@@ -1,4 +1,4 @@
-"""Reads a backup's file: says what it is, checks that it is whole, and opens it with the recovery key."""
+"""Reads a backup file: parses its header, verifies its checksum, and opens it with the recovery key."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -26,7 +26,7 @@ from keycluster.node.identity.recovery_key import OpenRecoveryKey
 READ_BYTES: Final = 1 << 20
 
 Progress = Callable[[int], None]
-"""Is told how many bytes more are done."""
+"""Progress callback: receives the number of bytes processed since the last call."""
 
 
 def _untold(_count: int) -> None:
@@ -35,7 +35,7 @@ def _untold(_count: int) -> None:
 
 @dataclass(frozen=True, slots=True)
 class BackupFile:
-    """A whole file. `read` makes one."""
+    """A backup file whose size and checksum have been verified. Create one with `read`."""
 
     path: Path
     beginning: bytes
@@ -43,12 +43,12 @@ class BackupFile:
 
     @classmethod
     def read(cls, path: Path, disk: Disk, *, progress: Progress = _untold) -> "BackupFile":
-        """Checks all of the file that can be checked without a key. Blocking. Raises `BackupRefused` or OSError."""
+        """Verifies everything that can be verified without a key. Blocking. Raises `BackupRefused` or OSError."""
         prefix = disk.read_at(path, 0, PREFIX_BYTES)
         beginning = disk.read_at(path, 0, PREFIX_BYTES + head_length(prefix))
         size = disk.size(path)
         whole = len(beginning) + HASH_BYTES
-        if size > whole:  # Else the head may be cut, and nothing of it can be read.
+        if size > whole:  # Otherwise the header may be truncated and can't be decoded.
             head = read_head(beginning)
             whole += head.snapshot_bytes + head.parts * TAG_BYTES
         if size != whole or size == len(beginning) + HASH_BYTES:
@@ -63,14 +63,14 @@ class BackupFile:
         return cls(path, beginning, head)
 
     def check_version(self) -> None:
-        """Raises `BackupRefused` if this release can't restore it."""
+        """Raises `BackupRefused` if the backup's region version is too new for this release to restore."""
         if self.head.version > KNOWN.newest:
             raise BackupRefused(
                 f"its region was in version {self.head.version}, which this release doesn't know: install a newer one"
             )
 
     def open(self, key: OpenRecoveryKey, *, disk: Disk, entropy: Entropy) -> OpenedBackup:
-        """Raises `BackupRefused`."""
+        """Unwraps the backup's secrets with the recovery key. Raises `BackupRefused`."""
         secrets, cipher = open_backup(self.beginning, key, entropy=entropy)
         return OpenedBackup(
             region=self.head.region,

@@ -1,7 +1,8 @@
-"""Opens the data folder of a node whose seal is lost, with the region's recovery key.
+"""Uses the region's recovery key to open the data directory of a node whose seal is lost.
 
-The folder has what its node had applied. No change is acknowledged before every node that may serve has applied it. So
-the folder of a node that served to the end has all that was acknowledged, which no backup has.
+The directory holds everything that its node had applied, and no write is acknowledged until every node that may serve
+has applied it. So if the node served until the end, its directory has every acknowledged write, which no backup can
+guarantee.
 """
 
 from collections.abc import Iterator
@@ -25,7 +26,10 @@ READ_BYTES: Final = 1 << 20
 
 
 def read_recovery_key(data: Path, disk: Disk) -> RecoveryKeyRecord:
-    """Whose shares open the folder. Nothing of it is verified yet. Blocking. Raises `BackupRefused` or `StoreError`."""
+    """Reads which recovery key opens the data directory. The record is not authenticated yet.
+
+    Blocking. Raises `BackupRefused` or `StoreError`.
+    """
     if not StateStore.exists(disk, data / STATE_FOLDER):
         raise BackupRefused("it is no node's data folder")
     row = read_unverified(disk, data / STATE_FOLDER, Table.RECOVERY_KEY, ONLY_ROW)
@@ -39,9 +43,9 @@ def read_recovery_key(data: Path, disk: Disk) -> RecoveryKeyRecord:
 
 @contextmanager
 def opened_folder(data: Path, key: OpenRecoveryKey, *, region: str, environment: Environment) -> Iterator[OpenedBackup]:
-    """Verifies the folder's state and copies it, beside the state. The node must not run. Blocking.
+    """Verifies the directory's state and writes a temporary snapshot next to it. The node must be stopped.
 
-    Raises `BackupRefused`, `FolderInUse` or `StoreError`.
+    Blocking. Raises `BackupRefused`, `FolderInUse` or `StoreError`.
     """
     disk, copy = environment.disk, data / BACKUP_NAME
     unlock = lock_data(data, disk)

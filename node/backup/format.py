@@ -1,19 +1,20 @@
-"""The format of a backup's file: a snapshot of the region's state, encrypted to its recovery key.
+"""The backup file format: a snapshot of the region's state, encrypted to its recovery key.
 
     file = magic 8 ‖ length u32 ‖ head ‖ parts ‖ SHA-256 of all before it 32                        (big-endian)
 
-The head says which region this is a backup of, and has the *secrets*: the region's domain key generations and 32 fresh
-random bytes, wrapped to the recovery key by HPKE. Each part is AES-256-GCM of the next `PART_BYTES` of the snapshot,
-with the part's number as its nonce.
+The head (header) identifies the region and contains the *secrets*: the region's domain key generations and 32 fresh
+random bytes, wrapped to the recovery key with HPKE. Each part is the next `PART_BYTES` of the snapshot, encrypted with
+AES-256-GCM using the part's number as the nonce.
 
     wrap info = b"keycluster/backup/1" ‖ region
     part key  = HKDF-SHA-256(fresh bytes ‖ authentication key, salt = SHA-256 of the file up to the head's end,
                              info = b"keycluster/backup/1"), 32 bytes
 
-Every backup has a part key of its own, so nonces never repeat. The key depends on the whole head, so none of it can be
-changed, and on the authentication key, so only the region's nodes could write the file (`recovery_key.py`).
+Every backup has its own part key, so a nonce is never reused with the same key. The part key depends on the whole head,
+so the head can't be modified, and on the authentication key, so only the region's nodes can have written the file
+(`recovery_key.py`).
 
-The last 32 bytes are no protection against an attacker. By them anybody sees without any key that a file is whole.
+The final 32 bytes don't protect against an attacker. They let anyone check without a key that the file is intact.
 """
 
 import struct
@@ -39,7 +40,7 @@ from keycluster.node.identity.sealing import GenerationKey, GenerationNumber
 MAGIC: Final = b"KCBACK\x00\x01"
 LABEL: Final = b"keycluster/backup/1"
 PART_BYTES: Final = 786_432
-"""Fits a frame of the native API."""
+"""Size of one part of a backup, chosen to fit in a native API frame."""
 TAG_BYTES: Final = 16
 HASH_BYTES: Final = 32
 SECRET_BYTES: Final = 32
@@ -51,20 +52,20 @@ START_BYTES_MAX: Final = PREFIX_BYTES + HEAD_BYTES_MAX
 
 
 class BackupRefused(Exception):
-    """A file is no backup, isn't whole, or doesn't open. The text is one line for the operator."""
+    """The file is not a backup, is incomplete, or can't be decrypted. The message is one line for the operator."""
 
 
 class BackupHead(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What anybody can read of a backup."""
+    """A backup's header, which is readable without a key."""
 
     region: str
-    version: int  # The region's. Only a release that knows it can restore the backup.
+    version: int  # The region's version. Only a release that supports it can restore the backup.
     taken: ClusterTime
     index: LogIndex
     snapshot_bytes: Annotated[int, Meta(ge=1, le=SNAPSHOT_BYTES_MAX)]
-    recovery_key: str  # Its id.
-    wrapped: bytes  # `BackupSecrets`.
-    region_id: Annotated[str, Since(3)] = ""  # Empty before version 3, and if release 0.2.0 asked for the backup.
+    recovery_key: str  # The recovery key's id.
+    wrapped: bytes  # `BackupSecrets`, wrapped to the recovery key.
+    region_id: Annotated[str, Since(3)] = ""  # Empty before version 3, or if a 0.2.0 client requested the backup.
 
     @property
     def parts(self) -> int:
@@ -77,16 +78,16 @@ class BackupHead(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tru
 
 @dataclass(frozen=True, slots=True)
 class BackupOrigin:
-    """Identifies a region by what its backups' heads show."""
+    """Identifies a region by the fields that appear in its backups' headers."""
 
     region: str
     region_id: str
     recovery_key: str
 
     def made(self, head: BackupHead) -> bool:
-        """Whether the backup is provably this region's.
+        """Whether the backup provably belongs to this region.
 
-        Without ids the recovery key decides: it is random too, and generated for one region.
+        If either side has no region id, the recovery key decides: it is also random, and generated for one region.
         """
         if head.region != self.region:
             return False
@@ -101,7 +102,8 @@ class BackupOrigin:
 
 class BackupSecrets(Struct, frozen=True, array_like=True):
     fresh: Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
-    generations: Annotated[tuple[tuple[GenerationNumber, GenerationKey], ...], Meta(min_length=1)]  # Ascending.
+    # In ascending order.
+    generations: Annotated[tuple[tuple[GenerationNumber, GenerationKey], ...], Meta(min_length=1)]
     snapshot: SnapshotMeta
 
     def __repr__(self) -> str:
@@ -122,7 +124,7 @@ class PartCipher:
         return self.key.encrypt(_nonce(number), plain, None)
 
     def open(self, number: int, part: bytes) -> bytes:
-        """Raises `BackupRefused`."""
+        """Decrypts one part. Raises `BackupRefused` if it isn't authentic."""
         try:
             return self.key.decrypt(_nonce(number), part, None)
         except InvalidTag:
@@ -143,7 +145,7 @@ def begin_backup(
     entropy: Entropy,
     region_id: str = "",
 ) -> tuple[bytes, PartCipher]:
-    """The file up to the end of its head, and what encrypts its parts."""
+    """Returns the start of a backup file, up to the end of its header, and the cipher for its parts."""
     secrets = BackupSecrets(entropy.random_bytes(SECRET_BYTES), generations, snapshot)
     head = BackupHead(
         region=region,
@@ -161,7 +163,7 @@ def begin_backup(
 
 
 def head_length(prefix: bytes) -> int:
-    """The length of the head that follows a file's first `PREFIX_BYTES`. Raises `BackupRefused`."""
+    """Returns the header's length, given the file's first `PREFIX_BYTES` bytes. Raises `BackupRefused`."""
     if len(prefix) != PREFIX_BYTES or not prefix.startswith(MAGIC[:-1]):
         raise BackupRefused("it is no backup of a region")
     if not prefix.startswith(MAGIC):
@@ -173,7 +175,7 @@ def head_length(prefix: bytes) -> int:
 
 
 def read_head(beginning: bytes) -> BackupHead:
-    """Decodes what `begin_backup` returned. Raises `BackupRefused`."""
+    """Decodes the header from the bytes that `begin_backup` returned. Raises `BackupRefused`."""
     try:
         head = _heads.decode(beginning[PREFIX_BYTES:])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
@@ -184,12 +186,15 @@ def read_head(beginning: bytes) -> BackupHead:
 
 
 def head_at_start(start: bytes) -> BackupHead:
-    """Decodes the head from a file's first `START_BYTES_MAX` bytes. Raises `BackupRefused`."""
+    """Decodes the header from a file's first `START_BYTES_MAX` bytes. Raises `BackupRefused`."""
     return read_head(start[: PREFIX_BYTES + head_length(start[:PREFIX_BYTES])])
 
 
 def open_backup(beginning: bytes, key: OpenRecoveryKey, *, entropy: Entropy) -> tuple[BackupSecrets, PartCipher]:
-    """Raises `BackupRefused`. Only once a part has opened is it sure that the region made the file."""
+    """Unwraps a backup's secrets and derives the cipher for its parts. Raises `BackupRefused`.
+
+    The file is proven to come from the region only once a part has been decrypted.
+    """
     head = read_head(beginning)
     given = recovery_key_id(key.key_pair.public)
     if head.recovery_key != given:

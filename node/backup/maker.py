@@ -1,7 +1,7 @@
-"""Makes backups at a node, for clients that fetch them part by part.
+"""Creates backups on a node, for clients to download part by part.
 
-The node copies its newest state to a file beside its stores, checks every row of the copy, and encrypts each part when
-it is asked for. The copy has what the region deletes later. So it is erased a minute after it was last read.
+The node copies its latest state to a file next to its stores, verifies every row of the copy, and encrypts each part on
+request. The copy retains data that the region may delete later, so it is erased within about a minute of the last read.
 """
 
 from dataclasses import dataclass
@@ -31,7 +31,8 @@ from keycluster.node.identity.domain_keys import lacking
 from keycluster.node.identity.recovery_key import RecoveryKey, open_authentication_key, seal_recovery_key
 
 KEPT_S: Final = 60.0
-"""After the last read. Longer than a client takes to go on after its connection broke."""
+"""Time for which a backup is kept after its last read. Longer than a client takes to resume after a broken connection.
+"""
 LOOK_EVERY_S: Final = 10.0
 ID_BYTES: Final = 16
 
@@ -40,7 +41,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(slots=True)
 class Backup:
-    """The one that clients can fetch from this node."""
+    """The backup that clients can currently download from this node."""
 
     id: str
     head: bytes
@@ -48,11 +49,11 @@ class Backup:
     cipher: PartCipher
     read_at: float
     is_read: bool = False
-    """Whether the last part was read."""
+    """Whether the last part has been read."""
 
 
 class BackupMaker:
-    """One node's. It has one copy at a time, because a copy may take as much room as the state itself."""
+    """Creates and serves this node's backups, one at a time: a copy may need as much disk space as the state itself."""
 
     def __init__(
         self,
@@ -64,7 +65,7 @@ class BackupMaker:
         entropy: Entropy,
         disk: Disk,
     ) -> None:
-        """`path`: where the copy is put."""
+        """`path` is the file that receives the copy of the state."""
         self._region = region
         self._path = path
         self._consensus = consensus
@@ -75,13 +76,13 @@ class BackupMaker:
         self._turn = trio.Lock()
 
     def seal(self, key: RecoveryKey, *, replaces: bytes) -> SetRecoveryKey:
-        """The command that makes `key` the region's recovery key, as `seal_recovery_key`."""
+        """Builds the command that sets `key` as the region's recovery key. See `seal_recovery_key`."""
         in_use = [generation.number for generation in load_generations(self._consensus.view)]
         generations = tuple(held for held in self._keyring.export() if held[0] in in_use)
         return seal_recovery_key(key, generations, replaces=replaces, keyring=self._keyring, entropy=self._entropy)
 
     async def begin(self, *, with_region_id: bool = False) -> Backup:
-        """Copies the state as it is now. Raises KmsError."""
+        """Starts a backup by copying the current state. Raises KmsError."""
         if self._turn.locked() or (self._backup is not None and self._is_fetched(self._backup)):
             raise ConflictException("Another backup is being fetched from this node: try another node, or later")
         async with self._turn:
@@ -114,17 +115,17 @@ class BackupMaker:
             return self._backup
 
     async def _copy(self) -> tuple[SnapshotMeta, Generations]:
-        """Copies the state. Returns all domain keys with it: the region may rotate them meanwhile."""
+        """Copies the state and returns all domain keys with it, since the region may rotate them during the copy."""
         with self._keyring.pinned():
             snapshot = await self._consensus.copy_state(self._path)
-            await self._consensus.settled(snapshot.index)  # The copy may be ahead of the view, and so of the keyring.
+            await self._consensus.settled(snapshot.index)  # The copy may be ahead of the view and the keyring.
             view = self._consensus.view
             if view.applied_index < snapshot.index or lacking(self._keyring, view):
                 raise KMSInternalException("This node isn't current. Try another node of the region.")
             return snapshot, self._keyring.export()
 
     async def read(self, backup_id: str, number: int) -> bytes:
-        """An encrypted part. It is the same however often it is read. Raises KmsError."""
+        """Returns one encrypted part of the backup. Repeated reads return the same bytes. Raises KmsError."""
         async with self._turn:
             backup = self._backup
             if backup is None or backup.id != backup_id or number >= backup.parts:
@@ -135,7 +136,7 @@ class BackupMaker:
             return backup.cipher.seal(number, plain)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Erases the copy that nobody reads any more."""
+        """Erases the copy of the state once it has been downloaded or abandoned. Runs until cancelled."""
         task_status.started()
         while True:
             await trio.sleep(LOOK_EVERY_S)
@@ -144,7 +145,7 @@ class BackupMaker:
                     await self._erase()
 
     def _is_fetched(self, backup: Backup) -> bool:
-        """Whether a client still wants parts of it."""
+        """Whether a client is still downloading the backup."""
         return not backup.is_read and trio.current_time() - backup.read_at <= KEPT_S
 
     async def _erase(self) -> None:

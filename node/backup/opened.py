@@ -1,4 +1,4 @@
-"""What a restore begins with, whatever it was read from."""
+"""The input to a restore, read from either a backup file or a data directory."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -16,7 +16,7 @@ class OpenedBackup:
     snapshot_bytes: int
     generations: Generations
     content: Callable[[], Iterable[bytes]]
-    """The snapshot's file, in parts. Raises `BackupRefused` for a part that isn't authentic."""
+    """Yields the snapshot file in parts. Raises `BackupRefused` for a part that isn't authentic."""
 
     def __repr__(self) -> str:
         return f"OpenedBackup(region={self.region!r}, index={self.snapshot.index})"

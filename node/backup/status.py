@@ -8,7 +8,10 @@ from keycluster.cluster.wire.admin import BackupStatus
 
 
 def backup_status(state: StateReader) -> BackupStatus:
-    """A backup for a replaced recovery key doesn't count: its shares may have been destroyed."""
+    """Returns the region's recovery key and the time of its last verified backup.
+
+    A backup for a replaced recovery key doesn't count: that key's shares may have been destroyed.
+    """
     key, last = load_recovery_key(state), load_last_backup(state)
     key_id = None if key is None else recovery_key_id(key.public_key)
     return BackupStatus(
