@@ -1,7 +1,7 @@
-"""What monitoring systems see of a node: whether it is alive, whether it is ready, and its metrics.
+"""A node's monitoring endpoints: liveness, readiness and Prometheus metrics.
 
-catalogue    each metric: its name, its meaning, and where its value is read
-seen         what the values are read from, at one moment
-families     the values in the form that Prometheus' own library writes
-listener     the port
+catalogue    each metric's name, description and source
+seen         the snapshot of the node from which values are read
+families     conversion to the types of the Prometheus client library
+listener     the HTTP server
 """

@@ -1,9 +1,10 @@
-"""All metrics of a node: what each is called, what it says, and where its value is read.
+"""The catalogue of a node's metrics: each one's name, description and source.
 
-Reading happens when somebody asks, so a metric costs a node nothing. docs/monitoring.md has the same table, written by
-`make api`.
+Values are read at scrape time, so a metric costs nothing between scrapes. `make api` writes the same table to
+docs/monitoring.md.
 
-Whoever reaches the port may read all this. So no label names an account, a key, an access key or a custom key store.
+Anyone who can reach the port can read the metrics, so no label names an account, a key, an access key or a custom key
+store.
 """
 
 from collections import Counter
@@ -12,12 +13,12 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
-if TYPE_CHECKING:  # `make api` reads the table, and must not need what it generates.
+if TYPE_CHECKING:  # `make api` imports this table, so it must not depend on generated code.
     from keycluster.node.monitoring.seen import Seen
 
 PREFIX: Final = "keycluster_"
 TAKEN: Final = ""
-"""In the place of an error code, for a request that was carried out."""
+"""The value of the `code` label for a successful request."""
 
 
 class Kind(StrEnum):
@@ -28,23 +29,23 @@ class Kind(StrEnum):
 
 Labels = tuple[str, ...]
 Times = list[float]
-"""As in `AnswerCounts.times`."""
+"""Histogram values in the layout of `AnswerCounts.times`: a count per bucket, then the sum."""
 
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """One family of values, which differ in their labels."""
+    """A Prometheus metric family: values that share a name and differ in their labels."""
 
     name: str
     text: str
-    """What it says. Also for people who see it in Prometheus."""
+    """The description, shown in the docs and as Prometheus' HELP text."""
     kind: Kind
     labels: Labels
     read: "Callable[[Seen], Mapping[Labels, float | Times]]"
 
 
 def _one(name: str, text: str, read: "Callable[[Seen], float | None]", *, kind: Kind = Kind.GAUGE) -> Metric:
-    """A metric without labels. It is left out while its value is None."""
+    """Defines a metric without labels. It is omitted while its value is None."""
 
     def values(seen: "Seen") -> Mapping[Labels, float | Times]:
         value = read(seen)

@@ -1,4 +1,4 @@
-"""The values of the catalogue in the form of Prometheus' own library, which writes the text that is asked for."""
+"""Converts the catalogue's values to the Prometheus client library's types, and renders the scrape response."""
 
 from collections.abc import Iterable
 from enum import StrEnum
@@ -21,7 +21,7 @@ NO_CHILDREN: Final = ProcessUsage()
 
 
 def families(seen: Seen) -> list[Family]:
-    """All values of one moment. Later changes at the node don't change them, so another thread may write them."""
+    """Reads all metrics into a snapshot that is independent of the node, so that another thread can render it."""
     return [_family(metric, seen) for metric in METRICS]
 
 
@@ -29,7 +29,7 @@ def _family(metric: Metric, seen: Seen) -> Family:
     if metric.kind is Kind.HISTOGRAM:
         histogram = HistogramMetricFamily(metric.name, metric.text, labels=metric.labels)
         for labels, times in metric.read(seen).items():
-            *counts, total = cast(Times, times)  # As the kind says.
+            *counts, total = cast(Times, times)  # Guaranteed by the metric's kind.
             bounds = (*map(str, BOUNDS_S), "+Inf")
             histogram.add_metric(labels, list(zip(bounds, accumulate(counts), strict=True)), total)
         return histogram
@@ -41,7 +41,7 @@ def _family(metric: Metric, seen: Seen) -> Family:
 
 
 class _Known(Collector):
-    """What the library's writers ask."""
+    """Presents a fixed list of metric families as the collector that the library's encoders expect."""
 
     def __init__(self, known: Iterable[Family]) -> None:
         self._known = known
@@ -51,7 +51,7 @@ class _Known(Collector):
 
 
 def _process_families(children: ProcessUsage) -> list[Family]:
-    """Totals of all the node's processes, under the names that Prometheus' client libraries use."""
+    """Returns totals over all the node's processes, under the standard Prometheus process metric names."""
     usage = total([own_usage(), children])
     return [
         CounterMetricFamily("process_cpu_seconds_total", "User and system CPU time of all processes", usage.cpu_s),
@@ -64,17 +64,17 @@ def _process_families(children: ProcessUsage) -> list[Family]:
 
 
 class Format(StrEnum):
-    """Content types."""
+    """The content types in which metrics are served."""
 
     TEXT = "text/plain; version=0.0.4; charset=utf-8"
     OPENMETRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 
 
 def write(known: Iterable[Family], form: Format, children: ProcessUsage = NO_CHILDREN) -> bytes:
-    """It takes milliseconds, and reads what the kernel says of the process."""
+    """Renders the metrics and adds process statistics from the kernel. Blocks for milliseconds."""
     encode = openmetrics.generate_latest if form is Format.OPENMETRICS else generate_latest
     try:
         process = _process_families(children)
-    except OSError:  # No /proc, or no free file descriptor: the other metrics matter all the more.
+    except OSError:  # No /proc, or no free file descriptor: serve the other metrics anyway.
         process = []
     return encode(_Known([*known, *process]))

@@ -1,7 +1,7 @@
-"""The port for monitoring systems: `/health`, `/ready` and `/metrics`, by HTTP and without a log-in.
+"""The monitoring port: serves `/health`, `/ready` and `/metrics` over HTTP, without authentication.
 
-It must never cost the node anything that matters. So a connection gets one answer, few bytes and little time, texts are
-written off the event loop and kept for a second, and a node whose port is taken runs without it.
+It must never harm the node. So each connection is limited to one small request and a short time, metrics are rendered
+off the event loop and cached for a second, and a node whose port is in use runs without it.
 """
 
 from collections.abc import Callable
@@ -22,38 +22,41 @@ from keycluster.node.monitoring.families import Format, families, write
 from keycluster.node.monitoring.seen import Seen
 
 CONNECTION_S_MAX: Final = 10.0
-"""As long as Prometheus waits by default."""
+"""Time limit for one connection. Equal to Prometheus' default scrape timeout."""
 KEPT_S: Final = 1.0
-"""How old metrics may be. However many ask, they are written once in that time for each format."""
+"""Time for which rendered metrics are cached. Each format is rendered at most once in this time."""
 READ_REST_S: Final = 1.0
 LISTEN_AGAIN_S: Final = 10.0
 LIMITS: Final = replace(DEFAULT_LIMITS, head_bytes_max=8_192, body_bytes_max=0, pipelined_max=1)
 PLAIN: Final = "text/plain; charset=utf-8"
 
 Answer = tuple[HTTPStatus, bytes, str]
-"""With its body and content type."""
+"""An HTTP response: status, body and content type."""
 
 log = structlog.get_logger(__name__)
 
 
 class MonitoringListener:
-    """One node's. `run` is an actor."""
+    """The node's HTTP server for health checks and metrics. `run` is a supervised actor."""
 
     def __init__(
         self, config: MetricsConfig, *, network: Network, identity: Renewable[TlsIdentity], look: Callable[[], Seen]
     ) -> None:
-        """`look` reads the node as it is now."""
+        """`look` returns a current snapshot of the node."""
         self._config = config
         self._network = network
         self._identity = identity if config.tls else None
         self._look = look
         self._writes = trio.Lock()
         self._written: dict[Format, tuple[float, bytes]] = {}
-        """The newest text in each format, and when it was written."""
+        """The cached metrics in each format, with the time when they were rendered."""
 
     async def run(self, task_status: AddressReport) -> None:
-        """Serves until cancelled. A port that is taken is tried again, but for the default one: it belongs to another
-        node of this machine, and would go from one to the other."""
+        """Serves until cancelled, retrying if the port is in use.
+
+        The default port is not retried: it belongs to another node on this machine, and would otherwise move between
+        the nodes.
+        """
         is_told = False
         while True:
             try:
@@ -74,7 +77,7 @@ class MonitoringListener:
             await trio.sleep(LISTEN_AGAIN_S)
 
     async def serve(self, stream: ByteStream) -> None:
-        """Answers one request."""
+        """Serves one HTTP request."""
         with trio.move_on_after(CONNECTION_S_MAX), closing(HttpParser(LIMITS)) as parser:
             request = await _read(stream, parser)
             if request is not None:
@@ -83,7 +86,7 @@ class MonitoringListener:
             elif parser.refusal is not None:
                 status = HTTPStatus(parser.refusal.status)
                 await stream.send_all(_encode(status, _line(status.phrase), PLAIN))
-                # Closing a socket with unread bytes resets the connection, and the answer might be lost.
+                # Closing a socket with unread bytes resets the connection, which could lose the response.
                 with trio.move_on_after(READ_REST_S):
                     while await stream.receive_some(READ_BYTES):
                         pass
@@ -116,7 +119,7 @@ class MonitoringListener:
 
 
 async def _read(stream: ByteStream, parser: HttpParser) -> HttpRequest | None:
-    """None if the client hangs up before, or if `parser` refuses what it sends."""
+    """Reads one request. Returns None if the client disconnects first or `parser` rejects its input."""
     while parser.refusal is None and (content := await stream.receive_some(READ_BYTES)):
         requests = parser.feed(content)
         if requests:

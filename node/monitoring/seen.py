@@ -1,4 +1,4 @@
-"""A node at one moment, for its metrics. Reading it waits for nothing and changes nothing."""
+"""A point-in-time view of a node, for its metrics. Reading it never waits and has no side effects."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -26,7 +26,7 @@ NO_RECORDS = "its audit records can't be kept"
 
 @dataclass(frozen=True, slots=True)
 class Api:
-    """What one of the two APIs counts, in all processes of the node."""
+    """Counters for one of the two APIs, summed over all the node's processes."""
 
     answers: AnswerCounts
     connections: int
@@ -35,7 +35,7 @@ class Api:
 
 
 class Seen:
-    """Made anew for each answer to a monitoring system."""
+    """The source of metric values and readiness. A new instance is created for each monitoring request."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class Seen:
         restarts: Callable[[], int],
         children: Children | None = None,
     ) -> None:
-        """`others`: the request servers beside `server`. What they have done is known up to half a second late."""
+        """`others` are the request servers besides `server`. Their statistics lag by up to half a second."""
         self.config = config
         self.duties = duties
         self.others = others
@@ -62,7 +62,7 @@ class Seen:
         self._children = children
 
     def not_ready(self) -> str:
-        """Why a load balancer should leave this node out. Empty if it answers and can have changes made."""
+        """Returns why a load balancer should skip this node, or "" if it can serve both reads and writes."""
         consensus, node = self.member.consensus, self.config.node
         if not consensus.may_serve():
             return NO_LEASE
@@ -80,7 +80,7 @@ class Seen:
 
     @property
     def apis(self) -> dict[str, Api]:
-        """By the names that configurations have for them."""
+        """Each API's counters, keyed by its name in the configuration."""
         apis = {}
         for name, api in self.server.apis.items():
             loads = [other.condition.apis.get(name, ApiLoad()) for other in self.others]
@@ -120,7 +120,7 @@ class Seen:
         return None if taken is None else self.seconds_since(ClusterTime(int(taken * SECOND)))
 
     def seconds_since(self, time: ClusterTime | None) -> float | None:
-        """None if it isn't known."""
+        """Returns the seconds of cluster time since `time`, or None if either time is unknown."""
         now = self.status.cluster_time
         return None if time is None or now is None else max(0, now - time) / SECOND
 
