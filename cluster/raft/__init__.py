@@ -1,12 +1,12 @@
-"""Raft without I/O: the consensus of a region's members.
+"""Raft consensus among a region's members, as a state machine without I/O.
 
-Start with `core.RaftCore`. Around it:
+Start with `core.RaftCore`. Its interface uses:
 
-- `messages`: what goes into the log, to disk and over the network
-- `ready.Ready`: what the core wants its driver to do
-- `config.RaftConfig`: time-outs and limits
-- `errors`: why the core refuses a call
-- `log.LogReader`: what the core needs of a log store
+- `messages`: the formats of log entries, hard state and Raft messages
+- `ready.Ready`: the work that the core hands to its driver
+- `config.RaftConfig`: timeouts and limits
+- `errors`: the errors with which the core rejects a call
+- `log.LogReader`: the interface that a log store must provide
 
 Nothing here imports anything that waits, reads a clock or draws a random number.
 """

@@ -1,6 +1,6 @@
-"""The core's parameters. Times are in nanoseconds.
+"""The Raft core's parameters. Times are in nanoseconds.
 
-They must be equal on all members of a region, because a leader's lease rests on the others' `election_ns`.
+They must be equal on all members of a region, because a leader's lease depends on the others' `election_ns`.
 """
 
 from dataclasses import dataclass
@@ -12,10 +12,7 @@ PPM: Final = 1_000_000
 
 
 class Jitter(Protocol):
-    """The core's source of randomness, for election time-outs and read numbers; nothing secret.
-
-    A `random.Random` will do.
-    """
+    """The core's source of non-secret randomness, for election timeouts and read numbers, such as `random.Random`."""
 
     def random(self) -> float: ...
 
@@ -29,44 +26,44 @@ class RaftConfigInvalid(ValueError):
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
     election_ns: int = 300 * MILLISECOND
-    """E: the shortest election time-out (each is random between E and 2E), and how long a voter sticks to its leader
-    after hearing from it."""
+    """E: the minimum election timeout (each is drawn from E to 2E). Also the time for which a voter sticks to its
+    leader after hearing from it."""
     heartbeat_ns: int = 60 * MILLISECOND
     drift_ppm: int = 1_000
-    """r: the largest error of a clock's rate."""
+    """r: the maximum drift of a clock's rate, in parts per million."""
     disk_stall_ns: int = 2 * SECOND
-    """If a write takes longer than this, the member gives leadership away and doesn't campaign."""
+    """If a disk write takes longer than this, the member gives up leadership and doesn't campaign."""
     snapshot_retry_ns: int = 1 * SECOND
-    """After this long without an answer, the core asks its driver for a snapshot again, or resends a chunk."""
+    """After this long without a response, the core asks its driver for a snapshot again, or resends a chunk."""
 
     append_bytes_max: int = 1 << 20
-    """Limits the entries of one message. A larger entry is sent alone."""
+    """The maximum size of the entries in one message. A larger entry is sent alone."""
     inflight_messages_max: int = 128
     inflight_bytes_max: int = 8 << 20
-    """Both limit what one member has been sent and hasn't acknowledged yet."""
+    """With `inflight_messages_max`, the flow-control window: the limit on unacknowledged appends per member."""
     uncommitted_bytes_max: int = 32 << 20
-    """Above this the leader takes no proposals. Uncommitted entries of earlier leaders count too."""
+    """Above this size the leader rejects proposals. Uncommitted entries of earlier leaders count too."""
     apply_bytes_max: int = 4 << 20
-    """Limits the entries that the driver was given to apply and hasn't applied yet."""
+    """The maximum size of the entries that the driver has been given to apply and hasn't applied yet."""
     tail_bytes_max: int = 16 << 20
-    """Above this, entries that are durable and committed leave memory before they are applied. They are then read from
-    the disk."""
+    """The size limit of the in-memory log tail. Above it, durable and committed entries are evicted before they are
+    applied, and are then read from disk."""
     snapshot_chunk_bytes: int = 256 << 10
     reads_pending_max: int = 10_000
-    """Further reads fail at once."""
+    """The maximum number of pending ReadIndex requests. Further ones fail immediately."""
 
     @property
     def lease_ns(self) -> int:
-        """How long no other leader can exist, from the sending of a round that a quorum answered: E·(1-r)/(1+r)."""
+        """The length of the leader's quorum lease, E·(1-r)/(1+r), from the start of a round that a quorum echoed."""
         return self.election_ns * (PPM - self.drift_ppm) // (PPM + self.drift_ppm)
 
     @property
     def patience_ns(self) -> int:
-        """2E, the longest election time-out: a leader without a quorum then steps down, an unconfirmed read fails."""
+        """2E, the maximum election timeout. After it, a leader without a quorum steps down and a read fails."""
         return 2 * self.election_ns
 
     def validate(self) -> None:
-        """Raises `RaftConfigInvalid`."""
+        """Raises `RaftConfigInvalid` if a parameter is out of range or two are inconsistent."""
         positive = (
             "heartbeat_ns append_bytes_max inflight_messages_max inflight_bytes_max uncommitted_bytes_max "
             "apply_bytes_max tail_bytes_max snapshot_chunk_bytes snapshot_retry_ns reads_pending_max"

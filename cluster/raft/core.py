@@ -1,11 +1,11 @@
 """The Raft algorithm of one member, without I/O.
 
-Inputs are method calls: a tick, a message, proposals, "written", "applied". Each brings the time, read after the input
-came. Outputs are collected until `ready` returns them; `Ready` says what to do with them and in which order. Nothing
-here waits, reads a clock or has randomness of its own, so equal inputs give equal outputs.
+Inputs are method calls: a tick, a message, proposals, a completed write or apply. Each carries the time, read after the
+input arrived. Outputs are collected until `ready` returns them; `Ready` specifies how and in which order the driver
+handles them. Nothing here waits, reads a clock or has randomness of its own, so equal inputs give equal outputs.
 
-    member       term, vote, role, log, membership: what all parts share
-    election     who leads                              following    a follower's log
+    member       term, vote, role, log, membership: the state that all parts share
+    election     elections and votes                    following    a follower's log
     replication  a leader's log, `rounds`, `progress`   handover     leadership transfer
     snapshot_sender, snapshot_receiver                  reads        ReadIndex
     questions    read-only properties of a core
@@ -76,8 +76,8 @@ class RaftCore(Questions):
         jitter: Jitter,
         now: Instant,
     ) -> None:
-        """`membership`, `last_leader` and `version` are as of `applied`; the core looks for newer ones in the entries
-        above it.
+        """`membership`, `last_leader` and `version` are the values at index `applied`. The core finds newer ones in the
+        later entries.
 
         The log must reach `applied`. If a crash interrupted a snapshot's installation, the caller finishes that first.
         """
@@ -98,7 +98,7 @@ class RaftCore(Questions):
         self._election = Election(self._member)
         self._following = Following(self._member)
         self._receiver = SnapshotReceiver(self._member)
-        self._leaders_due = now  # When a leader has something to do other than heartbeats.
+        self._leaders_due = now  # The leader's next deadline other than a heartbeat.
         self._handed_out = applied  # The last entry given to the driver to apply.
         self._applying: deque[tuple[LogIndex, int]] = deque()  # Batches being applied: last index, bytes.
         self._applying_bytes = 0
@@ -106,7 +106,7 @@ class RaftCore(Questions):
     # Inputs: time and messages
 
     def tick(self, now: Instant) -> None:
-        """Does what is due. Call at `deadline`: an earlier call does nothing, a late one delays but is never unsafe."""
+        """Runs the timers that are due. Call at `deadline`: an early call does nothing, and a late one is safe."""
         m = self._member
         m.now = now
         m.outbox.reads += m.forwarded.expired(now)
@@ -117,7 +117,7 @@ class RaftCore(Questions):
 
     @property
     def deadline(self) -> Instant | None:
-        """When `tick` has something to do; None if not before another input.
+        """The time at which `tick` must next be called, or None if no timer is running.
 
         Each input may change it. It may lie in the past.
         """
@@ -129,10 +129,10 @@ class RaftCore(Questions):
         return election if reads is None or (election is not None and election < reads) else reads
 
     def _next_leaders_due(self) -> Instant:
-        """When a leader has something to do other than heartbeats, as of this tick.
+        """Computes the leader's next deadline other than a heartbeat.
 
-        Computing this once a tick is enough. None of these time-outs is shorter than the heartbeat interval
-        (`RaftConfig.validate`), so one that starts between two ticks never ends before the next heartbeat.
+        Computing this once a tick is enough. None of these timeouts is shorter than the heartbeat interval
+        (`RaftConfig.validate`), so one that starts between two ticks never expires before the next heartbeat.
         """
         m = self._member
         dues = [Instant(m.now + m.config.disk_stall_ns)]
@@ -170,22 +170,22 @@ class RaftCore(Questions):
             self._fail_reads(self._replication.reads.take_all())
 
     def _agree_on_term(self, sender: NodeId, message: Message) -> bool:
-        """Adopts a higher term (3.3). Returns whether the message, which is of another term, is to be handled.
+        """Checks a message from another term, and adopts a higher term (3.3). Returns whether to handle the message.
 
-        Vote requests always are: whether a voter adopts their term depends on more than the term. So are messages about
-        reads, which never change a term.
+        Vote requests are always handled, because a voter doesn't adopt their term unconditionally. ReadIndex messages
+        are always handled too, and never change the term.
         """
         m = self._member
         if isinstance(message, VoteRequest | ReadIndexRequest | ReadIndexReply):
             return True
         if isinstance(message, VoteReply) and message.pre and message.granted:
-            return True  # It carries the term asked for, not the voter's.
+            return True  # A granted pre-vote carries the requested term, not the voter's.
         if message.term > m.term:
             m.follow(message.term, None)
             return True
         if isinstance(message, AppendEntries | InstallSnapshot):
-            # Tells the leader of an older term about the newer one. Without this reply it would go on leading in its
-            # term, and this member would ignore it for ever.
+            # Tell the leader of an older term about the newer one. Without this reply it would keep leading in its
+            # term, and this member would ignore it indefinitely.
             m.outbox.send(sender, AppendReply(m.term, 0, LogIndex(0)))
         return False
 
@@ -233,7 +233,7 @@ class RaftCore(Questions):
         """Starts a membership change and returns the index of its entry.
 
         If only learners change, that entry completes the change. Otherwise it starts a joint phase, which `leave_joint`
-        ends. `context` is stored in the entry as it is. Raises `NotLeader`, `HandingOver`, `MembershipRefused`.
+        ends. `context` is stored in the entry verbatim. Raises `NotLeader`, `HandingOver`, `MembershipRefused`.
         """
         self._member.now = now
         self._require_leading()
@@ -253,7 +253,7 @@ class RaftCore(Questions):
         return self._append_membership(leave(self._member.membership), b"")
 
     def propose_version(self, version: int, now: Instant) -> LogIndex:
-        """Raises the region's version and returns the index of that entry. Raises `NotLeader`, `HandingOver`."""
+        """Appends an entry that raises the region's version; returns its index. Raises `NotLeader`, `HandingOver`."""
         self._member.now = now
         self._require_leading()
         require(version > self.version, f"version {version} after {self.version}")
@@ -282,10 +282,10 @@ class RaftCore(Questions):
             raise MembershipRefused("a change is in flight")
 
     def transfer_leadership(self, target: NodeId, now: Instant) -> None:
-        """Starts to hand leadership to a voter (3.10). Raises `NotLeader`, `HandingOver`, `TransferRefused`.
+        """Starts a leadership transfer to a voter (3.10). Raises `NotLeader`, `HandingOver`, `TransferRefused`.
 
-        Proposals are refused meanwhile. If the target hasn't caught up within E, the transfer fails and they are taken
-        again. Once TimeoutNow is sent, this leader takes none for the rest of its term.
+        Proposals are rejected meanwhile. If the target hasn't caught up within E, the transfer fails and proposals are
+        accepted again. Once TimeoutNow is sent, this leader accepts none for the rest of its term.
         """
         m = self._member
         m.now = now
@@ -298,10 +298,10 @@ class RaftCore(Questions):
         self._hand_over.begin(target, forced=self._hand_over.is_forced)
 
     def read_index(self, request: int, now: Instant) -> None:
-        """Asks for the index that a state must have applied to answer a read (6.4).
+        """Requests the index that a state must have applied to serve a linearizable read (6.4).
 
-        The answer always comes, in `Ready.reads`, if only as a failure. `request` identifies it there and must be
-        different for each read.
+        A result, success or failure, always appears in `Ready.reads`. `request` identifies it there and must be unique
+        to each read.
         """
         m = self._member
         m.now = now
@@ -312,10 +312,10 @@ class RaftCore(Questions):
         else:
             m.outbox.send(m.leader, ReadIndexRequest(m.term, m.forwarded.add(request, now)))
 
-    # Inputs: what the driver has done
+    # Inputs: completions from the driver
 
     def persisted(self, ticket: int, now: Instant) -> None:
-        """The write `ticket` and all before it are durable."""
+        """Reports that the write `ticket` and all earlier writes are durable."""
         m = self._member
         m.now = now
         m.outbox.persisted(ticket)
@@ -330,7 +330,7 @@ class RaftCore(Questions):
             self._following.acknowledge()
 
     def applied_to(self, index: LogIndex, now: Instant) -> None:
-        """Everything up to `index` is applied."""
+        """Reports that all entries up to `index` are applied."""
         m = self._member
         m.now = now
         m.log.applied_to(index)
@@ -338,10 +338,10 @@ class RaftCore(Questions):
             self._applying_bytes -= self._applying.popleft()[1]
 
     def offer_snapshot(self, peer: NodeId, meta: SnapshotMeta, *, size: int, now: Instant) -> None:
-        """Answers `Ready.snapshots_wanted`: the driver has a snapshot of `size` bytes for this peer.
+        """Responds to `Ready.snapshots_wanted`: the driver has a snapshot of `size` bytes for this peer.
 
-        The snapshot must stay readable until the peer has installed it or wants another one, or until leadership ends.
-        The offer is ignored if the peer needs no snapshot any more, or if the log no longer has the entry after it.
+        The snapshot must stay readable until the peer has installed it or needs another one, or until leadership ends.
+        The offer is ignored if the peer no longer needs a snapshot, or if the log no longer has the entry after it.
         """
         m = self._member
         m.now = now
@@ -350,28 +350,28 @@ class RaftCore(Questions):
             self._replication.snapshots.offer(progress, meta, size=size)
 
     def snapshot_chunk_read(self, peer: NodeId, meta: SnapshotMeta, *, offset: int, data: bytes, now: Instant) -> None:
-        """Answers one of `Ready.snapshot_reads`."""
+        """Completes one of `Ready.snapshot_reads` with the bytes that were read."""
         m = self._member
         m.now = now
         if m.role is LEADER:
             self._replication.snapshots.chunk_read(peer, meta, offset=offset, data=data)
 
     def snapshot_read_failed(self, peer: NodeId, now: Instant) -> None:
-        """Answers one of `Ready.snapshot_reads`: the snapshot can't be read any more.
+        """Fails one of `Ready.snapshot_reads`, because the snapshot is no longer readable.
 
-        The core asks for another one after `snapshot_retry_ns`.
+        The core asks for another snapshot after `snapshot_retry_ns`.
         """
         self._member.now = now
         if self._member.role is LEADER:
             self._replication.snapshots.read_failed(peer)
 
     def snapshot_chunk_stored(self, meta: SnapshotMeta, *, offset_next: int, now: Instant) -> None:
-        """Answers `Ready.snapshot_chunk`: the snapshot is stored up to `offset_next`."""
+        """Completes `Ready.snapshot_chunk`: the snapshot is stored up to `offset_next`."""
         self._member.now = now
         self._receiver.chunk_stored(meta, offset_next=offset_next)
 
     def snapshot_installed(self, meta: SnapshotMeta, now: Instant, *, version: int) -> None:
-        """Answers `Ready.snapshot_install`: state and log now begin with the snapshot. `version` is its region's."""
+        """Completes `Ready.snapshot_install`: state and log now start at the snapshot, at region version `version`."""
         m = self._member
         m.now = now
         self._receiver.installed(meta, version)
@@ -380,14 +380,14 @@ class RaftCore(Questions):
             self._applying_bytes -= self._applying.popleft()[1]
 
     def snapshot_refused(self, meta: SnapshotMeta, now: Instant) -> None:
-        """Answers `Ready.snapshot_install`: the snapshot didn't verify, and nothing has changed."""
+        """Fails `Ready.snapshot_install`: the snapshot failed verification, and nothing has changed."""
         self._member.now = now
         self._receiver.refused(meta)
 
     # Output
 
     def ready(self) -> Ready:
-        """Returns, once, what has to be done; see `Ready`. Call after every input, or after a few."""
+        """Returns and clears the pending work for the driver (see `Ready`). Call after every input, or after a few."""
         m = self._member
         if m.role is LEADER:
             self._replication.flush()
@@ -428,13 +428,13 @@ class RaftCore(Questions):
     def _after_commit(self) -> None:
         """Steps down once this leader's own removal is committed (4.2.2).
 
-        The best successor is told to campaign at once, so that the region needn't wait for an election time-out.
+        The best successor is told to campaign immediately, so that the region needn't wait for an election timeout.
         """
         if self._member.role is LEADER and self._replication.is_removed:
             _OWN_REMOVAL.hit()
             successor = self._replication.best_successor()
             if successor is not None:
-                self._replication.flush()  # Tells the successor first what is committed.
+                self._replication.flush()  # Send the commit index to the successor first.
                 self._hand_over.send_last(successor.peer)
             self._step_down()
 
@@ -451,9 +451,9 @@ class RaftCore(Questions):
             self._hand_over.begin(successor.peer, forced=True)
 
     def _quorum_since(self) -> Instant:
-        """The latest instant after which a quorum is known to have heard from this leader.
+        """Returns the latest instant after which a quorum is known to have heard from this leader.
 
-        Before a quorum has answered a round, this is the instant of the election.
+        Until a quorum has acknowledged a round, this is the time of the election.
         """
         sent_at = self._replication.rounds.quorum_sent_at
         return self._replication.began_at if sent_at is None else sent_at

@@ -1,15 +1,15 @@
-"""Elections.
+"""Leader election, with pre-vote and leader stickiness.
 
-Dissertation 3.4, 3.6.1 (who may win), 9.6 (pre-vote), 4.2.3 (removed members don't disrupt), 6.4 (leader leases).
+Dissertation 3.4, 3.6.1 (election restriction), 9.6 (pre-vote), 4.2.3 (removed members don't disrupt), 6.4 (leases).
 
-    FOLLOWER --time-out--> PRE_CANDIDATE --quorum would vote--> CANDIDATE --quorum voted--> LEADER
+    FOLLOWER --timeout---> PRE_CANDIDATE --quorum would vote--> CANDIDATE --quorum voted--> LEADER
         \\-------------------- TimeoutNow from the leader -----------^
 
 A pre-vote changes no member's term or vote, so a member that was cut off doesn't come back with a higher term.
 
-A voter that heard from a leader less than E ago sticks to it (L7): it refuses pre-votes, ignores vote requests and
-doesn't adopt their term. The exception is a hand-over (L8): the leader itself asked for the election, and the request
-is of the term right after that leader's.
+A voter that heard from a leader less than E ago sticks to it (L7): it denies pre-votes, ignores vote requests and
+doesn't adopt their term. The exception is a leadership transfer (L8): the leader itself asked for the election, and
+the request is for the term right after that leader's.
 """
 
 from keycluster.cluster.marks import Mark
@@ -30,7 +30,7 @@ class Election:
 
     @property
     def due(self) -> Instant | None:
-        """When `tick` has something to do, for a member that doesn't lead; None if not before another input."""
+        """A non-leader's next election deadline, or None if no timer is running."""
         m = self._member
         if len(m.memberships.newest.voters) > 1 or not m.is_only_voter:  # The first test is cheap and mostly enough.
             return m.election_due
@@ -50,7 +50,7 @@ class Election:
             m.draw_election_timeout()
 
     def on_timeout_now(self, sender: NodeId, message: TimeoutNow) -> None:
-        """Campaigns for the next term at once, if the leader of the current term says so."""
+        """Campaigns for the next term immediately, if the TimeoutNow comes from the current term's leader."""
         m = self._member
         if m.role is FOLLOWER and m.leader == sender and message.term == m.term and self._may_campaign():
             self._campaign(hand_over=True)
@@ -74,8 +74,8 @@ class Election:
         m = self._member
         m.become_candidate()
         self._votes = {}
-        # `send` holds these until the term, the own vote and the log are durable. If they left earlier, a crash could
-        # take away entries that they mention, and the restarted candidate would count votes won by a longer log.
+        # `send` holds these until the term, the own vote and the log are durable. If they were sent earlier, a crash
+        # could lose entries that they mention, and the restarted candidate would count votes won by a longer log.
         request = self._request(m.term, pre=False, hand_over=hand_over)
         for peer in self._other_voters():
             m.outbox.send(peer, request)
@@ -91,16 +91,16 @@ class Election:
     # Voting
 
     def on_request(self, sender: NodeId, message: VoteRequest, *, leads_surely: bool) -> None:
-        """Answers a vote or pre-vote request, or ignores it (L7).
+        """Replies to a vote or pre-vote request, or ignores it (L7).
 
-        `leads_surely`: this member leads and a quorum has heard from it within the last E.
+        `leads_surely` says that this member leads and a quorum has heard from it within the last E.
         """
         m = self._member
         is_handed_over = message.hand_over and message.term == m.heard_term + 1
         is_sticky = (leads_surely or m.is_sticky) and not is_handed_over
         up_to_date = m.log.is_up_to_date(last_index=message.last_index, last_term=message.last_term)
         if message.pre:
-            # With a stalled disk the vote itself couldn't be given: it has to be durable first.
+            # With a stalled disk the real vote couldn't be cast, because it has to be durable first.
             granted = message.term > m.term and up_to_date and not is_sticky and not m.is_stalled
             m.outbox.send_unbound(sender, VoteReply(message.term if granted else m.term, pre=True, granted=granted))
             if is_sticky:
@@ -149,7 +149,7 @@ class Election:
         return [voter for voter, granted in self._votes.items() if granted]
 
     def _is_lost(self) -> bool:
-        """Whether so many voters have refused that no quorum is possible."""
+        """Whether enough voters have denied their vote to make a quorum impossible."""
         m = self._member
         possible = [voter for voter in m.membership.all_voters if self._votes.get(voter, True)]
         return not m.membership.has_quorum(possible)

@@ -1,7 +1,7 @@
-"""Why the core refuses a call.
+"""The errors with which the Raft core rejects a call.
 
 RaftError
-├── NotLeader              go to the leader
+├── NotLeader              send the call to the leader
 ├── ProposalsFull          too many uncommitted bytes: try again later
 ├── HandingOver            leadership is being transferred: try again at the new leader
 ├── MembershipRefused      the change isn't possible, now or ever: see `reason`
@@ -12,7 +12,7 @@ from keycluster.cluster.types import NodeId
 
 
 class RaftError(Exception):
-    """The core refused a call; nothing has changed."""
+    """The Raft core rejected a call. Its state is unchanged."""
 
 
 class NotLeader(RaftError):
@@ -22,11 +22,11 @@ class NotLeader(RaftError):
 
 
 class ProposalsFull(RaftError):
-    """The limit on uncommitted bytes is reached: a majority doesn't keep up."""
+    """The limit on uncommitted bytes is reached, because a majority isn't keeping up."""
 
 
 class HandingOver(RaftError):
-    """The leader takes no proposals until the hand-over has failed or its term has ended."""
+    """A leadership transfer is in progress. Proposals are rejected until it fails or the term ends."""
 
 
 class MembershipRefused(RaftError):

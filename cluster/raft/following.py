@@ -1,4 +1,5 @@
-"""A follower's log: takes the leader's entries and acknowledges them once they are durable (dissertation 3.5)."""
+"""The follower's side of replication: appends the leader's entries and acknowledges them once durable (dissertation
+3.5)."""
 
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.marks import Mark
@@ -13,14 +14,14 @@ _BUSY = Mark("an append comes while a snapshot is being installed", within=("cor
 class Following:
     def __init__(self, member: Member) -> None:
         self._member = member
-        self._term = Term(0)  # The term that the fields below are about.
+        self._term = Term(0)  # The term that the fields below belong to.
         self._verified = LogIndex(0)  # Up to here this log is known to equal the leader's, durable or not.
         self._round = 0  # The newest heartbeat round received (rounds.py).
         self._round_answered = 0
         self._acknowledged = LogIndex(0)
 
     def hear(self, leader: NodeId) -> None:
-        """Notes that `leader` leads the current term: it sent a message that only the leader sends."""
+        """Records `leader` as the current term's leader, because it sent a message that only a leader sends."""
         m = self._member
         if m.role is LEADER or (m.leader is not None and m.leader != leader):
             raise InvariantBroken(f"two leaders in term {m.term}: {m.leader} and {leader}")
@@ -44,7 +45,7 @@ class Following:
             return
         prev, entries = message.prev_index, message.entries
         if prev < m.log.commit_index:
-            # Every later leader has what is committed here (Leader Completeness), so only the rest is compared.
+            # Every later leader has the entries committed here (Leader Completeness), so compare only the rest.
             entries = entries[m.log.commit_index - prev :]
             prev = m.log.commit_index
         elif m.log.term(prev) != message.prev_term:
@@ -77,13 +78,13 @@ class Following:
         m.outbox.send(sender, reply)
 
     def acknowledge(self) -> None:
-        """A write has completed: replies to the leader if more of its log is durable now."""
+        """Call when a write has completed: replies to the leader if more of its log is durable now."""
         m = self._member
         if m.leader is not None and self._term == m.term and self._durable() > self._acknowledged:
             self._reply()
 
     def _durable(self) -> LogIndex:
-        """Up to where this log is durable and known to equal the leader's."""
+        """Returns the index up to which this log is durable and known to equal the leader's."""
         return min(self._verified, self._member.log.stable_index)
 
     def _reply(self) -> None:

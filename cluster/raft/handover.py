@@ -2,9 +2,9 @@
 
     idle --begin--> waiting until the target has the whole log --TimeoutNow--> sent --> a newer term, or step down
 
-Before TimeoutNow is sent, a hand-over can fail and the leader carries on, unless the hand-over was forced. Afterwards
+Before TimeoutNow is sent, a transfer can fail and the leader carries on, unless the transfer was forced. Afterwards
 it can't: voters may elect the target although they heard from the leader a moment ago, so the leader's quorum lease no
-longer holds. It takes no proposals for the rest of its term, and steps down if no other leader appears within E.
+longer holds. It accepts no proposals for the rest of its term, and steps down if no new leader appears within E.
 """
 
 from keycluster.cluster.raft.member import Member
@@ -19,12 +19,12 @@ class HandOver:
         self._replication = replication
         self.target: NodeId | None = None
         self.is_sent = False  # Whether TimeoutNow was sent in this term.
-        self.is_forced = False  # This leader must step down even if the hand-over fails.
+        self.is_forced = False  # This leader must step down even if the transfer fails.
         self._deadline = Instant(0)
         self._repeat_at = Instant(0)
 
     def reset(self) -> None:
-        """This member has become leader."""
+        """Clears the transfer's state. Call when this member becomes leader."""
         self.target = None
         self.is_sent = self.is_forced = False
 
@@ -47,7 +47,7 @@ class HandOver:
     def send_last(self, target: NodeId) -> None:
         """Sends TimeoutNow to the successor of a leader that is about to step down in any case.
 
-        The successor then needn't wait for its election time-out.
+        The successor then needn't wait for its election timeout.
         """
         self._send(target)
 
@@ -59,7 +59,7 @@ class HandOver:
 
     @property
     def due(self) -> Instant | None:
-        """When `tick` has something to do; None without a hand-over."""
+        """The transfer's next deadline, or None if no transfer is in progress."""
         if self.target is None:
             return None
         return min(self._deadline, self._repeat_at) if self.is_sent else self._deadline

@@ -4,16 +4,16 @@
      |  on disk   |   being written   |   not yet handed out   |
                  [----------------- tail, in memory -----------]
 
-Invariant, on which acknowledgements rest: everything up to `stable_index` is on disk, and no outstanding write will
-remove it. Dissertation 10.2.1 writes in parallel but leaves the second half open. It matters when entries are replaced
-while they are being written:
+Invariant, on which acknowledgements depend: everything up to `stable_index` is on disk, and no outstanding write will
+remove it. Dissertation 10.2.1 describes parallel writes, but not this second condition. It matters when entries are
+replaced while they are being written:
 
 1. Entry 7 is being written.
 2. A new leader replaces it by another entry 7, and the next leader puts the first one back. Both writes are queued.
 3. The first write completes. The log now ends with the entry that is on disk, but the second write will remove it
    before the third restores it. A crash in between loses it, so it must not be acknowledged yet.
 
-So a truncation also lowers how far each outstanding write counts (`_Write.covers`).
+So a truncation also lowers the index that each outstanding write makes durable (`_Write.covers`).
 """
 
 from collections import deque
@@ -40,7 +40,7 @@ class LogReader(Protocol):
 
     @property
     def last_index(self) -> LogIndex:
-        """The base's index if there are no entries; 0 in a new log."""
+        """The last entry's index, the base's index if there are no entries, or 0 in a new log."""
         ...
 
     def term(self, index: LogIndex) -> Term:
@@ -65,7 +65,7 @@ class RaftLog:
         self._reader = reader
         self._tail_bytes_max = tail_bytes_max
         self._writes: deque[_Write] = deque()
-        self._truncate_from: LogIndex | None = None  # Where the next write has to cut the log off.
+        self._truncate_from: LogIndex | None = None  # The index from which the next write must truncate the log.
         last = reader.last_index
         require(reader.first_index - 1 <= applied <= last, f"applied {applied} outside the log, which ends at {last}")
         self.commit_index = applied
@@ -79,7 +79,7 @@ class RaftLog:
         self._tail_bytes = sum(map(entry_bytes, self._tail))
         self.uncommitted_bytes = self._tail_bytes
 
-    # Questions
+    # Queries
 
     @property
     def first_index(self) -> LogIndex:
@@ -96,9 +96,9 @@ class RaftLog:
         return self._reader.term(index)
 
     def entries(self, lo: LogIndex, hi: LogIndex, bytes_max: int) -> list[Entry]:
-        """Entries lo <= index < hi: at least one, more only within `bytes_max`; none if `lo` is compacted.
+        """Returns entries lo <= index < hi, up to `bytes_max` but at least one, or none if `lo` is compacted.
 
-        May return fewer than would fit: one call reads either the disk or memory.
+        May return fewer than would fit: one call reads either from disk or from memory.
         """
         if lo >= hi:
             return []
@@ -110,7 +110,7 @@ class RaftLog:
         return found[: _count_within(found, bytes_max)]
 
     def unapplied(self) -> Sequence[Entry]:
-        """The entries above the applied index. Valid at construction only, to find memberships and leaders in them."""
+        """Returns the entries above the applied index. Valid only at construction, to scan for memberships."""
         return self._tail
 
     def last_with_term_up_to(self, index: LogIndex, term: Term) -> tuple[LogIndex, Term]:
@@ -125,7 +125,7 @@ class RaftLog:
         return index, found if found is not None else Term(0)
 
     def is_up_to_date(self, *, last_index: LogIndex, last_term: Term) -> bool:
-        """Whether a candidate's log with this end is at least as up to date as this one (3.6.1)."""
+        """Whether a candidate's log with this last entry is at least as up to date as this log (3.6.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     # Changes
@@ -182,7 +182,7 @@ class RaftLog:
         return self._unsaved_from <= self.last_index or self._truncate_from is not None
 
     def hand_out(self, ticket: int) -> tuple[LogIndex | None, tuple[Entry, ...]]:
-        """What the write `ticket` has to do: where to cut the log off (None: nowhere), and what to append."""
+        """Starts the write `ticket`. Returns the index to truncate from, if any, and the entries to append."""
         truncate_from, self._truncate_from = self._truncate_from, None
         entries = tuple(self._tail[self._unsaved_from - self._tail_first :])
         self._unsaved_from = LogIndex(self.last_index + 1)
@@ -190,7 +190,7 @@ class RaftLog:
         return truncate_from, entries
 
     def persisted(self, ticket: int) -> None:
-        """All writes up to `ticket` have completed."""
+        """Records that all writes up to `ticket` have completed."""
         while self._writes and self._writes[0].ticket <= ticket:
             self.stable_index = max(self.stable_index, self._writes.popleft().covers)
         keep_from = self.applied_index if self._tail_bytes <= self._tail_bytes_max else self.commit_index
@@ -200,7 +200,7 @@ class RaftLog:
         return self.term(index) == term
 
     def install(self, meta: SnapshotMeta, *, keeps_suffix: bool) -> None:
-        """A snapshot has replaced the log up to `meta.index`.
+        """Records that a snapshot has replaced the log up to `meta.index`.
 
         Later entries stay only if the log had the snapshot's last entry (Raft paper, section 7). Entries that follow a
         different one belong to an abandoned history, and with them every later append would fail.
@@ -219,7 +219,7 @@ class RaftLog:
             write.covers = LogIndex(0)
 
     def _forget(self, index: LogIndex) -> None:
-        """Drops entries up to `index` from memory; the reader has them."""
+        """Evicts entries up to `index` from memory. They remain available through the reader."""
         count = index + 1 - self._tail_first
         if count > 0:
             self._tail_bytes -= sum(map(entry_bytes, self._tail[:count]))
@@ -228,7 +228,7 @@ class RaftLog:
 
 
 def read_all(reader: LogReader, lo: LogIndex, hi: LogIndex) -> Iterable[Entry]:
-    """All entries lo <= index < hi, read in pieces."""
+    """Yields all entries lo <= index < hi, read in batches."""
     while lo < hi:
         entries = reader.entries(lo, hi, 1 << 20)
         require(bool(entries) and entries[0].index == lo, f"the log has no entry {lo} below its end, {hi - 1}")
@@ -237,7 +237,7 @@ def read_all(reader: LogReader, lo: LogIndex, hi: LogIndex) -> Iterable[Entry]:
 
 
 def _count_within(entries: Sequence[Entry], bytes_max: int) -> int:
-    """How many of the first entries fit, at least one."""
+    """Returns the number of leading entries that fit into `bytes_max`, but at least one."""
     total = 0
     for count, entry in enumerate(entries):
         total += entry_bytes(entry)

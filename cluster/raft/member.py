@@ -1,7 +1,8 @@
 """The state that all parts of the core share: term, vote, role, log and membership.
 
-Rule L7 is kept here: *stickiness* is the time since this member last heard from a leader. It outlives changes of term.
-Construction counts as hearing from a leader, because before the restart this member may have acknowledged one.
+Rule L7 is enforced here: *stickiness* depends on the time since this member last heard from a leader, and survives
+changes of term. Construction counts as hearing from a leader, because before the restart this member may have
+acknowledged one.
 """
 
 from enum import StrEnum
@@ -32,7 +33,7 @@ class Role(StrEnum):
     LEADER = "leader"
 
 
-FOLLOWER: Final = Role.FOLLOWER  # Looking up an enumeration's member takes 0.1 µs; each message does it often.
+FOLLOWER: Final = Role.FOLLOWER  # Looking up an enum member takes 0.1 µs, and each message needs many lookups.
 PRE_CANDIDATE: Final = Role.PRE_CANDIDATE
 CANDIDATE: Final = Role.CANDIDATE
 LEADER: Final = Role.LEADER
@@ -54,7 +55,7 @@ class Member:
         now: Instant,
     ) -> None:
         config.validate()
-        if membership.voters:  # A new member has none before the log or a snapshot brings it.
+        if membership.voters:  # A new member has no voters until the log or a snapshot brings a membership.
             membership.validate()
         self.node = node
         self.config = config
@@ -99,7 +100,7 @@ class Member:
         """Whether this member is a voter, or was one and its removal isn't committed yet (4.2.2).
 
         It may be the only member that has the entry with its removal. Then the others may still need its vote and can't
-        get it, since their logs are shorter: only this member can win. It doesn't count its own vote then.
+        get it, since their logs are shorter: only this member can win. In that election it doesn't count its own vote.
         """
         return any(membership.is_voter(self.node) for membership in self.memberships.standing)
 
@@ -143,7 +144,7 @@ class Member:
     def become_leader(self) -> None:
         self.role = LEADER
         self._set_leader(self.node)
-        self.heard_term = self.term  # So that it may vote for the successor that it hands over to (L8).
+        self.heard_term = self.term  # So that it may vote for the successor in a leadership transfer (L8).
 
     def vote_for(self, candidate: NodeId) -> None:
         require(self.vote in (None, candidate), f"second vote in term {self.term}")
@@ -166,7 +167,7 @@ class Member:
     # Time
 
     def draw_election_timeout(self) -> None:
-        """Starts a new random election time-out."""
+        """Starts a new random election timeout."""
         shortest = self.config.election_ns
         self._election_timeout_ns = shortest + int(self._jitter.random() * shortest)
         self.election_due = Instant(self.now + self._election_timeout_ns)
@@ -178,9 +179,9 @@ class Member:
 
     @property
     def is_sticky(self) -> bool:
-        """L7, for a member that doesn't lead: whether it heard from a leader less than E ago.
+        """Whether this non-leader heard from a leader less than E ago (L7).
 
-        It then helps no candidate to replace that leader.
+        If so, it helps no candidate to replace that leader.
         """
         return self.now - self.heard_at < self.config.election_ns and not self.is_only_voter
 

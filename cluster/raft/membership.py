@@ -1,7 +1,7 @@
-"""Membership changes (dissertation 4.3): which are possible, and in which steps.
+"""Membership changes by joint consensus (dissertation 4.3): validates a change and splits it into log entries.
 
 A change of voters goes through a joint phase. Under its first entry, the old and the new voters each need a majority.
-The second entry (`leave`), which the caller proposes, leaves the new voters alone. Learners don't vote, so a change of
+The second entry (`leave`), which the caller proposes, contains only the new voters. Learners don't vote, so a change of
 learners alone takes one entry.
 
 The first entry of a joint phase never removes a member. Members leave only by `leave` or by a change of learners alone,

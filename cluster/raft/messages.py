@@ -15,9 +15,9 @@ from keycluster.cluster.raft.majority import is_majority, majority_value
 from keycluster.cluster.types import LogIndex, NodeId, Term
 
 VERSION_BYTES = 4
-ENTRY_BYTES_OVERHEAD = 32  # Counted for each entry beside its payload, so that empty entries are bounded too.
+ENTRY_BYTES_OVERHEAD = 32  # Added to each entry's payload size, so that empty entries count against limits too.
 
-NUMBER_MAX = 2**62  # No region gets there, and one more still fits wherever a number is stored (SQLite: 63 bits).
+NUMBER_MAX = 2**62  # Unreachable in practice, and one more still fits wherever a number is stored (SQLite: 63 bits).
 Index: TypeAlias = Annotated[LogIndex, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 TermNumber: TypeAlias = Annotated[Term, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -40,12 +40,12 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     payload: bytes
 
     def __repr__(self) -> str:
-        """Without the payload: commands carry key tokens."""
+        """Omits the payload, because commands carry key tokens."""
         return f"Entry(term={self.term}, index={self.index}, {self.kind.name}, {len(self.payload)} bytes)"
 
 
 def entry_bytes(entry: Entry) -> int:
-    """The entry's size as limits in bytes count it."""
+    """Returns the size with which an entry counts against byte limits."""
     return len(entry.payload) + ENTRY_BYTES_OVERHEAD
 
 
@@ -57,7 +57,7 @@ class HardState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 class MembershipMalformed(ValueError):
-    """A membership breaks a rule: unsorted, no voter, or a node in places that exclude each other."""
+    """A membership is invalid: it is unsorted, has no voter, or gives a node roles that exclude each other."""
 
 
 class Membership(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -106,7 +106,7 @@ class Membership(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
         return min(value, majority_value(values, self.outgoing)) if self.outgoing else value
 
     def validate(self) -> None:
-        """Raises `MembershipMalformed`."""
+        """Raises `MembershipMalformed` unless the tuples are sorted, there is a voter, and no roles conflict."""
         for group in (self.voters, self.outgoing, self.learners, self.learners_next):
             if list(group) != sorted(set(group)):
                 raise MembershipMalformed(f"members not sorted or named twice: {group}")
@@ -130,7 +130,7 @@ def encode_version(version: int) -> bytes:
 
 
 def decode_version(payload: bytes) -> int:
-    """Raises ValueError."""
+    """Decodes the payload of a VERSION entry. Raises `ValueError` if it has the wrong length."""
     if len(payload) != VERSION_BYTES:
         raise ValueError(f"a version of {len(payload)} bytes")
     return int.from_bytes(payload, "big")
@@ -141,7 +141,7 @@ def encode_membership_entry(membership: Membership, context: bytes = b"") -> byt
 
 
 def decode_membership_entry(payload: bytes) -> MembershipEntry:
-    """Raises `msgspec.DecodeError` or `MembershipMalformed`."""
+    """Decodes and validates a MEMBERSHIP entry's payload. Raises `msgspec.DecodeError` or `MembershipMalformed`."""
     change = _membership_decoder.decode(payload)
     change.membership.validate()
     return change
@@ -157,13 +157,13 @@ class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 
 class RaftMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """`gc=False`: messages contain no cycles, so the garbage collector needn't track each of them."""
+    """The base class of Raft messages. They contain no cycles, so the garbage collector doesn't track them."""
 
     term: TermNumber
 
 
 class AppendEntries(RaftMessage, frozen=True, tag=1):
-    """Entries after `prev_index`; a heartbeat if there are none. A `prev_index` of 0 matches every log."""
+    """Replicates the entries after `prev_index`; a heartbeat if there are none. `prev_index` 0 matches every log."""
 
     round: Count  # The newest heartbeat round begun; the reply echoes it (rounds.py).
     prev_index: Index
@@ -176,12 +176,12 @@ class AppendReply(RaftMessage, frozen=True, tag=2):
     round: Count
     match: Index  # The follower's log is durable and equal to the leader's up to here. 0 in a rejection.
     rejected: Index | None = None  # The `prev_index` that didn't match.
-    hint_index: Index = LogIndex(0)  # The logs can't meet above this (RaftLog.last_with_term_up_to).
+    hint_index: Index = LogIndex(0)  # The logs can't match above this index (RaftLog.last_with_term_up_to).
     hint_term: TermNumber = Term(0)
 
 
 class VoteRequest(RaftMessage, frozen=True, tag=3):
-    """Asks for a vote. In a pre-vote, `term` is the one that the sender would enter, not the one it is in."""
+    """A candidate's request for a vote. In a pre-vote, `term` is the term that the sender would enter."""
 
     last_index: Index
     last_term: TermNumber
@@ -190,27 +190,27 @@ class VoteRequest(RaftMessage, frozen=True, tag=3):
 
 
 class VoteReply(RaftMessage, frozen=True, tag=4):
-    """Answers a `VoteRequest`. `term` is the term asked for in a granted pre-vote, else the voter's own."""
+    """The reply to a `VoteRequest`. `term` is the requested term in a granted pre-vote, otherwise the voter's own."""
 
     pre: bool
     granted: bool
 
 
 class TimeoutNow(RaftMessage, frozen=True, tag=5):
-    """The leader hands over and tells the receiver to campaign now."""
+    """Tells the target of a leadership transfer to campaign immediately."""
 
 
 class InstallSnapshot(RaftMessage, frozen=True, tag=6):
     """One chunk of a snapshot. An empty chunk at `offset` == `size` asks whether the installation is done."""
 
-    offer: Count  # Numbers the leader's transfers. Their chunks don't mix: two files of one index needn't be equal.
+    offer: Count  # The transfer's number. Chunks of two transfers don't mix: snapshots of one index may differ.
     meta: SnapshotMeta
-    size: Count  # The whole snapshot's, in bytes.
+    size: Count  # The size of the whole snapshot in bytes.
     offset: Count
     data: bytes
 
     def __repr__(self) -> str:
-        """Without the data."""
+        """Omits the chunk's bytes."""
         return (
             f"InstallSnapshot(term={self.term}, offer={self.offer}, index={self.meta.index}, "
             f"{self.offset}+{len(self.data)}/{self.size})"
@@ -220,7 +220,7 @@ class InstallSnapshot(RaftMessage, frozen=True, tag=6):
 class SnapshotOutcome(IntEnum):
     CONTINUE = 0
     INSTALLED = 1
-    REFUSED = 2  # The snapshot didn't verify or couldn't be installed: the leader offers another one.
+    REFUSED = 2  # Verification or installation failed: the leader offers another snapshot.
 
 
 class SnapshotReply(RaftMessage, frozen=True, tag=7):
@@ -230,14 +230,14 @@ class SnapshotReply(RaftMessage, frozen=True, tag=7):
 
 
 class ReadIndexRequest(RaftMessage, frozen=True, tag=8):
-    """A follower asks the leader to confirm a read. `read` is never used twice, not even after a restart (reads.py)."""
+    """A follower's request that the leader confirm a read. `read` is unique, even across restarts (reads.py)."""
 
     read: Count
 
 
 class ReadIndexReply(RaftMessage, frozen=True, tag=9):
     read: Count
-    index: Index | None  # None: the receiver of the request couldn't confirm that it leads.
+    index: Index | None  # None if the receiver of the request couldn't confirm that it leads.
 
 
 Message: TypeAlias = (

@@ -1,8 +1,8 @@
-"""Collects the core's outputs, and holds back messages that must not leave yet.
+"""Collects the core's outputs, and holds back messages that must not be sent yet.
 
-A member must not forget what it has told others. So its messages wait until its term and vote are durable (dissertation
-3.8). Writes complete in order: once the term of a vote request is durable, so is the log that the request describes.
-Pre-votes promise nothing and don't wait.
+A member must not forget a promise that it has sent. So its messages wait until its term and vote are durable
+(dissertation 3.8). Writes complete in order: once the term of a vote request is durable, so is the log that the request
+describes. Pre-votes promise nothing and don't wait.
 """
 
 from collections import deque
@@ -14,7 +14,7 @@ from keycluster.cluster.raft.messages import AppendReply, Entry, HardState, Mess
 from keycluster.cluster.raft.ready import NOTHING, IncomingChunk, Persist, ReadAnswer, Ready, SnapshotRead
 from keycluster.cluster.types import Instant, NodeId
 
-HELD_MESSAGES_MAX: Final = 1_000  # While the disk stalls. Beyond it the oldest are dropped, as a network may do.
+HELD_MESSAGES_MAX: Final = 1_000  # Matters while the disk stalls. The oldest are then dropped, like lost packets.
 
 
 class Outbox:
@@ -27,7 +27,7 @@ class Outbox:
         self.snapshot_install: SnapshotMeta | None = None
         self._held: deque[tuple[int, NodeId, Message]] = deque(maxlen=HELD_MESSAGES_MAX)
         self._outstanding: deque[tuple[int, Instant]] = deque()  # Outstanding writes: ticket, when handed out.
-        self._hard_state: HardState | None = None  # The changed one, until it goes into a write.
+        self._hard_state: HardState | None = None  # A changed term and vote, until they go into a write.
         self._hard_state_ticket = 0
         self._next_ticket = 1
         self._persisted_ticket = 0
@@ -42,7 +42,7 @@ class Outbox:
             self._hold(to, message)
 
     def send_unbound(self, to: NodeId, message: Message) -> None:
-        """Sends the message at once. Only for messages that promise nothing."""
+        """Sends the message without waiting for the disk. Use only for messages that promise nothing."""
         self.messages.append((to, message))
 
     def _hold(self, to: NodeId, message: Message) -> None:
@@ -75,7 +75,7 @@ class Outbox:
             self.messages.append((to, message))
 
     def oldest_write(self) -> Instant | None:
-        """When the oldest outstanding write was given to the driver; None if there is none."""
+        """Returns the time at which the oldest outstanding write was given to the driver, or None if there is none."""
         return self._outstanding[0][1] if self._outstanding else None
 
     # Draining

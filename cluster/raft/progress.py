@@ -45,7 +45,7 @@ class Progress:
     next: LogIndex  # The first entry to send. Always above `match`.
     match: LogIndex = NOTHING  # Durable at the peer, and equal to the leader's log. Never falls within a term.
     state: ProgressState = PROBE
-    heard_at: Instant | None = None  # When its last reply in this term came.
+    heard_at: Instant | None = None  # The time of its last reply in this term.
     commit_sent: LogIndex = NOTHING  # The last commit index sent to it, capped at the entries sent.
     probe_sent: bool = False  # In PROBE: send nothing more before the reply or the next heartbeat.
     inflight_bytes: int = 0
@@ -69,7 +69,7 @@ class Progress:
         self.inflight_bytes = 0
 
     def matched(self, index: LogIndex) -> bool:
-        """The peer acknowledged everything up to `index`. Returns whether `match` rose."""
+        """Records that the peer acknowledged all entries up to `index`. Returns whether `match` rose."""
         if index <= self.match:
             return False
         self.match = index
@@ -79,7 +79,7 @@ class Progress:
         return True
 
     def sent(self, last: LogIndex, size: int) -> None:
-        """Notes that an append with entries up to `last` was sent."""
+        """Records that an append with entries up to `last` was sent."""
         if self.state is REPLICATE:
             self.next = LogIndex(last + 1)
             self._inflight.append((last, size))

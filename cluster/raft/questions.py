@@ -12,7 +12,7 @@ from keycluster.cluster.types import Instant, LogIndex, NodeId, Term
 
 
 class Questions:
-    """Base class of `RaftCore`. Its answers hold until the next input."""
+    """The read-only properties of `RaftCore`, which inherits them. Their values are valid until the next input."""
 
     def __init__(self, member: Member, replication: Replication, hand_over: HandOver) -> None:
         self._member = member
@@ -58,7 +58,7 @@ class Questions:
 
     @property
     def stable_index(self) -> LogIndex:
-        """The log is durable here up to this index."""
+        """The index up to which this member's log is durable."""
         return self._member.log.stable_index
 
     @property
@@ -85,7 +85,7 @@ class Questions:
 
     @property
     def version(self) -> int:
-        """The region's version by the newest entry in the log that raises it, committed or not."""
+        """The region's version according to the newest VERSION entry in the log, committed or not."""
         return self._member.versions.newest
 
     @property
@@ -103,7 +103,7 @@ class Questions:
     def is_installing_snapshot(self) -> bool:
         return self._member.is_installing
 
-    # Questions to a leader
+    # Properties of a leader
 
     @property
     def own_term_committed(self) -> bool:
@@ -123,9 +123,9 @@ class Questions:
 
     @property
     def quorum_lease_until(self) -> Instant | None:
-        """No other leader can exist before this instant (L4).
+        """The expiry of this leader's quorum lease: no other leader can exist before this instant (L4).
 
-        None when not leading, while no quorum has answered yet, and once TimeoutNow was sent (L8).
+        None when not leading, until a quorum has acknowledged a round, and once TimeoutNow was sent (L8).
         """
         sent_at = self._replication.rounds.quorum_sent_at
         if not self.is_leader or self._hand_over.is_sent or sent_at is None:
@@ -134,7 +134,7 @@ class Questions:
 
     @property
     def is_handing_over(self) -> bool:
-        """Whether proposals are refused, because a transfer is under way or TimeoutNow was sent in this term."""
+        """Whether proposals are rejected, because a transfer is in progress or TimeoutNow was sent in this term."""
         return self.is_leader and (self._hand_over.target is not None or self._hand_over.is_sent)
 
     @property
@@ -150,7 +150,7 @@ class Questions:
         return {peer: progress.view() for peer, progress in self._replication.progress.items()}
 
     def matches(self) -> Iterator[tuple[NodeId, LogIndex]]:
-        """Up to where each other member's log is durable and equal to the leader's; nothing when not leading."""
+        """Yields each other member with its match index. Yields nothing when not leading."""
         if self.is_leader:
             for peer, progress in self._replication.progress.items():
                 yield peer, progress.match
@@ -161,9 +161,9 @@ class Questions:
 
     @property
     def retain_above(self) -> LogIndex:
-        """The log should be compacted up to this index at most.
+        """The highest index up to which the log should be compacted.
 
-        Members that answer still need the entries above it, now or after the snapshot that is on its way to them.
+        Responsive members still need the entries above it, now or after the snapshot that is being sent to them.
         Without those entries they would need another snapshot.
         """
         m = self._member

@@ -1,12 +1,13 @@
 """Linearizable reads without a log entry (dissertation 6.4, "ReadIndex").
 
-The leader notes its commit index when the read comes. It answers once a quorum has acknowledged a heartbeat round that
-was *sent after that*: then no newer leader can have committed anything before the read. It must first have committed an
-entry of its own term, because until then its commit index may be behind. A follower asks the leader.
+The leader records its commit index when the read arrives. It responds once a quorum has acknowledged a heartbeat round
+that was *sent after that*: then no newer leader can have committed anything before the read. It must first have
+committed an entry of its own term, because until then its commit index may be behind. A follower forwards its reads to
+the leader.
 
-Every read gets an answer, if only that it failed: at once when leadership changes, else within
-`RaftConfig.patience_ns`. The numbers of forwarded reads are never used twice. They start at a random value, so that
-after a restart the answer to an earlier read isn't taken for the answer to a new one.
+Every read gets a result, even if only a failure: immediately when leadership changes, otherwise within
+`RaftConfig.patience_ns`. The numbers of forwarded reads are never reused. They start at a random value, so that after a
+restart the reply to an earlier read isn't mistaken for the reply to a new one.
 """
 
 from collections import deque
@@ -28,12 +29,12 @@ class LeaderRead:
     asker: NodeId | None  # The follower that asked; None for the leader's own read.
     number: int  # The follower's number for the read, or the caller's `request`.
     deadline: Instant
-    index: LogIndex  # The commit index when the read came.
+    index: LogIndex  # The commit index when the read arrived.
     round: int  # The first heartbeat round sent after that.
 
 
 class ForwardedReads:
-    """Reads that this follower has asked the leader about."""
+    """The reads that this follower has forwarded to the leader and that await a reply."""
 
     def __init__(self, config: RaftConfig, jitter: Jitter) -> None:
         self._config = config
@@ -50,20 +51,20 @@ class ForwardedReads:
         return next(iter(self._asked.values()))[1] if self._asked else None
 
     def add(self, request: int, now: Instant) -> int:
-        """Notes a read and returns the number to ask the leader with."""
+        """Records a read and returns the number to send to the leader."""
         self._next += 1
         self._asked[self._next] = (request, Instant(now + self._config.patience_ns))
         return self._next
 
     def answer(self, number: int, index: LogIndex | None) -> ReadAnswer | None:
-        """The answer for our caller; None if the read is unknown or was answered already."""
+        """Converts the leader's reply to the read's result. Returns None if the read is unknown or already finished."""
         asked = self._asked.pop(number, None)
         if asked is None:
             return None
         return ReadFailed(asked[0]) if index is None else ReadState(asked[0], index)
 
     def expired(self, now: Instant) -> list[ReadAnswer]:
-        """Failures for the reads that the leader didn't answer in time."""
+        """Removes the reads that have timed out, and returns a failure for each."""
         late = [number for number, (_, deadline) in self._asked.items() if deadline <= now] if self._asked else []
         return [ReadFailed(self._asked.pop(number)[0]) for number in late]
 
@@ -78,8 +79,8 @@ class LeaderReads:
     def __init__(self, config: RaftConfig) -> None:
         self._config = config
         # The index and round of early reads aren't known yet.
-        self._early: deque[LeaderRead] = deque()  # Came before the leader had committed an entry of its term.
-        self._waiting: deque[LeaderRead] = deque()  # Wait for a quorum to echo their round; ordered by it.
+        self._early: deque[LeaderRead] = deque()  # Reads that arrived before an entry of this term was committed.
+        self._waiting: deque[LeaderRead] = deque()  # Reads waiting for a quorum to echo their round, in round order.
 
     @property
     def is_full(self) -> bool:
@@ -105,7 +106,7 @@ class LeaderReads:
         self._waiting.append(LeaderRead(asker, number, deadline, index, next_round))
 
     def own_term_committed(self, *, index: LogIndex, next_round: int) -> None:
-        """The leader has committed an entry of its term: the early reads now get their index and round."""
+        """Gives the early reads their index and round, now that an entry of this leader's term is committed."""
         while self._early:
             read = self._early.popleft()
             self._waiting.append(LeaderRead(read.asker, read.number, read.deadline, index, next_round))

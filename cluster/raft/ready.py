@@ -1,4 +1,4 @@
-"""The core's outputs: what its driver has to do after each input."""
+"""The Raft core's outputs: the work that its driver has to do after each input."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -25,7 +25,7 @@ class Persist(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class ReadState:
-    """The read may be answered from any state that has `index` applied."""
+    """A confirmed read: it may be served from any state that has applied `index`."""
 
     request: int
     index: LogIndex
@@ -33,9 +33,9 @@ class ReadState:
 
 @dataclass(frozen=True, slots=True)
 class ReadFailed:
-    """The read wasn't confirmed: no leader was known or answered in time, leadership changed, or too many reads wait.
+    """A read that wasn't confirmed, and may be retried as a new request.
 
-    Retry it as a new request.
+    Either no leader was known, the leader didn't reply in time, leadership changed, or too many reads were pending.
     """
 
     request: int
@@ -56,7 +56,7 @@ class SnapshotRead:
 
 @dataclass(frozen=True, slots=True)
 class IncomingChunk:
-    """A chunk of a snapshot to store. `offset` 0 begins a new snapshot: what was stored before is void."""
+    """A snapshot chunk for the driver to store. `offset` 0 begins a new snapshot and discards earlier chunks."""
 
     meta: SnapshotMeta
     size: int
@@ -66,11 +66,11 @@ class IncomingChunk:
 
 
 class Ready(msgspec.Struct, frozen=True):
-    """What the driver has to do. The rules hold within one value and from one value to the next.
+    """A batch of work for the core's driver. These ordering rules hold both within a batch and across batches.
 
     1. `persist`: write it, in the order of tickets, then call `persisted`. No other field but `snapshot_install` waits
        for it: the core holds back whatever must not happen before the write is durable.
-    2. `messages`: send them, in this order for each receiver. They needn't wait for anything. The core repeats lost
+    2. `messages`: send them, in this order for each receiver. They needn't wait for anything. The core resends lost
        ones.
     3. `committed`: apply the entries in order, then call `applied_to`. They are all durable here. The core hands out
        more as these are applied.
@@ -78,13 +78,13 @@ class Ready(msgspec.Struct, frozen=True):
     5. `snapshot_install`: first finish all earlier `persist` and `committed`. Then verify and install the snapshot,
        reset the log to it, and call `snapshot_installed` or `snapshot_refused`. Until then the core hands out no
        entries to write or to apply.
-    6. `snapshots_wanted`: make a snapshot for each peer and call `offer_snapshot`. The core asks again every
+    6. `snapshots_wanted`: create a snapshot for each peer and call `offer_snapshot`. The core asks again every
        `snapshot_retry_ns`.
     7. `snapshot_reads`: call `snapshot_chunk_read` or `snapshot_read_failed` for each.
-    8. `reads`: the answers to `read_index`, for its callers.
+    8. `reads`: deliver these results to the callers of `read_index`.
 
-    After many inputs the value is `NOTHING`. `Ready` is a msgspec structure because making one takes a fifth of the
-    time that a dataclass takes.
+    Many inputs produce no work, and return `NOTHING`. `Ready` is a msgspec struct because creating one takes a fifth of
+    the time that a dataclass takes.
     """
 
     persist: Persist | None = None

@@ -1,8 +1,8 @@
-"""A leader's log: sends it to the other members, counts which of them have it, and commits.
+"""The leader's side of replication: sends entries to the other members, tracks their progress, and commits.
 
-Dissertation 3.5, 3.6.2 and 10.2. Appends are pipelined: in REPLICATE the next one leaves before the last is
-acknowledged. New entries are not sent by the input that brings them but by `flush`, once per `ready()`, so that several
-proposals share their messages. Heartbeats are sent at once.
+Dissertation 3.5, 3.6.2 and 10.2. Appends are pipelined: in REPLICATE the next one is sent before the last is
+acknowledged. New entries are sent by `flush`, once per `ready()`, rather than by the input that appends them, so that
+several proposals are batched into one message. Heartbeats are sent immediately.
 
 The leader sends entries before they are durable on its own disk, and counts itself only once they are (10.2.1).
 """
@@ -22,7 +22,7 @@ _BACKS_OFF = Mark("a leader goes back to where two logs meet")
 
 
 class Replication:
-    """Valid while the member leads. `begin` starts a new leadership, and no state of an earlier one remains."""
+    """The leader's replication state, valid while this member leads. `begin` resets it for a new leadership."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
@@ -75,10 +75,10 @@ class Replication:
         self.progress = {peer: self.progress.get(peer) or Progress(peer, first) for peer in members}
 
     def advance_commit(self) -> bool:
-        """Commits what is durable at a quorum. Returns whether the commit index rose.
+        """Commits the entries that are durable at a quorum. Returns whether the commit index rose.
 
-        Entries of earlier terms are committed only together with one of this term (3.6.2). Call this when more is
-        durable above the commit index, at another member or here, and when the membership has changed.
+        Entries of earlier terms are committed only together with one of this term (3.6.2). Call this when entries above
+        the commit index become durable, at another member or here, and when the membership has changed.
         """
         m = self._member
         matches: dict[NodeId, int] = {peer: progress.match for peer, progress in self.progress.items()}
@@ -125,7 +125,7 @@ class Replication:
         if progress.state is REPLICATE:
             self._send(progress, with_entries=False)
         elif progress.state is PROBE and probes_again:
-            # A member that doesn't answer gets no entries: reading them from the log each time would be wasted.
+            # An unresponsive member gets no entries: reading them from the log each time would be wasted.
             self._send(progress, with_entries=self.is_alive(progress))
         else:
             self._beat_without_log(progress)
@@ -147,7 +147,7 @@ class Replication:
     # Sending
 
     def flush(self) -> None:
-        """Sends each member what it lacks, within its window, and starts the round that reads wait for."""
+        """Sends each member its missing entries, within its window, and starts a round if reads are waiting for one."""
         if self.reads.round_wanted > self.rounds.newest:
             self.begin_round(probes_again=False)
         if not self._has_news:
@@ -193,7 +193,7 @@ class Replication:
     # Replies
 
     def on_append_reply(self, sender: NodeId, message: AppendReply) -> bool:
-        """Returns whether the commit index rose."""
+        """Updates the sender's progress from its reply. Returns whether the commit index rose."""
         m = self._member
         progress = self.progress.get(sender)
         if progress is None:
@@ -215,17 +215,17 @@ class Replication:
         is_news = progress.matched(match)
         if progress.state is PROBE and match >= progress.next - 1:
             progress.become_replicate()
-            self._has_news = True  # The commit index, which a probe may not have told it.
+            self._has_news = True  # A probe may not have carried the current commit index.
         elif progress.state is SNAPSHOT and progress.match + 1 >= self._member.log.first_index:
-            # The member has got the compacted entries in another way, and needs no snapshot any more.
+            # The member has received the compacted entries in another way, and no longer needs a snapshot.
             self.snapshots.forget(progress.peer)
             progress.become_probe(LogIndex(progress.match + 1))
         return is_news and match > self._member.log.commit_index and self.advance_commit()
 
     def _on_rejected(self, progress: Progress, message: AppendReply, rejected: LogIndex) -> None:
-        """Goes back to where the logs may meet. This takes at most one step for each term in which they differ."""
+        """Backs off to where the logs may match. This takes at most one step per term in which they differ."""
         if progress.state is SNAPSHOT or rejected <= progress.match:
-            return  # An old reply.
+            return  # A stale reply.
         if progress.state is PROBE and rejected != progress.next - 1:
             return
         _BACKS_OFF.hit()
@@ -233,26 +233,26 @@ class Replication:
         progress.become_probe(min(rejected, LogIndex(meet + 1)))
 
     def on_snapshot_reply(self, progress: Progress, message: SnapshotReply) -> bool:
-        """Returns whether the commit index rose."""
+        """Advances a snapshot transfer after the member's reply. Returns whether the commit index rose."""
         progress.heard_at = self._member.now
         self._has_news = True
         self.snapshots.on_reply(progress, message)
         return self.advance_commit()
 
     def persisted(self) -> bool:
-        """More of the leader's own log is durable. Returns whether the commit index rose."""
+        """Call when more of the leader's own log is durable. Returns whether the commit index rose."""
         log = self._member.log
         return log.stable_index > log.commit_index and self.advance_commit()
 
     def needed_above(self, progress: Progress) -> LogIndex:
-        """The member needs the entries above this index: the last that it has, or that its snapshot will bring."""
+        """Returns the index above which the member needs entries: its match index, or that of its snapshot."""
         if progress.state is not SNAPSHOT:
             return progress.match
         index = self.snapshots.index_for(progress.peer)
         return self._member.log.applied_index if index is None else index
 
     def best_successor(self) -> Progress | None:
-        """The voter to hand leadership to: the one with the longest log among those that answer, or None."""
+        """Returns the best target for a leadership transfer: the responsive voter with the longest log, or None."""
         m = self._member
         fit = [p for p in self.progress.values() if p.peer in m.membership.voters and self.is_alive(p)]
         heard = [p for p in fit if p.heard_at is not None]

@@ -1,4 +1,4 @@
-"""Heartbeat rounds: how a leader knows until when a quorum follows it.
+"""Heartbeat rounds, from which a leader derives its quorum lease.
 
 Each append carries the number of the newest round, and the reply echoes it. A member that echoes round n has heard from
 the leader *after* n began, and sticks to it for E from then on (L7). So once a quorum has echoed n, no other leader can
@@ -22,7 +22,7 @@ class Rounds:
         self.quorum_sent_at: Instant | None = None  # When `quorum_round` began.
 
     def reset(self) -> None:
-        """Starts a new leadership. Numbers begin again: replies to earlier rounds have another term."""
+        """Starts a new leadership. Round numbers restart, which is safe because older replies have another term."""
         self._sent.clear()
         self._echoed = {self._node: 0}
         self.newest = self.quorum_round = 0
@@ -36,7 +36,7 @@ class Rounds:
             self.recount(membership)
 
     def echoed(self, peer: NodeId, number: int, membership: Membership) -> bool:
-        """Notes a member's reply. Returns whether `quorum_round` rose."""
+        """Records the round that a member's reply echoed. Returns whether `quorum_round` rose."""
         if number <= self._echoed.get(peer, 0) or number > self.newest:
             return False
         self._echoed[peer] = number

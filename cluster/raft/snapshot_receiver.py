@@ -1,6 +1,6 @@
-"""The follower's side of snapshots: has chunks stored in order, then the whole snapshot installed.
+"""The follower's side of snapshot transfer: has the driver store the chunks in order, then install the snapshot.
 
-While the driver installs a snapshot the log doesn't change: the member takes no entries, hands out none to apply, and
+While the driver installs a snapshot the log doesn't change: the member accepts no entries, hands out none to apply, and
 doesn't campaign.
 """
 
@@ -120,10 +120,10 @@ class SnapshotReceiver:
         return incoming
 
     def _answer(self, incoming: _Incoming, outcome: SnapshotOutcome, offset: int = 0) -> None:
-        """Replies to the leader, if it is still the term in which the transfer began.
+        """Replies to the leader, unless the term has changed since the transfer began.
 
-        After a restart the same node may lead again and number its offers from 1 again. It would then take this answer
-        for one about another snapshot, and count entries as replicated that this member doesn't have.
+        After a restart the same node may lead again and number its offers from 1 again. It would then mistake this
+        reply for one about another snapshot, and count entries as replicated that this member doesn't have.
         """
         if incoming.term == self._member.term:
             self._reply(incoming.sender, incoming.offer, outcome, offset)

@@ -33,7 +33,7 @@ class SnapshotSender:
         self._wanted_at: dict[NodeId, Instant] = {}
 
     def reset(self) -> None:
-        """Starts a new leadership."""
+        """Forgets all transfers. Call at the start of a new leadership."""
         self._transfers.clear()
         self._wanted_at.clear()
 
@@ -47,7 +47,7 @@ class SnapshotSender:
         return None if transfer is None else transfer.meta.index
 
     def poll(self, progress: Progress) -> None:
-        """Asks the driver for a snapshot, or repeats a chunk, if that is due and the member answers."""
+        """Asks the driver for a snapshot, or resends a chunk, if that is due and the member is responsive."""
         m = self._member
         if progress.heard_at is None or m.now - progress.heard_at > m.config.patience_ns:
             return
@@ -99,7 +99,7 @@ class SnapshotSender:
     def _start_over(self, peer: NodeId) -> None:
         """Abandons the transfer. The driver is asked for a new snapshot only after `snapshot_retry_ns`.
 
-        Otherwise a snapshot that always fails at once would be made again without pause.
+        Otherwise a snapshot that always fails immediately would be recreated in a tight loop.
         """
         if self._transfers.pop(peer, None) is not None:
             self._wanted_at[peer] = self._member.now

@@ -12,9 +12,10 @@ T = TypeVar("T")
 
 
 class Trail(Generic[T]):
-    """`newest` is the value in force, `newest_index` its entry's index, `committed` the newest committed value.
+    """The committed value and the uncommitted values of a setting that log entries change.
 
-    They are plain attributes, updated by every change, because each message reads them.
+    `newest` is the value in force, `newest_index` its entry's index, and `committed` the newest committed value. They
+    are plain attributes, updated by every change, because each message reads them.
     """
 
     def __init__(self, index: LogIndex, value: T) -> None:
@@ -37,7 +38,7 @@ class Trail(Generic[T]):
         self._note_ends()
 
     def truncate(self, first: LogIndex) -> None:
-        """The log's entries from `first` on were removed."""
+        """Drops the values that were set by the truncated entries, from index `first` on."""
         while len(self._set) > 1 and self._set[-1][0] >= first:
             self._set.pop()
         self._note_ends()
@@ -48,7 +49,7 @@ class Trail(Generic[T]):
             self._note_ends()
 
     def reset(self, index: LogIndex, value: T, *, keeps_suffix: bool) -> None:
-        """Sets the value that a snapshot at `index` has. Values of later entries stay if the entries do."""
+        """Sets the value from a snapshot at `index`. Values of later entries stay if those entries do."""
         behind = [(at, later) for at, later in self._set if at > index] if keeps_suffix else []
         self._set = [(index, value), *behind]
         self._note_ends()
