@@ -1,1 +1,1 @@
-"""The node's own secrets: its seal, its private keys and certificates, and the making of access keys."""
+"""The node's own secrets (its seal, private keys and certificates), access keys, and identity token verification."""

@@ -1,8 +1,8 @@
-"""Makes access keys, the id and secret with which a caller signs, and the unique ids of users and roles.
+"""Generates access keys (the id and secret with which a caller signs requests) and the unique ids of users and roles.
 
-They have the form of AWS's, so that its tools accept them. An id is `AKIA`, or `ASIA` for a session, and 16 characters
-of Base32, a secret has 40 characters of Base64. Secrets are generated here, shown once and stored sealed. Only in `dev`
-may users choose their own (security.md, 9).
+They have the same form as AWS's, so that AWS's tools accept them. An id is `AKIA`, or `ASIA` for a session, followed by
+16 characters of Base32. A secret has 40 characters of Base64. Secrets are generated here, shown once and stored sealed.
+Users may choose their own only in `dev` (security.md, 9).
 """
 
 import base64
@@ -18,7 +18,7 @@ from keycluster.cluster.schema.identity_commands import NewCredential
 from keycluster.cluster.types import AccountId
 
 ID_RANDOM_BYTES = 10  # 16 characters of Base32.
-UNIQUE_ID_CHARACTERS = 17  # Behind the letters that say what it is of.
+UNIQUE_ID_CHARACTERS = 17  # After the four-letter prefix that identifies a user or a role.
 SECRET_RANDOM_BYTES = 30  # 240 bits, 40 characters of Base64.
 
 _ACCESS_KEY_ID = re.compile(r"[A-Za-z0-9_]{16,128}", re.ASCII)  # AWS IAM, data type AccessKey.
@@ -28,12 +28,12 @@ SECRET_CHARS_MAX = 128
 
 
 class AccessKeyUnfit(ValueError):
-    """A given account, access key id or secret that can't be used; the text says why and shows no secret."""
+    """A user-supplied account id, access key id or secret is invalid. The message never includes the secret."""
 
 
 @dataclass(frozen=True, slots=True)
 class AccessKeySecret:
-    """An access key as its owner needs it."""
+    """An access key id with its secret in plaintext."""
 
     access_key_id: str
     secret: str
@@ -43,7 +43,7 @@ class AccessKeySecret:
 
 
 def generate_access_key(entropy: Entropy, *, for_session: bool = False) -> AccessKeySecret:
-    """Generates a new access key."""
+    """Generates a long-term access key or, with `for_session`, a temporary one."""
     prefix = SESSION_KEY_PREFIX if for_session else USER_KEY_PREFIX
     return AccessKeySecret(
         access_key_id=prefix + base64.b32encode(entropy.random_bytes(ID_RANDOM_BYTES)).decode(),
@@ -57,12 +57,12 @@ def generate_unique_id(kind: IdentityKind, entropy: Entropy) -> str:
 
 
 def new_account(entropy: Entropy) -> AccountId:
-    """The number of an account that nobody has chosen."""
+    """Generates a random twelve-digit account id."""
     return AccountId(f"{int.from_bytes(entropy.random_bytes(8)) % 10**12:012}")
 
 
 def check_access_key(account: AccountId, access_key: AccessKeySecret) -> None:
-    """Checks the form of an account and its access key. Raises `AccessKeyUnfit`."""
+    """Validates the format of an account id and its access key. Raises `AccessKeyUnfit`."""
     if not _ACCOUNT.fullmatch(account):
         raise AccessKeyUnfit(f"an account has twelve decimal digits, not {account[:40]!r}")
     if not _ACCESS_KEY_ID.fullmatch(access_key.access_key_id):
@@ -77,7 +77,7 @@ def check_access_key(account: AccountId, access_key: AccessKeySecret) -> None:
 def seal_access_key(
     access_key: AccessKeySecret, *, account: AccountId, operator: bool, keyring: Keyring, entropy: Entropy
 ) -> NewAccessKey:
-    """An access key of the account's root, as log and state store it: its secret is sealed."""
+    """Seals the secret of an access key for the account's root user, so that log and state can store it."""
     sealed = seal_credential(access_key, keyring=keyring, entropy=entropy)
     return NewAccessKey(
         access_key_id=sealed.access_key_id,
@@ -89,7 +89,7 @@ def seal_access_key(
 
 
 def seal_credential(access_key: AccessKeySecret, *, keyring: Keyring, entropy: Entropy) -> NewCredential:
-    """The same for a user or session, whose principal `apply` knows."""
+    """Seals the secret of a user's or session's access key. `apply` supplies the principal."""
     sealed = seal_secret(
         keyring,
         keyring.newest,

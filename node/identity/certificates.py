@@ -1,4 +1,4 @@
-"""Issues certificates by the region's own CAs. Every member can open their private keys."""
+"""Issues and renews certificates from the region's own CAs. Every member can unseal the CAs' private keys."""
 
 from typing import Final
 
@@ -23,8 +23,8 @@ from keycluster.node.identity.pki import (
 from keycluster.node.identity.sealing import NodeSecrets
 
 STILL_HEARD_NS: Final = 30 * 24 * 3600 * SECOND
-"""So long a certificate of a replaced peer authority gets a node as far as to be told that it was removed or rolled
-back. Only its pinned key gets it further."""
+"""Grace period for certificates of a replaced peer CA. During it, such a certificate is enough for a node to learn that
+it was removed or rolled back. Anything more requires its pinned key."""
 
 
 def certified_for(
@@ -36,12 +36,13 @@ def certified_for(
     entropy: Entropy,
     now: WallTime,
 ) -> NodeSecrets:
-    """These secrets, with certificates of the region's present authorities that are valid for years.
+    """Returns `secrets` with certificates from the region's current CAs, renewing them if necessary.
 
-    A node issues itself a new certificate once half of the old one's time is over or its authority has another key, and
-    clients' also if its addresses have changed. (Peers know each other by their keys, at whatever address.)
+    A node issues itself a new certificate once half of the old one's validity has passed or its CA has a new key. It
+    also renews its client-facing certificate if its addresses have changed. (Peers identify each other by their keys,
+    at any address.)
 
-    A new node keeps the certificates that it was admitted with while its state is older than these, or is under a
+    A new node keeps the certificates that it got when it joined as long as its state is older than they are, or uses a
     domain key that it lacks.
     """
     peer_ca, client_ca = (load_authority(view, name) for name in (AuthorityName.PEER, AuthorityName.CLIENT))
@@ -82,7 +83,7 @@ def certified_for(
 
 
 def replacements_missed(member: MemberRecord, authority: AuthorityRecord) -> int:
-    """How many keys the authority has had since it issued the certificate that the member last reported."""
+    """Returns the number of times that the CA's key was replaced since it issued the member's reported certificate."""
     if not member.certificates:
         return 0
     return _replacements_missed(member.certificates[0 if authority.name == AuthorityName.PEER else 1], authority)

@@ -1,4 +1,4 @@
-"""Compares a node's keyring with the generations that its applied state names."""
+"""Keeps a node's keyring in step with the domain key generations in its applied state."""
 
 from contextlib import suppress
 
@@ -10,17 +10,17 @@ from keycluster.node.identity.sealing import NodeSecrets, SealError, unwrap_gene
 
 
 def lacking(keyring: Keyring, state: StateReader) -> list[int]:
-    """The generations that are in use, and not in the keyring."""
+    """Returns the numbers of the generations that the state uses but the keyring doesn't hold."""
     return [generation.number for generation in load_generations(state) if generation.number not in keyring]
 
 
 def follow_state(keyring: Keyring, state: StateReader, secrets: NodeSecrets, entropy: Entropy) -> None:
-    """Adds the generations that the state has wrapped to this node, and has the keyring seal under the active one."""
+    """Adds the generations that the state holds wrapped for this node, and selects the active one for sealing."""
     key_pair = WrapKeyPair(secrets.hybrid_private, secrets.hybrid_public)
     for number in lacking(keyring, state):
         wrap = load_wrap(state, number, secrets.node)
         if wrap is not None and key_pair.private:
-            with suppress(SealError):  # As without a wrap: another member has to be asked.
+            with suppress(SealError):  # Treat it as a missing wrap: another member has to supply the key.
                 keyring.add(
                     number, unwrap_generation(secrets, number, wrap.wrapped, key_pair=key_pair, entropy=entropy)
                 )

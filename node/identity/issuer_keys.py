@@ -1,7 +1,7 @@
-"""Reads the public keys of an issuer of identity tokens from an operator's file.
+"""Parses the public keys of an identity token issuer from a file that an operator supplies.
 
-The file is a JSON Web Key Set (RFC 7517), as `kubectl get --raw /openid/v1/jwks` prints it and OpenID Connect providers
-publish it, or has keys in PEM, as the API server of Kubernetes reads them.
+The file is either a JSON Web Key Set (RFC 7517), as printed by `kubectl get --raw /openid/v1/jwks` and published by
+OpenID Connect providers, or a list of PEM keys, as read by the Kubernetes API server.
 """
 
 import base64
@@ -30,9 +30,9 @@ _PEM = re.compile(rb"-----BEGIN ([A-Z ]+)-----.+?-----END \1-----", re.DOTALL)
 
 
 def read_issuer_keys(content: bytes) -> tuple[IssuerKey, ...]:
-    """The keys that sign tokens, in the file's order. Keys for anything else are left out.
+    """Returns the token-signing keys in file order, and skips keys for other uses.
 
-    Raises ValidationException.
+    Raises `ValidationException`.
     """
     if len(content) > FILE_BYTES_MAX:
         raise ValidationException(f"The issuer's keys take more than {FILE_BYTES_MAX:,} bytes")
@@ -69,7 +69,7 @@ def _read_key_set(content: bytes) -> tuple[IssuerKey, ...]:
 
 
 def _signs_tokens(member: Mapping[str, Any]) -> bool:
-    """Providers publish keys for encryption beside those for signatures."""
+    """Whether a JWK is a signing key of a supported type. Providers also publish encryption keys in the same set."""
     return (
         member.get("kty") in ("RSA", "EC", "OKP")
         and member.get("use", "sig") == "sig"

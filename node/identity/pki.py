@@ -1,10 +1,10 @@
-"""The region's two certificate authorities and what they issue (security.md, 8 and 9).
+"""The region's two certificate authorities (CAs) and the certificates that they issue (security.md, 8 and 9).
 
-The peer CA certifies nodes for each other, the client CA certifies the servers that clients connect to. A certificate
-of one isn't accepted at the other's port. A node has a key pair and a certificate for each.
+The peer CA certifies nodes to each other. The client CA certifies the servers that clients connect to. A certificate
+from one isn't accepted at the other's port. A node has a key pair and a certificate for each.
 
 At the peer port a certificate alone isn't enough: its public key must be the one that is pinned in the node's member
-row. So a removal takes effect at once and needs no revocation list.
+row. So a removal takes effect immediately and needs no revocation list.
 
 All keys are EC P-256 with SHA-256 (FIPS 186-5; RFC 8446, 9.1 makes both mandatory in TLS 1.3). They are derived from
 `Entropy`'s random bytes, and signatures are deterministic (RFC 6979). So a simulation gets the same certificates from
@@ -43,30 +43,31 @@ SERIAL_BYTES = 16  # RFC 5280, 4.1.2.2: positive, at most 20 octets. With 125 ra
 
 AUTHORITY_VALIDITY = timedelta(days=20 * 365)
 NODE_VALIDITY = timedelta(days=10 * 365)
-"""Long, so that a node can come back after years. It needn't be short, because peers are admitted by their pinned keys,
-and only until they are removed."""
+"""The validity of node certificates. It is long, so that a node can return after years. That is safe because peers are
+admitted by their pinned keys, and only until they are removed."""
 BACKDATING = timedelta(hours=1)
-"""An authority is valid from a little before it was made, because nodes' clocks may differ by 60 s (security.md, 6).
+"""A CA's validity starts this long before its creation, because nodes' clocks may differ by 60 s (security.md, 6).
 
-The certificates that it issues are valid from the same moment as the authority, not from when they are issued. They are
-issued at cluster time, which never goes back. After clocks that ran ahead were put right, cluster time may be hours
-ahead of every clock by which certificates are checked."""
+The certificates that it issues are valid from the same moment as the CA, not from when they are issued. They are issued
+at cluster time, which never goes back. After fast clocks have been corrected, cluster time may be hours ahead of every
+clock against which certificates are checked.
+"""
 
 
 class AuthorityName(StrEnum):
-    """The authorities' names in the replicated state."""
+    """The CAs' names in the replicated state."""
 
     PEER = "peer"
     CLIENT = "client"
 
 
 class CertificateRefused(Exception):
-    """A certificate or public key isn't what it should be. The text says why."""
+    """A certificate or public key is malformed or invalid. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class Authority:
-    """A CA with its private key in the clear. Keep it in memory only while something is issued."""
+    """A CA with its private key in plaintext. Keep it in memory only while issuing a certificate."""
 
     name: AuthorityName
     certificate: bytes  # DER.
@@ -77,19 +78,19 @@ class Authority:
 
 
 def new_private_key(entropy: Entropy) -> bytes:
-    """A fresh EC P-256 key, PKCS #8, DER."""
+    """Generates an EC P-256 private key, as PKCS #8 DER."""
     seed = int.from_bytes(entropy.random_bytes(SCALAR_SEED_BYTES), "big")
     private_key = ec.derive_private_key(seed % (CURVE.group_order - 1) + 1, CURVE)
     return private_key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
 
 
 def public_key_of_private(private_key: bytes) -> bytes:
-    """The public half, SubjectPublicKeyInfo, DER."""
+    """Returns a private key's public key, as SubjectPublicKeyInfo DER."""
     return _load_private(private_key).public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
 
 
 def public_key_of(certificate: bytes) -> bytes:
-    """A certificate's public key (SubjectPublicKeyInfo, DER): what gets pinned. Raises `CertificateRefused`."""
+    """Returns a certificate's public key (SubjectPublicKeyInfo, DER), for pinning. Raises `CertificateRefused`."""
     return _load(certificate).public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
 
 
@@ -99,9 +100,9 @@ def fingerprint(certificate: bytes) -> bytes:
 
 
 def check_public_key(public_key: bytes) -> None:
-    """Checks a key that a joiner sent, before it is certified.
+    """Validates a public key that a joining node sent, before it is certified.
 
-    Raises `CertificateRefused` unless it is an EC P-256 key in its only encoding.
+    Raises `CertificateRefused` unless it is an EC P-256 key in its canonical encoding.
     """
     try:
         loaded = load_der_public_key(public_key)
@@ -119,7 +120,7 @@ def authority_name(name: AuthorityName, region: str) -> str:
 
 
 def new_authority(name: AuthorityName, region: str, *, entropy: Entropy, now: WallTime) -> Authority:
-    """A fresh CA of the region, self-signed."""
+    """Creates a self-signed CA for the region, with a new key."""
     private_key = new_private_key(entropy)
     subject = _name(authority_name(name, region))
     public_key = public_key_of_private(private_key)
@@ -135,9 +136,10 @@ def new_authority(name: AuthorityName, region: str, *, entropy: Entropy, now: Wa
 
 
 def renew_authority(old: Authority, *, new_key: bool, entropy: Entropy, now: WallTime) -> tuple[Authority, bytes]:
-    """The CA with a certificate that ends later. With a new key also the link, by which the old key certifies it.
+    """Renews a CA. Returns the CA with a later expiry, and a link certificate (empty unless `new_key` is set).
 
-    The name stays. So a link is self-issued, and doesn't count towards the old CA's path length (RFC 5280, 4.2.1.9).
+    In the link certificate the old key certifies the new one. The CA's name doesn't change, so the link is self-issued
+    and doesn't count towards the old CA's path length (RFC 5280, 4.2.1.9).
     """
     before = _load(old.certificate)
     private_key = new_private_key(entropy) if new_key else old.private_key
@@ -149,7 +151,7 @@ def renew_authority(old: Authority, *, new_key: bool, entropy: Entropy, now: Wal
             subject=before.subject,
             public_key=public_key_of_private(private_key),
             since=before.not_valid_before_utc,
-            # By their ends nodes tell which of two certificates is the newer one.
+            # Nodes compare expiry dates to tell which of two certificates is newer.
             until=max(_moment(now) + AUTHORITY_VALIDITY, before.not_valid_after_utc + timedelta(seconds=1)),
         )
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(_load_private(issuer_key).public_key())
@@ -166,7 +168,7 @@ def _as_authority(builder: x509.CertificateBuilder) -> x509.CertificateBuilder:
 def issue_certificate(
     authority: Authority, *, node: NodeId, public_key: bytes, hosts: tuple[str, ...], entropy: Entropy, now: WallTime
 ) -> bytes:
-    """Issues a node's certificate (DER) for that authority's ports. `hosts` are the names and addresses of the node.
+    """Issues a node's certificate (DER) for that CA's ports. `hosts` are the node's host names and addresses.
 
     Raises `CertificateRefused` for a public key that isn't EC P-256.
     """
@@ -194,9 +196,9 @@ def issue_certificate(
 
 
 def check_issued(certificate: bytes, *, authority_certificate: bytes, now: WallTime | ClusterTime) -> None:
-    """Raises `CertificateRefused` unless that authority issued it for a server and it is valid at `now`.
+    """Raises `CertificateRefused` unless the given CA issued `certificate` for a server and it is valid at `now`.
 
-    Needed for a joining node only: it learns the CA over the connection itself, so TLS can't check the certificate.
+    Only a joining node needs this: it learns the CA over the connection itself, so TLS can't check the certificate.
     """
     issued, authority = _load(certificate), _load(authority_certificate)
     if not is_issued_by(certificate, authority_certificate):
@@ -216,10 +218,10 @@ def check_issued(certificate: bytes, *, authority_certificate: bytes, now: WallT
 
 
 def is_issued_by(certificate: bytes, authority_certificate: bytes) -> bool:
-    """Whether that authority has signed the certificate, for whatever use and time.
+    """Whether the given CA has signed the certificate. Ignores key usage and validity dates.
 
-    Tenants bring such certificates. DSA keys and RSA keys with a long exponent would take long to verify with, so they
-    have signed nothing.
+    Tenants can supply these certificates. Verifying with a DSA key or an RSA key with a large exponent would be slow,
+    so the result for such a CA is always False.
     """
     try:
         authority = _load(authority_certificate)
@@ -233,18 +235,18 @@ def is_issued_by(certificate: bytes, authority_certificate: bytes) -> bool:
 
 
 def names_hosts(certificate: bytes, hosts: Iterable[str]) -> bool:
-    """Whether the certificate names all of `hosts`. Clients accept it only at hosts that it names."""
+    """Whether the certificate's subject alternative names include all of `hosts`, as clients require."""
     names = _load(certificate).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return {_general_name(host) for host in hosts} <= set(names)
 
 
 def is_to_be_renewed(certificate: bytes, now: WallTime, validity: timedelta = NODE_VALIDITY) -> bool:
-    """Whether less than half of the time is left that such certificates get."""
+    """Whether the certificate has less than half of `validity` left."""
     return _load(certificate).not_valid_after_utc - _moment(now) < validity / 2
 
 
 def expiry_of(certificate: bytes) -> float:
-    """When it ends, in seconds since 1970."""
+    """Returns the certificate's expiry time, in seconds since the Unix epoch."""
     return _load(certificate).not_valid_after_utc.timestamp()
 
 
@@ -254,7 +256,7 @@ def to_pem(certificate: bytes) -> str:
 
 
 def from_pem(text: str) -> bytes:
-    """The only certificate in the text, as DER. Raises `CertificateRefused`."""
+    """Converts a single PEM certificate to DER. Raises `CertificateRefused` unless there is exactly one."""
     try:
         (certificate,) = x509.load_pem_x509_certificates(text.encode())
     except ValueError:

@@ -1,19 +1,20 @@
-"""The region's recovery key, which opens its backups.
+"""The region's recovery key, which decrypts its backups.
 
-All of it is derived from a secret of 32 random bytes. That is never on a node: it exists only as shares that people
-keep (`recovery_shares.py`). Nodes have the public key, and the authentication key, sealed in the region's state.
+The whole key is derived from a secret of 32 random bytes. The secret is never on a node: it exists only as shares that
+people keep (`recovery_shares.py`). Nodes have the public key, and the authentication key, which is sealed in the
+region's state.
 
     salt               = b"keycluster/recovery-key/1"
     private key        = HKDF-SHA-256(secret, salt, info = b"key pair"), 96 bytes: as in `Entropy.new_wrap_key_pair`
     authentication key = HKDF-SHA-256(secret, salt, info = b"authentication"), 32 bytes
 
-The region's state has each domain key generation wrapped to the public key by HPKE, so that a disk still opens when all
-seals are lost:
+The region's state holds each domain key generation wrapped to the public key with HPKE, so that a disk can still be
+decrypted when all seals are lost:
 
     wrap info = b"keycluster/recovery-wrap/1" ‖ generation u32 ‖ region                                 (big-endian)
 
-Anybody can encrypt to the public key. With the authentication key a restore knows that a backup is the region's own,
-and not a region that somebody made up to have applications encrypt under keys that he knows.
+Anybody can encrypt to the public key. The authentication key lets a restore verify that a backup is the region's own,
+and not a forgery with which an attacker would get applications to encrypt under keys that they know.
 """
 
 from collections.abc import Callable
@@ -43,7 +44,7 @@ WRAP_LABEL: Final = b"keycluster/recovery-wrap/1"
 
 @dataclass(frozen=True, slots=True)
 class RecoveryKey:
-    """What nodes have of it."""
+    """The parts of the recovery key that nodes hold: its public key and its authentication key."""
 
     public_key: bytes
     authentication_key: bytes
@@ -54,16 +55,16 @@ class RecoveryKey:
 
 @dataclass(frozen=True, slots=True)
 class NewRecoveryKey:
-    """A key that was just made."""
+    """A newly generated recovery key whose shares haven't been distributed yet."""
 
     key: RecoveryKey
     hand_out: Callable[[], None]
-    """Gives its shares to people. Nobody has them before."""
+    """Callback that distributes the shares to their holders. Nobody has them until it is called."""
 
 
 @dataclass(frozen=True, slots=True)
 class OpenRecoveryKey:
-    """The whole key, in memory while a backup is opened."""
+    """The whole recovery key, including the private key. It is in memory only while a backup is being opened."""
 
     key_pair: WrapKeyPair
     authentication_key: bytes
@@ -87,7 +88,7 @@ def derive_recovery_key(secret: bytes) -> OpenRecoveryKey:
 def seal_recovery_key(
     key: RecoveryKey, generations: Generations, *, replaces: bytes, keyring: Keyring, entropy: Entropy
 ) -> SetRecoveryKey:
-    """The command that gives the key to the region. `replaces`: the public key of its present one, if it has one."""
+    """Builds the command that sets the region's recovery key. `replaces` is the current public key, if there is one."""
     wraps = tuple(
         (number, wrap_for_recovery(number, generation, to=key.public_key, region=keyring.region, entropy=entropy))
         for number, generation in generations
@@ -108,9 +109,10 @@ def wrap_for_recovery(number: int, generation: bytes, *, to: bytes, region: str,
 
 
 def open_generations(record: RecoveryKeyRecord, key: OpenRecoveryKey, *, region: str, entropy: Entropy) -> Generations:
-    """The domain keys of a region whose nodes' seals are lost. Raises `WrapError`.
+    """Unwraps the domain keys with the recovery key, for a region whose seals are lost. Raises `WrapError`.
 
-    HPKE proves no sender: check by `open_authentication_key` that the region itself has made the record.
+    HPKE doesn't authenticate the sender: use `open_authentication_key` to check that the region itself wrote the
+    record.
     """
     return tuple(
         (number, entropy.unwrap(wrapped, key_pair=key.key_pair, info=_wrap_info(region, number)))
@@ -119,7 +121,7 @@ def open_generations(record: RecoveryKeyRecord, key: OpenRecoveryKey, *, region:
 
 
 def open_authentication_key(record: RecoveryKeyRecord, keyring: Keyring) -> bytes:
-    """Raises `TokenInvalid` or `GenerationUnknown`."""
+    """Unseals the recovery key's authentication key. Raises `TokenInvalid` or `GenerationUnknown`."""
     return open_secret(keyring, Purpose.RECOVERY, record.authentication_sealed, owner=_owner(record.public_key))
 
 

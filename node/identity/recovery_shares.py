@@ -1,7 +1,7 @@
-"""Shares of the recovery key's secret: words that people write down and type (SLIP-0039).
+"""Shamir shares of the recovery key's secret, as mnemonic words that people write down and type (SLIP-0039).
 
-Any M of N shares give the secret, fewer give nothing of it. Each share has a check sum and says which set it is of. So
-a mistyped share, and one of another region, are found as soon as they are entered.
+Any M of N shares reconstruct the secret, and fewer reveal nothing about it. Each share has a checksum and identifies
+its set. So a mistyped share, or one from another region, is detected as soon as it is entered.
 """
 
 import re
@@ -16,26 +16,26 @@ SHARES_MAX: Final = 16  # SLIP-0039.
 DEFAULT_THRESHOLD: Final = 3
 DEFAULT_COUNT: Final = 5
 WORDS: Final = 33
-"""In each share of a secret of 32 bytes."""
+"""The number of words in each share of a 32-byte secret."""
 TEXT_CHARACTERS_MAX: Final = 1_000
 PREFIX_CHARACTERS: Final = 4
-"""So many letters make out each word of SLIP-0039's list."""
+"""The number of leading letters that uniquely identify a word in SLIP-0039's list."""
 ITERATION_EXPONENT: Final = 0
-"""Stretches a passphrase. There is none, and the secret is random."""
+"""SLIP-0039's key stretching is set to the minimum: there is no passphrase, and the secret is random."""
 
 _BY_PREFIX: Final[dict[str, str]] = {word[:PREFIX_CHARACTERS]: word for word in WORDLIST}
 
 
 class ShareRefused(Exception):
-    """The text is no share, or not one that is of use. Of the words in it the error has at most the wrong one."""
+    """The input is not a valid share, or can't be used. The message quotes at most one word: the invalid one."""
 
 
 class ShareOfOtherSet(ShareRefused):
-    """The share is valid, but belongs to another recovery key than the shares before it."""
+    """The share is valid, but belongs to a different recovery key than the shares entered before it."""
 
 
 def split_secret(secret: bytes, *, threshold: int, count: int) -> tuple[str, ...]:
-    """`count` shares of which any `threshold` give the secret. Raises ValueError for numbers that make no sense."""
+    """Splits the secret into `count` shares, of which `threshold` are needed. Raises `ValueError` for bad numbers."""
     if not 1 <= threshold <= count <= SHARES_MAX:
         raise ValueError(f"of 1 to {SHARES_MAX} shares, 1 to all have to be enough, not {threshold} of {count}")
     if threshold == 1 < count:
@@ -46,7 +46,7 @@ def split_secret(secret: bytes, *, threshold: int, count: int) -> tuple[str, ...
 
 @dataclass(slots=True)
 class ShareSet:
-    """Collects shares until there are enough."""
+    """Collects shares until there are enough to reconstruct the secret."""
 
     _shares: dict[int, tuple[Share, str]] = field(default_factory=dict)
 
@@ -59,7 +59,7 @@ class ShareSet:
 
     @property
     def needed(self) -> int | None:
-        """How many shares it takes. None until there is one, which says it."""
+        """The number of shares required, or None before the first share, which states it."""
         return next((share.member_threshold for share, _ in self._shares.values()), None)
 
     @property
@@ -67,8 +67,10 @@ class ShareSet:
         return self.needed is not None and len(self._shares) >= self.needed
 
     def add(self, text: str) -> None:
-        """Takes a share as a person writes it: with the words' numbers or without, whole words or their first four
-        letters. Raises `ShareRefused`."""
+        """Adds a share as a person typed it. Raises `ShareRefused`.
+
+        The words may be numbered, and may be abbreviated to their first four letters.
+        """
         share, whole = _parse(text)
         if any(_set_of(other) != _set_of(share) for other, _ in self._shares.values()):
             raise ShareOfOtherSet("this share is of another recovery key than the ones before")
@@ -77,7 +79,7 @@ class ShareSet:
         self._shares[share.index] = share, whole
 
     def secret(self) -> bytes:
-        """Raises `ShareRefused` if there are too few shares, or if one of them was made up."""
+        """Reconstructs the secret. Raises `ShareRefused` if there are too few shares, or if one is forged."""
         if self.needed is None:
             raise ShareRefused("no share was given")
         if not self.is_complete:
@@ -94,12 +96,12 @@ def _set_of(share: Share) -> tuple[int, bool, int, int]:
 
 
 def words_in(text: str) -> list[str]:
-    """The words of a text in lower case, without numbers and punctuation."""
+    """Returns the words of `text` in lower case, without digits and punctuation."""
     return re.findall(r"[^\W\d_]+", text.lower())
 
 
 def is_share_word(word: str) -> bool:
-    """Whether this is a word of SLIP-0039's list, or at least its first four letters."""
+    """Whether `word` is in SLIP-0039's word list, or abbreviates one of its words to at least four letters."""
     return _BY_PREFIX.get(word[:PREFIX_CHARACTERS], "").startswith(word)
 
 
@@ -113,7 +115,7 @@ def is_share(text: str) -> bool:
 
 
 def _parse(text: str) -> tuple[Share, str]:
-    """The share, and its words in full. Raises `ShareRefused`."""
+    """Returns the parsed share and its unabbreviated words. Raises `ShareRefused`."""
     given = words_in(text[:TEXT_CHARACTERS_MAX])
     for place, word in enumerate(given, start=1):
         if not is_share_word(word):
@@ -123,7 +125,7 @@ def _parse(text: str) -> tuple[Share, str]:
     whole = " ".join(_BY_PREFIX[word[:PREFIX_CHARACTERS]] for word in given)
     try:
         share = Share.from_mnemonic(whole)
-    except MnemonicError:  # Its text has the words.
+    except MnemonicError:  # Its message contains the share's words, so it is not chained.
         raise ShareRefused("a word is wrong or at the wrong place: the share's check sum doesn't fit") from None
     if share.group_count != 1:
         raise ShareRefused("this share wasn't made by Keycluster")

@@ -1,13 +1,13 @@
-"""Puts a stopped node's secrets under another seal.
+"""Changes the seal of a stopped node.
 
-The configuration names the seal, so two files have to change, and no rename does both. The steps, each durable:
+The configuration names the seal, so two files have to change, and one rename can't change both. Each step is durable:
 
-1. The new key file is made, if that is the seal.
-2. `node.resealed` gets the secrets under the new seal.
-3. The configuration names the new seal. From one passphrase to another it may stay as it is.
-4. `node.resealed` takes the place of `node.sealed`.
+1. If the new seal is a key file, the file is created.
+2. The secrets are written to `node.resealed` under the new seal.
+3. The configuration is updated to name the new seal. A change of passphrase may leave it unchanged.
+4. `node.resealed` is renamed to `node.sealed`.
 
-After a power cut the configured seal opens one of the two files, and whoever opens the node next keeps that one
+After a power cut the configured seal opens one of the two files, and the next command to open the seal keeps that one
 (`settle_change`).
 """
 
@@ -46,9 +46,10 @@ def change_seal(
     disk: Disk,
     entropy: Entropy,
 ) -> bool:
-    """Seals the node as `wanted`. False if it had this seal already. Blocking. Raises `SealError` and `OSError`.
+    """Reseals the node's secrets under `wanted`. Returns False if the node already had this seal. Blocking.
 
-    The caller has locked the data folder. `ask_old` and `ask_new` give passphrases, where a seal is one.
+    The caller must have locked the data directory. `ask_old` and `ask_new` supply the passphrases of passphrase seals.
+    Raises `SealError` or `OSError`.
     """
     changed = replace(config, seal=wanted)
     if wanted.kind is SealKind.KEY_FILE and wanted.path is not None:
@@ -62,7 +63,7 @@ def change_seal(
         old = seal_of(config, old_passphrase, disk=disk)
         secrets = open_secrets(old, region=config.region, node=config.node, data=config.data, disk=disk)
     except SealError:
-        # An earlier call may have come so far that only the new passphrase opens.
+        # An earlier, interrupted call may have progressed so far that only the new passphrase works.
         if changed == config and wanted.kind is SealKind.PASSPHRASE and not opens(config, old_passphrase, disk=disk):
             with suppress(SealError):
                 new_passphrase = ask_new()
@@ -83,7 +84,7 @@ def change_seal(
         if new == old:
             raise SealError(f"{wanted.path} has the same key as the old seal: name a file that isn't there yet")
 
-    # Written in place, because a temporary file would outlive a power cut unnoticed. A torn one opens with no seal.
+    # Written in place, because a temporary file could survive a power cut unnoticed. No seal opens a torn file.
     disk.append(config.data / RESEALED_NAME, 0, seal_bytes(encode(secrets), new, entropy=entropy))
     if new_text is not None:
         try:
@@ -95,7 +96,7 @@ def change_seal(
 
 
 def _text_of(changed: NodeConfig, file: Path, disk: Disk) -> bytes:
-    """The file with other settings in `[seal]`. All other lines stay as the operator wrote them."""
+    """Returns the configuration file's content with new settings in `[seal]`. All other lines stay unchanged."""
     settings = toml_line("kind", changed.seal.kind.value)
     if changed.seal.path is not None:
         settings += toml_line("path", str(changed.seal.path))

@@ -1,9 +1,9 @@
-"""Makes or opens the seal that a node's configuration names: a key file or a passphrase.
+"""Creates or opens the seal that a node's configuration names: a key file or a passphrase.
 
-A passphrase is read from a descriptor, a named pipe, the terminal or standard input. It never comes from the command
-line or the environment, because other processes of the machine can read both (security.md, 11). A path that names a
-regular file is refused too: that would be a key file without a key file's strength. Standard input and descriptors may
-be regular files, because release 0.1.0 took them. Then the node warns.
+A passphrase is read from a file descriptor, a named pipe, the terminal or standard input. It never comes from the
+command line or the environment, because other processes on the machine can read both (security.md, 11). A path to a
+regular file is rejected too: that would be a key file without a key file's strength. Standard input and descriptors may
+be regular files, because release 0.1.0 accepted them, but the node then logs a warning.
 """
 
 import codecs
@@ -34,11 +34,11 @@ from keycluster.node.identity.sealing import (
 
 OTHERS_MODE: Final = 0o077
 RESEALED_NAME: Final = "node.resealed"
-"""What `node.sealed` has, under a new seal. It is there only while the seal is changed (seal_change.py)."""
+"""A copy of `node.sealed` under the new seal. It exists only during a change of seal (seal_change.py)."""
 
 
 class Sealed(Protocol):
-    """The configuration of a node that has a seal."""
+    """The settings that any node with a seal has: its data directory and its seal."""
 
     @property
     def data(self) -> Path: ...
@@ -48,7 +48,7 @@ class Sealed(Protocol):
 
 
 def new_seal(config: Sealed, *, disk: Disk, entropy: Entropy) -> Seal:
-    """The seal for a new node. Makes the key file if there is none. Blocking.
+    """Returns the seal for a new node, and creates the key file if it doesn't exist. Blocking.
 
     Raises `SealError`.
     """
@@ -62,22 +62,25 @@ def new_seal(config: Sealed, *, disk: Disk, entropy: Entropy) -> Seal:
 
 
 def open_seal(config: Sealed, *, disk: Disk) -> Seal:
-    """The seal of an existing node. Blocking: waits until a passphrase is entered. Raises `SealError`."""
+    """Opens the seal of an existing node. Blocks until a passphrase is entered, if needed. Raises `SealError`."""
     passphrase = read_passphrase(config.seal) if config.seal.kind is SealKind.PASSPHRASE else b""
     settle_change(config, passphrase, disk=disk)
     return seal_of(config, passphrase, disk=disk)
 
 
 def seal_of(config: Sealed, passphrase: bytes, *, disk: Disk, name: str = SEALED_NAME) -> Seal:
-    """The configured seal for the sealed file `name`. A key file needs no passphrase. Raises `SealError`."""
+    """Returns the configured seal for the sealed file `name`. Key files ignore `passphrase`. Raises `SealError`."""
     if config.seal.kind is SealKind.PASSPHRASE:
         return _passphrase_seal(config, passphrase, disk=disk, name=name)
     return open_key_file(_key_file(config.seal), data=config.data, disk=disk)
 
 
 def _passphrase_seal(config: Sealed, passphrase: bytes, *, disk: Disk, name: str) -> Seal:
-    """A passphrase is its bytes, a BOM included. If these don't open the file, the line is decoded as text: someone may
-    have typed the passphrase at first, and saved it with Notepad or PowerShell later."""
+    """Derives the seal from the passphrase's raw bytes or, if those don't open the file, from the decoded line.
+
+    The raw bytes include any BOM. Someone may have typed the passphrase at first, and later saved it with Notepad or
+    PowerShell, which add one.
+    """
     seal = open_passphrase_seal(passphrase, data=config.data, disk=disk, name=name)
     decoded = _decoded(passphrase)
     if decoded == passphrase:
@@ -90,7 +93,7 @@ def _passphrase_seal(config: Sealed, passphrase: bytes, *, disk: Disk, name: str
 
 
 def _decoded(line: bytes) -> bytes:
-    """The line in UTF-8 without a BOM. Unchanged if it has no BOM, or is no text."""
+    """Returns the line in UTF-8 without a BOM, or unchanged if it has no BOM or can't be decoded."""
     if not line.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return line
     # The line was cut at the byte 0x0A, which in big-endian UTF-16 leaves the first half of the line feed.
@@ -111,9 +114,10 @@ def opens(config: Sealed, passphrase: bytes, *, disk: Disk, name: str = SEALED_N
 
 
 def settle_change(config: Sealed, passphrase: bytes, *, disk: Disk) -> bool:
-    """After a change of the seal was cut off, keeps the file that the configured seal opens. True if it is the new one.
+    """Recovers from an interrupted change of seal by keeping the file that the configured seal opens.
 
-    The other file must go: it would keep domain keys that the node erases later. A wrong seal changes nothing.
+    Returns True if that is the new file. The other file must be removed: it would retain domain keys that the node
+    erases later. With a wrong seal nothing changes.
     """
     resealed = config.data / RESEALED_NAME
     if not disk.size(resealed):
@@ -127,7 +131,7 @@ def settle_change(config: Sealed, passphrase: bytes, *, disk: Disk) -> bool:
 
 
 def seal_warning(config: Sealed) -> str | None:
-    """What operators should know about who else can read the seal. None if all is well. Call it after `open_seal`."""
+    """Returns a warning if others may be able to read the seal, otherwise None. Call it after `open_seal`."""
     seal = config.seal
     with suppress(OSError):
         if seal.kind is SealKind.KEY_FILE and seal.path is not None:
@@ -145,9 +149,9 @@ def _key_file(seal: SealConfig) -> Path:
 
 
 def read_passphrase(seal: SealConfig, *, confirm: bool = False) -> bytes:
-    """The passphrase, without the line's end. Blocks until it is there. Raises `SealError`.
+    """Reads the passphrase, without its line ending. Blocks until it is available. Raises `SealError`.
 
-    With `confirm` a terminal asks twice. Use it for a new passphrase.
+    With `confirm`, a terminal prompts twice. Use that for a new passphrase.
     """
     if seal.kind is not SealKind.PASSPHRASE:
         raise SealError("this node's seal is not a passphrase")
@@ -159,7 +163,7 @@ def read_passphrase(seal: SealConfig, *, confirm: bool = False) -> bytes:
 
 
 def ask_passphrase(prompt: str = "Passphrase of this node's seal: ", *, confirm: bool = False) -> bytes:
-    """A passphrase from the terminal, or the next line of standard input. Raises `SealError`."""
+    """Reads a passphrase from the terminal, or from the next line of standard input. Raises `SealError`."""
     if sys.stdin is None:
         raise SealError("no passphrase: standard input is closed")
     if sys.stdin.isatty():
@@ -198,7 +202,7 @@ def _from_descriptor(descriptor: int) -> bytes:
 
 
 def _read_line(descriptor: int) -> bytes:
-    """Reads a line, or to the end of the stream. It reads single bytes, so that nothing after the line is taken."""
+    """Reads a line, or to the end of the stream. It reads single bytes, so that nothing after the line is consumed."""
     line = bytearray()
     while len(line) <= PASSPHRASE_BYTES_MAX:
         byte = os.read(descriptor, 1)

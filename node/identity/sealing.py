@@ -1,15 +1,15 @@
-"""How a node keeps its own secrets: sealed in one file, opened by a key file or a passphrase (security.md, 1).
+"""Stores a node's own secrets in one file, encrypted under its seal: a key file or a passphrase (security.md, 1).
 
-`node.sealed` in the data folder has the node's TLS keys, the key pair that domain keys are wrapped to, and every domain
-key generation that the node has accepted. Without the seal nothing that is encrypted on the disk can be opened.
+`node.sealed` in the data directory holds the node's TLS keys, the key pair that domain keys are wrapped to, and every
+domain key generation that the node has accepted. Without the seal nothing that is encrypted on the disk can be read.
 
     magic 8 ‖ seal kind u8 ‖ passphrase salt 16 (zeros with a key file) ‖ file salt 32 ‖ ciphertext ‖ tag 16
 
     seal secret = the key file's 32 bytes, or Argon2id of the passphrase and its salt, 32 bytes
     file key    = HKDF-SHA-256(seal secret, salt = file salt, info = b"keycluster/node-sealed/1")
-    ciphertext  = AES-256-GCM under the file key, nonce zero, AAD = all that stands before it
+    ciphertext  = AES-256-GCM under the file key, nonce zero, AAD = all preceding bytes
 
-The nonce may be fixed, because each writing draws a fresh file salt: so a file key encrypts only once. The file is
+The nonce may be fixed, because each write draws a fresh file salt, so a file key encrypts only once. The file is
 always replaced as a whole. A wrong seal, a file under another node's seal and a changed byte give the same error.
 """
 
@@ -35,7 +35,7 @@ from keycluster.cluster.versions import FIRST, KNOWN, Since, encode
 
 SEALED_NAME = "node.sealed"
 PENDING_NAME = "join.sealed"
-"""A file of the same form, with the keys of a node that has asked to join and has no answer yet (joining.py)."""
+"""A sealed file with the keys of a node that has asked to join and has no response yet (joining.py)."""
 SEALED_BYTES_MAX = 1_048_576  # Far more than a node needs: keys, four certificates and contacts take a few KiB.
 
 MAGIC = b"KCSEAL\x00\x01"
@@ -53,15 +53,15 @@ PASSPHRASE_BYTES_MIN = 12
 PASSPHRASE_BYTES_MAX = 1_024
 
 # RFC 9106, section 4, the second recommended option: 64 MiB of memory, 3 passes, 4 lanes, a 128-bit salt. The values
-# are fixed and not read from the file. Otherwise an attacker that can write the disk could choose how much memory a
-# start takes.
+# are fixed and not read from the file. Otherwise an attacker who can write to the disk could choose how much memory
+# start-up takes.
 ARGON2_MEMORY_KIB = 64 * 1024
 ARGON2_ITERATIONS = 3
 ARGON2_LANES = 4
 
 
 class SealError(Exception):
-    """The seal is missing or unfit, or doesn't open this node's file. The text is one line for the operator."""
+    """The seal is missing or invalid, or doesn't open this node's file. The message is one line for the operator."""
 
 
 class SealTag(IntEnum):
@@ -73,11 +73,11 @@ class SealTag(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Seal:
-    """An open seal: it can open and write a node's sealed files."""
+    """An opened seal: the secret with which a node's sealed files are decrypted and encrypted."""
 
     tag: SealTag
     secret: bytes
-    """32 bytes: the key file's content, or what Argon2id derived from the passphrase."""
+    """32 bytes: the key file's content, or the Argon2id hash of the passphrase."""
     passphrase_salt: bytes = bytes(PASSPHRASE_SALT_BYTES)
 
     def __repr__(self) -> str:
@@ -85,7 +85,7 @@ class Seal:
 
 
 class Contact(Struct, frozen=True, array_like=True):
-    """A member that a new node was told of when it joined: how to reach and recognise it before the log has come."""
+    """A member's address and key from the join response, which a new node uses until it has received the log."""
 
     node: NodeId
     identity_key: bytes  # SubjectPublicKeyInfo, DER.
@@ -121,12 +121,13 @@ class NodeSecrets(Struct, frozen=True, array_like=True):
     peer_ca: bytes
     client_ca: bytes
     contacts: tuple[Contact, ...]
-    version: Annotated[int, Since(2)] = FIRST  # The newest version that anything in the node's folder is in.
-    hybrid_private: Annotated[bytes, Since(2)] = b""  # Domain keys made later are wrapped to this pair. Empty: not made
-    hybrid_public: Annotated[bytes, Since(2)] = b""  # yet.
-    peer_links: Annotated[tuple[bytes, ...], Since(2)] = ()  # From `peer_ca` back to the authorities that it replaced.
+    version: Annotated[int, Since(2)] = FIRST  # The newest version of any data in the node's data directory.
+    hybrid_private: Annotated[bytes, Since(2)] = b""  # Newer domain keys are wrapped to this key pair.
+    hybrid_public: Annotated[bytes, Since(2)] = b""  # Both are empty until the pair is generated.
+    peer_links: Annotated[tuple[bytes, ...], Since(2)] = ()  # Link certificates from `peer_ca` to the CAs it replaced.
     client_links: Annotated[tuple[bytes, ...], Since(2)] = ()
-    former_peer_cas: Annotated[tuple[bytes, ...], Since(2)] = ()  # Members that were away have certificates of these.
+    # Replaced CAs whose certificates members that were offline may still have.
+    former_peer_cas: Annotated[tuple[bytes, ...], Since(2)] = ()
 
     def __repr__(self) -> str:
         numbers = [number for number, _ in self.generations]
@@ -142,7 +143,7 @@ class NodeSecrets(Struct, frozen=True, array_like=True):
 
     @property
     def peer_cas(self) -> tuple[bytes, ...]:
-        """All whose certificates other members may show."""
+        """All CAs from which this node accepts peer certificates: the current one and replaced ones."""
         return (self.peer_ca, *self.former_peer_cas)
 
     @property
@@ -151,17 +152,17 @@ class NodeSecrets(Struct, frozen=True, array_like=True):
         return TlsIdentity(certificate=self.native_certificate, private_key=self.native_key, chain=chain)
 
     def certificates(self) -> dict[str, bytes | tuple[bytes, ...]]:
-        """The fields that a renewal changes, by their names."""
+        """Returns the fields that a certificate renewal changes, by name."""
         return {name: getattr(self, name) for name in _CERTIFICATES}
 
     def keyring(self) -> Keyring:
-        """A keyring of all generations that this node has. It seals under the highest."""
+        """Returns a keyring with all of this node's generations, which seals under the highest."""
         return Keyring(self.region, dict(self.generations), self.generations[-1][0])
 
     def with_generation(self, number: int, key: bytes) -> "NodeSecrets":
-        """These secrets with one more generation. Write them to disk before the generation is used.
+        """Returns these secrets with one more generation. Write them to disk before the generation is used.
 
-        Raises `SealError` if the node has another key under that number already: a generation never changes.
+        Raises `SealError` if the node already has another key under that number: a generation never changes.
         """
         held = dict(self.generations)
         if held.setdefault(number, key) != key:
@@ -173,9 +174,9 @@ _decoder: msgspec.msgpack.Decoder[NodeSecrets] = msgspec.msgpack.Decoder(NodeSec
 
 
 def wrap_info(region: str, generation: int, node: NodeId) -> bytes:
-    """HPKE's `info`, which binds a wrap to region, generation and node (security.md, 1).
+    """Builds HPKE's `info`, which binds a wrapped key to region, generation and node (security.md, 1).
 
-    Each text follows its length, so no two bindings have the same encoding.
+    Each string is length-prefixed, so no two bindings have the same encoding.
     """
     place, name = region.encode(), node.encode()
     return WRAP_LABEL + struct.pack(f">H{len(place)}sIH{len(name)}s", len(place), place, generation, len(name), name)
@@ -193,7 +194,7 @@ def accept_generation(
 def unwrap_generation(
     secrets: NodeSecrets, number: int, wrapped: bytes, *, key_pair: WrapKeyPair, entropy: Entropy
 ) -> bytes:
-    """The domain key in a wrap for this node. `key_pair` is what it was wrapped to. Raises `SealError`.
+    """Unwraps a domain key that was wrapped to this node's `key_pair`. Raises `SealError`.
 
     HPKE doesn't authenticate the sender. So call this only for a wrap from the authenticated join, from a member's
     stream, or from a row whose MAC verified under a generation that the node already has.
@@ -209,14 +210,14 @@ def unwrap_generation(
 
 
 def create_key_file(path: Path, *, data: Path, disk: Disk, entropy: Entropy) -> None:
-    """Makes a key file of 32 random bytes, 0600, durable, unless there is a file already. Raises `SealError`.
+    """Durably creates a key file of 32 random bytes with mode 0600, unless the file exists. Raises `SealError`.
 
-    Refuses a path inside the data folder `data`: a thief of the folder would have the seal too.
+    Rejects a path inside the data directory `data`: anyone who stole the directory would have the seal too.
     """
     refuse_inside(path, data)
     is_there = disk.read(path) is not None
     try:
-        disk.make_folder(path.parent)  # If the file is there, this makes sure that it stays.
+        disk.make_folder(path.parent)  # If the file already exists, this makes sure that it is durable.
         if not is_there:
             disk.replace(path, entropy.random_bytes(SEAL_BYTES))
     except OSError as error:
@@ -224,7 +225,7 @@ def create_key_file(path: Path, *, data: Path, disk: Disk, entropy: Entropy) -> 
 
 
 def open_key_file(path: Path, *, data: Path, disk: Disk) -> Seal:
-    """The seal in a key file. Raises `SealError`."""
+    """Reads the seal from a key file. Raises `SealError`."""
     refuse_inside(path, data)
     try:
         secret = disk.read(path)
@@ -238,14 +239,14 @@ def open_key_file(path: Path, *, data: Path, disk: Disk) -> Seal:
 
 
 def new_passphrase_seal(passphrase: bytes, *, entropy: Entropy) -> Seal:
-    """A seal for a new node. Raises `SealError` for a passphrase of unfit length. Takes about 0.1 s and 64 MiB."""
+    """Derives a seal with a new salt, in about 0.1 s and 64 MiB. Raises `SealError` for a bad passphrase length."""
     if not PASSPHRASE_BYTES_MIN <= len(passphrase) <= PASSPHRASE_BYTES_MAX:
         raise SealError(f"a passphrase has {PASSPHRASE_BYTES_MIN} to {PASSPHRASE_BYTES_MAX} bytes")
     return _passphrase_seal(passphrase, entropy.random_bytes(PASSPHRASE_SALT_BYTES))
 
 
 def open_passphrase_seal(passphrase: bytes, *, data: Path, disk: Disk, name: str = SEALED_NAME) -> Seal:
-    """The seal for the sealed file `name` in `data`. Only opening the file shows whether the passphrase is right.
+    """Derives the seal for the sealed file `name` in `data`. This doesn't check that the passphrase is right.
 
     Raises `SealError` if there is no such file, or if it was sealed with a key file.
     """
@@ -258,52 +259,51 @@ def open_passphrase_seal(passphrase: bytes, *, data: Path, disk: Disk, name: str
 
 
 def write_secrets(secrets: NodeSecrets, seal: Seal, *, data: Path, disk: Disk, entropy: Entropy) -> None:
-    """Seals `secrets` into the data folder. The file is replaced atomically and durably. Blocking."""
+    """Seals `secrets` into the data directory. The file is replaced atomically and durably. Blocking."""
     disk.replace(data / SEALED_NAME, seal_bytes(encode(secrets), seal, entropy=entropy))
 
 
 class SealedFile:
-    """`node.sealed` while the node runs.
+    """Updates `node.sealed` while the node runs: its domain keys, certificates and data version.
 
-    Notes in `node.sealed` which version the node's folder is in, so that no older release starts on it.
-
-    An older release would take entries that it doesn't know for refusals, and go on with a wrong state.
+    The file records the version of the node's data, so that no older release starts on it. An older release would treat
+    log entries that it doesn't know as rejected commands, and continue with a wrong state.
     """
 
     def __init__(self, secrets: NodeSecrets, seal: Seal, *, data: Path, disk: Disk, entropy: Entropy) -> None:
-        """`secrets` as they stand in the folder."""
+        """`secrets` must be the file's current content."""
         self._secrets = secrets
         self._seal = seal
         self._data = data
         self._disk = disk
         self._entropy = entropy
-        self._writing = threading.Lock()  # The log and a snapshot may be stored at the same time.
+        self._writing = threading.Lock()  # The log and a snapshot may be stored concurrently.
 
     @property
     def secrets(self) -> NodeSecrets:
-        """What is durable in the file."""
+        """The secrets that are durable in the file."""
         return self._secrets
 
     def keep_generations(self, generations: Generations) -> None:
-        """From now on the file has these domain keys and no others. Blocking."""
+        """Replaces the file's domain keys with exactly these. Blocking."""
         with self._writing:
             self._write(msgspec.structs.replace(self._secrets, generations=generations))
 
     def keep_certificates(self, renewed: NodeSecrets) -> None:
-        """Takes the certificates of `renewed`, and nothing else of it. Blocking."""
+        """Stores the certificates of `renewed`, and ignores its other fields. Blocking."""
         with self._writing:
             self._write(msgspec.structs.replace(self._secrets, **renewed.certificates()))
 
     def rise_to(self, version: int) -> None:
-        """To be called before anything in `version` is stored. Blocking; does nothing if it is noted already."""
+        """Records `version`, unless it is recorded already. Call before storing any data in it. Blocking."""
         with self._writing:
             if version > self._secrets.version:
                 self._write(msgspec.structs.replace(self._secrets, version=version))
 
     def hybrid_key(self) -> bytes:
-        """The public half of the node's hybrid key pair. Makes the pair when first called. Blocking.
+        """Returns the public key of the node's hybrid key pair, which the first call generates. Blocking.
 
-        To be called from the region's version 2 on: older releases can't read the file with it.
+        Call this only from region version 2 on: older releases can't read a file that contains the pair.
         """
         with self._writing:
             if not self._secrets.hybrid_public:
@@ -318,9 +318,9 @@ class SealedFile:
 
 
 def open_secrets(seal: Seal, *, region: str, node: NodeId, data: Path, disk: Disk) -> NodeSecrets:
-    """Opens the secrets in the data folder. Blocking.
+    """Reads and decrypts the secrets in the data directory. Blocking.
 
-    Raises `SealError` if they are missing, belong to another node, or don't open.
+    Raises `SealError` if they are missing, belong to another node, or can't be decrypted with `seal`.
     """
     secrets = parse_secrets(open_bytes(read_sealed(data, disk), seal))
     if (secrets.region, secrets.node) != (region, node):
@@ -368,7 +368,7 @@ def parse_secrets(content: bytes) -> NodeSecrets:
 
 
 def refuse_inside(path: Path, data: Path) -> None:
-    """Raises `SealError` if `path` is in the data folder, also if it gets there by symbolic links."""
+    """Raises `SealError` if `path` is inside the data directory, after resolving symbolic links."""
     if path.resolve().is_relative_to(data.resolve()):
         raise SealError(f"{path}: the seal's key file is inside the data folder; who steals one would have both")
 
@@ -386,7 +386,7 @@ def _file_key(seal: Seal, header: bytes) -> bytes:
 
 
 def read_sealed(data: Path, disk: Disk, name: str = SEALED_NAME) -> bytes:
-    """The bytes of a sealed file. Raises `SealError` if it is missing, unreadable, or too long to be one."""
+    """Reads a sealed file's bytes. Raises `SealError` if it is missing, unreadable or too large."""
     path = data / name
     try:
         if disk.size(path) > SEALED_BYTES_MAX:

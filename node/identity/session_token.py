@@ -1,8 +1,8 @@
 """The session token that AWS's SDKs send along with temporary credentials.
 
-It is derived from the secret access key, so there is nothing to store, and it says nothing that the secret doesn't. It
-tells temporary from lasting credentials: an SDK that lost the token, or sends one with a lasting access key, is refused
-as at AWS.
+It is derived from the secret access key, so there is nothing to store, and it carries no additional information. It
+distinguishes temporary from long-term credentials: a request that omits the token, or sends one with a long-term access
+key, is rejected, as at AWS.
 
     token = Base64 of HMAC-SHA-256(secret access key, "keycluster/session-token/1")
 """
@@ -12,7 +12,7 @@ from base64 import b64encode
 from typing import Final
 
 TEMPORARY_PREFIX: Final = "ASIA"
-"""With which the ids of temporary access keys begin. Those of lasting ones begin with `AKIA`."""
+"""The prefix of temporary access key ids. Long-term access key ids begin with `AKIA`."""
 _LABEL: Final = b"keycluster/session-token/1"
 
 
@@ -21,5 +21,5 @@ def is_temporary(access_key_id: str) -> bool:
 
 
 def session_token(secret: bytes) -> str:
-    """The token of temporary credentials with this secret access key."""
+    """Derives the session token from the secret access key of temporary credentials."""
     return b64encode(hmac.digest(secret, _LABEL, "sha256")).decode()

@@ -1,7 +1,7 @@
 """Signatures of JSON Web Tokens, and the public keys that verify them. Algorithms: RFC 7518, 8037 and 9864.
 
-Neither `none` nor MACs are among the algorithms, so no public key is ever taken for a MAC's secret. Each key fits the
-algorithms of its own kind alone.
+Neither `none` nor MAC algorithms are supported, so a public key is never used as a MAC's secret. Each key is accepted
+only with the algorithms of its own type.
 """
 
 from collections.abc import Callable, Sequence
@@ -15,13 +15,13 @@ from cryptography.hazmat.primitives.hashes import SHA256, SHA384, SHA512, HashAl
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 RSA_BITS_MIN: Final = 2_048
-RSA_BITS_MAX: Final = 8_192  # Ten times the work of the smallest.
+RSA_BITS_MAX: Final = 8_192  # Verification takes ten times the work of the smallest size.
 
 PublicKey = rsa.RSAPublicKey | ec.EllipticCurvePublicKey | Ed25519PublicKey
 
 
 def is_signed_by(keys: Sequence[PublicKey], algorithm: str, signature: bytes, signed: bytes) -> bool:
-    """Whether one of the keys has signed it. All must fit the algorithm."""
+    """Whether `signature` over `signed` verifies with one of `keys`, all of which must fit the algorithm."""
     for key in keys:
         try:
             ALGORITHMS[algorithm](key, signature, signed)
@@ -32,7 +32,7 @@ def is_signed_by(keys: Sequence[PublicKey], algorithm: str, signature: bytes, si
 
 
 def load_public_key(encoded: bytes) -> PublicKey | None:
-    """None if it is no key, or of a kind that signs no tokens."""
+    """Parses a DER public key. Returns None if it is malformed, or of a type that can't sign tokens."""
     try:
         key = load_der_public_key(encoded)
     except (ValueError, UnsupportedAlgorithm):
@@ -41,7 +41,7 @@ def load_public_key(encoded: bytes) -> PublicKey | None:
 
 
 def algorithms_of(key: PublicKey) -> tuple[str, ...]:
-    """The algorithms that the key may be used with. None if it is too weak."""
+    """Returns the algorithms that the key may be used with: none if its size or curve is unsupported."""
     if isinstance(key, rsa.RSAPublicKey):
         return _RSA if RSA_BITS_MIN <= key.key_size <= RSA_BITS_MAX else ()
     if isinstance(key, ec.EllipticCurvePublicKey):
@@ -62,7 +62,7 @@ def _pss(digest: HashAlgorithm) -> padding.PSS:
 
 def _ecdsa(digest: HashAlgorithm) -> Callable[[Any, bytes, bytes], None]:
     def verify(key: ec.EllipticCurvePublicKey, signature: bytes, signed: bytes) -> None:
-        """The signature is two numbers of the curve's length, one behind the other."""
+        """Verifies a JWS ECDSA signature: r and s concatenated, each of the curve's length."""
         size = (key.key_size + 7) // 8
         if len(signature) != 2 * size:
             raise InvalidSignature
@@ -89,7 +89,7 @@ ALGORITHMS: Final[dict[str, Callable[[Any, bytes, bytes], None]]] = {
     "EdDSA": _ed25519,
     "Ed25519": _ed25519,
 }
-"""Each raises InvalidSignature."""
+"""The verification function of each JWS algorithm. Each raises `InvalidSignature` for a bad signature."""
 
 _RSA: Final = tuple(name for name in ALGORITHMS if name[1:2] == "S" and name[0] in "RP")
 _ED25519: Final = ("EdDSA", "Ed25519")

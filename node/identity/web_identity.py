@@ -1,14 +1,15 @@
-"""Verifies identity tokens: those that Kubernetes gives to service accounts, and any OpenID Connect provider's.
+"""Verifies identity tokens from Kubernetes service accounts and from any OpenID Connect provider.
 
-A token is a signed JSON Web Token (RFC 7515, 7519). Strangers may show us any, so this reader is strict (RFC 8725):
+A token is a signed JSON Web Token (RFC 7515, 7519). Unauthenticated clients can send any token, so this parser is
+strict (RFC 8725):
 
-- The issuer's registered keys alone count, and of them those that the token's algorithm is for. Keys that a token
-  brings along are ignored.
-- A member that stands twice is refused, and so is a second encoding of the same bytes: all who read a token must see
-  the same. The libraries for JSON Web Tokens let both pass, so none is used.
-- Work is bounded: by the token's length, and by few keys that it could be signed with.
+- Only the issuer's registered keys are used, and only those that fit the token's algorithm. Keys embedded in a token
+  are ignored.
+- Duplicate JSON fields and non-canonical Base64 are rejected, so that every parser sees the same claims. JWT libraries
+  accept both, so none is used.
+- Work is bounded by limits on the token's length and on the number of candidate keys.
 
-`token_signatures.py` has the algorithms.
+`token_signatures.py` implements the algorithms.
 """
 
 import base64
@@ -33,11 +34,11 @@ from keycluster.cluster.wire.errors import InvalidIdentityTokenException
 from keycluster.node.identity.token_signatures import ALGORITHMS, algorithms_of, is_signed_by, load_public_key
 
 TOKEN_CHARACTERS_MAX: Final = 20_000
-"""As at AWS. Kubernetes' have about 1,200, a provider's with many groups some thousands."""
+"""AWS's limit. Kubernetes tokens have about 1,200 characters, and tokens with many groups a few thousand."""
 CLAIM_CHARACTERS_MAX: Final = 1_024
 CLAIM_VALUES_MAX: Final = 20
 UNNAMED_KEYS_MAX: Final = 4
-"""Of one issuer: keys without an id, which are tried one after the other."""
+"""The maximum number of keys without an id per issuer. Verification has to try each of them."""
 
 NOT_A_TOKEN_TEXT: Final = (
     "The ID Token provided is not a valid JWT. (You may see this error if you sent an Access Token)"  # noqa: S105
@@ -50,27 +51,27 @@ NOT_GENUINE_TEXT: Final = "The signature of the identity token is not valid"
 AUDIENCE_TEXT: Final = "Incorrect token audience"
 
 _TYPES: Final = (None, "jwt", "application/jwt")
-"""`typ` of identity tokens. Others, like access and log-out tokens, are signed with the same keys."""
+"""The accepted `typ` header values. Access and logout tokens have other types, but are signed with the same keys."""
 _BASE64URL = re.compile(r"[A-Za-z0-9_-]+", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
 class VerifiedToken:
-    """What a good token says."""
+    """The identity and expiry time from a token that passed verification."""
 
     identity: WebIdentity
     expires: ClusterTime
 
 
 def verify_token(token: str, find_issuer: Callable[[str], IssuerRecord | None], now: ClusterTime) -> VerifiedToken:
-    """Returns what the token says, if one of the region's issuers says it, to us and now.
+    """Verifies a token's signature against the region's issuers, and its audience and validity period.
 
-    Raises InvalidIdentityTokenException or ExpiredTokenException. `now` is cluster time.
+    Raises `InvalidIdentityTokenException` or `ExpiredTokenException`. `now` is cluster time.
     """
     if len(token) > TOKEN_CHARACTERS_MAX:
         raise _not_a_token()
     parts = token.split(".")
-    if len(parts) != 3:  # Fewer: no signature. Five: encrypted.
+    if len(parts) != 3:  # Fewer parts: unsigned. Five parts: encrypted.
         raise _not_a_token()
     header, claims, signature = _read_object(parts[0]), _read_object(parts[1]), _decode(parts[2])
     algorithm, key_id = _read_header(header)
@@ -85,7 +86,7 @@ def verify_token(token: str, find_issuer: Callable[[str], IssuerRecord | None], 
 
 
 def _verify(issuer: IssuerRecord, algorithm: str, key_id: str, signature: bytes, signed: bytes) -> None:
-    """Raises InvalidIdentityTokenException unless a key that the token may mean has signed it."""
+    """Raises `InvalidIdentityTokenException` unless an issuer key that matches the header has signed the token."""
     keys = []
     for key in issuer.keys:
         is_meant = key.key_id in ("", key_id) or (not key_id and len(issuer.keys) == 1)
@@ -98,11 +99,11 @@ def _verify(issuer: IssuerRecord, algorithm: str, key_id: str, signature: bytes,
         raise InvalidIdentityTokenException(NOT_GENUINE_TEXT)
 
 
-# What the token says.
+# Header and claims
 
 
 def _read_header(header: Mapping[str, Any]) -> tuple[str, str]:
-    """The algorithm, and the key's id or "". Raises for extensions that must be understood: none is."""
+    """Returns the algorithm and the key id ("" if absent). Rejects critical extensions: none is supported."""
     algorithm, key_id, kind = header.get("alg"), header.get("kid", ""), header.get("typ")
     is_right = isinstance(algorithm, str) and isinstance(key_id, str) and isinstance(kind, str | None)
     if not is_right or "crit" in header or (kind.lower() if kind else kind) not in _TYPES:
@@ -121,7 +122,7 @@ def _issuer(claims: Mapping[str, Any], find: Callable[[str], IssuerRecord | None
 
 
 def _check_times(claims: Mapping[str, Any], now: ClusterTime) -> ClusterTime:
-    """Returns the token's end. Issuers' clocks may be off by `TOKEN_SKEW_S`."""
+    """Checks the validity period and returns the expiry time. Issuers' clocks may be off by `TOKEN_SKEW_S`."""
     expires = _time(claims, "exp")
     if expires is None:
         raise _missing("exp")
@@ -134,7 +135,7 @@ def _check_times(claims: Mapping[str, Any], now: ClusterTime) -> ClusterTime:
 
 
 def _for_policies(claims: Mapping[str, Any], audience: str) -> tuple[tuple[str, tuple[str, ...]], ...]:
-    """The claims that conditions may ask for. As at AWS, an authorised party (`azp`) is what they know as `aud`."""
+    """Returns the claims that policy conditions can test. As at AWS, `azp` replaces `aud` if it is present."""
     found = {name: _texts(claims, name) for name in CLAIMS if name in claims}
     found["sub"], found["aud"] = (_text(claims, "sub"),), (_text(claims, "azp") if "azp" in claims else audience,)
     return tuple(sorted(found.items()))
@@ -148,7 +149,7 @@ def _text(claims: Mapping[str, Any], name: str) -> str:
 
 
 def _texts(claims: Mapping[str, Any], name: str) -> tuple[str, ...]:
-    """A claim that is a text or a list of them."""
+    """Returns the values of a required claim that is a string or a list of strings."""
     value = claims.get(name)
     if value is None:
         raise _missing(name)
@@ -161,7 +162,7 @@ def _texts(claims: Mapping[str, Any], name: str) -> tuple[str, ...]:
 
 
 def _time(claims: Mapping[str, Any], name: str) -> ClusterTime | None:
-    """Seconds since 1970, which need not be whole."""
+    """Parses a claim in seconds since the Unix epoch, rounding down fractions. Returns None if it is absent."""
     value = claims.get(name)
     if value is None:
         return None
@@ -170,7 +171,7 @@ def _time(claims: Mapping[str, Any], name: str) -> ClusterTime | None:
     return ClusterTime(math.floor(value) * SECOND)
 
 
-# Its form.
+# Encoding
 
 
 def _read_object(part: str) -> dict[str, Any]:
@@ -181,7 +182,7 @@ def _read_object(part: str) -> dict[str, Any]:
 
 
 def read_json_object(content: bytes) -> dict[str, Any] | None:
-    """None if it isn't one, or has a member twice."""
+    """Parses a JSON object. Returns None if the content is not one, or has a duplicate field."""
     try:
         found = json.loads(content.decode(), object_pairs_hook=_unique, parse_constant=_no_constant)
     except (ValueError, RecursionError):
@@ -190,7 +191,7 @@ def read_json_object(content: bytes) -> dict[str, Any] | None:
 
 
 def _decode(part: str) -> bytes:
-    """Base64 for URLs, without padding, and with no bit set that says nothing."""
+    """Decodes canonical Base64url: no padding, and no unused bits set."""
     if _BASE64URL.fullmatch(part) is None or len(part) % 4 == 1:
         raise _not_a_token()
     content = base64.urlsafe_b64decode(part + "=" * (-len(part) % 4))
@@ -207,7 +208,7 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _no_constant(_: str) -> Any:
-    """Refuses NaN and Infinity, which Python's `json` accepts though JSON has neither."""
+    """Rejects NaN and Infinity, which Python's `json` accepts though JSON has neither."""
     raise ValueError
 
 
