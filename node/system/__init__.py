@@ -1,1 +1,1 @@
-"""The real environment of a node: clocks, random bytes, files, sockets, and what the kernel says of the process."""
+"""The production environment of a node: clocks, random bytes, files, sockets, child processes and resource limits."""

@@ -1,4 +1,4 @@
-"""A bucket as an object store: S3, or what speaks its protocol.
+"""An `ObjectStore` backed by a bucket in S3 or an S3-compatible store.
 
 Only nodes that deliver to a bucket import this module, and only they need `obstore`.
 
@@ -20,9 +20,9 @@ from keycluster.cluster.environment import NO_METADATA, Bucket, ObjectStoreFaile
 from keycluster.node.system.s3_client import REQUEST_S_MAX, RequestRefused, ask, open_store, reason_of, run_in_thread
 
 THREADS_MAX: Final = 4
-"""A request that hangs keeps its thread until its deadline. Others then wait here, not in threads of the disk."""
+"""The limit on concurrent requests. It is separate from the disk's, since a hung request holds its thread for long."""
 LARGE_REQUESTS: Final = 2
-"""For one object: to put it, and to compare it with one that is there."""
+"""Full-size requests per object: one to put it, and one to compare it with an existing object."""
 GRACE_S: Final = 5.0
 
 PROBE_NAME: Final = "keycluster/create-only"
@@ -36,17 +36,17 @@ log = structlog.get_logger(__name__)
 
 
 class S3Bucket:
-    """The `ObjectStore` interface."""
+    """Implements `ObjectStore` for an S3 bucket."""
 
     def __init__(self, bucket: Bucket, environment: Mapping[str, str], *, request_s_max: float = REQUEST_S_MAX) -> None:
-        """Doesn't connect yet. Raises `ObjectStoreUnfit`."""
+        """Validates the settings without connecting. Raises `ObjectStoreUnfit`."""
         self._bucket = bucket
         self._request_s_max = request_s_max
         self._limiter = trio.CapacityLimiter(THREADS_MAX)
         self._keeps_objects: bool | None = None
-        """Whether the store refuses to overwrite when told so. None until it was tried."""
+        """Whether the store honours conditional puts. None until it has been probed."""
         self._mode = "create"
-        """`overwrite` if the store rejects conditional puts."""
+        """The put mode: `create`, or `overwrite` if the store rejects conditional puts."""
         self._may_read = False
         """Whether the credentials are known to allow s3:GetObject."""
         self._store: Any = open_store(bucket, environment, request_s_max=request_s_max)
@@ -64,14 +64,14 @@ class S3Bucket:
     async def create(self, name: str, content: bytes, *, metadata: Mapping[str, str] = NO_METADATA) -> None:
         seconds = LARGE_REQUESTS * self._request_s_max + GRACE_S
         work = partial(self._create, name, content, metadata)
-        # Abandoned, the request goes on for a while. It may still create the object, which does no harm.
+        # An abandoned request continues in its thread. It may still create the object, which is harmless.
         await run_in_thread(work, seconds=seconds, limiter=self._limiter)
 
     def _create(self, name: str, content: bytes, metadata: Mapping[str, str]) -> None:
         if self._keeps_objects is None:
             keeps_objects = self._probe()
             is_new, self._keeps_objects = self._keeps_objects is None, keeps_objects
-            if is_new and self.warning is not None:  # Other threads may have found out, too.
+            if is_new and self.warning is not None:  # Another thread may have probed concurrently.
                 log.warning(self.warning)
         if not self._keeps_objects and self._holds(name, content, metadata):
             return
@@ -79,20 +79,23 @@ class S3Bucket:
             raise ObjectStoreFailed("an object was there and is gone")
 
     def _probe(self) -> bool:
-        """Tries to create one object twice. It is there for good, so a later start needs one request."""
+        """Whether the store honours conditional puts, tested by creating the same object twice.
+
+        The probe object stays in the bucket, so later starts need only one request.
+        """
         try:
             is_created = self._put(PROBE_NAME, PROBE, NO_METADATA) and self._put(PROBE_NAME, PROBE, NO_METADATA)
         except RequestRefused as refusal:
             if refusal.status != HTTPStatus.NOT_IMPLEMENTED and str(refusal) not in UNKNOWN_CONDITION:
                 raise
-            # Only if this works was it the condition that the store rejected.
+            # Only if an unconditional put succeeds do we know that it was the condition that the store rejected.
             self._put(PROBE_NAME, PROBE, NO_METADATA, mode="overwrite")
             self._mode = "overwrite"
             return False
         return not is_created
 
     def _put(self, name: str, content: bytes, metadata: Mapping[str, str], *, mode: str = "") -> bool:
-        """Returns False if there is such an object: perhaps by an earlier try whose answer was lost."""
+        """Puts an object. Returns False if it exists, perhaps from an earlier attempt whose response was lost."""
         attributes = {"Content-Type": CONTENT_TYPE, **metadata}
         options: dict[str, Any] = {"mode": mode or self._mode, "attributes": attributes}
         try:
@@ -107,13 +110,13 @@ class S3Bucket:
         return True
 
     def _holds(self, name: str, content: bytes, metadata: Mapping[str, str]) -> bool:
-        """Whether just this object is there. Raises `ObjectTaken` if another one is."""
+        """Whether an identical object exists under `name`. Raises `ObjectTaken` if a different one does."""
         try:
             found = ask(partial(obstore.get, self._store, name))
         except FileNotFoundError:
             return False
         except RequestRefused as refusal:
-            # Without s3:ListBucket, S3 denies the request for an object that isn't there.
+            # Without s3:ListBucket, S3 responds to a request for a missing object with AccessDenied.
             if str(refusal) in DENIED and not self._keeps_objects and self._can_read():
                 return False
             raise _naming_permission(refusal, "s3:GetObject") from None
@@ -123,7 +126,7 @@ class S3Bucket:
         return True
 
     def _can_read(self) -> bool:
-        """Tries to read the probe, which is known to exist."""
+        """Whether the credentials allow reading, tested on the probe object, which is known to exist."""
         if not self._may_read:
             with suppress(RequestRefused, FileNotFoundError):
                 ask(ask(partial(obstore.get, self._store, PROBE_NAME)).bytes)

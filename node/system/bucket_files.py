@@ -1,4 +1,4 @@
-"""Large files in a bucket: S3, or what speaks its protocol. For commands that keep backups there."""
+"""Uploads and downloads large files in S3 or an S3-compatible store, for the commands that keep backups there."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -12,14 +12,14 @@ from keycluster.cluster.environment import Bucket, ObjectStoreFailed
 from keycluster.node.system.s3_client import REQUEST_S_MAX, ask, open_store, reason_of, run_in_thread
 
 PART_BYTES: Final = 8 << 20
-"""S3 takes up to 10,000 parts for one object. A part meets its deadline on a link of 1.4 Mbit/s."""
+"""The multipart upload's part size. S3 allows 10,000 parts per object. A part meets its deadline at 1.4 Mbit/s."""
 PARTS_IN_FLIGHT: Final = 1
 """Concurrent parts share the link but each has its own deadline, so on a slow link all of them would time out."""
 RETRIES: Final = 4
 GRACE_S: Final = 5.0
 
 Progress = Callable[[int], None]
-"""Takes the number of bytes transferred so far. It may be called from another thread."""
+"""A progress callback, called with the number of bytes transferred so far, possibly from another thread."""
 
 
 def _no_progress(_done: int) -> None:
@@ -27,23 +27,26 @@ def _no_progress(_done: int) -> None:
 
 
 class BucketFiles:
-    """Files by their names directly below the bucket's prefix. All methods raise `ObjectStoreFailed`."""
+    """Accesses files by name, directly below the bucket's prefix. All methods raise `ObjectStoreFailed`."""
 
     def __init__(self, bucket: Bucket, environment: Mapping[str, str], *, request_s_max: float = REQUEST_S_MAX) -> None:
-        """Doesn't connect yet. Raises `ObjectStoreUnfit`. `request_s_max`: for a request and its retries."""
+        """Validates the settings without connecting. Raises `ObjectStoreUnfit`.
+
+        `request_s_max` is the timeout of one request, including its retries.
+        """
         self._store: Any = open_store(bucket, environment, request_s_max=request_s_max, retries=RETRIES)
         self._request_s_max = request_s_max
         self._limiter = trio.CapacityLimiter(1)
 
     async def names(self) -> Sequence[str]:
-        """In no order."""
+        """Returns the names of all files, in no particular order."""
         found = await self._run(partial(obstore.list_with_delimiter, self._store))
         return [one["path"] for one in found["objects"]]
 
     async def put(self, name: str, source: Path, size: int, progress: Progress = _no_progress) -> bool:
-        """Uploads a file of `size` bytes, and returns whether the bucket keeps versions.
+        """Uploads a file of `size` bytes, and returns whether the bucket has versioning enabled.
 
-        The object appears once it is whole. The store checks each part against its SHA-256.
+        The object appears only once it is complete. The store checks each part against its SHA-256.
         """
 
         def upload() -> Any:
@@ -55,7 +58,7 @@ class BucketFiles:
         return stored["version"] not in (None, "null")
 
     async def size(self, name: str) -> int | None:
-        """None if there is no such object."""
+        """Returns the object's size in bytes, or None if there is no such object."""
 
         def head() -> int | None:
             try:
@@ -67,7 +70,7 @@ class BucketFiles:
         return size
 
     async def read(self, name: str, start: int, length: int) -> bytes:
-        """Returns fewer bytes if the object ends earlier."""
+        """Reads `length` bytes at offset `start`, or fewer if the object ends earlier."""
         return bytes(await self._run(partial(obstore.get_range, self._store, name, start=start, length=length)))
 
     async def get(self, name: str, target: BinaryIO, size: int, progress: Progress = _no_progress) -> None:

@@ -1,4 +1,4 @@
-"""Reads a bucket: S3, or what speaks its protocol. For commands that read what nodes delivered there."""
+"""Reads a bucket in S3 or an S3-compatible store, for the commands that read the objects that nodes delivered."""
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -13,26 +13,29 @@ from keycluster.node.system.s3_client import REQUEST_S_MAX, ask, open_store, rea
 T = TypeVar("T")
 
 THREADS_MAX: Final = 16
-"""More than callers use at a time, so that none of them waits for a thread."""
+"""The limit on concurrent requests. It exceeds the callers' own concurrency, so that none waits for a thread."""
 RETRIES: Final = 4
-"""Of a request that the store refuses for want of time. One of many thousands may always fail."""
+"""Retries of a request that fails transiently, which is always likely among many thousands."""
 GRACE_S: Final = 5.0
 OF_HTTP: Final = frozenset(
     ("cache-control", "content-disposition", "content-encoding", "content-language", "content-type", "storage-class")
 )
-"""Attributes that the store has of every object."""
+"""Standard HTTP attributes that any object may have, as opposed to user-defined metadata."""
 
 
 class S3Reader:
-    """The `ObjectReader` interface."""
+    """Implements `ObjectReader` for an S3 bucket."""
 
     def __init__(self, bucket: Bucket, environment: Mapping[str, str], *, request_s_max: float = REQUEST_S_MAX) -> None:
-        """Doesn't connect yet. Raises `ObjectStoreUnfit`. `request_s_max`: for a request and its retries."""
+        """Validates the settings without connecting. Raises `ObjectStoreUnfit`.
+
+        `request_s_max` is the timeout of one request, including its retries.
+        """
         self._bucket = bucket
         self._store: Any = open_store(bucket, environment, request_s_max=request_s_max, retries=RETRIES)
         self._limiter = trio.CapacityLimiter(THREADS_MAX)
         self._seconds = 2 * request_s_max + GRACE_S
-        """The last retry may begin just before the end."""
+        """The overall deadline of a call. The last retry may begin just before `request_s_max` has passed."""
 
     def __str__(self) -> str:
         return str(self._bucket)
@@ -71,6 +74,9 @@ class S3Reader:
 
 
 def _name_of(found: Any) -> str:
-    """With the `/` that `obstore` takes off the names of folders. S3's consoles make an empty object for each."""
+    """Returns a listed object's name, restoring the trailing `/` that `obstore` strips from directory markers.
+
+    S3 consoles create such an empty object for each directory.
+    """
     name: str = found["path"]
     return name if found["size"] or "." in name.rpartition("/")[2] else f"{name}/"

@@ -1,9 +1,10 @@
-"""The real `Children` of cluster/environment.py: processes of this machine, and what they inherit.
+"""The production implementation of `Children` (cluster/environment.py): child processes and their inherited resources.
 
-A child gets its descriptors by their numbers, in one argument. Secrets come later, through its stream.
+A child receives the numbers of its file descriptors in one command-line argument. Secrets are sent later, over its
+stream.
 
-The kernel kills the children when their parent ends. All of them hold a lock in the data folder, for which the node's
-next process waits: it must not report a change as applied while one of them could still serve.
+The kernel kills the children when their parent exits. They all hold a lock in the data directory, and the node's next
+process waits for that lock: it must not report a write as applied while one of them could still serve.
 """
 
 import mmap
@@ -37,7 +38,7 @@ LOOK_AGAIN_S: Final = 0.01
 
 class _Inheritance(msgspec.Struct, frozen=True):
     parent: int
-    """Its pid. All other numbers are descriptors."""
+    """The parent's pid. All other numbers are file descriptors."""
     stream: int
     memory: int
     usage: int
@@ -45,10 +46,10 @@ class _Inheritance(msgspec.Struct, frozen=True):
 
 
 class RealChild:
-    """The `Child` interface."""
+    """Implements `Child` for an operating system process."""
 
     def __init__(self, process: "subprocess.Popen[bytes]", stream: PlainStream, opened: ExitStack) -> None:
-        """`opened` is closed once the process is gone."""
+        """`opened` holds the child's resources, and is closed once the process has exited."""
         self.pid = process.pid
         self.stream = stream
         self._process = process
@@ -58,17 +59,17 @@ class RealChild:
         self._process.kill()
 
     async def ended(self) -> str:
-        while (status := self._process.poll()) is None:  # noqa: ASYNC110  # It is asked only when the end is near.
+        while (status := self._process.poll()) is None:  # noqa: ASYNC110  # Called only when exit is imminent.
             await trio.sleep(LOOK_AGAIN_S)
         self._opened.close()
         return f"status {status}" if status >= 0 else signal.strsignal(-status) or f"signal {-status}"
 
 
 class RealChildren:
-    """One node's. `close` must follow once the node has ended."""
+    """Implements `Children` for one node. Call `close` after the node has stopped."""
 
     def __init__(self, command: Sequence[str], *, data: Path, network: RealNetwork, log: TextIO | None = None) -> None:
-        """`command` gets one more word, for `inherit`. `log`: where children write, if not to this process's stderr."""
+        """`command` is run with one extra argument, for `inherit`. Children log to `log`, by default to stderr."""
         self.own_pid = os.getpid()
         self._command = command
         self._data = data
@@ -108,9 +109,10 @@ class RealChildren:
             os.ftruncate(usage, SHARED_BYTES)
             shared = SharedUsage(memoryview(mmap.mmap(usage, SHARED_BYTES)))
             inheritance = _Inheritance(self.own_pid, theirs.fileno(), self._memory, usage, inlets)
-            # Not through trio: it starts processes in a thread, and the kernel kills a child when that thread ends. In
-            # a group of its own the child doesn't get a terminal's Ctrl-C: the node ends it in order.
-            process = subprocess.Popen(  # noqa: S603 (our own words)
+            # Don't use trio: it starts processes in a thread, and the kernel kills a child when that thread exits. The
+            # child gets its own process group so that a terminal's Ctrl-C doesn't reach it: the node shuts it down
+            # cleanly.
+            process = subprocess.Popen(  # noqa: S603  # No untrusted input.
                 [*self._command, msgspec.json.encode(inheritance).decode()],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
@@ -141,7 +143,7 @@ class RealChildren:
 
 
 def inherit(word: str) -> tuple[Parent, RealNetwork]:
-    """In a child: what `RealChildren.start` has given it. Raises `SystemExit` if the parent is gone already."""
+    """Opens, in a child, the resources from `RealChildren.start`. Raises `SystemExit` if the parent has exited."""
     given = msgspec.json.decode(word, type=_Inheritance)
     die_with_parent(given.parent, signal_number=signal.SIGKILL)
     parent = Parent(PlainStream(socket.socket(fileno=given.stream)), memoryview(mmap.mmap(given.memory, 0)))
@@ -149,12 +151,12 @@ def inherit(word: str) -> tuple[Parent, RealNetwork]:
 
 
 def inherited_usage(word: str) -> SharedUsage:
-    """In a child: the memory in which it publishes its usage."""
+    """Maps, in a child, the shared memory in which it publishes its resource usage."""
     return SharedUsage(memoryview(mmap.mmap(msgspec.json.decode(word, type=_Inheritance).usage, 0)))
 
 
 def outlive_children(data: Path) -> None:
-    """Waits until the children of the node's last process are gone. Blocking. Raises `FolderInUse` or OSError."""
+    """Blocks until the children of the node's previous process have exited. Raises `FolderInUse` or `OSError`."""
     deadline = time.monotonic() + GONE_S_MAX
     with suppress(FileNotFoundError), (data / LOCK_NAME).open("r+b") as file:
         while True:

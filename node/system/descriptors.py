@@ -1,7 +1,7 @@
-"""Descriptors of a file in memory and of a process.
+"""File descriptors for in-memory files (memfd) and for processes (pidfd).
 
-`os` has functions for both only if Python was built on a recent system, which conda-forge's Python isn't. So the C
-library of the running system is asked.
+`os` has functions for both only if Python was built on a recent system, which conda-forge's Python isn't. So this
+module calls the running system's C library.
 """
 
 import ctypes
@@ -13,23 +13,23 @@ import trio
 
 _MFD_CLOEXEC: Final = 1
 _PIDFD_OPEN: Final = 434
-"""The system call's number, on all kinds of machines but Alpha and MIPS. glibc has a function for it only from 2.36."""
+"""The system call's number on all architectures but Alpha and MIPS. glibc has a wrapper for it only from 2.36."""
 
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def open_memory_file(name: str) -> int:
-    """An empty file that no folder has, and that child processes don't inherit (memfd_create(2)). Raises OSError."""
+    """Creates an anonymous, empty, close-on-exec file in memory (memfd_create(2)). Raises `OSError`."""
     return _opened(_libc.memfd_create(name.encode(), _MFD_CLOEXEC))
 
 
 def open_process(pid: int) -> int:
-    """It can be read once the process has ended (pidfd_open(2)). Raises OSError."""
+    """Returns a descriptor that becomes readable when the process exits (pidfd_open(2)). Raises `OSError`."""
     return _opened(_libc.syscall(*map(ctypes.c_long, (_PIDFD_OPEN, pid, 0))))
 
 
 async def wait_for_end(child: "subprocess.Popen[bytes]") -> int:
-    """Returns the exit status. Needs no thread, since the kernel reports the end through a descriptor."""
+    """Waits for the child to exit and returns its exit status. Uses a pidfd, so it needs no thread."""
     if child.poll() is None:
         descriptor = open_process(child.pid)
         try:

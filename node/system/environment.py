@@ -1,9 +1,9 @@
-"""The real implementations of `cluster/environment.py`: this machine's clocks, random bytes and files.
+"""The production implementations of `cluster/environment.py`: this machine's clocks, random bytes and files.
 
-`network.py`, `helpers.py` and `children.py` have the others. Invariant: code that also runs in a simulation uses
+The others are in `network.py`, `helpers.py` and `children.py`. Invariant: code that also runs in a simulation uses
 clocks, random bytes, files and sockets only through these. Four modules that do their work before a node runs are
-exceptions: `config.py` reads the configuration, `seal_source.py` a passphrase from a pipe or terminal, and
-`hardening.py` and `resources.py` what the kernel says about the process.
+exceptions: `config.py` reads the configuration, `seal_source.py` reads a passphrase from a pipe or terminal, and
+`hardening.py` and `resources.py` query the kernel about the process.
 """
 
 import errno
@@ -50,14 +50,15 @@ from keycluster.node.system.network import RealNetwork
 T = TypeVar("T")
 
 DISK_THREADS_MAX = 8
-"""How many blocking disk calls may run at once: for the log, the state and a snapshot, and some for small files. The
-limit is for disk calls alone, so a disk that hangs takes no thread from other work."""
+"""The limit on concurrent blocking disk calls: for the log, the state and a snapshot, and some for small files. It
+applies to disk calls only, so a disk that hangs takes no thread from other work."""
 
 WRITE_S_MAX = 0.005
-"""A write that isn't synced only copies to memory, and takes microseconds. If it has taken so long, either another
-program had the processor, or the disk can't keep up with what is written to it, and writers are made to wait."""
+"""The time above which an unsynced write on the event loop counts as slow. Such a write only copies to memory, and
+normally takes microseconds. If it is slow, either another program had the CPU, or the kernel is throttling writers
+because the disk can't keep up."""
 THREADS_S_MIN, THREADS_S_MAX = 1.0, 60.0
-"""For so long threads do the writing then: twice as long each time, if that happens soon again."""
+"""After a slow write, writes go to worker threads for this long. The period doubles if it soon happens again."""
 
 FILE_MODE = 0o600
 FOLDER_MODE = 0o700
@@ -67,13 +68,14 @@ WRAP_SUITE = Suite(KEM.X25519, KDF.HKDF_SHA256, AEAD.AES_256_GCM)
 encapsulated key (32 bytes) ‖ ciphertext ‖ tag (16 bytes); the key schedule binds `info`, the AAD is empty."""
 
 HYBRID_SUITE = Suite(KEM.MLKEM768_X25519, KDF.HKDF_SHA256, AEAD.AES_256_GCM)
-"""The same with the hybrid KEM MLKEM768-X25519 (0x647a), whose encapsulated key has 1,120 bytes. A hybrid private key
-is the ML-KEM seed (64 bytes) ‖ the X25519 key (32), a public one the ML-KEM key (1,184) ‖ the X25519 key (32)."""
+"""Like `WRAP_SUITE`, but with the hybrid KEM MLKEM768-X25519 (0x647a), whose encapsulated key has 1,120 bytes. A hybrid
+private key is the ML-KEM seed (64 bytes) ‖ the X25519 key (32), a public one the ML-KEM key (1,184) ‖ the X25519 key
+(32)."""
 X25519_KEY_BYTES = 32
 
 
 class RealClock:
-    """CLOCK_BOOTTIME, which goes on while the machine sleeps (CLOCK_MONOTONIC doesn't), and the wall clock."""
+    """Reads the wall clock and CLOCK_BOOTTIME, which, unlike CLOCK_MONOTONIC, keeps running during suspend."""
 
     def now(self) -> Instant:
         return Instant(time.clock_gettime_ns(time.CLOCK_BOOTTIME))
@@ -88,7 +90,7 @@ class RealClock:
 class RealEntropy:
     """Random bytes from the kernel, and HPKE.
 
-    The kernel is asked each time, so that a cloned or forked process can't repeat what another one drew.
+    Every call goes to the kernel, so that a cloned or forked process can't repeat another one's random bytes.
     """
 
     def random_bytes(self, count: int) -> bytes:
@@ -135,7 +137,7 @@ class RealEntropy:
 
 
 class _OpenFile:
-    """The file that was appended to last. It is closed when another one takes its place."""
+    """The cached descriptor of the file that was last appended to. It is closed when another file replaces it."""
 
     def __init__(self, path: Path, descriptor: int) -> None:
         self.path = path
@@ -146,11 +148,14 @@ class _OpenFile:
 
 
 class RealDisk:
-    """The node's files, with mode 0600 in folders of mode 0700. All changes but `write_at` are durable on return."""
+    """The node's files (mode 0600) and directories (0700). All writes except `write_at` are durable on return."""
 
     def __init__(self, *, abandons: bool = False) -> None:
-        """With `abandons`, cancelling doesn't wait for the work. Only for files that are created whole and never
-        changed, where work that goes on by itself does no harm."""
+        """With `abandons`, a cancelled call doesn't wait for its thread.
+
+        Use that only for files that are created whole and never modified, where work that continues in the background
+        is harmless.
+        """
         self._limiter = trio.CapacityLimiter(DISK_THREADS_MAX)
         self._abandons = abandons
         self._appended: _OpenFile | None = None
@@ -163,8 +168,8 @@ class RealDisk:
         return None
 
     async def run(self, work: Callable[[], T]) -> T:
-        # What `trio.to_thread` does, without naming the thread twice a call and without a turn of the event loop before
-        # it starts. That takes 0.1 ms of processor time less, of 0.25, and each answer waits for the disk.
+        # Like `trio.to_thread`, but without renaming the thread twice per call and without an event loop iteration
+        # before it starts. That saves 0.1 ms of 0.25 ms of CPU time, and every response waits for the disk.
         await trio.lowlevel.checkpoint_if_cancelled()
         holder = object()
         try:
@@ -176,7 +181,7 @@ class RealDisk:
 
         def abandon(_raise_cancel: object) -> trio.lowlevel.Abort:
             nonlocal is_abandoned
-            # Usually not: the write would go on in its thread, and could collide with the next one.
+            # Usually the call isn't abandoned: the write would continue in its thread, and could race the next one.
             is_abandoned = self._abandons
             return trio.lowlevel.Abort.SUCCEEDED if is_abandoned else trio.lowlevel.Abort.FAILED
 
@@ -191,13 +196,13 @@ class RealDisk:
 
         try:
             trio.lowlevel.start_thread_soon(work, deliver)
-        except RuntimeError:  # The system gives this process no more threads.
+        except RuntimeError:  # The process can't start any more threads.
             self._limiter.release_on_behalf_of(holder)
             raise
         return cast("T", await trio.lowlevel.wait_task_rescheduled(abandon))
 
     def statistics(self) -> trio.CapacityLimiterStatistics:
-        """How many threads are busy and how many calls wait for one."""
+        """Returns the number of busy threads and of calls that are waiting for one."""
         return self._limiter.statistics()
 
     def read(self, path: Path) -> bytes | None:
@@ -219,8 +224,8 @@ class RealDisk:
         _sync_folder(path.parent)
 
     def create(self, path: Path, content: bytes) -> None:
-        # The unfinished file has a name of its own, because another process may create the same one. A link, unlike a
-        # rename, replaces nothing.
+        # The temporary file gets a unique name, because another process may be creating the same file. A hard link,
+        # unlike a rename, never replaces an existing file.
         unfinished = path.with_name(f"{path.name}.{os.urandom(8).hex()}.new")
         descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
         try:
@@ -244,7 +249,7 @@ class RealDisk:
             os.close(descriptor)
 
     def append(self, path: Path, offset: int, content: bytes, *, synced: bool = True) -> None:
-        # Few system calls: after each, this thread waits until the event loop lets it go on.
+        # Minimise system calls: after each one, this thread has to wait for the event loop to release the GIL.
         is_new, file = offset == 0, self._appended
         if is_new or file is None or file.path != path:
             flags = os.O_WRONLY | os.O_CLOEXEC | (os.O_CREAT | os.O_TRUNC if is_new else 0)
@@ -313,15 +318,16 @@ class RealDisk:
 
     def remove(self, path: Path) -> None:
         path.unlink(missing_ok=True)
-        with suppress(FileNotFoundError):  # There may be no such folder either.
-            _sync_folder(path.parent)  # Always: a process that removed the file may have been killed before this.
+        with suppress(FileNotFoundError):  # The directory may not exist either.
+            # Always sync: a process that removed the file may have been killed before it did.
+            _sync_folder(path.parent)
 
     def make_folder(self, path: Path) -> None:
         missing = [folder for folder in (path, *path.parents) if not folder.exists()]
         present = missing[-1].parent if missing else path
-        # A process that made this folder, or a file in it, may have been killed before it synced the name.
+        # A process that created this directory, or a file in it, may have been killed before it synced the name.
         for folder in (present.parent, present):
-            with suppress(PermissionError):  # Then this user has made nothing there.
+            with suppress(PermissionError):  # Then this user can't have created anything there.
                 _sync_folder(folder)
         for folder in reversed(missing):
             folder.mkdir(mode=FOLDER_MODE, exist_ok=True)
@@ -360,7 +366,7 @@ class RealDisk:
 
 
 def real_environment() -> Environment:
-    """The real environment of a node or a command, made once for it."""
+    """Creates the production environment. Call it once per node or command."""
     return Environment(
         clock=RealClock(),
         entropy=RealEntropy(),
@@ -375,7 +381,7 @@ def real_environment() -> Environment:
 
 
 def _open_bucket(bucket: Bucket) -> ObjectStore:
-    """Imports the S3 client only here: nodes without a bucket neither need nor load it."""
+    """Opens a bucket for delivery. The S3 client is imported lazily, because only nodes with a bucket need it."""
     try:
         from keycluster.node.system.bucket import S3Bucket  # noqa: PLC0415
     except ImportError:
@@ -402,7 +408,7 @@ def _write_all(descriptor: int, content: bytes) -> None:
 
 
 def _sync_folder(folder: Path) -> None:
-    """Makes new names and renames in the folder durable."""
+    """Makes new names and renames in the directory durable."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

@@ -1,8 +1,8 @@
-"""Hands accepted connections from the process that listens to others of the node, as descriptors.
+"""Passes accepted connections, as file descriptors, from the listening process to the node's other processes.
 
-The kernel could spread them itself (SO_REUSEPORT). But it does so by a hash, which is uneven for the few long
-connections of clients, and it goes on giving them to a process that hangs. Any other program of the same user could
-join in, too.
+The kernel could distribute them itself (SO_REUSEPORT). But it does so by a hash, which is uneven for clients' few
+long-lived connections, and it keeps assigning them to a process that hangs. Also, any other program of the same user
+could bind the port and receive a share.
 """
 
 import os
@@ -16,10 +16,10 @@ _DESCRIPTOR_BYTES: Final = 4
 
 
 class Outlet:
-    """The way to one process for the connections of one port. `theirs` is for its `Inlet`."""
+    """Sends one port's connections to one other process. `theirs` holds the descriptors for that process's `Inlet`."""
 
     def __init__(self, takes: Callable[[], bool]) -> None:
-        """Raises OSError."""
+        """`takes` says whether the other process currently accepts connections. Raises `OSError`."""
         self.takes = takes
         self._handed = 0
         self._ours, self._other_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -28,20 +28,23 @@ class Outlet:
         self.theirs = self._other_end.fileno(), self._ended
 
     def passed_on(self) -> None:
-        """The other process has its end. Once that alone is closed, connections that it hasn't taken are closed too."""
+        """Closes this process's copy of the receiving socket, once the other process has inherited it.
+
+        If that process then exits, the connections that it hasn't accepted yet are closed too.
+        """
         self._other_end.close()
 
     def connections(self) -> int:
-        """How many of those that it was handed are open."""
+        """Returns the number of connections that were passed to the other process and are still open."""
         with suppress(BlockingIOError):
             self._handed -= os.eventfd_read(self._ended)
         return self._handed
 
     def hand_over(self, accepted: socket.socket) -> bool:
-        """Returns whether the other process gets it."""
+        """Sends a connection to the other process. Returns whether that succeeded."""
         try:
             socket.send_fds(self._ours, [b"."], [accepted.fileno()])
-        except OSError:  # It is gone, or has hundreds waiting.
+        except OSError:  # The process has exited, or has a backlog of hundreds of connections.
             return False
         self._handed += 1
         return True
@@ -53,13 +56,13 @@ class Outlet:
 
 
 def hand_to_idlest(outlets: Iterable[Outlet], accepted: socket.socket, *, here: int) -> bool:
-    """Hands it to the process with the fewest connections, if that has fewer than `here`. Returns whether it did."""
+    """Passes a connection to the process with the fewest, if that is fewer than `here`. Returns whether it did."""
     idlest = min((outlet for outlet in outlets if outlet.takes()), key=Outlet.connections, default=None)
     return idlest is not None and idlest.connections() < here and idlest.hand_over(accepted)
 
 
 class Inlet:
-    """The other end of an `Outlet`, in the place of a listening socket."""
+    """The receiving end of an `Outlet`. It takes the place of a listening socket."""
 
     def __init__(self, descriptors: tuple[int, int]) -> None:
         self._socket = socket.socket(fileno=descriptors[0])
@@ -70,15 +73,15 @@ class Inlet:
         return self._socket.fileno()
 
     def accept(self) -> tuple[socket.socket, None]:
-        """Raises OSError, and `EOFError` once the other process is gone."""
+        """Receives the next connection. Raises `OSError`, or `EOFError` once the sending process has exited."""
         content, control, _, _ = self._socket.recvmsg(1, socket.CMSG_LEN(_DESCRIPTOR_BYTES), socket.MSG_CMSG_CLOEXEC)
         if not content:
             raise EOFError
-        if not control:  # The kernel has closed it, because this process has no descriptor left.
+        if not control:  # The kernel has closed the connection, because this process is out of file descriptors.
             self.ended()
             raise ConnectionAbortedError
         return socket.socket(fileno=int.from_bytes(control[0][2], sys.byteorder)), None
 
     def ended(self) -> None:
-        """To be called for each connection that is closed."""
+        """Reports to the `Outlet` that a connection was closed. Call once for each connection."""
         os.eventfd_write(self._ended, 1)

@@ -1,11 +1,10 @@
-"""Protects a process before the first secret enters its memory (security.md, 11).
+"""Hardens a process before the first secret enters its memory (security.md, 11).
 
-This forbids core dumps and debuggers of the same user, keeps memory out of swap where the system allows it, refuses a
-TLS key log, and makes new files private. Memory isn't wiped afterwards, because Python copies bytes freely.
-
+This disables core dumps and debuggers of the same user, keeps memory out of swap where the system allows it, refuses to
+run with a TLS key log, and makes new files private. Memory isn't wiped afterwards, because Python copies bytes freely.
 It also raises the limit on open files as far as the system allows, so that connections don't use up all descriptors.
 
-Call `harden` first in every process that will hold secrets, the children of `dev` included.
+Call `harden` first in every process that will hold secrets, including the children of `dev`.
 """
 
 import ctypes
@@ -37,21 +36,21 @@ KEY_LOG_VARIABLE = "SSLKEYLOGFILE"
 
 
 class HardeningRefused(Exception):
-    """The process must not handle secrets. The text is one line for the operator."""
+    """A required hardening step failed, so the process must not handle secrets. The message is for the operator."""
 
 
 @dataclass(frozen=True, slots=True)
 class Hardening:
-    """The result of the steps that may fail."""
+    """The outcome of the optional hardening steps."""
 
     swap_excluded: bool
-    """False: the system may write this process's memory to swap. `status` says so."""
+    """Whether memory is locked. If not, the system may write it to swap, and `status` reports that."""
     seal_warning: str | None = None
-    """Who else can read the node's seal. None if nobody can."""
+    """A warning that others can read the node's seal, or None if they can't."""
 
 
 def harden(environment: Mapping[str, str] | None = None) -> Hardening:
-    """Takes all steps. Raises `HardeningRefused` if one fails that is required."""
+    """Applies all hardening steps. Raises `HardeningRefused` if a required one fails."""
     refuse_key_log(os.environ if environment is None else environment)
     os.umask(PRIVATE_UMASK)
     _forbid_core_dumps()
@@ -76,10 +75,10 @@ def child_environment(environment: Mapping[str, str] | None = None) -> MutableMa
 
 
 def die_with_parent(parent: int, *, signal_number: int = signal.SIGTERM) -> None:
-    """Has the kernel send this process `signal_number` when its parent process ends, however that ends.
+    """Has the kernel send this process `signal_number` when its parent exits, for whatever reason.
 
-    For the nodes of `dev`. Call it in the child; `parent` is the pid that the parent told it. If the parent ended
-    before this call, the child has another parent by now. Then this raises `SystemExit`.
+    Used by the nodes of `dev` and by request servers. Call it in the child; `parent` is the pid that the parent passed
+    to it. If the parent exited before this call, the child has already been reparented, and this raises `SystemExit`.
     """
     _prctl(PR_SET_PDEATHSIG, signal_number)
     if os.getppid() != parent:
@@ -87,7 +86,7 @@ def die_with_parent(parent: int, *, signal_number: int = signal.SIGTERM) -> None
 
 
 def hide_locals() -> None:
-    """Has uncaught exceptions shown without the values of local variables, whatever hook was installed before."""
+    """Replaces the exception hooks, so that tracebacks never show the values of local variables."""
     sys.excepthook = _show_exception
     threading.excepthook = _show_thread_exception
 
@@ -108,7 +107,7 @@ def _forbid_core_dumps() -> None:
 def _raise_descriptor_limit() -> None:
     """Raises the soft limit on open files to the hard limit.
 
-    The usual soft limit of 1,024 is for programs that call select(2). A node's ports take more connections.
+    The usual soft limit of 1,024 is for programs that call select(2). A node's ports accept more connections than that.
     """
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):  # Fails if the system's own limit was lowered since. Then the old one stays.
@@ -118,7 +117,7 @@ def _raise_descriptor_limit() -> None:
 def _exclude_swap() -> bool:
     """Locks the process's memory, and returns whether that worked.
 
-    Doesn't try if a limit could refuse a later allocation: that would stop the node. Pages are locked when they are
+    Doesn't try if a limit could make a later allocation fail, which would stop the node. Pages are locked when they are
     first touched (MCL_ONFAULT), so that the stacks of idle threads cost nothing.
     """
     if not _may_lock_all():

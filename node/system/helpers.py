@@ -1,4 +1,4 @@
-"""The real `Helpers` of cluster/environment.py: threads and processes of this machine."""
+"""The production implementation of `Helpers` (cluster/environment.py): worker threads and helper processes."""
 
 import os
 import sys
@@ -14,16 +14,19 @@ from keycluster.cluster.environment import HelperFailed
 T = TypeVar("T")
 
 HELPER_VARIABLES = ("PATH", "PYTHONPATH", "PYTHONHOME", "LD_LIBRARY_PATH")
-"""What another process gets of this one's environment: where to find Python and its modules. The rest may have secrets,
-such as a bucket's credentials."""
+"""The only environment variables that a helper process inherits: those that locate Python and its modules. The others
+may hold secrets, such as a bucket's credentials."""
 
 SMALL_QUESTION_BYTES = 64 << 10
-"""A process takes 0.2 s to start. So many bytes of audit records are packed in a tenth of that."""
+"""Requests up to this size run in a thread. A process takes 0.2 s to start, and this many bytes of audit records are
+packed in a tenth of that."""
 
 
 class RealHelpers:
-    """A process of its own for each question. Of this process's environment it gets only `HELPER_VARIABLES`. What is
-    answered sooner than a process starts, a thread answers."""
+    """Runs each large request in a new process, which inherits only `HELPER_VARIABLES` from the environment.
+
+    A request that takes less time than starting a process runs in a thread instead.
+    """
 
     @property
     def cores(self) -> int:
@@ -47,18 +50,18 @@ class RealHelpers:
 
 
 class _WhenIdle:
-    """Gets a process once it is started. With SCHED_IDLE it gives its core to any other that wakes up, at once."""
+    """A trio task status that sets the started process to SCHED_IDLE, so that any other process preempts it."""
 
     def started(self, value: trio.Process | None = None) -> None:
         if value is not None:
-            with suppress(OSError):  # It has ended already, or a sandbox forbids this.
+            with suppress(OSError):  # The process has already exited, or a sandbox forbids this.
                 os.sched_setscheduler(value.pid, os.SCHED_IDLE, os.sched_param(0))
 
 
 async def _run_process(module: str, question: bytes, starting: trio.TaskStatus[trio.Process]) -> bytes:
     try:
         done = await trio.run_process(
-            [sys.executable, "-P", "-m", module],  # No module is taken from the working folder.
+            [sys.executable, "-P", "-m", module],  # -P: don't import modules from the working directory.
             stdin=question,
             capture_stdout=True,
             capture_stderr=True,
@@ -78,7 +81,7 @@ async def _run_process(module: str, question: bytes, starting: trio.TaskStatus[t
 def _answer(module: str, question: bytes) -> bytes:
     try:
         answer: bytes = import_module(module).answer(question)
-    except Exception as error:  # noqa: BLE001  # Whatever would end another process.
+    except Exception as error:  # noqa: BLE001  # Any exception that would have crashed a helper process.
         raise HelperFailed(f"{module} failed: {type(error).__name__}") from None
     return answer
 

@@ -1,10 +1,10 @@
-"""Syncs a file without a thread: the kernel does it, and says by an event that it is done.
+"""Syncs a file without a thread: the kernel does it asynchronously, and signals completion through an eventfd.
 
-Answers wait for the sync of their audit records. A thread for it takes 0.2 ms of processor time more, since it and the
-event loop hand the interpreter to each other several times, and the answers come as much later.
+Responses wait for the sync of their audit records. A thread would cost 0.2 ms more CPU time per sync, and delay the
+responses by as much, because it and the event loop pass the GIL back and forth several times.
 
-These are Linux's asynchronous I/O calls (io_submit(2)), which the C library has no functions for. Where a system lacks
-or forbids them, there is no `KernelSync`, and threads do the work.
+This uses Linux's asynchronous I/O calls (io_submit(2)), for which the C library has no wrappers. If the system lacks or
+forbids them, there is no `KernelSync`, and threads do the work.
 """
 
 import ctypes
@@ -27,10 +27,10 @@ _TELLS_EVENTFD: Final = 1
 
 
 class KernelSync:
-    """Does one sync at a time. Its place in the kernel goes with the process."""
+    """Runs one asynchronous fdatasync at a time. Its AIO context is released only when the process exits."""
 
     def __init__(self) -> None:
-        """Raises OSError if the system doesn't do this."""
+        """Raises `OSError` if the system doesn't support asynchronous I/O."""
         if platform.machine() not in _CALLS or not hasattr(os, "eventfd"):
             raise OSError("no asynchronous I/O is known for this system")
         setup, self._submit, self._get_events = map(ctypes.c_long, _CALLS[platform.machine()])
@@ -46,17 +46,17 @@ class KernelSync:
         self.is_busy = False
 
     async def sync(self, descriptor: int) -> bool:
-        """As `os.fdatasync`. Waits for its end even when cancelled. False: the kernel hasn't taken the request."""
+        """Like `os.fdatasync`, and waits for completion even if cancelled. Returns False if submission fails."""
         _REQUEST.pack_into(self._request, 0, 0, 0, 0, _FDATASYNC, 0, descriptor, 0, 0, 0, 0, _TELLS_EVENTFD, self._done)
         self.is_busy = True
         try:
             try:
                 self._call(self._submit, self._context, self._one, self._requests)
-            except OSError:  # Says nothing about the disk: some file systems and sandboxes don't do this.
+            except OSError:  # Not a disk error: some file systems and sandboxes don't support this.
                 return False
             try:
                 await trio.lowlevel.wait_readable(self._done)
-            except trio.Cancelled:  # The task meets it again where it next waits. Other syncs are spared the shield.
+            except trio.Cancelled:  # Raised again at the task's next checkpoint. Shielding every sync would be slower.
                 with trio.CancelScope(shield=True):
                     await trio.lowlevel.wait_readable(self._done)
             os.eventfd_read(self._done)
@@ -75,7 +75,7 @@ class KernelSync:
 
 
 def open_kernel_sync() -> KernelSync | None:
-    """None if the system doesn't do this."""
+    """Returns a `KernelSync`, or None if the system doesn't support asynchronous I/O."""
     try:
         return KernelSync()
     except OSError:

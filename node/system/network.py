@@ -1,13 +1,13 @@
-"""The real `Network` of cluster/environment.py: TCP, TLS, and limits on connections at each listening port.
+"""The production implementation of `Network` (cluster/environment.py): TCP, TLS, and per-port connection limits.
 
 TLS follows security.md, 8 and 9:
 
-- It is always version 1.3, but for the AWS API and KMIP, whose clients may know no more than 1.2.
+- The version is always 1.3, except for the AWS API and KMIP, whose clients may support only 1.2.
 - There are no session tickets, because a resumed session would accept a certificate that has expired since.
-- The peer port requires a client certificate of the peer CA. No other CA is ever loaded.
+- The peer port requires a client certificate from the peer CA. No other CA is ever loaded.
 
-Closing a connection sends a TLS close_notify if the socket takes it at once, and expects none. No protocol here needs
-it: each says by itself where a message ends, so a cut connection can't make a shorter message look whole.
+Closing a connection sends a TLS close_notify if that doesn't block, and expects none in return. No protocol here needs
+it: each delimits its own messages, so a truncated connection can't make a partial message look complete.
 """
 
 import errno
@@ -50,59 +50,59 @@ from keycluster.node.system.ready_sockets import ReadySockets
 from keycluster.node.system.streams import PlainStream, TlsStream
 
 DIAL_SECONDS_MAX = 5.0
-"""For the name look-up, the connection and the handshake together."""
+"""The timeout for name resolution, connecting and the handshake together."""
 
 PEER_UNANSWERED_SECONDS = 2
-"""A stream between nodes is broken, and dialled anew, if the other machine acknowledges nothing for this long."""
+"""A connection between nodes is closed and redialled if the other machine acknowledges nothing for this long."""
 
 LISTEN_BACKLOG = 1024
 
 ACCEPT_RETRY_SECONDS = 0.1
 ACCEPT_OUT_OF_RESOURCES = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
-"""Errors of accept(2) for lack of descriptors or memory. Connections that end free some, so the listener waits and
-tries again, as trio's listeners do."""
+"""Errors of accept(2) for lack of descriptors or memory. Closing connections free some, so the listener waits and
+retries, as trio's listeners do."""
 
 
 @dataclass(slots=True)
 class PortStatistics:
-    """Counts for one listening port since it opened. `connections` and `half_open` are the present numbers."""
+    """Counters for one listening port since it opened. `connections` and `half_open` are gauges."""
 
     connections: int = 0
     half_open: int = 0
     accepted: int = 0
     over_limit: int = 0
-    """Closed at accept: `connections_max` reached."""
+    """Connections that were closed on accept, because `connections_max` was reached."""
     evicted: int = 0
-    """Half-open connections that were ended to make way for newer ones."""
+    """Half-open connections that were closed to admit newer ones."""
     handshakes_failed: int = 0
-    """Time-outs and evictions included."""
+    """Failed TLS handshakes, including timeouts and evictions."""
 
 
 Shake = Callable[[PlainStream], Awaitable[PlainStream | TlsStream]]
 
 
 class RealNetwork:
-    """TCP and TLS of this machine."""
+    """Implements `Network` with this machine's TCP sockets and TLS."""
 
     def __init__(self, inlets: Mapping[str, Inlet] | None = None) -> None:
-        """`inlets`: by address, if another process listens there for this one."""
+        """`inlets` maps each address at which another process listens on this one's behalf to its `Inlet`."""
         self._ports: dict[str, PortStatistics] = {}
         self._inlets = inlets or {}
         self.outlets: dict[str, list[Outlet]] = {}
-        """By address: the other processes that get a part of its connections. They may come and go."""
+        """The other processes that get a share of each address's connections. The lists may change at any time."""
 
     def statistics(self) -> dict[str, PortStatistics]:
-        """Per listening address."""
+        """Returns the counters of each listening address."""
         return dict(self._ports)
 
     async def dial_peer(
         self, address: str, *, identity: TlsIdentity, peer_ca: Trusted, expected_public_key: bytes
     ) -> ByteStream:
         context = _client_context(peer_ca)
-        context.check_hostname = False  # The pinned key proves more than a name, and stays when the address changes.
+        context.check_hostname = False  # The pinned key proves more than a name, and survives a change of address.
         try:
             _load_identity(context, identity)
-        except OSError as error:  # No file descriptor is left.
+        except OSError as error:  # Out of file descriptors.
             raise DialError(f"{address} can't be dialled: {error}") from error
         stream = await _dial(address, context, server_hostname=None, shake=_peer_shake)
         if stream.peer_public_key != expected_public_key:
@@ -185,7 +185,7 @@ class RealNetwork:
 
 
 class _ServerTls:
-    """The TLS settings of one port, made anew when its identity or its clients' CAs have changed."""
+    """One port's TLS context, which is rebuilt when the port's identity or its clients' CAs change."""
 
     def __init__(
         self,
@@ -205,7 +205,7 @@ class _ServerTls:
         if wanted != self._made_for:
             try:
                 self._context, self._made_for = self._make(*wanted), wanted
-            except OSError as error:  # No file descriptor is left. The next connection tries again.
+            except OSError as error:  # Out of file descriptors. The next connection tries again.
                 raise trio.BrokenResourceError(f"the new certificate can't be loaded: {error}") from error
         return self._context
 
@@ -223,13 +223,13 @@ class _ServerTls:
 
 
 class _Port:
-    """One listening port: accepts, shakes hands, calls the handler, and counts."""
+    """One listening port: accepts connections, runs handshakes, calls the handler, and keeps statistics."""
 
     def __init__(self, handler: StreamHandler, limits: ServeLimits, shake: Shake) -> None:
         self.statistics = PortStatistics()
         self.outlets: Sequence[Outlet] = ()
         self.ended: Callable[[], None] = lambda: None
-        """Is called for each accepted connection when it is closed."""
+        """Callback that is called when an accepted connection is closed."""
         self._handler = handler
         self._limits = limits
         self._shake = shake
@@ -253,7 +253,7 @@ class _Port:
             except OSError as error:
                 if error.errno in ACCEPT_OUT_OF_RESOURCES:
                     await trio.sleep(ACCEPT_RETRY_SECONDS)
-                # Any other error means that the connection ended before it was accepted: accept(2) reports that here.
+                # Any other error means that the connection failed before it was accepted, which accept(2) reports.
                 continue
             if self.outlets and hand_to_idlest(self.outlets, accepted, here=self.statistics.connections):
                 accepted.close()
@@ -288,7 +288,7 @@ class _Port:
                 plain.close()
 
     async def _shake_in_time(self, plain: PlainStream) -> PlainStream | TlsStream | None:
-        """The stream after its handshake; None if the other side was too slow, evicted, or not acceptable."""
+        """Runs the handshake and returns the stream, or None if the client was too slow, evicted or rejected."""
         if len(self._half_open) >= self._limits.half_open_max:
             self.statistics.evicted += 1
             self._half_open.pop(next(iter(self._half_open))).cancel()
@@ -353,22 +353,22 @@ async def _connect(address: str) -> PlainStream:
         connected = await trio.open_tcp_stream(host, port)
     except OSError as error:
         raise DialError(f"{address} does not answer: {_reason(error)}") from error
-    except ValueError as error:  # Also from the look-up. A malformed address from another node must not end this one.
+    except ValueError as error:  # The resolver raises it too. A malformed address from a peer must not crash this node.
         raise DialError(f"{address} can't be dialled: {error}") from error
     return PlainStream(socket.socket(fileno=connected.socket.detach()))
 
 
 def _reason(error: OSError) -> str:
-    """Why the last of a host's addresses failed. Trio's own text says only that all of them did."""
+    """Returns the reason why the last of a host's addresses failed. Trio's message says only that all did."""
     cause: BaseException = error.__cause__ or error
     while isinstance(cause, BaseExceptionGroup):
         cause = cause.exceptions[-1]
     number = cause.errno if isinstance(cause, OSError) else None
-    return os.strerror(number) if number is not None and number > 0 else str(cause)  # The resolver's are negative.
+    return os.strerror(number) if number is not None and number > 0 else str(cause)  # Resolver errors are negative.
 
 
 async def _listen(address: str) -> list[socket.socket]:
-    """Listening sockets, one for each of the host's addresses. Raises `OSError`, its text naming the address."""
+    """Opens a listening socket for each of the host's addresses. Raises an `OSError` that names the address."""
     host, port = split_address(address)
     try:
         listeners = await trio.open_tcp_listeners(port, host=host, backlog=LISTEN_BACKLOG)
@@ -376,7 +376,7 @@ async def _listen(address: str) -> list[socket.socket]:
         raise OSError(error.errno, f"can't listen at {address}: {error.strerror or error}") from error
     sockets = [socket.socket(fileno=listener.socket.detach()) for listener in listeners]
     if port == 0:
-        # Each of the host's addresses got another free port. One listener is enough.
+        # Each of the host's addresses got a different free port. One listener is enough.
         for spare in sockets[1:]:
             spare.close()
         del sockets[1:]
@@ -391,7 +391,7 @@ def _is_loopback(listener: socket.socket) -> bool:
 
 
 def _client_context(ca: Trusted | None) -> ssl.SSLContext:
-    """TLS settings of a client that trusts only `ca` (DER). If that is None, the server's certificate isn't checked."""
+    """Builds a client's TLS context that trusts only `ca` (DER). With None, the server's certificate is unchecked."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     if ca is None:
@@ -406,7 +406,7 @@ def _client_context(ca: Trusted | None) -> ssl.SSLContext:
 def _server_context(identity: TlsIdentity, *, oldest: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = oldest
-    context.set_ciphers("ECDHE+AESGCM:ECDHE+CHACHA20")  # Of version 1.2. Those of 1.3 are not chosen by this.
+    context.set_ciphers("ECDHE+AESGCM:ECDHE+CHACHA20")  # Affects only TLS 1.2, not the cipher suites of 1.3.
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
     context.num_tickets = 0
     _load_identity(context, identity)
@@ -414,7 +414,7 @@ def _server_context(identity: TlsIdentity, *, oldest: ssl.TLSVersion = ssl.TLSVe
 
 
 def _require_certificate(context: ssl.SSLContext, ca: Trusted) -> None:
-    """Has clients show a certificate of this CA (DER), and of no other."""
+    """Requires clients to present a certificate from `ca` (DER), and from no other CA."""
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     context.load_verify_locations(cadata=b"".join(each_of(ca)))
@@ -423,8 +423,8 @@ def _require_certificate(context: ssl.SSLContext, ca: Trusted) -> None:
 def _load_identity(context: ssl.SSLContext, identity: TlsIdentity) -> None:
     """Loads certificates and private key into the context.
 
-    Python's `ssl` reads them only from files. So it gets a file in memory, in which the key is encrypted under a
-    password made for this one call.
+    Python's `ssl` reads them only from files. So it gets an in-memory file, in which the key is encrypted under a
+    one-time password.
     """
     password = os.urandom(32).hex().encode()
     private_key = load_der_private_key(identity.private_key, None)

@@ -23,14 +23,14 @@ START_TIME_FIELD: Final = 19  # In /proc/self/stat, counted from the field after
 
 
 def own_usage() -> ProcessUsage:
-    """Blocking: before Linux 6.2 it has to list all file descriptors."""
+    """Measures this process's resource usage. Blocking: before Linux 6.2 it has to list all file descriptors."""
     virtual, resident = (int(pages) * resource.getpagesize() for pages in (SELF / "statm").read_text().split()[:2])
     open_fds = (SELF / "fd").stat().st_size or sum(1 for _ in (SELF / "fd").iterdir())
     return ProcessUsage(time.process_time(), resident, virtual, open_fds, resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 
 
 def exited_children_usage() -> ProcessUsage:
-    """The CPU time of reaped children. With it the node's total doesn't fall when a request server restarts."""
+    """Returns the CPU time of reaped children, so that the node's total doesn't fall when a request server restarts."""
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     return ProcessUsage(cpu_s=used.ru_utime + used.ru_stime)
 
@@ -56,7 +56,7 @@ class SharedUsage:
         return ProcessUsage(*self._values)
 
     async def publish(self) -> None:
-        """Runs in the child until it is cancelled."""
+        """Periodically writes this process's usage to the shared memory. Runs in the child until it is cancelled."""
         while True:
             try:
                 usage = await trio.to_thread.run_sync(own_usage)

@@ -1,11 +1,11 @@
 """One task that reads all sockets of a port.
 
-For a task that waits for its own socket, trio arms the socket anew and takes the task through its scheduler, each time.
-That costs more than a small request's cryptography. Here sockets stay in an epoll object of the port's own, and one
-step of one task serves all that are ready.
+Each time a task waits for its own socket, trio rearms the socket and runs the task through its scheduler. That costs
+more than a small request's cryptography. Here, sockets stay registered in the port's own epoll object, and one step of
+one task serves all that are ready.
 
-It reads them all before it has any answered. Code that runs many times in a row stays in the processor's caches, which
-saves a tenth of a request's time.
+The task reads all ready sockets before any request is handled. Code that runs many times in a row stays in the CPU's
+caches, which saves a tenth of a request's time.
 """
 
 import select
@@ -15,31 +15,34 @@ from typing import Final
 import trio
 
 READY_AT_ONCE: Final = 128
-"""Sockets that are read in one turn of the event loop. The others come first in the next one."""
+"""The maximum number of sockets read per event loop iteration. The others go first in the next one."""
 
 _Step = Callable[[], None]
 
 
 class ReadySockets:
-    """One port's. `close` must follow once `run` has ended and nothing is watched any more."""
+    """Polls one port's sockets. Call `close` once `run` has returned and no socket is watched any more."""
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
         self._watched: dict[int, tuple[_Step, _Step]] = {}
 
     def watch(self, descriptor: int, read: _Step, proceed: _Step) -> None:
-        """Has `read` called once a turn while there is something to read, until `forget`, and `proceed` after all reads
-        of that turn. Raises OSError."""
+        """Watches a socket until `forget` is called. Raises `OSError`.
+
+        In each event loop iteration in which the socket is readable, `read` is called once, and `proceed` is called
+        after the reads of all sockets.
+        """
         self._epoll.register(descriptor, select.EPOLLIN)
         self._watched[descriptor] = read, proceed
 
     def forget(self, descriptor: int) -> None:
-        """Must come before the socket is closed."""
+        """Stops watching a socket. Call this before closing it."""
         del self._watched[descriptor]
         self._epoll.unregister(descriptor)
 
     async def run(self) -> None:
-        """Runs until cancelled."""
+        """Serves ready sockets until cancelled."""
         while True:
             await trio.lowlevel.wait_readable(self._epoll)
             self._serve_ready()
@@ -47,7 +50,7 @@ class ReadySockets:
     def _serve_ready(self) -> None:
         watched, afterwards = self._watched, []
         for descriptor, _ in self._epoll.poll(0, READY_AT_ONCE):
-            if descriptor in watched:  # One that was read before it may have ended it.
+            if descriptor in watched:  # Reading an earlier socket may have closed this one.
                 read, proceed = watched[descriptor]
                 read()
                 afterwards.append(proceed)

@@ -1,4 +1,4 @@
-"""How much memory and how many cores this process may take: the machine's, or less by limits of its control group."""
+"""The memory and cores available to this process: the machine's, or less if its control group sets limits."""
 
 import math
 import os
@@ -11,7 +11,7 @@ GROUPS: Final = Path("/sys/fs/cgroup")
 
 
 def usable_memory(*, own_groups: Path = OWN_GROUPS, groups: Path = GROUPS) -> int:
-    """In bytes. Containers and systemd's `MemoryMax` set such limits, for the group or for one above it."""
+    """Returns the usable memory in bytes. Containers and systemd's `MemoryMax` limit it, at any cgroup level."""
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     for folder in _folders("memory", own_groups, groups):
         for name in ("memory.max", "memory.limit_in_bytes"):
@@ -21,7 +21,7 @@ def usable_memory(*, own_groups: Path = OWN_GROUPS, groups: Path = GROUPS) -> in
 
 
 def usable_cores(*, own_groups: Path = OWN_GROUPS, groups: Path = GROUPS) -> int:
-    """Containers and systemd's `CPUQuota` limit them by a time in each period. A part of a core counts as one."""
+    """Returns the number of usable cores. A CPU quota from a container or systemd's `CPUQuota` is rounded up."""
     limits = [len(os.sched_getaffinity(0))]
     for folder in _folders("cpu", own_groups, groups):
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
@@ -33,7 +33,7 @@ def usable_cores(*, own_groups: Path = OWN_GROUPS, groups: Path = GROUPS) -> int
 
 
 def _folders(controller: str, own_groups: Path, groups: Path) -> list[Path]:
-    """Where version 2 of control groups would have limits, and version 1."""
+    """Returns the cgroup v2 and v1 directories that may hold limits for this process, including ancestors."""
     try:
         lines = own_groups.read_text().splitlines()
     except OSError:

@@ -1,4 +1,4 @@
-"""The process that adds up a part of a state's rows (`row_sums.py`). It imports little, to start quickly."""
+"""The helper process that sums a part of a state's rows (`row_sums.py`). It imports little, to start quickly."""
 
 import os
 import sys

@@ -1,10 +1,10 @@
 """Verifies the rows of a large state on all cores, when a node starts (security.md, 5).
 
-The set hash is a sum, so each process can add up a part of the rows. Threads couldn't: the time goes into Python, not
-into the hashes. Keys and sums are secret, and go through pipes.
+The set hash is a sum, so each process can add up a part of the rows. Threads wouldn't help: the time is spent in
+Python, not in the hash functions. Keys and sums are secret, and are passed through pipes.
 
-Parts are counted off in one scan of the whole table. Ranges of keys would trust the order in the file, and could miss a
-row that was planted out of order.
+Parts are defined by row offsets in a scan of the whole table. Key ranges would trust the order in the file, and could
+miss a row that was planted out of order.
 """
 
 from contextlib import suppress
@@ -19,17 +19,17 @@ from keycluster.cluster.store.rows import ALL_ROWS
 from keycluster.node.system import row_sum_process
 
 PART_ROWS_MIN: Final = 75_000
-"""A process takes as long to start as half of so many rows take."""
+"""The smallest part that is worth a process: starting one takes as long as verifying half this many rows."""
 PARTS_MAX: Final = 8
 START_S_MAX: Final = 30.0
 ROW_S_MAX: Final = 0.001
 
 
 def sum_on_all_cores(helpers: Helpers, path: Path, keys: StateKeys, rows: int) -> int | None:
-    """As `sum_terms`, for so many rows. Blocking.
+    """Computes `sum_terms` in parallel processes, for a state with `rows` rows. Blocking.
 
-    None if there are too few, or if a process has failed. The caller then goes through them itself, and so finds what
-    is wrong with them, if anything is.
+    Returns None if there are too few rows, or if a process has failed. The caller then verifies the rows itself, and so
+    finds any damage.
     """
     parts = min(helpers.cores, PARTS_MAX, rows // PART_ROWS_MIN)
     if parts < 2:
@@ -46,7 +46,7 @@ def sum_on_all_cores(helpers: Helpers, path: Path, keys: StateKeys, rows: int) -
 
 
 async def _ask(helpers: Helpers, questions: list[bytes], seconds: float) -> list[bytes]:
-    """The answers of those that gave one in time."""
+    """Runs one helper process per request, and returns the results of those that succeeded in time."""
     sums = []
 
     async def ask(question: bytes) -> None:

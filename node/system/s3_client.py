@@ -1,10 +1,10 @@
-"""Requests to S3, or to what speaks its protocol, through `obstore`.
+"""Requests to S3 or an S3-compatible store, through `obstore`.
 
-Its calls block, so they run in threads of their own. Each request has a deadline, and the caller has one more, since a
-name server may hang where no time-out of HTTP counts.
+Its calls block, so they run in their own threads. Each request has a deadline, and the caller has a second one, because
+name resolution may hang where no HTTP timeout applies.
 
-Endpoint and credentials are what AWS's environment variables say. Nothing else is asked for them: without credentials
-`obstore` would look for a cloud's metadata service.
+Endpoint and credentials come only from AWS's environment variables. They are required: without credentials, `obstore`
+would query a cloud's metadata service.
 """
 
 import re
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 CONNECT_S_MAX: Final = 10.0
 REQUEST_S_MAX: Final = 50.0
-"""For one request with its answer, so that a store that trickles ends like one that hangs."""
+"""The timeout for a whole request and its response, so that a store that trickles bytes fails like one that hangs."""
 
 _CODE = re.compile(r"<Code>(\w{1,100})</Code>")
 _STATUS = re.compile(r"status code: (\d{3}[ \w]{0,50})")
@@ -50,7 +50,7 @@ _CAUSES = tuple(
         (r"\b(?:IncompleteMessage|ConnectionReset|BrokenPipe)\b", "the store closed the connection without a response"),
     )
 )
-"""Patterns in the debug text of `obstore`'s errors, which have no other form. The first that matches counts."""
+"""Patterns for the debug text of `obstore`'s errors, which have no structured form. The first match wins."""
 REASON_CHARS_MAX: Final = 200
 
 _ENDPOINT = re.compile(r"https?://[A-Za-z0-9.:\[\]_-]+(?:/[!-~]*)?", re.ASCII)
@@ -66,8 +66,8 @@ class RequestRefused(ObjectStoreFailed):
 
 
 def open_store(bucket: Bucket, environment: Mapping[str, str], *, request_s_max: float, retries: int = 0) -> Any:
-    """Doesn't connect yet. Raises `ObjectStoreUnfit`."""
-    config = {"checksum_algorithm": "SHA256"}  # S3 wants one where a bucket locks its objects.
+    """Creates an `obstore` client from AWS's environment variables, without connecting. Raises `ObjectStoreUnfit`."""
+    config = {"checksum_algorithm": "SHA256"}  # S3 requires a checksum if the bucket uses Object Lock.
     for option, names, default in (
         ("access_key_id", ("AWS_ACCESS_KEY_ID",), None),
         ("secret_access_key", ("AWS_SECRET_ACCESS_KEY",), None),
@@ -106,9 +106,9 @@ def open_store(bucket: Bucket, environment: Mapping[str, str], *, request_s_max:
 
 
 async def run_in_thread(work: Callable[[], T], *, seconds: float, limiter: trio.CapacityLimiter) -> T:
-    """Runs requests in a thread. Whoever is cancelled goes on at once; the request may still be carried out.
+    """Runs `work` in a thread. A cancelled caller returns immediately, but the request may still complete.
 
-    Raises `ObjectStoreFailed` if it takes longer than `seconds`, with the time that it waits for a thread.
+    Raises `ObjectStoreFailed` if it takes longer than `seconds`, including the wait for a thread.
     """
     with trio.move_on_after(seconds):
         return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=limiter)
@@ -116,19 +116,19 @@ async def run_in_thread(work: Callable[[], T], *, seconds: float, limiter: trio.
 
 
 def ask(request: Callable[[], T]) -> T:
-    """The answer. Raises AlreadyExistsError, FileNotFoundError or `ObjectStoreFailed`."""
+    """Runs an `obstore` call. Raises `AlreadyExistsError`, `FileNotFoundError` or `ObjectStoreFailed`."""
     try:
         return request()
     except (AlreadyExistsError, FileNotFoundError):
         raise
-    except BaseException as error:  # noqa: BLE001  # A panic in Rust is no Exception. It mustn't end the node.
+    except BaseException as error:  # noqa: BLE001  # A Rust panic is not an Exception, and must not crash the node.
         if found := _STATUS.search(str(error)):
             raise RequestRefused(reason_of(error), int(found[1][:3])) from None
         raise ObjectStoreFailed(reason_of(error)) from None
 
 
 def reason_of(error: BaseException) -> str:
-    """S3's error code, the HTTP status, or the network's fault. The rest has addresses and whole responses."""
+    """Extracts S3's error code, the HTTP status or the network error. The full message has URLs and response bodies."""
     text = str(error)
     if found := _CODE.search(text):
         return found[1]

@@ -1,14 +1,14 @@
-"""Byte streams over non-blocking sockets on trio, plain and TLS, made for many small messages.
+"""Plain and TLS byte streams over non-blocking sockets on trio, optimised for many small messages.
 
 A round trip over `trio.SSLStream` takes about twice as long (docs/decisions/tls-streams.md), because each of its calls
 passes several locks and yields to the scheduler once more.
 
-The rules here:
+These streams follow four rules:
 
 - One task may receive while another one sends. A second receiver or sender gets `trio.BusyResourceError`.
-- `receive_some` lets other tasks run each time before it reads from the socket, and reads at most 64 KiB. So a client
-  that floods the node can't keep the event loop busy. What one read brought is returned without waiting again.
-- `receive_each` does the same, but in the port's task (`ready_sockets.py`). Its caller is woken only if bytes come
+- `receive_some` yields to other tasks before each read from the socket, and reads at most 64 KiB. So a client that
+  floods the node can't keep the event loop busy. Bytes that are already buffered are returned without yielding again.
+- `receive_each` does the same, but in the port's task (`ready_sockets.py`). Its caller is woken only if bytes arrive
   while the receiver is busy.
 - `send_all` waits only if the socket's buffer is full. If it is cancelled, the stream is broken, because half a record
   may have been sent.
@@ -30,13 +30,13 @@ from keycluster.node.identity.pki import public_key_of
 from keycluster.node.system.ready_sockets import ReadySockets
 
 SOCKET_READ_BYTES = 65_536
-"""The most that one read takes from a socket: four full TLS records, or about sixty small requests."""
+"""The maximum size of one read from a socket: four full TLS records, or about sixty small requests."""
 
 RECORD_BYTES_MAX = 16_384
-"""The most that a TLS record holds. `ssl` reads one at a time, but allocates as much as it is asked for."""
+"""The maximum size of a TLS record. `ssl` reads one record at a time, but allocates the full requested size."""
 
 _Take = Callable[[bytes], bool | None]
-"""Takes what was read. Returns what `receive_each` shall return, or None if that shall go on."""
+"""A callback for received bytes. It returns the result for `receive_each`, or None to keep receiving."""
 
 
 class PlainStream:
@@ -49,15 +49,15 @@ class PlainStream:
     tls = "", ""
 
     def __init__(self, connected: socket.socket, port: ReadySockets | None = None) -> None:
-        """`port`: of the listener that has accepted it."""
+        """`port` is the poller of the listener that accepted the socket, if any."""
         connected.setblocking(False)
         if connected.family in (socket.AF_INET, socket.AF_INET6):
-            # Without it the last small answer of a batch waits for the other side's delayed ACK: 40 ms.
+            # Otherwise the last small response of a batch waits 40 ms for the other side's delayed ACK.
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket = connected
         self._port = port
         self._reader: trio.lowlevel.Task | None = None
-        """The task for which the port reads."""
+        """The task that is waiting in `read_each` while the port's task reads on its behalf."""
         self._sending = False
         self._broken = False
         self._closed = False
@@ -65,7 +65,7 @@ class PlainStream:
 
     async def receive_some(self, count_max: int) -> bytes:
         while not self._closed:
-            # Waiting first saves the read that nearly always finds nothing, and lets other tasks run.
+            # Waiting first avoids a read that nearly always finds nothing, and lets other tasks run.
             await trio.lowlevel.wait_readable(self._socket)
             try:
                 return self._socket.recv(min(count_max, SOCKET_READ_BYTES))
@@ -80,7 +80,7 @@ class PlainStream:
         return await self.read_each(receiver, receiver.take, count_max)
 
     async def read_each(self, receiver: Receiver, take: _Take, count_max: int) -> bool:
-        """`receive_each` for bytes that go through `take` on their way to `receiver`."""
+        """Like `receive_each`, but passes the bytes to `take`, which forwards them to `receiver`."""
         if self._port is None or self._closed:
             content = await self.receive_some(count_max)
             return bool(content) and take(content) is not False
@@ -95,10 +95,10 @@ class PlainStream:
         return cast(bool, await trio.lowlevel.wait_task_rescheduled(self._stop_reading))
 
     def _read(self, receiver: Receiver, take: _Take, count_max: int) -> None:
-        """Runs in the port's task."""
+        """Reads once from the socket, in the port's task, and wakes the waiting task if there is a result."""
         try:
             result = True if receiver.is_busy else self._read_into(take, count_max)
-        except Exception as error:  # noqa: BLE001  # It is the reader's.
+        except Exception as error:  # noqa: BLE001  # Raised again in the waiting task.
             self._wake_reader(outcome.Error(error))
         else:
             if result is not None:
@@ -115,7 +115,7 @@ class PlainStream:
 
     def _wake_reader(self, result: "outcome.Outcome[bool]") -> None:
         reader = self._reader
-        if reader is not None:  # What was read may have made somebody cancel it.
+        if reader is not None:  # Handling the bytes may have cancelled the waiting task.
             self._stop_reading(None)
             trio.lowlevel.reschedule(reader, result)
 
@@ -151,10 +151,10 @@ class PlainStream:
         await trio.lowlevel.checkpoint()
 
     def break_when_unanswered(self, seconds: int) -> None:
-        """Has the kernel break the connection if the other side acknowledges nothing for `seconds`, busy or idle.
+        """Has the kernel close the connection if the other side acknowledges nothing for `seconds`, busy or idle.
 
-        Otherwise, while the network is down, TCP repeats unacknowledged bytes for a quarter of an hour, less and less
-        often. Once the network is back, they might still wait for minutes.
+        Otherwise, while the network is down, TCP retransmits for a quarter of an hour with growing back-off. Once the
+        network is back, the bytes might still wait for minutes.
         """
         if self._socket.family in (socket.AF_INET, socket.AF_INET6):
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, seconds * 1_000)
@@ -172,7 +172,7 @@ class PlainStream:
             self._socket.close()
 
     def send_last(self, content: bytes) -> None:
-        """Sends what the socket takes at once, unless part of an earlier message is missing."""
+        """Sends as much as the socket accepts without blocking, unless an earlier message is incomplete."""
         if content and not (self._sending or self._broken or self._closed):
             with contextlib.suppress(trio.BrokenResourceError):
                 self._send_nowait(content)
@@ -225,9 +225,9 @@ class TlsStream:
         self.peer_public_key: bytes | None = None
 
     async def handshake(self) -> None:
-        """Does the TLS handshake.
+        """Performs the TLS handshake.
 
-        Raises `ssl.SSLError` after an alert has told the other side why, `trio.BrokenResourceError` or
+        Raises `ssl.SSLError` (after sending an alert to the other side), `trio.BrokenResourceError` or
         `CertificateRefused`.
         """
         while True:
@@ -258,7 +258,7 @@ class TlsStream:
             if content is not None:
                 return content
             if self._outgoing.pending:
-                await self._flush()  # OpenSSL answers a key update by itself.
+                await self._flush()  # OpenSSL responds to a key update by itself.
             if not await self._fetch():
                 return b""
 
@@ -279,7 +279,7 @@ class TlsStream:
             receiver.take(content)
         elif content is not None:
             return False
-        # The socket says nothing of what OpenSSL has left to read or wants to send.
+        # Polling the socket doesn't reveal bytes that OpenSSL has buffered for reading or sending.
         return True if self._incoming.pending or self._outgoing.pending or self._tls.pending() else None
 
     async def send_all(self, content: bytes | bytearray | memoryview) -> None:
@@ -308,7 +308,7 @@ class TlsStream:
         return partial(self._send_rest, rest)
 
     async def _send_rest(self, begun: SendRest | None) -> None:
-        """`begun`: None if the receiver was flushing, and nothing could be sent."""
+        """Finishes a send. `begun` is None if the receiving task was flushing, so that nothing was sent yet."""
         try:
             await (self._flush() if begun is None else self._flush_behind(begun))
         finally:
@@ -319,21 +319,21 @@ class TlsStream:
         await trio.lowlevel.checkpoint()
 
     def close(self) -> None:
-        """Closes the socket, after a close_notify if that can be sent at once: some clients take its lack for an
-        error."""
+        """Closes the socket, after a close_notify if that doesn't block: some clients treat its absence as an error."""
         if not self._sending and not self._flushing:
-            with contextlib.suppress(ssl.SSLError):  # It wants to read the other side's, which isn't waited for.
+            # OpenSSL wants the other side's close_notify; we don't wait for it.
+            with contextlib.suppress(ssl.SSLError):
                 self._tls.unwrap()
             self._plain.send_last(self._outgoing.read())
         self._plain.close()
 
     def _read_nowait(self, count_max: int) -> bytes | None:
-        """Up to `count_max` bytes of what was received, from several TLS records if there are more.
+        """Decrypts up to `count_max` of the received bytes, from several TLS records if necessary.
 
-        None if OpenSSL needs more bytes first; empty at the end of the stream.
+        Returns None if OpenSSL needs more bytes first, and b"" at the end of the stream.
         """
         if not self._incoming.pending and not self._tls.pending():
-            return None  # To be told so by OpenSSL costs an exception for every message.
+            return None  # Asking OpenSSL would cost an exception for every message.
         try:
             first = self._tls.read(min(count_max, RECORD_BYTES_MAX))
             if not self._incoming.pending or not first:
@@ -360,14 +360,14 @@ class TlsStream:
         return bool(encrypted)
 
     async def _flush(self) -> None:
-        """Sends what OpenSSL has ready. Receiver and sender both call this, and take turns to keep the order."""
+        """Sends OpenSSL's pending output. Receiver and sender both call this, and take turns to keep the order."""
         while self._flushing:
             await self._flush_waiters.park()
         self._flushing = True
         await self._flush_behind(None)
 
     async def _flush_behind(self, begun: SendRest | None) -> None:
-        """Flushes in the caller's turn, and ends that."""
+        """Finishes `begun` and sends all pending output. The caller has set `_flushing`, and this clears it."""
         try:
             if begun is not None:
                 await begun()

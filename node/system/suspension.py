@@ -1,17 +1,17 @@
-"""Notices that the process was suspended: by SIGSTOP, by a debugger, or because the machine slept.
+"""Detects that the process was suspended: by SIGSTOP, by a debugger, or because the machine slept.
 
-A request that lies unread in a connection's buffer may be as old as the suspension. Since then its sender may have had
-the same change made through another node, and undone it again. This node would date the request by what it has heard
-since it woke up. So it would take the request for a new one, and could make the change a second time.
+A request that lies unread in a connection's buffer may be as old as the suspension. Meanwhile its sender may have
+retried the same write through another node, and then undone it. This node would date the request by the time that it
+has learnt since it resumed. So it would mistake the request for a new one, and could perform the write a second time.
 
-So a client's session ends with a suspension: the server closes the connection without acting on what it reads from it.
-The client connects again, and repeats the request under the same request id if it still wants the change.
+A suspension therefore ends every client session: the server closes the connection without acting on its buffered
+requests. The client reconnects, and retries under the same request id if it still wants the write.
 
-`WatchedClock` notices a suspension when it is read. The event loop reads it many times a second, for Raft's ticks, and
-in `may_serve` before a server looks at the state. After that call a server only has to compare `suspensions`.
+`WatchedClock` detects a suspension when it is read. The event loop reads it many times a second, for Raft's ticks, and
+in `may_serve` before a server reads the state. After that call a server only has to compare `suspensions`.
 
-A suspension isn't noticed if the clock doesn't count it. CLOCK_BOOTTIME goes on through SIGSTOP and suspend to RAM or
-disk, but a hypervisor may stop a paused guest's clocks (docs/security.md, 6).
+A suspension isn't detected if the clock doesn't count it. CLOCK_BOOTTIME keeps running through SIGSTOP and suspend to
+RAM or disk, but a hypervisor may stop a paused guest's clocks (docs/security.md, 6).
 """
 
 from typing import Final
@@ -30,7 +30,7 @@ BACKLOG_NS_MAX: Final = 1 * SECOND
 """For this long after a suspension, a newly accepted connection may be one that waited since before the suspension."""
 
 VOID: Final = -1
-"""Stands for `suspensions` in a session that is void from the beginning."""
+"""A value of `suspensions` that never matches, for a session that is invalid from the start."""
 
 require(AHEAD_NS_MAX < AGE_NS_MAX, "a command that was just taken is not too old")
 require(
@@ -40,18 +40,18 @@ require(
 
 
 class WatchedClock:
-    """The node's clock. It counts the suspensions that it notices when it is read. Only the event loop may use it."""
+    """The node's clock, which counts the suspensions that it detects when read. Only the event loop may use it."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._read_at = clock.now()
         self._woke_at: Instant | None = None
         self.suspensions = 0
-        """How many were noticed so far. A session is valid as long as this number is the same as at its beginning."""
+        """The number of suspensions detected so far. A session is valid only while this number is unchanged."""
 
     @property
     def read_at(self) -> Instant:
-        """What it said when it was last read."""
+        """The clock's value at its last reading."""
         return self._read_at
 
     def now(self) -> Instant:
@@ -69,10 +69,10 @@ class WatchedClock:
         return self._clock.cpu_seconds()
 
     def session_without_handshake(self) -> int:
-        """The value of `suspensions` for a session that begins without a handshake.
+        """Returns the value of `suspensions` to record for a session that begins without a handshake.
 
-        A handshake would prove that the client is there now. Without one the connection may have waited through a
-        suspension to be accepted. The value is `VOID` if that is possible.
+        A handshake would prove that the client is present now. Without one, the connection may have waited in the
+        accept backlog throughout a suspension. The result is `VOID` if that is possible.
         """
         now = self.now()
         if self._woke_at is not None and now - self._woke_at <= BACKLOG_NS_MAX:
