@@ -1,6 +1,7 @@
-"""One alias, one call after another: which key it names, if any. A partition of its own, since it moves between keys.
+"""The sequential model of one alias: the key that it points to, if any.
 
-Whether the key is there and in a state to be named is the key's partition's to judge (key_model.py).
+An alias has its own partition because it can move between keys. The key's partition (key_model.py) checks that the
+target key exists and is in a state that allows an alias.
 """
 
 from typing import Final
@@ -20,7 +21,7 @@ NO_TARGET: Final = ""
 
 
 class AliasModel:
-    """The alias of that name, in its account. States are key ids; `NO_TARGET` while there is no such alias."""
+    """Models one alias of one account. The state is the target key's id, or `NO_TARGET` if the alias doesn't exist."""
 
     initial = NO_TARGET
 
@@ -45,16 +46,16 @@ class AliasModel:
         exists = state != NO_TARGET
         if call.code in DECIDED_BY_REQUEST:
             return True
-        if call.operation == "CreateAlias":  # The key is looked at before the alias.
+        if call.operation == "CreateAlias":  # The key is validated before the alias.
             return {ALREADY_EXISTS: exists, LIMIT_EXCEEDED: not exists}.get(
                 call.code, call.code in (NOT_FOUND, INVALID_STATE)
             )
-        if call.operation == "UpdateAlias":  # The alias is looked at before the key that it shall name.
+        if call.operation == "UpdateAlias":  # The alias is validated before its new target.
             return {NOT_FOUND: not exists, INVALID_STATE: exists, LIMIT_EXCEEDED: exists}.get(call.code, False)
         return call.code == NOT_FOUND and not exists
 
     def _carried_out(self, state: str, call: Call) -> str | None:
-        """None if the change would be refused, or would have had another answer."""
+        """Returns the state after the call, or None if the call would have been rejected or had a different response."""
         exists = state != NO_TARGET
         match call.operation:
             case "CreateAlias":

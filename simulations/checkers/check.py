@@ -1,4 +1,4 @@
-"""All checkers over one history: account by account, since nothing passes between accounts."""
+"""Runs all checkers on a history. Accounts are isolated, so each one is checked separately."""
 
 from collections.abc import Collection, Sequence
 from typing import Any, Final
@@ -23,17 +23,18 @@ from keycluster.simulations.runs import Failure
 
 LINEARIZABILITY: Final = "linearizability"
 UNDECIDED: Final = "linearizability-undecided"
-"""The checker's name for a search that gave up. It is a failure too, because an undecided history wasn't checked."""
+"""The checker name reported when a search gives up. This counts as a failure, because the history wasn't checked."""
 
 WHOLE_PART: Final = 10
-"""A key as a whole gets a tenth of the steps before it is checked in parts: most searches that end need few steps."""
+"""The search over a whole key gets a tenth of the step limit before the key is checked aspect by aspect. Most searches
+that finish need few steps."""
 
 FAILURES_SHOWN: Final = 20
-"""For each checker: one bug can spoil thousands of calls."""
+"""The most failures reported per checker. One bug can affect thousands of calls."""
 
 
 def check_all(history: History, *, known_keys: Collection[str] = (), steps_max: int = STEPS_MAX) -> list[Failure]:
-    """Everything that is wrong with a run, by what its clients saw. `known_keys`: keys made before it began."""
+    """Returns all failures in a history of client calls. `known_keys` are keys created before the history began."""
     found = [check_isolation(history)]
     for own in own_calls(history).by_account():
         found += [
@@ -51,8 +52,10 @@ def check_all(history: History, *, known_keys: Collection[str] = (), steps_max: 
 def check_linearizability(
     history: History, *, known_keys: Collection[str] = (), steps_max: int = STEPS_MAX
 ) -> list[Failure]:
-    """Checks the control plane, key by key and alias by alias, and the register. Leaves out `known_keys`, since it
-    isn't known how they were made, and AWS managed keys, which nobody changes."""
+    """Checks the control plane for each key and alias, and checks the register.
+
+    Skips `known_keys`, whose initial state is unknown, and AWS managed keys, which clients don't modify.
+    """
     partitions = Partitions(history.calls)
     failures: list[Failure] = []
     for key, calls in partitions.keys.items():
@@ -65,7 +68,7 @@ def check_linearizability(
 
 
 def _check_key(key: str, calls: list[Call], steps_max: int) -> list[Failure]:
-    """Checks a key as a whole, and part by part if that takes too long."""
+    """Checks a key as a whole, and falls back to one aspect at a time if that search is too long."""
     whole = _check(f"key {key}", calls, KeyModel(), max(1, steps_max // WHOLE_PART))
     if not any(failure.checker == UNDECIDED for failure in whole):
         return whole

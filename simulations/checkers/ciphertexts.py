@@ -1,6 +1,7 @@
-"""Every ciphertext opens as what it was made from, with its own context, under its own key, for ever; nothing else.
+"""Checks that each ciphertext always decrypts to its plaintext, only with its own encryption context and key, and that
+nothing else decrypts.
 
-Whether its key may be used when somebody asks is `currency.py`'s to judge.
+`currency.py` checks whether the key was usable at the time of the request.
 """
 
 from collections.abc import Iterable, Mapping
@@ -16,18 +17,18 @@ CHECKER: Final = "ciphertexts"
 INVALID_CIPHERTEXT: Final = "InvalidCiphertextException"
 DATA_KEY_BYTES: Final = {"AES_256": 32, "AES_128": 16}
 
-# Where a blob has what must never come twice (docs/formats.md, "Blob").
+# The positions of the blob fields that must never repeat (docs/formats.md, "Blob").
 _RANDOM_PARTS: Final = {"salt": slice(35, 51), "nonce": slice(51, 63)}
 _RANDOM_PARTS_OF_HSMS: Final = {"nonce of an HSM": slice(37, 49)}
 _OF_HSMS: Final = b"\x01\x02"
-"""How blobs of keys in custom key stores begin."""
+"""The prefix of blobs encrypted under keys in custom key stores."""
 _RANDOM_BYTES_MIN: Final = 16
-"""Fewer random bytes may be the same by chance."""
+"""Shorter random values may collide by chance."""
 
 
 @dataclass(slots=True)
 class _Content:
-    """What a blob was made from. A re-encrypted blob shares it with its source."""
+    """The plaintext behind a blob. A re-encrypted blob shares this object with its source."""
 
     plaintext: bytes | None
     """None for a data key that no client has seen yet."""
@@ -35,7 +36,7 @@ class _Content:
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """A blob that a client was given."""
+    """A ciphertext blob that was returned to a client."""
 
     blob: bytes
     key: str
@@ -45,7 +46,7 @@ class Known:
 
 
 def check_ciphertexts(history: History) -> list[Failure]:
-    """In the order of the answers, so that a blob is known before anybody can ask for it."""
+    """Checks calls in response order, so that a blob is known before any request can contain it."""
     checker = _Ciphertexts()
     for call in sorted(history.calls, key=lambda call: call.ended):
         for complaint in checker.judge(call):
@@ -60,7 +61,7 @@ class _Ciphertexts:
         self._random: dict[tuple[str, bytes], Call] = {}
 
     def judge(self, call: Call) -> Iterable[str]:
-        """Returns what is wrong with an answer, and remembers the blob in it."""
+        """Yields the problems with a response, and remembers the blob that it contains."""
         source = self._known.get(call.arguments.get("CiphertextBlob", b""))
         match call.operation, call.kind:
             case "Encrypt", OutcomeKind.OK:
@@ -94,7 +95,7 @@ class _Ciphertexts:
         self._known[blob] = Known(blob, key, _context(call, context), content, call)
 
     def _fresh(self, call: Call, what: str, random: bytes, *, bytes_min: int = _RANDOM_BYTES_MIN) -> Iterable[str]:
-        """Bytes that no other answer may hold."""
+        """Yields a problem if these random bytes already appeared in another response."""
         if len(random) < bytes_min:
             return
         earlier = self._random.setdefault((what, random), call)
@@ -135,6 +136,6 @@ class _Ciphertexts:
 
 
 def _context(call: Call, member: str) -> Mapping[str, str]:
-    """None and an empty one are the same."""
+    """Returns the call's encryption context. A missing context equals an empty one."""
     context: Mapping[str, str] | Any = call.arguments.get(member)
     return context or {}

@@ -1,8 +1,9 @@
-"""Contract 2 across both planes: once a change has been answered, no node acts on the state before it.
+"""Checks contract 2 on the data plane: once a write is acknowledged, no node acts on the state before it.
 
-Checked in both directions. No call succeeds that an answered change has ruled out (a key disabled or to be deleted, an
-alias moved, an access key deactivated), and no call is refused for a reason that an answered change has ended (a key
-enabled or made). `validity.py` says what may hold when a call runs. `JUDGES` says what each answer claims to hold.
+Both directions are checked. A call must not succeed if an acknowledged write rules it out (the key was disabled or
+scheduled for deletion, the alias was moved, the access key was deactivated). A call must not be rejected for a reason
+that an acknowledged write removed (the key was enabled or created). `validity.py` computes the states that are possible
+during a call, and `JUDGES` compares each response with them.
 """
 
 from collections.abc import Callable, Iterable
@@ -45,7 +46,7 @@ Judge = Callable[[Call, View], Complaint]
 
 
 def check_currency(history: History) -> list[Failure]:
-    """Checks each call that was answered by success or refusal."""
+    """Checks each call that succeeded or was rejected."""
     view = View(history.calls)
     failures = []
     for call in history.calls:
@@ -59,7 +60,7 @@ def check_currency(history: History) -> list[Failure]:
 
 
 def _judge_access_key(call: Call, view: View) -> Complaint:
-    """Of all operations: whose caller says by which access key."""
+    """Checks that the response matches the status of the caller's access key. Applies to all operations."""
     used = call.access_key_id
     if used is None:
         return None
@@ -71,7 +72,7 @@ def _judge_access_key(call: Call, view: View) -> Complaint:
 
 
 def _judge_target(call: Call, view: View) -> Complaint:
-    """That an alias named the key that was used."""
+    """Checks that an alias in the request may have pointed to the key that was used."""
     used = "SourceKeyId" if call.operation == "ReEncrypt" else "KeyId"
     pairs = [(used, used)]
     if call.operation == "ReEncrypt":
@@ -86,7 +87,7 @@ def _judge_target(call: Call, view: View) -> Complaint:
 
 
 def _judge_state(call: Call, view: View) -> Complaint:
-    """That the key was enabled where it was used, and otherwise in the state for which it was refused."""
+    """Checks that the key may have been enabled if the call succeeded, or else in the state that the error implies."""
     if call.is_ok:
         for key in _used(call):
             complaint = _claim(Attribute.STATE, key, {ENABLED}, call, view)
@@ -105,7 +106,7 @@ def _judge_refusal(call: Call, view: View, state: str) -> Complaint:
     if state == ABSENT_STATE and NO_KEY in keys:
         return None
     if state == PENDING and not view.store_of_key.keys().isdisjoint(keys):
-        return None  # Or its store wasn't connected, or no HSM could be reached.
+        return None  # The error may also mean that the key store was disconnected or no HSM was reachable.
     held = {key: view.may_hold(Attribute.STATE, key, call) for key in keys if key != NO_KEY}
     fitting = {state, PENDING_IMPORT} if state == PENDING else {state}
     if not held or any(fitting.intersection(states) for states in held.values()):
@@ -114,7 +115,7 @@ def _judge_refusal(call: Call, view: View, state: str) -> Complaint:
 
 
 def _judge_no_key(call: Call, view: View) -> Complaint:
-    """A blob's key that doesn't exist, and that the request doesn't name, is AccessDeniedException."""
+    """Checks AccessDeniedException, which is returned if the blob's key doesn't exist and the request doesn't name it."""
     blob_key = view.key_of_blob.get(call.arguments.get("CiphertextBlob", b""))
     if call.code != ACCESS_DENIED or blob_key is None:
         return None
@@ -122,7 +123,7 @@ def _judge_no_key(call: Call, view: View) -> Complaint:
 
 
 def _judge_wrong_key(call: Call, view: View) -> Complaint:
-    """That the request may have named another key than the blob's."""
+    """Checks IncorrectKeyException: the request must have been able to name a key other than the blob's."""
     member = "SourceKeyId" if call.operation == "ReEncrypt" else "KeyId"
     blob_key = view.key_of_blob.get(call.arguments.get("CiphertextBlob", b""))
     if call.code != INCORRECT_KEY or blob_key is None:
@@ -132,7 +133,7 @@ def _judge_wrong_key(call: Call, view: View) -> Complaint:
 
 
 def _judge_material(call: Call, view: View) -> Complaint:
-    """That a rotated key's old material doesn't encrypt any more."""
+    """Checks that a rotated key no longer encrypts with its old material."""
     if not call.is_ok:
         return None
     member = "DestinationKeyMaterialId" if call.operation == "ReEncrypt" else "KeyMaterialId"
@@ -157,11 +158,11 @@ JUDGES: Final[dict[str, tuple[Judge, ...]]] = {
     "ReEncrypt": (*_DECRYPTS, _judge_material),
     **dict.fromkeys(("Sign", "Verify", "GenerateMac", "VerifyMac"), _USES),
 }
-"""What the answers of each operation of the data plane claim."""
+"""The checks to run on the responses of each data-plane operation."""
 
 
 def _claim(attribute: Attribute, subject: str, values: set[str], call: Call, view: View) -> Complaint:
-    """None where one of `values` may hold."""
+    """Returns a complaint unless the attribute may have had one of `values` during the call."""
     held = view.may_hold(attribute, subject, call)
     if not values.isdisjoint(held):
         return None
@@ -187,7 +188,7 @@ def _used(call: Call) -> Iterable[str]:
 
 
 def _asked(call: Call, view: View) -> Iterable[list[str]]:
-    """For each key that a call asks for: the keys that this may have been, NO_KEY among them."""
+    """Yields, for each key reference in a call, the keys that it may have resolved to. These can include NO_KEY."""
     blob_key = view.key_of_blob.get(call.arguments.get("CiphertextBlob", b""))
     if blob_key is not None:
         yield [blob_key]

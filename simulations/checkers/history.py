@@ -1,13 +1,13 @@
-"""The record of a run that every checker reads: all calls, with their clients, times and outcomes.
+"""The history of a run, which every checker reads: all calls, with their clients, times and outcomes.
 
-Members have AWS's names, in requests and in responses, and bytes are bytes, whichever API the call went through:
-`plain` makes both of a request or response.
+Request and response fields have AWS's names, and binary fields are `bytes`, whichever API the call used. `plain`
+converts a request or response to this form.
 
-Order is taken from the record itself, not from its times: `began` and `ended` count the events of the history, since
-under a virtual clock an answer and the next request have the same nanosecond. Whoever records a call must `begin` it
-before the request can have left, and `end` it once the answer is there, with nothing in between.
+Calls are ordered by event number (`began` and `ended`), not by time, because under a virtual clock a response and the
+next request can share a nanosecond. Call `begin` before the request can have been sent, and `end` immediately after the
+response arrives.
 
-Whatever is in doubt is *unknown*: an outcome that says more than is known would blame the product for it.
+An outcome that is in doubt must be recorded as *unknown*. Claiming more than is known causes false findings.
 """
 
 import base64
@@ -26,36 +26,37 @@ from keycluster.cluster.wire.operations import Shape
 from keycluster.node.consensus.region_room import NO_ROOM_TEXT
 
 Members: TypeAlias = dict[str, Any]
-"""A request's or response's members, by AWS's names: text, numbers, bytes, lists and further such dictionaries."""
+"""The fields of a request or response, under AWS's names. Values are strings, numbers, bytes, lists and nested
+dictionaries."""
 
 REGISTER: Final = "register"
-"""The key of calls on the core simulator's one register."""
+"""The `Call.key` of calls on the core simulator's single register."""
 
 NEVER: Final = 2**62
-"""The end of a call that has none, as an event number: after all others."""
+"""An event number after all others. It is the end of a call that never returned."""
 
 NOT_MADE: Final = -1
-"""As `Call.made`: no node ever made it."""
+"""The value of `Call.made` for a write that no node applied."""
 
 _BYTES: Final = "base64"
 
 
 class OutcomeKind(StrEnum):
     OK = "ok"
-    REFUSED = "refused"  # An answer that says no, and why: it depends on the state, and had no effect.
-    UNKNOWN = "unknown"  # Deadline passed, connection lost: may take effect at any time from its beginning, for ever.
-    FAILED = "failed"  # Certainly without effect, and it says nothing of the state: try again.
+    REFUSED = "refused"  # A definite error response. It depends on the state, and the call had no effect.
+    UNKNOWN = "unknown"  # Timeout or lost connection. The call may take effect at any time after it began.
+    FAILED = "failed"  # Definitely had no effect, and reveals nothing about the state. Can be retried.
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What the caller learned of a call's outcome."""
+    """The outcome of a call, as its caller saw it."""
 
     kind: OutcomeKind
     value: Any = None
-    """For OK: the response's members."""
+    """The response's fields, if the kind is OK."""
     code: str = ""
-    """For REFUSED and FAILED: AWS's name of the error. For UNKNOWN: why, for the reader."""
+    """AWS's error name if the kind is REFUSED or FAILED. A human-readable reason if it is UNKNOWN."""
 
 
 def ok(value: Any = None) -> Outcome:
@@ -75,11 +76,11 @@ def failed(code: str = "") -> Outcome:
 
 
 def outcome_of(error: Exception) -> Outcome:
-    """The outcome of a call that raised: a node's refusal, or an error of the client itself."""
+    """Classifies an exception from a call: either an error response from a node or an error in the client itself."""
     if isinstance(error, KmsError):
         if error.retryable:
             return unknown(error.code) if error.may_be_made else failed(error.code)
-        if error.message == NO_ROOM_TEXT:  # It says nothing about the key.
+        if error.message == NO_ROOM_TEXT:  # A full disk reveals nothing about the key.
             return failed(error.code)
         return refused(error.code)
     if isinstance(error, NodesUnreachable | NodeNotTrusted | RequestTooLarge):
@@ -88,7 +89,7 @@ def outcome_of(error: Exception) -> Outcome:
 
 
 def plain(shape: Shape) -> Members:
-    """A request or response as it stands in a history."""
+    """Converts a request or response to the form in which a history stores it."""
     members: Members = msgspec.to_builtins(shape, builtin_types=(bytes,))
     return members
 
@@ -98,42 +99,42 @@ class Call:
     """One call, with its outcome if it has one."""
 
     number: int
-    """Counted from 0, in the order in which calls began."""
+    """The call's index in the history. Calls are numbered from 0 in the order in which they began."""
     client: str
     operation: str
     key: str | None
-    """What the call is about, by which the history is partitioned: a key's id (no ARN), an alias's name with `alias/`,
+    """The subject of the call, used to partition the history: a key id (not an ARN), an alias name including `alias/`,
     or `REGISTER`.
 
-    None if the call isn't about one key, and for CreateKey until its answer names the key.
+    None if the call isn't about a single key, and for CreateKey until the response names the key.
     """
     arguments: Members
-    """The request's members."""
+    """The request's fields."""
     invoked_ns: int
     began: int
-    """The number of this event in the history."""
+    """The event number of the call's start."""
     request_id: str | None = None
-    """The id by which the region makes a change once. Calls with the same one are repeats."""
+    """The idempotency id of a write. Calls that share it are retries of one request."""
     returned_ns: int | None = None
-    """None while there is no answer; so for ever if the history ended before it."""
+    """None until the response arrives. Stays None if the history ends first."""
     ended: int = NEVER
     outcome: Outcome | None = None
     made: int = NEVER
-    """For a change whose outcome its caller never learnt: the event by which every node acted on it, or `NOT_MADE`. Set
-    if it is known from what the nodes applied."""
+    """The event by which all nodes had applied a write of unknown outcome, or `NOT_MADE`. Set only if the nodes'
+    applied entries reveal it."""
     place: int = NEVER
-    """For a change: its place among all changes, if that is known from what the nodes applied. A search tries them in
-    this order first; the verdict doesn't depend on it."""
+    """A write's position among all writes, if the nodes' applied entries reveal it. The search tries this order first;
+    the result doesn't depend on it."""
     node: str | None = None
-    """The node that answered, if that is known."""
+    """The node that responded, if known."""
     access_key_id: str | None = None
-    """The caller's access key. None for one that is never deactivated in this run."""
+    """The caller's access key id. None if that access key is never deactivated in this run."""
     account: str = ""
-    """The caller's account. Empty if the run has only one, and for what the region does by itself."""
+    """The caller's account. Empty if the run has only one, and for actions that the region takes by itself."""
 
     @property
     def kind(self) -> OutcomeKind:
-        """UNKNOWN for a call without an answer, since it may still take effect."""
+        """The kind of outcome. A call without a response is UNKNOWN, since it may still take effect."""
         return OutcomeKind.UNKNOWN if self.outcome is None else self.outcome.kind
 
     @property
@@ -142,7 +143,7 @@ class Call:
 
     @property
     def value(self) -> Any:
-        """The response's members; None if there was none."""
+        """The response's fields, or None if there was no response."""
         return None if self.outcome is None else self.outcome.value
 
     @property
@@ -150,7 +151,7 @@ class Call:
         return "" if self.outcome is None else self.outcome.code
 
     def describe(self) -> str:
-        """The call on one line, for reports, without plaintexts."""
+        """Returns a one-line description for reports, without plaintexts."""
         answer = "no answer" if self.outcome is None else " ".join(filter(None, (self.kind.value, self.code)))
         about = "" if self.key is None else f" {self.key}"
         at = "" if self.node is None else f" at {self.node}"
@@ -237,7 +238,7 @@ class History:
     def end(
         self, call: Call, now_ns: int, outcome: Outcome, node: str | None = None, *, key: str | None = None
     ) -> None:
-        """Records the outcome. `key`: the key that the call turned out to be about, as CreateKey's answer says it."""
+        """Records the outcome. Pass `key` if only the response identifies the key, as with CreateKey."""
         call.returned_ns = now_ns
         call.ended = self.events
         self.events += 1
@@ -247,7 +248,7 @@ class History:
             call.key = key
 
     def by_key(self) -> dict[str, list[Call]]:
-        """The calls on each key, in order; those about no one key are left out."""
+        """Returns the calls on each key, in order. Omits calls that aren't about a single key."""
         found: dict[str, list[Call]] = {}
         for call in self.calls:
             if call.key is not None:
@@ -255,7 +256,7 @@ class History:
         return found
 
     def by_account(self) -> "list[History]":
-        """A history for each account, with its own calls and what the region did by itself to keys that they are about.
+        """Returns one history per account, with the account's calls and the region's own actions on the keys in them.
 
         Calls keep their numbers.
         """
@@ -270,19 +271,20 @@ class History:
         return [History([call for call in self.calls if concerns(call, account)], self.events) for account in accounts]
 
     def counts(self) -> Counter[str]:
-        """By operation and outcome: `Encrypt ok`, `Encrypt refused DisabledException`, `CreateKey unknown`."""
+        """Counts calls by operation and outcome: `Encrypt ok`, `Encrypt refused DisabledException`, `CreateKey
+        unknown`."""
         return Counter(
             f"{call.operation} {call.kind.value}" + (f" {call.code}" if call.kind is OutcomeKind.REFUSED else "")
             for call in self.calls
         )
 
     def to_json_lines(self) -> Iterable[str]:
-        """A line for each call; `from_json_lines` reads them."""
+        """Returns one line of JSON per call. `from_json_lines` reads them."""
         return (json.dumps(call.to_json()) for call in self.calls)
 
     @classmethod
     def from_json_lines(cls, lines: Iterable[str]) -> Self:
-        """Raises `ValueError`, `KeyError` or `TypeError` for what isn't one."""
+        """Parses the output of `to_json_lines`. Raises `ValueError`, `KeyError` or `TypeError` for malformed input."""
         calls = [Call.from_json(json.loads(line)) for line in lines if line.strip()]
         numbers = [call.began for call in calls] + [call.ended for call in calls if call.ended != NEVER]
         return cls(calls, max(numbers, default=-1) + 1)

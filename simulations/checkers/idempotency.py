@@ -1,4 +1,4 @@
-"""One request id, one effect; one CreateKey, one key; and every key that was made is listed, once."""
+"""Checks idempotency: each request id has one effect, each CreateKey creates one key, and each key is listed once."""
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ CHECKER: Final = "idempotency"
 
 
 def check_idempotency(history: History, *, known_keys: Collection[str] = ()) -> list[Failure]:
-    """`known_keys`: ids of keys that were made before the history began."""
+    """Runs the checks. `known_keys` are the ids of keys created before the history began."""
     return [
         *_check_repeats(history.calls),
         *_check_made_once(merge_repeats(history.calls)),
@@ -37,14 +37,15 @@ def _check_repeats(calls: Iterable[Call]) -> Iterable[Failure]:
         for repeat in repeats:
             if (repeat.operation, repeat.arguments) != (first.operation, first.arguments):
                 if not repeat.is_ok:
-                    continue  # A node may see that the request can't succeed before it knows that the id is taken.
+                    continue  # A node may reject the request as invalid before it sees that the id is in use.
                 yield _fail(repeat, f"the request id of #{first.number} with other parameters was taken")
             elif repeat.outcome != first.outcome:
                 yield _fail(repeat, f"#{first.number} had the same request id and another answer")
 
 
 def _tells(call: Call) -> bool:
-    """Whether the answer is about the request, and not about its caller, a busy node or a lost connection."""
+    """Whether the outcome depends on the request or the state, rather than on the caller, overload or a lost
+    connection."""
     return call.is_ok or (call.kind is OutcomeKind.REFUSED and call.code in DECIDED_BY_REQUEST | DECIDED_BY_STATE)
 
 
@@ -90,12 +91,12 @@ def _check_lists(calls: list[Call], known_keys: Collection[str]) -> Iterable[Fai
 
 
 def _is_in_doubt(call: Call) -> bool:
-    """Refused because of its caller, whose earlier attempt may have succeeded."""
+    """Whether the call was rejected because of its caller, in which case an earlier attempt may have succeeded."""
     return call.kind is OutcomeKind.REFUSED and call.code not in DECIDED_BY_REQUEST | DECIDED_BY_STATE
 
 
 def _listings(calls: Iterable[Call]) -> Iterable[_Listing]:
-    """The lists of which every page was read."""
+    """Yields the key listings for which every page was read."""
     pages = [call for call in calls if call.operation == "ListKeys" and call.is_ok]
     by_marker = {(call.client, call.arguments["Marker"]): call for call in pages if call.arguments.get("Marker")}
     for first in pages:

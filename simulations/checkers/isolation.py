@@ -1,7 +1,7 @@
-"""Nothing passes between accounts: no answer shows what belongs to another one, and no call for it is carried out.
+"""Checks account isolation: no response reveals another account's resources, and no request for them succeeds.
 
-Which refusal a caller gets follows from how the call names the key (docs/decisions/differences-from-aws.md), and never
-from the state of the key. So these calls say nothing to the other checkers, which judge each account by itself
+The error that such a request gets depends on how it names the key (docs/decisions/differences-from-aws.md), never on
+the key's state. These calls therefore carry no information for the other checkers, which check each account separately
 (`own_calls`).
 """
 
@@ -22,7 +22,7 @@ _KEYS_ASKED: Final = ("KeyId", "TargetKeyId")
 
 
 def check_isolation(history: History) -> list[Failure]:
-    """Checks all accounts of a run together. Finds nothing in a history of calls without accounts."""
+    """Checks all accounts of a run together. Finds nothing if the calls have no accounts."""
     return [
         Failure(CHECKER, f"{call.describe()}: {complaint}", call.returned_ns)
         for call, complaint in _complaints(history.calls)
@@ -30,7 +30,7 @@ def check_isolation(history: History) -> list[Failure]:
 
 
 def own_calls(history: History) -> History:
-    """The history without calls for what belongs to another account."""
+    """Returns the history without the calls that ask for another account's resources."""
     owners = _Owners(history.calls)
     return History([call for call in history.calls if owners.refusal_due(call) is None], history.events)
 
@@ -55,7 +55,7 @@ def _complaints(calls: Collection[Call]) -> Iterable[tuple[Call, str]]:
 
 
 class _Owners:
-    """Which account has what, by the answers that its clients got."""
+    """Tracks which account owns each key, key store, blob and request id, from the responses that clients received."""
 
     def __init__(self, calls: Iterable[Call]) -> None:
         self._keys: dict[str, str] = {}
@@ -78,7 +78,7 @@ class _Owners:
                 self._key_stores[call.value["CustomKeyStoreId"]] = call.account
 
     def refusal_due(self, call: Call) -> str | None:
-        """The code by which the call has to be refused, if it asks for what belongs to another account."""
+        """Returns the error code that the call must get if it asks for another account's resource, and otherwise None."""
         if not call.account:
             return None
         if self._key_stores.get(call.arguments.get("CustomKeyStoreId") or "", call.account) != call.account:
@@ -103,7 +103,7 @@ def account_of(arn: str) -> str:
 
 
 def _accounts_shown(call: Call) -> set[str]:
-    """The accounts in all ARNs of an answer."""
+    """Returns the accounts in all ARNs of a response."""
     return {account_of(text) for text in _texts(call.value) if text.startswith("arn:")} if call.is_ok else set()
 
 

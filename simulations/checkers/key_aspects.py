@@ -1,15 +1,14 @@
-"""Checks a key in parts: its state and one more aspect at a time. For histories in which the whole is too much to
-search.
+"""Checks a key's state together with one other aspect at a time, for histories that are too large to search whole.
 
-Calls of unknown outcome make a search long: each may have happened or not. With ten of them on different aspects (a
-tag, a policy, a description) there are a thousand possible keys. A part has few, since changes of other aspects only
-show in which state they were allowed.
+Calls of unknown outcome make the search long, because each may or may not have happened. Ten of them on different
+aspects (a tag, the policy, the description) allow a thousand versions of the key. A single aspect has few versions,
+because writes to other aspects only reveal which state allowed them.
 
-If many unknown calls changed the state itself, an aspect is at last checked alone, without the state. Whether the state
-allowed the changes is then judged by the part that is only the state.
+If many unknown calls changed the state itself, the last resort is to check an aspect without the state. The part that
+contains only the state then checks whether the state allowed those writes.
 
-A linearizable history is linearizable in every part, so every finding in a part is real. What this misses is an
-impossible order of changes to two aspects that the state doesn't reveal.
+A linearizable history is linearizable in every part, so every finding in a part is real. This method misses an
+impossible order of writes to two aspects if the state doesn't reveal it.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -35,7 +34,7 @@ ASPECTS: Final[dict[str, frozenset[str]]] = {
     "tags": frozenset({"tags"}),
     "rotation": frozenset({"rotation_days", "on_demand_rotations", "rotations", "material"}),
 }
-"""The members of `Key` that each aspect has beside the state."""
+"""The fields of `Key` that belong to each aspect, in addition to the state."""
 
 _ABOUT: Final[dict[str, str]] = {
     "DisableKeyRotation": "rotation",
@@ -47,7 +46,7 @@ _ABOUT: Final[dict[str, str]] = {
     "UntagResource": "tags",
     "UpdateKeyDescription": "description",
 }
-"""Changes of a single aspect."""
+"""The operations that write a single aspect, with that aspect."""
 
 
 STATE: Final = "state"
@@ -58,11 +57,11 @@ _SHOWN_BY: Final[dict[str, frozenset[str]]] = {
     "tags": frozenset({"ListResourceTags"}),
     "rotation": frozenset({"DescribeKey", "GetKeyRotationStatus", "ListKeyRotations"}),
 }
-"""The reads that show an aspect."""
+"""The read operations that return each aspect."""
 
 
 def parts_of(calls: Sequence[Call]) -> Iterator[tuple[str, "KeyAspect", Sequence[Call]]]:
-    """All parts of a key, each with its name, its model and the calls as it sees them. Each tag is a part."""
+    """Yields each part of a key with its name, its model and its view of the calls. Each tag is a separate part."""
     for aspect in ASPECTS:
         if aspect != "tags":
             yield aspect, KeyAspect(aspect), calls
@@ -78,7 +77,7 @@ def _tags_in(call: Call) -> Iterable[Members]:
 
 
 def _with_one_tag(call: Call, key: str) -> Call:
-    """The calls as if the key could have no other tag."""
+    """Returns the call with all tags removed except the one named `key`."""
     if call.arguments.get("Tags"):
         return replace(call, arguments={**call.arguments, "Tags": _only(call.arguments["Tags"], key)})
     if call.is_ok and call.operation == "ListResourceTags":
@@ -91,7 +90,7 @@ def _only(tags: Iterable[Members], key: str) -> tuple[Members, ...]:
 
 
 class KeyAspect:
-    """One aspect, as a `linearizability.Model`."""
+    """A `linearizability.Model` of a key's state and one other aspect."""
 
     initial = ABSENT
 
@@ -102,7 +101,7 @@ class KeyAspect:
 
     def step(self, state: Key, call: Call) -> Key | None:
         if call.code == LIMIT_EXCEEDED and self._is_about_another(call):
-            return state  # Of a number that isn't seen here.
+            return state  # The limit is on a count that this aspect doesn't track.
         told = {name: value for name, value in _told(call).items() if name in self._hidden}
         after = self._whole.step(state._replace(**told) if told else state, call)
         return None if after is None else after._replace(**self._hidden)
@@ -115,7 +114,7 @@ class KeyAspect:
 
 
 def _told(call: Call) -> dict[str, Any]:
-    """The answer's members of `Key`. What isn't checked here is taken for true."""
+    """Returns the fields of `Key` that the response reports. Fields outside the aspect being checked are trusted."""
     read = _READS.get(call.operation)
     return read(call.value, call.arguments) if call.is_ok and read is not None else {}
 
@@ -138,11 +137,11 @@ _READS: Final[dict[str, Callable[[Members, Members], dict[str, Any]]]] = {
     "ListKeyRotations": _rotations_told,
     "ListResourceTags": lambda value, _: {"tags": tuple(sorted(tag_pairs(value["Tags"]).items()))},
 }
-"""The members of `Key` in each read's answer, given the answer and the request."""
+"""Functions that extract the fields of `Key` from each read operation's response and request."""
 
 
 class KeyAspectAlone(KeyAspect):
-    """One aspect without the state: a key exists or not, and allows everything."""
+    """A model of one aspect without the key state. A key either doesn't exist, or exists and allows every operation."""
 
     def step(self, state: Key, call: Call) -> Key | None:
         if call.is_ok and call.operation == "DescribeKey" and state.state != ABSENT_STATE:
@@ -152,7 +151,7 @@ class KeyAspectAlone(KeyAspect):
         return after if after is None or after.state == ABSENT_STATE else after._replace(state=ENABLED)
 
     def seen_in(self, calls: Iterable[Call]) -> list[Call]:
-        """The calls that say something about this aspect."""
+        """Returns the calls that carry information about this aspect."""
         return [call for call in calls if self._says_something(call)]
 
     def _says_something(self, call: Call) -> bool:
@@ -160,6 +159,6 @@ class KeyAspectAlone(KeyAspect):
             return True
         if call.operation in _SHOWN_BY[self.aspect]:
             is_hidden = call.operation == "GetKeyRotationStatus" and call.is_ok and not call.value["KeyRotationEnabled"]
-            return call.is_ok and not is_hidden  # Off is also what a key pending deletion shows.
+            return call.is_ok and not is_hidden  # A key pending deletion also reports rotation as off.
         is_of_state = call.kind is OutcomeKind.REFUSED and call.code != LIMIT_EXCEEDED
         return _ABOUT.get(call.operation) == self.aspect and not is_of_state

@@ -1,11 +1,11 @@
-"""A model of one KMS key's control plane: what each operation does and answers in each state, one call after another.
+"""A sequential model of one KMS key's control plane: the effect and response of each operation in each key state.
 
-Written from AWS's documentation and not from `cluster/state_machine/`, so that the two check each other: the state
-table of the developer guide ("Key states of AWS KMS keys"), and each operation's page of the API Reference for the
-rest.
+It is written from AWS's documentation, not from `cluster/state_machine/`, so that the two check each other. The sources
+are the state table in the developer guide ("Key states of AWS KMS keys") and each operation's page in the API
+Reference.
 
-What the region does by itself is a call too: `CompleteKeyDeletion`, of unknown outcome, and `RotateKeyAutomatically`.
-Whoever lets enough time pass for them records them.
+The region's own actions are modelled as calls too: `CompleteKeyDeletion`, whose outcome is unknown, and
+`RotateKeyAutomatically`. Code that advances time far enough to trigger them must record them.
 """
 
 from collections.abc import Callable
@@ -19,7 +19,7 @@ DISABLED: Final = "Disabled"
 PENDING: Final = "PendingDeletion"
 PENDING_IMPORT: Final = "PendingImport"
 UNAVAILABLE: Final = "Unavailable"
-"""What a key in a custom key store shows while that isn't connected, unless it is pending deletion."""
+"""The state that a key reports while its custom key store is disconnected, unless the key is pending deletion."""
 
 ON_DEMAND_ROTATIONS_MAX: Final = 25
 TAGS_MAX: Final = 50
@@ -45,28 +45,28 @@ DECIDED_BY_REQUEST: Final = frozenset(
         "ValidationException",
     }
 )
-"""Refusals that say nothing about the state."""
+"""Errors that reveal nothing about the state."""
 
 DECIDED_BY_STATE: Final = frozenset({NOT_FOUND, KEY_DISABLED, INVALID_STATE, LIMIT_EXCEEDED, ALREADY_EXISTS})
-"""Refusals that a model must explain. All others (because of the caller, or a busy node) may hide an effect: a request
-that was sent twice may have been carried out the first time."""
+"""Errors that a model must explain. Errors caused by the caller or by overload may hide an effect: if a request was
+sent twice, the first attempt may have succeeded."""
 
 
 class Key(NamedTuple):
-    """A key as its control plane shows it."""
+    """A key's state as the control plane reports it."""
 
     state: str = ABSENT_STATE
     description: str = ""
     policy: str | None = None
-    """None: the default, whose text this model doesn't know."""
+    """None stands for the default policy, whose text the model doesn't know."""
     tags: tuple[tuple[str, str], ...] = ()
     rotation_days: int | None = None
     on_demand_rotations: int = 0
     rotations: int = 0
     material: str | None = None
-    """The current key material's id; None: no answer has said it since it changed."""
+    """The id of the current key material. None if no response has reported it since it changed."""
     deletion_date: float | None = None
-    """None: not pending deletion, or no answer has said it."""
+    """None if the key isn't pending deletion or no response has reported the date."""
 
 
 ABSENT: Final = Key()
@@ -102,19 +102,23 @@ ALLOWED_IN: Final[dict[str, frozenset[str]]] = {
     "UpdateAlias": _UNLESS_PENDING,
     "UpdateKeyDescription": _UNLESS_PENDING,
 }
-"""What isn't allowed in a disabled key is DisabledException, all else KMSInvalidStateException. Of keys with imported
-material the model knows only what workloads do: import, delete the material, and describe."""
+"""The key states in which each operation is allowed.
+
+An operation that needs an enabled key gets DisabledException on a disabled one. All other violations get
+KMSInvalidStateException. For keys with imported material, the model covers only the operations that workloads use:
+import, delete the material, and describe.
+"""
 
 
 class _Refused(Exception):
-    """The model refuses the operation. `code` is AWS's name of the error."""
+    """The model rejects the operation. `code` is AWS's name for the error."""
 
     def __init__(self, code: str) -> None:
         super().__init__(code)
         self.code = code
 
 
-# What each change does to a key that it is allowed on.
+# The effect of each write on a key whose state allows it.
 
 
 def _schedule_deletion(key: Key, call: Call) -> Key:
@@ -167,10 +171,11 @@ _CHANGES: Final[dict[str, Callable[[Key, Call], Key]]] = {
 }
 
 CHANGES: Final = frozenset(_CHANGES) | {"CreateKey", "DeleteAlias"}
-"""The operations that change a key or an alias."""
+"""The operations that modify a key or an alias."""
 
 
-# What each answer says of the key: the key, with what the answer taught, or None where the answer can't be of it.
+# Response checks. Each returns the key, updated with any new information from the response, or None if the response
+# contradicts the key.
 
 
 def _described(key: Key, call: Call) -> Key | None:
@@ -242,7 +247,7 @@ ON_ONE_KEY: Final = frozenset(_CHANGES) | frozenset(_ANSWERS)
 
 
 class KeyModel:
-    """The model of one key. It begins before the key is made."""
+    """The model of one key. In the initial state the key doesn't exist yet."""
 
     initial = ABSENT
 
@@ -266,7 +271,8 @@ class KeyModel:
 
     @staticmethod
     def _carried_out(state: Key, call: Call) -> Key | None:
-        """The key after the operation. None if it is carried out, but not with that answer. Raises `_Refused`."""
+        """Returns the key after the operation, or None if the response doesn't match. Raises `_Refused` if the model
+        rejects the operation."""
         own = _BY_ITSELF.get(call.operation)
         if own is not None:
             return own(state, call)
@@ -279,9 +285,9 @@ class KeyModel:
 
     @staticmethod
     def _refused(state: Key, call: Call) -> Key | None:
-        """A refusal that the model doesn't expect. Right only if it is for something that the model doesn't know."""
+        """Checks an error that the model didn't predict. It is valid only if its cause lies outside the model."""
         if call.operation == "CreateAlias" and call.code in (ALREADY_EXISTS, LIMIT_EXCEEDED):
-            return state  # The key is looked at first, then the alias and how many the key has.
+            return state  # The key is validated first, then the alias and the key's number of aliases.
         if call.operation == "UpdateAlias" and call.code == LIMIT_EXCEEDED:
             return state
         if call.operation in ("GetKeyPolicy", "PutKeyPolicy") and call.code == NOT_FOUND:
@@ -311,8 +317,10 @@ def _created(state: Key, call: Call) -> Key | None:
 
 
 def _deleted(state: Key, call: Call) -> Key:
-    """The key's end after its waiting time. Later calls find no key. `Until` is the latest moment at which it may have
-    happened, in Unix time; a key whose time comes later stays."""
+    """Deletes the key after its waiting period, so that later calls find no key.
+
+    `Until` is the latest Unix time at which the deletion may have happened. A key with a later deletion date stays.
+    """
     until = call.arguments.get("Until")
     is_due = until is None or state.deletion_date is None or state.deletion_date <= until
     return ABSENT if state.state == PENDING and is_due else state
@@ -329,9 +337,9 @@ _BY_ITSELF: Final[dict[str, Callable[[Key, Call], Key | None]]] = {
     "CreateKey": _created,
     "RotateKeyAutomatically": _rotated,
 }
-"""What the region does by itself."""
+"""Operations that don't go through `ALLOWED_IN`: key creation and the region's own actions."""
 
 
 def tag_pairs(tags: Any) -> dict[str, str]:
-    """Tags, or a request's tags to set, by their keys."""
+    """Converts a list of tags to a dictionary of tag values by tag key."""
     return {tag["TagKey"]: tag["TagValue"] for tag in tags}

@@ -1,25 +1,24 @@
-"""Whether calls could have happened one at a time, each at some moment between its beginning and its end.
+"""A linearizability checker: could the calls have happened one at a time, each at some moment between start and end?
 
-The search is Wing and Gong's (1993) with Lowe's memory of where it has been ("Testing for linearizability", 2017), as
-in Porcupine: take a call that no other call ended before, let the model take the step, go on; where no call fits, go
-back. A *place* is which calls have happened and the state they led to; one place is never searched twice.
+The search is Wing and Gong's (1993) with Lowe's memoisation ("Testing for linearizability", 2017), as in Porcupine. It
+picks a call that began before any remaining call ended, applies it to the model and continues. If no call fits, it
+backtracks. A *place* is the set of calls linearized so far and the resulting state. No place is searched twice.
 
-Six things keep the search short, and change no verdict:
+Six optimisations shorten the search without changing its result:
 
-* A read that fits happens at once: whatever order has it later stays one with it here. Not so a change that happens to
-  change nothing here: it may be needed after another one.
-* A call of unknown outcome may happen at any time from its beginning, or never. So it need not be placed, and is only
-  tried where it changes something. (One that is known to have been made must be, like all others.)
-* Of unknown calls that ask for the same, the one that began first goes first: an order stays one with them swapped.
-* An unknown call that the next one, unknown too, makes as if it had never been is not tried before that one.
-* Of two places that differ only in that more unknown calls have happened at one of them, that one is not searched: all
-  that can come after it can come after the other one.
+- A read that fits is linearized immediately, because any valid order that has it later stays valid. This doesn't hold
+  for a write that happens to be a no-op here, which may be needed after another write.
+- A call of unknown outcome may take effect at any time after its start, or never. It is therefore optional, and is
+  tried only where it changes the state. (If it is known to have been applied, it is required like any other.)
+- Identical unknown calls are tried in the order in which they began, because swapping them keeps an order valid.
+- An unknown call is not tried directly before another unknown call that erases its effect.
+- If two places differ only in that one has used more unknown calls, that one is skipped. Everything that can follow it
+  can also follow the other.
+- Writes are tried in the order in which the nodes applied them (`Call.place`), if that is known. Most linearizable
+  histories are valid in this order, which is found without backtracking.
 
-* Changes are tried in the order of their places, where somebody knows them. What is linearizable mostly is so in the
-  order in which the nodes made the changes, which is found without going back once.
-
-Histories fall into partitions (a key, an alias) that are checked one by one: a whole is linearizable if and only if
-each object of it is (Herlihy and Wing, 1990, "locality").
+A history is split into partitions (one per key or alias) that are checked separately. A history is linearizable if and
+only if it is linearizable for each object (Herlihy and Wing, 1990, "locality").
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -31,48 +30,49 @@ from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 from keycluster.simulations.checkers.history import NEVER, Call, OutcomeKind
 
 STEPS_MAX: Final = 200_000
-"""Steps of the model that a partition may take before the search gives up: about a second."""
+"""The most model steps for one partition before the search gives up. This takes about a second."""
 
 S = TypeVar("S")
 
 
 class Model(Protocol[S]):
-    """What an object does, one call after another. States are hashable values that are never changed."""
+    """The sequential specification of an object. States are immutable, hashable values."""
 
     initial: S
 
     def step(self, state: S, call: Call) -> S | None:
-        """The state after `call` with the outcome it had, or None if it can't have had that outcome in `state`.
+        """Returns the state after `call`, or None if the call can't have had its outcome in `state`.
 
-        For a call of unknown outcome: the state after it was carried out, or `state` itself if it would be refused.
+        If the outcome is unknown, returns the state after the call takes effect, or `state` itself if it would be
+        rejected.
         """
         ...
 
     def is_read(self, call: Call) -> bool:
-        """Whether the call changes nothing, in any state. The model may still learn from its answer."""
+        """Whether the call modifies nothing in any state. The model may still learn from its response."""
         ...
 
 
 class Verdict(StrEnum):
     LINEARIZABLE = "linearizable"
     VIOLATED = "violated"
-    UNDECIDED = "undecided"  # The bound on steps came first.
+    UNDECIDED = "undecided"  # The search reached its step limit.
 
 
 @dataclass(frozen=True, slots=True)
 class Result(Generic[S]):
     verdict: Verdict
     steps: int
-    """Steps of the model that the search took."""
+    """The number of model steps that the search took."""
     placed: tuple[Call, ...] = ()
-    """If violated: the longest order that was found, …"""
+    """The longest valid order that was found, if the history isn't linearizable."""
     state: S | None = None
-    """… the state it led to, …"""
+    """The model's state after the calls in `placed`."""
     stuck: tuple[Call, ...] = ()
-    """… and the calls that had to come next, none of which could."""
+    """The calls that could have come after `placed`, none of which fitted."""
 
     def describe(self) -> str:
-        """What is wrong, for a report: the end of the longest order and what doesn't fit there."""
+        """Describes the violation for a report: the end of the longest valid order, and the calls that don't fit there."""
         lines = [f"{self.verdict.value} after {self.steps} steps; {len(self.placed)} calls placed, lastly:"]
         lines += [f"  {call.describe()}" for call in self.placed[-5:]]
         lines.append(f"which leads to {self.state}; there none of these fits:")
@@ -81,7 +81,7 @@ class Result(Generic[S]):
 
 
 def check_linearizable(calls: Iterable[Call], model: Model[S], *, steps_max: int = STEPS_MAX) -> Result[S]:
-    """Checks one partition. Calls that certainly failed are left out, since they had no effect and say nothing."""
+    """Checks one partition. Calls that definitely failed are ignored, since they had no effect and reveal nothing."""
     return _Search(calls, model, steps_max).run()
 
 
@@ -89,11 +89,11 @@ class _Place(NamedTuple, Generic[S]):
     """A position of the search. Equal places have the same future."""
 
     first: int
-    """The index of the first call that hasn't happened, among those that must, in the order of their beginnings."""
+    """The index of the first required call that isn't linearized yet. Required calls are ordered by their start."""
     ahead: int
-    """Bit n: call `first + n` has happened. Bit 0 is never set."""
+    """A bit set: bit n means that call `first + n` is linearized. Bit 0 is never set."""
     taken: tuple[int, ...]
-    """For each group of equal unknown calls: how many have happened."""
+    """The number of calls linearized from each group of identical unknown calls."""
     state: S
 
 
@@ -103,7 +103,7 @@ class _Frame(Generic[S]):
 
     place: _Place[S]
     placed: int
-    """How many calls had happened up to here. Calls placed later are undone when the search goes back."""
+    """The number of calls linearized up to this place. Backtracking undoes the later ones."""
     ways: Iterator[tuple[Call, _Place[S]]]
 
 
@@ -163,7 +163,8 @@ class _Search(Generic[S]):
         return False
 
     def _is_new(self, place: _Place[S]) -> bool:
-        """Whether no earlier search from here had as many unknown calls left, or more. Remembers this one."""
+        """Whether this place is worth searching: no earlier visit had at least the same unknown calls left. Records the
+        visit."""
         seen = self._seen.setdefault((place.first, place.ahead, place.state), [])
         if any(all(map(le, taken, place.taken)) for taken in seen):
             return False
@@ -171,13 +172,13 @@ class _Search(Generic[S]):
         return True
 
     def _keep_best(self, place: _Place[S]) -> None:
-        """Remembers the longest order. Unknown calls don't count in it, since any number of them may be placed in
-        vain."""
+        """Remembers the longest valid order. Unknown calls don't count towards its length, since any number of them can
+        be linearized to no purpose."""
         if _reach(place) > _reach(self._best_place):
             self._best, self._best_place = tuple(self._placed), place
 
     def _settle(self, place: _Place[S]) -> _Place[S]:
-        """Places all reads that fit."""
+        """Linearizes all reads that fit the current state."""
         while True:
             for index in self._next(place)[0]:
                 call = self._must[index]
@@ -189,9 +190,10 @@ class _Search(Generic[S]):
                 return place
 
     def _ways(self, place: _Place[S], origin: S | None = None) -> Iterator[tuple[Call, _Place[S]]]:
-        """The calls that fit here, with where each leads; those that must happen come first where no place is known.
+        """Yields the calls that fit here, each with the place that it leads to. If the order of writes is unknown,
+        required calls come first.
 
-        `origin`: the state before an unknown call that led here, as long as nothing has needed it.
+        If an unknown call led here and no call has depended on it yet, `origin` is the state before it.
         """
         indices, end = self._next(place)
         must = [(self._place_of(index), index, -1) for index in indices]
@@ -209,12 +211,16 @@ class _Search(Generic[S]):
                 yield way
 
     def _place_of(self, index: int) -> int:
-        """Reads that fit only by what they teach come first; changes without a place before unknown ones without."""
+        """Returns a required call's sort key. Reads that fit only by adding information to the state come first. Among
+        writes of unknown position, required ones precede those of unknown outcome."""
         return -1 if self._is_read[index] else self._must[index].place
 
     def _unknown(self, place: _Place[S], number: int, origin: S | None) -> tuple[Call, _Place[S]] | None:
-        """The next call of a group of unknown ones. None if it changes nothing, or if the unknown call that led here
-        from `origin` would have been in vain."""
+        """Returns the next call of a group of unknown calls, and the place that it leads to.
+
+        Returns None if the call changes nothing, or if it erases the effect of the unknown call that led here from
+        `origin`.
+        """
         taken = place.taken[number]
         call = self._groups[number][taken]
         state = self._step(place.state, call)
@@ -223,9 +229,9 @@ class _Search(Generic[S]):
         return call, place._replace(taken=(*place.taken[:number], taken + 1, *place.taken[number + 1 :]), state=state)
 
     def _next(self, place: _Place[S]) -> tuple[list[int], int]:
-        """The calls that may happen next, and the first end of all that must happen: what begins after it can't.
+        """Returns the calls that can be linearized next, and the earliest end among the remaining required calls.
 
-        No call that begins after that end can end earlier, so the scan stops there.
+        A call that began after that end can't be next and can't end earlier, so the scan stops there.
         """
         indices: list[int] = []
         end = None
@@ -247,7 +253,7 @@ class _Search(Generic[S]):
 
 
 def _after(place: _Place[S], index: int, state: S) -> _Place[S]:
-    """The place after the call with that index has happened."""
+    """Returns the place after the call at `index` is linearized."""
     first, ahead = place.first, place.ahead | 1 << (index - place.first)
     while ahead & 1:
         first, ahead = first + 1, ahead >> 1
@@ -259,8 +265,10 @@ def _reach(place: _Place[S]) -> int:
 
 
 def _that_must_happen(call: Call) -> Call | None:
-    """The call as the search treats it: a change that was made without its caller's knowledge ended when every node
-    acted on it."""
+    """Returns the call if it must be linearized, and otherwise None.
+
+    A write of unknown outcome that was in fact applied is treated as ending when all nodes had applied it.
+    """
     if call.kind in (OutcomeKind.OK, OutcomeKind.REFUSED):
         return call
     if call.kind is OutcomeKind.UNKNOWN and call.made != NEVER:
@@ -269,7 +277,7 @@ def _that_must_happen(call: Call) -> Call | None:
 
 
 def _groups(calls: Sequence[Call]) -> list[list[Call]]:
-    """Unknown calls that ask for the same, grouped, in the order of their beginnings."""
+    """Groups identical unknown calls, each group in the order in which its calls began."""
     groups: dict[str, list[Call]] = {}
     for call in calls:
         groups.setdefault(f"{call.operation} {call.arguments!r}", []).append(call)

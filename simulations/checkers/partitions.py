@@ -1,10 +1,9 @@
-"""Divides a history into keys and aliases, each with the calls that say something about it.
+"""Splits a history into one partition per key and alias, each with the calls that carry information about it.
 
-A call about several of them is in each of their partitions. What happened at one moment is then judged as if it had
-happened to each at a moment of its own. That finds less than judging all together would, but never blames a good
-history.
+A call that concerns several objects goes into each of their partitions, and may then be linearized at a different
+moment in each. This finds fewer bugs than a joint check would, but never rejects a correct history.
 
-The history must be of one account, or of accounts that have no alias names in common.
+The history must come from one account, or from accounts that have no alias names in common.
 """
 
 from collections.abc import Iterable
@@ -31,21 +30,21 @@ RIGHTS_CHANGES = frozenset(
     for name, operation in OPERATIONS.items()
     if operation.plane is Plane.WRITE and (operation.service in (Service.IAM, Service.STS) or "Grant" in name)
 )
-"""Operations that change who may do what. Policies of keys are changed like all else of a key."""
+"""IAM, STS and grant operations that change permissions. Key policies are handled like any other attribute of a key."""
 
 MAY_BE_MADE = (
     CHANGES | BY_ITSELF | RIGHTS_CHANGES | {"DeactivateAccessKey", "ConnectCustomKeyStore", "DisconnectCustomKeyStore"}
 )
-"""Operations that may have had an effect though no answer said so."""
+"""Operations that may have taken effect even if no response confirmed it."""
 
 MISMATCH = "IdempotentParameterMismatchException"
-"""This refusal is certainly without effect: the request id belonged to another request."""
+"""The error for a request id that belongs to a different request. Such a call definitely had no effect."""
 
 
 def merge_repeats(calls: Iterable[Call]) -> list[Call]:
-    """Joins the calls with one request id into one call, from the first beginning to the first answer.
+    """Merges the calls that share a request id into one call, lasting from the first start to the first response.
 
-    Whether they all have the same answer is checked in `idempotency.py`.
+    `idempotency.py` checks that they all got the same response.
     """
     merged: list[Call] = []
     places: dict[str, int] = {}
@@ -64,7 +63,7 @@ def merge_repeats(calls: Iterable[Call]) -> list[Call]:
 
 
 def _joined(first: Call, repeat: Call) -> Call:
-    """Joins what is known of both calls. The beginning stays the first one's, unless that certainly had no effect."""
+    """Merges a call with its retry. The result starts when the first call did, unless that definitely had no effect."""
     if _had_no_effect(first):
         return repeat
     if _had_no_effect(repeat):
@@ -81,15 +80,16 @@ def _had_no_effect(call: Call) -> bool:
 
 
 def is_refused_for_caller(call: Call) -> bool:
-    """Whether the refusal is because of the caller or a busy node, and not because of the request or the state."""
+    """Whether the call was rejected because of the caller or overload, rather than because of the request or the state."""
     return call.kind is OutcomeKind.REFUSED and call.code not in DECIDED_BY_REQUEST | DECIDED_BY_STATE
 
 
 def judged(call: Call) -> Call | None:
-    """The call as a model judges it. None if it says nothing: it certainly failed, or was refused because of its
-    caller.
+    """Returns the call as a model should see it, or None if it carries no information.
 
-    A change that was refused because of its caller may have been made, by an earlier attempt.
+    That is the case if it definitely failed, or if it is a read that was rejected because of its caller or has no
+    outcome. A write that was rejected because of its caller becomes unknown, since an earlier attempt may have
+    succeeded.
     """
     if _had_no_effect(call):
         return None
@@ -139,13 +139,14 @@ class Partitions:
         return created is None or target in self._destructible or call.began < created.ended
 
     def _add_creations(self, unanswered: list[Call]) -> None:
-        """Adds the creation of keys that no answer names: an unanswered CreateKey must have made them."""
+        """Adds the CreateKey calls of unknown outcome to each key that no CreateKey response names. One of them must
+        have created it."""
         for key, calls in self.keys.items():
             if key not in self._created:
                 calls += [call for call in unanswered if call.kind is OutcomeKind.UNKNOWN]
 
     def _add_key_lists(self, lists: list[Call]) -> None:
-        """Adds each list to the partitions of all keys, since it shows for each whether it existed."""
+        """Adds each ListKeys response to the partitions of all keys, since it shows whether each key existed."""
         listed_in = [(call, frozenset(entry["KeyId"] for entry in call.value["Keys"])) for call in lists]
         for _, listed in listed_in:
             for key in sorted(listed):
@@ -183,8 +184,10 @@ def _keys_of(call: Call) -> Iterable[str]:
 
 
 def _tells_of_target(call: Call) -> bool:
-    """Whether the call says something about the alias's key. An unanswered change doesn't, and UpdateAlias may be
-    refused because the alias is missing."""
+    """Whether an alias operation carries information about its target key.
+
+    A write without a response doesn't, and UpdateAlias may have been rejected because the alias is missing.
+    """
     if call.is_ok or call.code in (INVALID_STATE, LIMIT_EXCEEDED):
         return True
     return call.operation == "CreateAlias" and call.code in (NOT_FOUND, ALREADY_EXISTS)

@@ -1,4 +1,4 @@
-"""Finds the key and the alias that a call is about, from its members."""
+"""Extracts the keys, aliases and other resources that a call refers to from its request and response."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -13,19 +13,19 @@ _KEY_PREFIX = "key/"
 
 
 def name_of(reference: str) -> str:
-    """A key id, or an alias' name, out of a reference that may be an ARN."""
+    """Returns the key id or alias name in a reference, which may be an ARN."""
     resource = reference.split(":", 5)[-1] if reference.startswith("arn:") else reference
     return resource.removeprefix(_KEY_PREFIX)
 
 
 def key_named(call: Call, member: str = "KeyId") -> str | None:
-    """The key that the request names by id or ARN; None if it names none, or by an alias."""
+    """Returns the key that the request names by id or ARN, or None if it names no key or uses an alias."""
     name = _named(call, member)
     return None if name is None or name.startswith(ALIAS_PREFIX) else name
 
 
 def alias_named(call: Call, member: str = "KeyId") -> str | None:
-    """The alias by which the request names a key; None if it names none, or by id."""
+    """Returns the alias that the request uses to name a key, or None if it doesn't use one."""
     name = _named(call, member)
     return name if name is not None and name.startswith(ALIAS_PREFIX) else None
 
@@ -36,7 +36,7 @@ def _named(call: Call, member: str) -> str | None:
 
 
 def key_answered(call: Call) -> str | None:
-    """The key that the answer names, as that which was made, described or used."""
+    """Returns the key that the response names as created, described or used."""
     if not call.is_ok or not isinstance(call.value, dict):
         return None
     described: dict[str, Any] = call.value.get("KeyMetadata") or call.value
@@ -45,7 +45,7 @@ def key_answered(call: Call) -> str | None:
 
 
 def access_key_made(call: Call) -> str | None:
-    """The id of the access key that the answer shows as made: an operator's, a user's or a role's temporary one."""
+    """Returns the id of the access key that the call created for an operator, a user or a role session."""
     if not call.is_ok or call.operation not in ("CreateAccessKey", "iam:CreateAccessKey", "sts:AssumeRole"):
         return None
     made: dict[str, Any] = call.value.get("AccessKey") or call.value.get("Credentials") or call.value
@@ -59,19 +59,20 @@ def managed_key_named(call: Call) -> str | None:
 
 
 def role_taken(call: Call) -> str | None:
-    """The name of the role that the call asks for."""
+    """Returns the role name in an AssumeRole call, or None for other calls."""
     return call.arguments["RoleArn"].rpartition("/")[2] if call.operation == "sts:AssumeRole" else None
 
 
 def sessions_that_leaps_may_end(calls: Iterable[Call]) -> frozenset[str]:
-    """The temporary access keys whose time may be over at any moment, because clocks may leap further than it lasts."""
+    """Returns the temporary access keys that may expire at any moment, because clocks can jump by more than their
+    lifetime."""
     taken = [call for call in calls if call.operation == "sts:AssumeRole" and call.is_ok]
     may_end = [call for call in taken if call.arguments["DurationSeconds"] * SECOND <= LEAPT_NS_MAX]
     return frozenset(call.value["Credentials"]["AccessKeyId"] for call in may_end)
 
 
 def stores_of_keys(calls: Iterable[Call]) -> dict[str, str]:
-    """The custom key store of each key that is in one, as answers say it."""
+    """Maps key ids to custom key store ids, as reported in responses."""
     found = {}
     for call in calls:
         metadata = call.value.get("KeyMetadata") if call.is_ok and isinstance(call.value, dict) else None
@@ -81,5 +82,5 @@ def stores_of_keys(calls: Iterable[Call]) -> dict[str, str]:
 
 
 def is_whole_list(call: Call) -> bool:
-    """Whether one answer lists all that there is."""
+    """Whether the response contains a complete listing, rather than one page of several."""
     return call.is_ok and "Marker" not in call.arguments and not call.value.get("Truncated", False)

@@ -1,8 +1,8 @@
-"""Checks that something explains every refusal. Where all requests are good, most codes can only mean a bug.
+"""Checks that every error response has an explanation. If all requests are valid, most error codes indicate a bug.
 
-The other checkers judge refusals that tell of a state, each against its model. They would all pass a refusal that no
-model knows: a node that calls a good request malformed, say, or doesn't recognise its own operator. So this module
-lists the codes that may come at all.
+The other checkers compare state-dependent errors with their models. None of them would notice an error that no model
+knows, such as a node rejecting a valid request as malformed or not recognising its own operator. This module therefore
+lists the error codes that may occur at all.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -27,8 +27,8 @@ CHECKER: Final = "refusals"
 EXPIRED: Final = "ExpiredTokenException"
 
 NEVER_FAILS_BY: Final = frozenset({"NodeNotTrusted", "RequestTooLarge", "ThrottlingException"})
-"""Errors that no fault of a run brings about. Clients keep to the limits of their connections, and all clients of an
-account together ask for less than its share of a node."""
+"""Errors that no injected fault can cause. Clients respect their connections' limits, and the clients of an account
+together use less than its share of a node."""
 
 _OF_A_KEY: Final = frozenset({NOT_FOUND, KEY_DISABLED, INVALID_STATE})
 _OF_A_BLOB: Final = frozenset({ACCESS_DENIED, INCORRECT_KEY, INVALID_CIPHERTEXT})
@@ -38,11 +38,11 @@ _OF_A_KEY_STORE: Final = frozenset(
     {"CustomKeyStoreInvalidStateException", "CloudHsmClusterInvalidConfigurationException"}
 )
 _OF_ROTATIONS: Final = frozenset({"UnsupportedOperationException"})
-"""Keys in a custom key store have none."""
+"""Keys in a custom key store can't be rotated."""
 
 
 def check_refusals(history: History) -> list[Failure]:
-    """For workloads in which all requests are well-formed."""
+    """Checks a history in which all requests are well-formed."""
     in_stores, ending = stores_of_keys(history.calls).keys(), sessions_that_leaps_may_end(history.calls)
     meanings: dict[str, list[Call]] = {}
     for call in history.calls:
@@ -57,7 +57,7 @@ def check_refusals(history: History) -> list[Failure]:
 
 
 def _had_two_meanings(call: Call, meanings: Mapping[str, Iterable[Call]]) -> bool:
-    """Whether the request id had been used for another request that began before this refusal."""
+    """Whether the call's request id was also used by a different request that began before this call was rejected."""
     return call.code == MISMATCH and any(
         (other.operation, other.arguments) != (call.operation, call.arguments) and other.began < call.ended
         for other in meanings.get(call.request_id or "", ())
@@ -70,9 +70,9 @@ def _is_explained(call: Call, in_stores: Collection[str]) -> bool:
     if call.kind is not OutcomeKind.REFUSED:
         return True
     if call.code == UNRECOGNISED:
-        return call.access_key_id is not None  # Other access keys are never withdrawn.
+        return call.access_key_id is not None  # Other access keys are never deactivated.
     if call.code == ACCESS_DENIED and call.operation in USES and (call.access_key_id or managed_key_named(call)):
-        return True  # `rights.py` and `services.py` judge it.
+        return True  # `rights.py` and `services.py` check this error.
     for codes, is_due in (
         (_OF_A_KEY_STORE, "CustomKeyStoreId" in call.arguments),
         (_OF_ROTATIONS, "Rotat" in call.operation and key_named(call) in in_stores),

@@ -1,16 +1,19 @@
-"""A register, as the core simulator's clients use it."""
+"""The sequential model of the register that the core simulator's clients use."""
 
 from keycluster.simulations.checkers.history import Call, OutcomeKind
 
 
 class RegisterModel:
-    """Operations: `Write` of `Value`; `CompareAndSet` of `Expected` and `Value`, refused where another value stands;
-    `Read`, which answers `Value`. Nothing but None stands there at first."""
+    """A register whose initial value is None.
+
+    `Write` sets `Value`. `CompareAndSet` sets `Value`, and is rejected unless the register holds `Expected`. `Read`
+    returns `Value`.
+    """
 
     initial: tuple[object] = (None,)
 
     def step(self, state: tuple[object], call: Call) -> tuple[object] | None:
-        """See `linearizability.Model`. States are tuples, since None is a value here."""
+        """See `linearizability.Model`. States are wrapped in tuples, since None is a valid register value."""
         match call.operation:
             case "Write":
                 return None if call.kind is OutcomeKind.REFUSED else (call.arguments["Value"],)

@@ -1,11 +1,12 @@
-"""Who may use which key: no answer rests on a right that had ended before the call began, and no right that stood all
-the time is refused.
+"""Checks authorisation: no call succeeds on a permission that was revoked before the call began, and no call is denied
+if the permission was in force throughout.
 
-Users, sessions of roles and other accounts are judged; an account's root may do everything with its keys. A right comes
-from a key's policy, from the holder's own policies or from a grant. Each of these *sources* gives it or not, whatever
-the others do, since no policy of the workload denies anything.
+The check covers users, role sessions and other accounts. An account's root may do anything with its keys. A permission
+comes from a key policy, an identity policy or a grant. Each of these *sources* is independent of the others, since the
+workload's policies contain no Deny statements.
 
-Holders are known by their unique ids. A policy that names a user means the one who had the name when it was put.
+Principals (*holders*) are identified by their unique ids. A policy that names a user refers to the user who had that
+name when the policy was written.
 """
 
 import json
@@ -26,20 +27,20 @@ from keycluster.simulations.runs import Failure
 CHECKER: Final = "rights"
 
 USES: Final = frozenset({"Encrypt", "DescribeKey"})
-"""What rights of the workload are about, all or nothing."""
+"""The operations that the workload's permissions cover. A permission allows all of them or none."""
 _COMES_LATER: Final = frozenset({KEY_DISABLED, INVALID_STATE})
-"""Refusals of callers who have the right."""
+"""Errors that are returned only after authorisation has succeeded."""
 
 GIVEN, NOT_GIVEN = "given", "not given"
-"""What a source says. A date stands for: given to sessions that began later."""
+"""The values of a source. A date is also a value, and means that only sessions that began later have the permission."""
 ANY_KEY: Final = "*"
 
 
 class _Source(NamedTuple):
-    """Where a holder's right comes from."""
+    """A policy or grant that may give a principal permission to use a key."""
 
     holder: str
-    """A unique id, or an account."""
+    """The unique id of a user or role, or an account id."""
     key: str
     """A key's id, or ANY_KEY."""
     name: str
@@ -56,30 +57,30 @@ def check_rights(history: History) -> list[Failure]:
 
 
 class _Rights:
-    """All that ever gave somebody a right, or took it away."""
+    """The history of all permissions that were granted and revoked."""
 
     def __init__(self, history: History) -> None:
         self._history = history
         every = [call for call in map(judged, merge_repeats(history.calls)) if call is not None]
         self._told = [call for call in every if call.kind is not OutcomeKind.REFUSED]
         self._made: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
-        """By name and by ARN: when a user or role was made, and its unique id."""
+        """The creation event and unique id of each user and role, by name and by ARN."""
         self._holders: dict[str, str] = {}
-        """By the ids of their access keys."""
+        """The principal's unique id, by access key id."""
         self._begun: dict[str, str] = {}
-        """Sessions, likewise."""
+        """The start date of each role session, by access key id."""
         for call in self._told:
             self._learn_holder(call)
         self._writes: defaultdict[_Source, list[Write]] = defaultdict(list)
         self._policies: defaultdict[str, list[tuple[Call, frozenset[str]]]] = defaultdict(list)
-        """By keys: whom each of their policies names."""
+        """The PutKeyPolicy calls of each key, with the principals that each policy names."""
         for call in self._told if self._holders else ():
             self._learn_source(call)
         self._found: dict[tuple[str, str], list[Writes]] = {}
 
     def complaint(self, call: Call) -> str | None:
         if call.access_key_id is None or managed_key_named(call) is not None:
-            return None  # `services.py` judges the use of AWS managed keys.
+            return None  # `services.py` checks the use of AWS managed keys.
         holder = self._holders.get(call.access_key_id)
         if holder is None:
             return "an account's root may do everything with its keys" if call.code == ACCESS_DENIED else None
@@ -100,7 +101,7 @@ class _Rights:
         return View(self._history.calls)
 
     def _may_hold(self, holder: str, key: str, call: Call) -> list[list[str]]:
-        """For each source: whether it gave the right at some moment of the call, and whether it didn't."""
+        """Returns, for each source, the values (GIVEN, NOT_GIVEN) that it may have had during the call."""
         sources = self._found.get((holder, key))
         if sources is None:
             sources = self._found[holder, key] = self._sources(holder, key)
@@ -115,7 +116,7 @@ class _Rights:
         found = [writes for source, writes in self._writes.items() if source[:2] in ((holder, key), (holder, ANY_KEY))]
         return [Writes([Write(NOT_GIVEN, -1, -1), *writes], ()) for writes in (named, *found)]
 
-    # Who is who.
+    # Identities.
 
     def _learn_holder(self, call: Call) -> None:
         if not call.is_ok:
@@ -140,12 +141,13 @@ class _Rights:
             self._made[name].append((call.ended, made[f"{kind}Id"]))
 
     def _id_of(self, name: str, call: Call) -> str:
-        """Of the user or role that had this name, or ARN, when the call began. An account's root is the account."""
+        """Returns the unique id of the user or role that had this name or ARN when the call began. For a root ARN,
+        returns the account id."""
         if name.endswith(":root"):
             return name.split(":")[4]
         return max((made for made in self._made[name] if made[0] < call.began), default=(0, ""))[1]
 
-    # What gives a right.
+    # Sources of permissions.
 
     def _learn_source(self, call: Call) -> None:
         asked, ended = call.arguments, ended_everywhere(call)
@@ -168,7 +170,7 @@ class _Rights:
 
 
 def date_text(seconds: float) -> str:
-    """As policies write it. `seconds`: since 1970."""
+    """Formats a Unix time as a date in a policy."""
     return datetime.fromtimestamp(int(seconds), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 

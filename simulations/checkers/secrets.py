@@ -1,11 +1,11 @@
-"""No clear key material in anything sent or stored: a search for many secrets at once, in streams cut anywhere.
+"""Checks that no plaintext key material is sent or stored, by searching chunked streams for many secrets in one pass.
 
-Half a secret found is a secret found, so what is looked for is each secret's first and last 16 bytes, in every form in
-which it might be written: raw, hexadecimal, Base64 at any place in a longer text, Python's repr.
+Leaking half a secret counts as leaking it, so the search looks for each secret's first and last 16 bytes in every
+likely encoding (*form*): raw, hexadecimal, Base64 at any alignment, and Python's repr.
 
-How it is fast with any number of secrets: however a stream is aligned, a form of 16 bytes covers one whole aligned word
-of 8 bytes of it. So every 8 bytes of each form, from each of its places, go into one set; a stream's aligned words are
-looked up there, one look-up for 8 bytes; and only where one is found is each form looked for in earnest.
+The speed doesn't depend on the number of secrets. Wherever a 16-byte form occurs in a stream, it covers at least one
+aligned 8-byte word. All 8-byte substrings of all forms go into one set, and each aligned word of the stream costs one
+lookup in it. The full search for each form runs only after a hit.
 """
 
 import base64
@@ -23,13 +23,13 @@ from keycluster.simulations.runs import Failure
 CHECKER: Final = "secrecy"
 
 HALF_BYTES: Final = 16
-"""Half a key found is a key found."""
+"""The length of the prefix and suffix that are searched for. Leaking half a key counts as leaking the key."""
 _WORD_BYTES: Final = 8
 _FORM_BYTES_MIN: Final = 2 * _WORD_BYTES - 1
 
 
 def forms(secret: bytes) -> list[bytes]:
-    """All ways to write it: raw, hex, Base64 in both alphabets at any place in a longer text, and Python's repr."""
+    """Returns the encodings of a secret: raw, hex, Base64 in both alphabets at each alignment, and Python's repr."""
     found = [secret, secret.hex().encode(), secret.hex().upper().encode(), repr(secret)[2:-1].encode()]
     for before in range(3):
         whole = base64.b64encode(bytes(before) + secret + bytes(2))
@@ -39,7 +39,7 @@ def forms(secret: bytes) -> list[bytes]:
 
 
 def scalar_of(private_key: bytes) -> bytes:
-    """A part of a PKCS #8 key that is secret. Its ends are public, or the same in all keys."""
+    """Returns a secret part of a PKCS #8 key. The start and end of the encoding are public or the same in all keys."""
     key: Any = load_der_private_key(private_key, None, unsafe_skip_rsa_key_validation=True)
     if isinstance(key, RSAPrivateKey):
         return key.private_numbers().p.to_bytes(key.key_size // 16)
@@ -50,7 +50,7 @@ def scalar_of(private_key: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A secret in a place where it must not be. Has its name, never the secret itself."""
+    """A leaked secret and its location. Holds the secret's name, never its value."""
 
     secret: str
     place: str
@@ -60,9 +60,10 @@ class Found:
 
 
 class SecretSearch:
-    """Looks for secrets in streams (`feed`) and in whole contents (`look_in`).
+    """Searches for secrets in streams (`feed`) and in complete contents (`look_in`).
 
-    A secret that is learned late is looked for in what comes after it: nothing holds a secret before it was made.
+    A secret that is added later is searched for only in later data, since nothing can contain it before it is
+    generated.
     """
 
     def __init__(self, secrets: Mapping[str, bytes] | None = None) -> None:
@@ -92,23 +93,22 @@ class SecretSearch:
             self._words.add(int.from_bytes(form[start : start + _WORD_BYTES], sys.byteorder))
 
     def feed(self, stream: str, chunk: bytes) -> list[Found]:
-        """Returns what is found in `stream` now that this chunk has been added, without earlier findings. Streams are
-        told apart by name."""
+        """Appends a chunk to the stream named `stream`, and returns the new findings."""
         content = self._tails.get(stream, b"") + chunk
         self._tails[stream] = content[-(self._longest - 1) :] if self._longest > 1 else b""
         return self._note(stream, content)
 
     def end(self, stream: str) -> None:
-        """Forgets a stream's tail: what comes under that name later is another stream."""
+        """Closes a stream. Later chunks under the same name start a new one."""
         self._tails.pop(stream, None)
 
     def look_in(self, place: str, content: bytes) -> list[Found]:
-        """Returns what is found in a whole content, without earlier findings."""
+        """Searches a complete content, and returns the new findings."""
         return self._note(place, content)
 
     @property
     def found(self) -> list[Found]:
-        """All so far, in order."""
+        """All findings so far, in order."""
         return list(self._found)
 
     def _note(self, place: str, content: bytes) -> list[Found]:

@@ -1,7 +1,7 @@
-"""AWS managed keys: each is used through its service alone, and only as long as the account lets that one in.
+"""Checks that an AWS managed key is used only through its service, and only while the account allows that service.
 
-A service acts for an account by sessions of a role that it has there. Everybody else is refused, the account's root
-too, which may only look at the key.
+A service acts for an account through sessions of its service-linked role. Everyone else is denied, including the
+account's root, which may only describe the key.
 """
 
 from collections.abc import Iterable
@@ -18,20 +18,20 @@ from keycluster.simulations.runs import Failure
 CHECKER: Final = "services"
 
 LOOKS: Final = frozenset({"DescribeKey"})
-"""What an account may do with its AWS managed keys."""
+"""The operations that an account may call on its AWS managed keys."""
 
 
 @dataclass(slots=True)
 class _LinkedRole:
-    """A service's in the account, from when it was let in."""
+    """A service-linked role, which gives a service access to the account."""
 
     name: str
     alias: str
-    """That of the managed key."""
+    """The alias of the service's AWS managed key."""
     leaves: int = NEVER
-    """The event by which the account began to throw the service out."""
+    """The event at which the account began to delete the role."""
     left: int = NEVER
-    """The event by which it was out at all nodes."""
+    """The event by which all nodes had applied the deletion."""
 
 
 def check_services(history: History) -> list[Failure]:
@@ -45,15 +45,15 @@ def check_services(history: History) -> list[Failure]:
 
 
 class _Services:
-    """Which service has which key, and when it was let in and thrown out."""
+    """Tracks each service's key, and when its access was granted and revoked."""
 
     def __init__(self, calls: Iterable[Call]) -> None:
         self._aliases: dict[str, str] = {}
-        """Of managed keys, by their ids."""
+        """The aliases of AWS managed keys, by key id."""
         self._roles: dict[str, _LinkedRole] = {}
-        """By their unique ids."""
+        """Service-linked roles, by unique id."""
         self._sessions: dict[str, _LinkedRole] = {}
-        """By the ids of their access keys."""
+        """The role of each session, by access key id."""
         for call in calls:
             self._learn(call)
 

@@ -1,14 +1,15 @@
-"""What may hold when a call runs: the possible values of attributes of keys, aliases and access keys.
+"""Computes the values that attributes of keys, aliases and access keys may have while a call runs.
 
-The data plane isn't linearizable while a change is under way: until it is answered, some nodes act on the old state and
-some on the new one. So a call must fit *some* state that may hold while it runs. A write's value may hold unless it was
-surely overwritten: by a write that began after it had ended, and that had ended before the call began.
+The data plane isn't linearizable while a write is in flight: until the write is acknowledged, some nodes act on the old
+state and some on the new. A call must therefore match *some* state that is possible while it runs. A written value is
+possible unless it was definitely overwritten, by a write that began after the first one ended and ended before the call
+began.
 
-What control-plane reads show binds too: such an answer leaves only once all nodes have applied what it rests on (rule
-L10 of the design). So a value is also over once another value was seen by a read that began after the value's write had
-ended, even if the client that made the change never got an answer.
+Control-plane reads are binding too, because a node sends such a response only after all nodes have applied the state
+behind it (rule L10 of the design). A value is therefore also ruled out once a read that began after its write ended has
+returned a different value, even if the client that overwrote it never got a response.
 
-`WRITES` says for each operation which attributes it writes or shows.
+`WRITES` lists the attributes that each operation writes or reads.
 """
 
 from bisect import bisect_left
@@ -40,21 +41,21 @@ from keycluster.simulations.checkers.references import (
 )
 
 NO_KEY: Final = ""
-"""What an alias that doesn't exist names."""
+"""The target of an alias that doesn't exist."""
 ACTIVE, INACTIVE, NO_ACCESS_KEY = "active", "inactive", "absent"
 CONNECTED, DISCONNECTED = "connected", "disconnected"
 ANY_MATERIAL: Final = "new"
-"""A rotation's material, whose id only later answers say."""
+"""Stands for the material created by a rotation, whose id appears only in later responses."""
 
 
 class Attribute(StrEnum):
-    """What changes, and must be seen to have changed."""
+    """A mutable attribute whose updates must be visible to later calls."""
 
-    STATE = "key state"  # Of a key id: Enabled, Disabled, PendingDeletion, PendingImport, or absent.
-    TARGET = "alias target"  # Of an alias: a key id or NO_KEY.
-    MATERIAL = "key material"  # Of a key id: the id of the material that encrypts.
-    ACCESS_KEY = "access key"  # Of an access key's id: active, inactive, absent.
-    KEY_STORE = "custom key store"  # Of its id: CONNECTED if a Connect may have come to that, or DISCONNECTED.
+    STATE = "key state"  # Per key id: Enabled, Disabled, PendingDeletion, PendingImport or absent.
+    TARGET = "alias target"  # Per alias: a key id or NO_KEY.
+    MATERIAL = "key material"  # Per key id: the id of the material that encrypts.
+    ACCESS_KEY = "access key"  # Per access key id: active, inactive or absent.
+    KEY_STORE = "custom key store"  # Per store id: CONNECTED if a Connect may have succeeded, or DISCONNECTED.
 
 
 INITIAL: Final[dict[Attribute, str]] = {
@@ -71,16 +72,17 @@ Written = tuple[Attribute, str, str]
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """A write, or what a read showed."""
+    """A value that was written, or that a read returned."""
 
     value: str
     began: int
     ended: int
-    """NEVER for an unknown outcome: it surely overwrites nothing, and nothing surely overwrites it."""
+    """NEVER if the outcome is unknown. Such a write never definitely overwrites another, nor is it definitely
+    overwritten."""
 
 
 class _Ended:
-    """The greatest beginning of those that have ended by a time."""
+    """An index that finds the latest start among the writes that ended before a given event."""
 
     def __init__(self, writes: Iterable[Write]) -> None:
         self._ends: list[int] = []
@@ -95,7 +97,7 @@ class _Ended:
 
 
 class Writes:
-    """All writes of one attribute of one subject, and which may hold at a time."""
+    """All writes to one attribute of one subject. Computes the values that are possible during a call."""
 
     def __init__(self, writes: Iterable[Write], shown: Iterable[Write]) -> None:
         self._writes = sorted(writes, key=lambda write: write.ended)
@@ -107,7 +109,7 @@ class Writes:
         }
 
     def may_hold(self, call: Call) -> list[str]:
-        """The values that may hold at some moment of `call`."""
+        """Returns the values that are possible at some moment of `call`."""
         found = []
         for write in self._left(call):
             if write.began < call.ended and write.value not in found and not self._was_seen_gone(write, call):
@@ -115,16 +117,16 @@ class Writes:
         return found
 
     def are_over(self, call: Call) -> set[str]:
-        """The values that were surely overwritten before `call` began."""
+        """Returns the values that were definitely overwritten before `call` began."""
         left = self._left(call)
         return {write.value for write in self._writes[: len(self._writes) - len(left)]}
 
     def _left(self, call: Call) -> list[Write]:
-        """Those that no other write has surely overwritten when `call` begins."""
+        """Returns the writes that weren't definitely overwritten before `call` began."""
         return self._writes[bisect_left(self._ends, self._ended.last_begun(before=call.began)) :]
 
     def _was_seen_gone(self, write: Write, call: Call) -> bool:
-        """Whether another value was seen, once `write` had ended and before `call` began."""
+        """Whether a read returned a different value after `write` ended and before `call` began."""
         return any(
             write.ended < shown.last_begun(before=call.began)
             for value, shown in self._shown.items()
@@ -132,7 +134,7 @@ class Writes:
         )
 
 
-# What operations write, and what the control plane's answers show.
+# Functions that extract the values that an operation writes or a control-plane read returns.
 
 
 def _state(value: str) -> Callable[[Call], Iterable[Written]]:
@@ -234,8 +236,8 @@ READS: Final = frozenset({"DescribeKey", "ListAliases", "ListKeyRotations"})
 _ENDS_OF_ROLES: Final = ("iam:DeleteRole", "iam:DeleteServiceLinkedRole")
 
 SHOWN: Final = frozenset({Attribute.STATE, Attribute.TARGET})
-"""Attributes whose every value was written by a call that says so. A reading of another one may be the first to tell of
-a value, and so is taken for its write."""
+"""Attributes whose values are always named by the call that writes them. For other attributes a read may be the first
+to reveal a value, so the read is treated as its write."""
 
 
 class View:
@@ -261,7 +263,7 @@ class View:
         self.store_of_key = stores_of_keys(calls)
 
     def _initial(self, attribute: Attribute, subject: str) -> list[Write]:
-        """What holds, or may hold, before the history: the creation of some keys has no answer."""
+        """Returns the possible values before the history began. Some keys were created without a recorded response."""
         match attribute:
             case Attribute.STATE if subject not in self._made:
                 return [Write(ABSENT_STATE, -1, -1), Write(ENABLED, -1, NEVER)]
@@ -282,12 +284,12 @@ class View:
 
 
 def ended_everywhere(call: Call) -> int:
-    """The event after which all nodes act on the call. NEVER for a call that may still take effect."""
+    """Returns the event by which all nodes had applied the call, or NEVER if it may still take effect."""
     return call.made if call.kind is OutcomeKind.UNKNOWN else call.ended
 
 
 def _unname_deleted(told: Iterable[Call], writes: dict[tuple[Attribute, str], list[Write]]) -> None:
-    """The end of a key is the end of its aliases."""
+    """Records that deleting a key also deletes its aliases."""
     for call in told:
         if call.operation == "CompleteKeyDeletion":
             key, ended = key_named(call), ended_everywhere(call)
@@ -297,7 +299,8 @@ def _unname_deleted(told: Iterable[Call], writes: dict[tuple[Attribute, str], li
 
 
 def _end_sessions(every: Iterable[Call], writes: dict[tuple[Attribute, str], list[Write]]) -> None:
-    """The end of a role is the end of its temporary access keys. Those of a later role of that name begin later."""
+    """Records that deleting a role revokes its temporary access keys. Keys of a later role with the same name are
+    created later, and so aren't affected."""
     every = list(every)
     for access_key in sorted(sessions_that_leaps_may_end(every)):
         writes[Attribute.ACCESS_KEY, access_key].append(Write(INACTIVE, -1, NEVER))
