@@ -1,11 +1,11 @@
-"""Many runs: from a range of seeds to the failures they found, shrunk and drawn.
+"""Campaigns: run a range of seeds, then shrink the failures and draw their timelines.
 
-- `origin`: which code and which package versions a run had.
-- `worker`: one run after the other in a process of its own; `pool`: such processes on this machine; `remote`: on many
-  machines, by Dask.
-- `campaign`: hands out seeds and counts each once; `totals`: the sums of all runs, and what was never seen.
-- `shrink`: the smallest run that still fails; `findings`: the files that a failure leaves; `replay_file`: the one that
-  repeats the run.
+- `origin`: the code and package versions that a run used.
+- `worker`: a process that executes runs one at a time. `pool`: workers on this machine. `remote`: workers on many
+  machines, through Dask.
+- `campaign`: distributes seeds and counts each once. `totals`: aggregate results and coverage gaps.
+- `shrink`: finds the smallest run that still fails. `findings`: the files written for a failure. `replay_file`: the
+  file that reproduces a run.
 
-Each uses only modules that stand before it here. A simulator is named by its module, which has `SUPPORTED` and `run`.
+A simulator is identified by its module, which provides `SUPPORTED` and `run`.
 """

@@ -1,4 +1,4 @@
-"""A campaign: the runs of many seeds, on this machine or on many, each counted once."""
+"""Runs many seeds, on this machine or on several, and counts each once."""
 
 import contextlib
 import time
@@ -13,7 +13,7 @@ from keycluster.simulations.campaign.pool import Done, Job, Pool
 from keycluster.simulations.campaign.totals import Totals
 from keycluster.simulations.runs import RunSpec, SeedReport
 
-SIMULATED_S_PER_S = 100.0  # Of the core simulator, interpreted, on one core.
+SIMULATED_S_PER_S = 100.0  # The speed of the interpreted core simulator on one CPU core.
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,22 +23,22 @@ class CampaignOptions:
     module: str
     """The simulator's module."""
     count: int | None
-    """How many seeds, one after the other. None: as many as fit into `seconds`."""
+    """The number of consecutive seeds. None means as many as fit into `seconds`."""
     seconds: float | None = None
-    """No run begins later than this."""
+    """No run starts after this many seconds."""
     workers: int = 1
     limit_s: float = 300.0
-    """Wall time for one run."""
+    """The limit on the wall time of one run."""
     scheduler: str | None = None
-    """The address of a Dask scheduler, whose workers do the runs instead of ours."""
+    """The address of a Dask scheduler whose workers execute the runs instead of local processes."""
     is_compiled: bool | None = False
-    """Whether runs use the code that mypyc compiled (`compiled.py`). None: yes on this machine if it exists or if
-    compiling pays off."""
+    """Whether runs use the code compiled by mypyc (`compiled.py`). With None, local runs use it if it is cached or
+    worth compiling."""
 
     @property
     def simulated_s(self) -> float:
-        """The simulated time of all runs together. For a campaign that is bounded by real time, about what one core
-        simulates in it."""
+        """The total simulated time of all runs. For a campaign limited by real time, this is an estimate for one CPU
+        core."""
         if self.count is None:
             return (self.seconds or 0.0) * SIMULATED_S_PER_S
         return self.count * self.template.time_ns / SECOND
@@ -54,7 +54,7 @@ class CampaignOptions:
 
 
 OnDone = Callable[[SeedReport, Path | None], None]
-"""Called after each run, with the replay file of one that failed."""
+"""Called after each run, with the path of the replay file if the run failed."""
 
 
 def run_campaign(
@@ -66,10 +66,11 @@ def run_campaign(
     compiled: Path | None = None,
     tell: Callable[[str], None] = lambda text: None,
 ) -> None:
-    """All runs; here by the code in the folder `compiled`, elsewhere by what is compiled there. `tell` hears what is
-    waited for before the first. What was done before an exception (Ctrl-C too) is in `totals` and `findings`.
+    """Executes all runs. Local workers use the code in the directory `compiled`; remote workers compile their own.
 
-    Raises `pool.WorkerWontStart`, `remote.RemoteFailed`, and `OSError` where a failure can't be written down.
+    `tell` receives progress messages until the first run starts. After an exception, including Ctrl-C, `totals` and
+    `findings` hold the results so far. Raises `pool.WorkerWontStart`, `remote.RemoteFailed`, or `OSError` if a failure
+    can't be saved.
     """
     findings.make_folder()
     if options.scheduler is not None:
@@ -102,5 +103,5 @@ def _kept(report: SeedReport, findings: Findings, on_done: OnDone) -> Path:
     try:
         return findings.keep(report)
     except OSError:
-        on_done(report, None)  # Its seed is told at least.
+        on_done(report, None)  # Report at least the seed.
         raise

@@ -1,11 +1,10 @@
-"""The core simulator as machine code: the very same sources, compiled by mypyc, which comes with mypy.
+"""Compiles the core simulator to machine code with mypyc, which ships with mypy.
 
-A copy of all code is made in a cache folder named by a hash of the sources and of what compiles them; its hot modules
-are compiled beside their sources there, and workers import that copy. So a campaign also goes on with the code that it
-began with, whatever is edited meanwhile. Nothing but these workers uses it: the interpreter is the reference, by which
-failed runs are shrunk and drawn, and a trace that differs is told.
+All sources are copied to a cache directory named after a hash of the sources and the toolchain. The hot modules are
+compiled there, and workers import that copy, so editing the code doesn't affect a running campaign. Only these workers
+use it. The interpreter is the reference: it shrinks and draws failed runs, and a differing trace is reported.
 
-The cache is the user's own (0700): who may write there decides what runs.
+The cache is private to the user (0700), because anyone who can write to it controls the code that runs.
 """
 
 import fcntl
@@ -49,26 +48,27 @@ HOT: Final = (
 """The modules in which a core run spends its time."""
 
 INTERPRETED: Final = (
-    *("__init__.py", "messages.py"),  # msgspec makes messages' classes itself, and mypyc would make its own.
+    *("__init__.py", "messages.py"),  # msgspec builds the message classes, which conflicts with mypyc's own.
     *("nemesis.py", "changes.py", "rollback.py", "links.py", "shape.py", "speed.py"),  # Rarely run.
 )
-"""Modules of these folders that aren't compiled."""
+"""Modules that match `HOT` but aren't compiled."""
 
-KEPT_S: Final = 14 * 24 * 3600  # A copy that wasn't used for so long is removed when the next one is made.
+KEPT_S: Final = 14 * 24 * 3600  # A build that is unused for this long is removed before the next build.
 PAYS_FROM_S: Final = 60_000.0
-"""Simulated seconds of all runs together, for which the interpreter takes some eight minutes of processor time."""
+"""The total simulated seconds from which compiling pays off. The interpreter needs about eight minutes of CPU time for
+this much."""
 TOOLS: Final = ("mypy", "setuptools")
 UNSUITED = "a worker doesn't run the compiled code"
 
 
 class CannotCompile(Exception):
-    """The text says what is missing, or has the compiler's last line."""
+    """The code can't be compiled. The message names the missing tool or quotes the compiler."""
 
 
 def compiled_code(tell: Callable[[str], None]) -> Path:
-    """The folder to import `keycluster` from. Made if it isn't there, which takes a minute or some; `tell` is told so.
+    """Returns the directory from which to import the compiled `keycluster`.
 
-    Raises `CannotCompile`.
+    Builds it if necessary, which takes a minute or more and is announced through `tell`. Raises `CannotCompile`.
     """
     cache = _own_folder(_cache_home() / "keycluster" / "compiled")
     with _locked(cache / ".lock"):
@@ -76,8 +76,10 @@ def compiled_code(tell: Callable[[str], None]) -> Path:
 
 
 def compiled_if_it_pays(tell: Callable[[str], None], *, simulated_s: float) -> Path | None:
-    """The folder if it is there, or if compiling costs less than it saves in so many simulated seconds. None: it isn't
-    and wouldn't; or it would, and can't be made here, which is told."""
+    """Returns the directory of the compiled code if it is cached or worth building for `simulated_s` simulated seconds.
+
+    Otherwise returns None. If the build fails, reports that through `tell` and returns None.
+    """
     try:
         if simulated_s >= PAYS_FROM_S:
             return compiled_code(tell)
@@ -96,7 +98,7 @@ def compiled_if_it_pays(tell: Callable[[str], None], *, simulated_s: float) -> P
 
 
 def build(root: Path, hot: Sequence[str], code: str, *, cache: Path, tell: Callable[[str], None]) -> Path:
-    """Compiles modules of the package at `root`, whose `tree_sha256` is `code`, unless that was done before."""
+    """Compiles modules of the package at `root`, whose `tree_sha256` is `code`, unless the result is cached."""
     target = cache / _key(hot, code)
     if not target.exists():
         _require_tools()
@@ -114,7 +116,7 @@ def build(root: Path, hot: Sequence[str], code: str, *, cache: Path, tell: Calla
 
 
 def require_compiled(code: str) -> None:
-    """Called in a worker: checks that it runs what was compiled from `code`. Raises `CannotCompile`."""
+    """Checks, in a worker, that it runs the build of the sources with hash `code`. Raises `CannotCompile`."""
     root = Path(keycluster.__file__).parent
     if code_sha256() != code:
         raise CannotCompile(f"{UNSUITED}: {root} has other sources")
@@ -130,7 +132,7 @@ def _modules(root: Path, hot: Sequence[str]) -> Iterator[Path]:
 
 
 def _key(hot: Sequence[str], code: str) -> str:
-    """A hash of everything that decides the result of a build."""
+    """Returns a hash of all inputs to a build."""
     tools = [f"{name} {metadata.version(name)}" for name in TOOLS if find_spec(name) is not None]
     parts = [code, *hot, *INTERPRETED, sys.version, sysconfig.get_platform(), *tools, shlex.join(_compiler())]
     return hashlib.sha256("\n".join(parts).encode()).hexdigest()[:24]
@@ -151,7 +153,7 @@ def _require_tools() -> None:
 
 
 def _copy(root: Path, target: Path) -> None:
-    """Copies sources only. Symbolic links of a checkout become folders."""
+    """Copies only the sources. A checkout's symbolic links become directories."""
     places = [(path, target / path.name) for path in root.glob("*.py")]
     for layer in LAYERS:
         folder = (root / layer).resolve()
@@ -185,13 +187,13 @@ def _compile(work: Path, modules: Sequence[Path], *, log: Path) -> None:
 
 
 def _cache_home() -> Path:
-    """The cache folder of the XDG base directory specification, by which a relative path counts as none."""
+    """Returns the XDG cache directory. As the specification requires, a relative path is ignored."""
     home = Path(os.environ.get("XDG_CACHE_HOME", ""))
     return home if home.is_absolute() else Path.home() / ".cache"
 
 
 def _own_folder(path: Path) -> Path:
-    """Makes the folder if there is none, and checks that nobody else may write there."""
+    """Creates the directory if necessary, and checks that no other user can write to it."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.mkdir(mode=0o700, exist_ok=True)
     status = path.lstat()
@@ -202,7 +204,7 @@ def _own_folder(path: Path) -> Path:
 
 @contextmanager
 def _locked(path: Path) -> Iterator[None]:
-    """Lets one process at a time make the copy. The others wait and then use it."""
+    """Lets one process build at a time. The others wait and then use its result."""
     with path.open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield

@@ -1,12 +1,12 @@
-"""The files that failures leave: a run that failed must be there again by one command, smaller and drawn.
+"""Writes the files for a failed run, so that one command reproduces it in shrunk form, with a timeline.
 
-For a run of core seed 7 that failed, in the findings' folder:
+If core seed 7 fails, the findings directory gets:
 
-- `core-7.json`: the run as it was, written at once;
-- `core-7.shrunk.json`: the smallest that still fails by the same checker;
-- `core-7.txt`, `core-7.html`: the time line of that one.
+- `core-7.json`: the original run, written immediately;
+- `core-7.shrunk.json`: the smallest run that still fails the same checker;
+- `core-7.txt`, `core-7.html`: the timeline of the shrunk run.
 
-A replay of a file, `core-7.json` or any other, is drawn beside it to `core-7.replay.txt` and `.html`.
+Replaying a file such as `core-7.json` writes its timeline next to it, to `core-7.replay.txt` and `.html`.
 """
 
 import contextlib
@@ -21,15 +21,16 @@ from keycluster.simulations.campaign.replay_file import ReplayFile
 from keycluster.simulations.campaign.shrink import Shrinking, shrink
 from keycluster.simulations.runs import RunSpec, SeedReport
 
-SHRUNK_MAX = 3  # Failures, each of another checker: more would mostly be the same bug again.
-LIMIT_FACTOR = 5  # A smaller run may take so many times as long as the one it came from, but
-LIMIT_S_MIN = 20.0  # that much always: a machine may be busy.
+SHRUNK_MAX = 3  # The most failures to shrink, one per checker. More would mostly repeat the same bug.
+LIMIT_FACTOR = 5  # A shrunk run may take this many times as long as the original.
+LIMIT_S_MIN = 20.0  # It may always take this long, since the machine may be busy.
 DRAWN = (".txt", ".html")
 EARLIER = (
     ".shrunk.json",
     *(f"{stem}{ending}" for stem in ("", ".replay", ".shrunk.replay") for ending in DRAWN),
 )
-"""What an earlier campaign may have left of the same seed: it'd pass for this one's."""
+"""Suffixes of files that an earlier campaign may have left for the same seed. They would be mistaken for new results.
+"""
 
 
 @dataclass(slots=True)
@@ -39,7 +40,7 @@ class Finding:
     """The newest replay file."""
     shrinking: Shrinking | None = None
     strays: bool = False
-    """The same run had another trace when it was repeated. Then that is the first thing to find out."""
+    """Whether repeating the run gave a different trace. Such nondeterminism must be investigated first."""
     text: Path | None = None
     page: Path | None = None
 
@@ -62,21 +63,21 @@ class Findings:
         self._is_folder_ours = False
 
     def make_folder(self) -> None:
-        """Makes the folder before any run, so that a campaign doesn't learn only at its first failure that it can't
-        write. Raises `OSError`."""
+        """Creates the directory before the first run, so that a campaign learns early if it can't write there. Raises
+        `OSError`."""
         self._is_folder_ours = not self._folder.exists()
         self._folder.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryFile(dir=self._folder):
             pass
 
     def leave_folder(self) -> None:
-        """Removes the folder if it is empty."""
+        """Removes the directory if this campaign created it and it is empty."""
         if self._is_folder_ours:
             with contextlib.suppress(OSError):
                 self._folder.rmdir()
 
     def keep(self, report: SeedReport) -> Path:
-        """Writes down a run that failed. Returns its replay file. Raises `OSError`."""
+        """Saves a failed run and returns the path of its replay file. Raises `OSError`."""
         path = self._folder / f"{report.spec.simulator.value}-{report.spec.seed}.json"
         for ending in EARLIER:
             path.with_suffix(ending).unlink(missing_ok=True)
@@ -85,8 +86,8 @@ class Findings:
         return path
 
     def to_shrink(self) -> list[Finding]:
-        """The shortest failure of each checker, without runs that had no end, because each try would have none
-        either."""
+        """Returns the shortest failure of each checker. Skips runs that timed out, because each attempt to shrink them
+        would time out too."""
         first: dict[str, Finding] = {}
         for finding in sorted(self.all, key=lambda one: (one.report.events, one.report.spec.seed)):
             if finding.checker != NO_END:
@@ -94,7 +95,7 @@ class Findings:
         return list(first.values())[:SHRUNK_MAX]
 
     def shrink_and_draw(self, finding: Finding, *, seconds: float, tell: Callable[[str], None]) -> None:
-        """Takes about `seconds`, then draws the smallest run that was found."""
+        """Shrinks the run for about `seconds`, then draws the timeline of the smallest failing run."""
         limit_s = min(self._limit_s, max(LIMIT_S_MIN, finding.report.wall_s * LIMIT_FACTOR))
         stem = finding.path.with_suffix("")
         with Pool(self._module, workers=self._workers, limit_s=limit_s) as pool:
@@ -129,13 +130,13 @@ class Findings:
 
 
 def draw_run(module: str, spec: RunSpec, stem: Path, *, limit_s: float) -> Finding:
-    """Runs it once more, in a process of its own, and draws it to `STEM.txt` and `STEM.html`, if it has an end.
+    """Repeats the run in a separate process and, if it finishes, writes its timeline to `STEM.txt` and `STEM.html`.
 
-    Raises `OSError` where these can't be written.
+    Raises `OSError` if these files can't be written.
     """
     text, page = (stem.with_name(f"{stem.name}{ending}") for ending in DRAWN)
     for path in (text, page):
-        path.write_text("")  # Before the run: a worker that can't write would look like one that failed.
+        path.write_text("")  # Check first: a worker that can't write would look like a failed run.
         path.unlink()
     with Pool(module, workers=1, limit_s=limit_s) as pool:
         [done] = pool.completed([Job(spec, draw_to=str(stem))])

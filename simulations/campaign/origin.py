@@ -1,6 +1,6 @@
-"""What a run depends on besides its spec: the code, and the versions of packages below it.
+"""The inputs of a run other than its spec: the code and the versions of its dependencies.
 
-The same spec gives the same trace if both are the same. The commit is for people, who can check it out.
+If both are unchanged, the same spec gives the same trace. The commit is recorded so that people can check it out.
 """
 
 import hashlib
@@ -18,28 +18,28 @@ import apsw
 import keycluster
 
 LAYERS: Final = ("client", "cluster", "node", "simulations")
-"""The packages whose code decides what a run does."""
+"""The packages whose code determines a run."""
 
 PACKAGES: Final = ("apsw", "msgpack", "msgspec", "trio", "cryptography")
-"""Packages whose versions may change a trace, by what they encode or by the order in which they do things."""
+"""Packages whose versions may change a trace, through their encodings or their order of operations."""
 
-GIT_S = 10.0  # For one of its commands: a file system may hang.
+GIT_S = 10.0  # The timeout for one git command, since a file system may hang.
 
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """Fields are empty if a replay file doesn't have them."""
+    """Identifies the code and package versions of a run. Fields that a replay file lacks are empty."""
 
     code_sha256: str = ""
     commit: str = ""
-    """As `git describe` names it, or a version."""
+    """The output of `git describe`, or the package's version."""
     versions: dict[str, str] = field(default_factory=dict)
 
     def is_same_code(self, other: "Origin") -> bool:
         return self.code_sha256 == other.code_sha256
 
     def changes_to(self, now: "Origin") -> list[str]:
-        """The reasons why a run may differ `now`. What the file doesn't say isn't compared."""
+        """Returns the reasons why a run may differ under `now`. Fields that the replay file lacks aren't compared."""
         changes = []
         if self.code_sha256 and not self.is_same_code(now):
             changes.append(f"the code has changed since (then {self.commit or 'unknown'}, now {now.commit})")
@@ -62,7 +62,7 @@ def code_sha256() -> str:
 
 
 def tree_sha256(root: Path) -> str:
-    """The same hash, for the package in another folder."""
+    """Returns a hash of the names and contents of the modules in `LAYERS`, for the package at `root`."""
     total = hashlib.sha256()
     for layer in LAYERS:
         folder = (root / layer).resolve()
@@ -83,7 +83,7 @@ def versions() -> dict[str, str]:
 def commit() -> str:
     """The commit of the package's checkout, or its version if it isn't in one."""
     folder = Path(keycluster.__file__).resolve().parent
-    # A package that is installed inside another project's checkout isn't among the files of that one.
+    # If the package is installed inside another project's checkout, that repository doesn't track it.
     if _git(folder, "ls-files", "--error-unmatch", "__init__.py"):
         described = _git(folder, "describe", "--always", "--dirty")
         if described:
@@ -92,11 +92,11 @@ def commit() -> str:
 
 
 def _git(folder: Path, *words: str) -> str:
-    """What git prints, or nothing if there is no git or no repository that it trusts."""
+    """Returns git's output, or "" if git is missing or finds no repository that it trusts."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
     try:
         done = subprocess.run(  # noqa: S603
-            ["git", "--no-optional-locks", "-C", str(folder), *words],  # noqa: S607 (the user's own)
+            ["git", "--no-optional-locks", "-C", str(folder), *words],  # noqa: S607  # Uses the git on the user's PATH.
             stdin=subprocess.DEVNULL,
             capture_output=True,
             env=environment,

@@ -1,7 +1,7 @@
-"""Worker processes on this machine: each has one run at a time, and none can take a seed with it.
+"""A pool of local worker processes, each executing one run at a time.
 
-A worker that dies, or takes longer than a run may, is ended; that is its run's failure, and a new worker takes the next
-run. So every job that is handed in comes out, exactly once.
+A worker that dies or exceeds the time limit is killed, its run is reported as failed, and a new worker takes the next
+run. Every submitted job therefore produces exactly one result.
 """
 
 import contextlib
@@ -23,21 +23,21 @@ from keycluster.simulations.runs import Failure, RunSpec, SeedReport
 
 DIED = "worker-died"
 NO_END = "no-end"
-"""In place of a checker's name, for a run that didn't end by itself."""
+"""Reported in place of a checker's name for a run that exceeded the time limit."""
 
 READ_BYTES = 1 << 16
-STDERR_LINES = 5  # Of a worker that died.
+STDERR_LINES = 5  # The number of lines of a dead worker's standard error that are reported.
 
 
 class WorkerWontStart(Exception):
-    """The simulator can't even be loaded. The text is the worker's last line."""
+    """A worker couldn't load the simulator. The message is the last line of its standard error."""
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
     spec: RunSpec
     draw_to: str | None = None
-    """Where to draw the time line: a path without its extensions."""
+    """The path for the timeline files, without an extension."""
 
     def to_line(self) -> str:
         return json.dumps({"spec": self.spec.to_json(), "draw_to": self.draw_to})
@@ -51,12 +51,12 @@ class Done:
     """All marks that the worker knows, hit or not, with the simulators that can reach them."""
 
     def to_line(self) -> str:
-        """The outcome as a line of JSON, as workers write it. Remote workers pass it on in this form."""
+        """Returns the result as a line of JSON, in the form that workers write and remote workers forward."""
         return json.dumps(result_line(self.report, self.marks))
 
 
 def done_from_line(job: Job, line: str | bytes) -> Done:
-    """What a worker wrote about a job."""
+    """Parses a worker's result line for a job."""
     value: dict[str, Any] = json.loads(line)
     report = SeedReport.from_json(value["report"], job.spec)
     report.drawn = None if value["drawn"] is None else RunSpec.from_json(value["drawn"])
@@ -64,20 +64,20 @@ def done_from_line(job: Job, line: str | bytes) -> Done:
 
 
 class Worker:
-    """One process."""
+    """A handle to one worker process."""
 
     def __init__(self, module: str, compiled: Path | None) -> None:
         self.job: Job | None = None
         self.has_started = False
         self.began = time.monotonic()
         self._buffer = b""
-        self._stderr: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 (as long as the process)
+        self._stderr: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115  # Stays open as long as the process runs.
         paths = [path for path in sys.path if path]
         command = [sys.executable, "-P", "-m", "keycluster.simulations.campaign.worker", module]
         if compiled is not None:
             paths.insert(0, str(compiled))
             command.append(code_sha256())
-        # A group of its own: Ctrl-C is for us, who then end it.
+        # Use a separate process group, so that Ctrl-C reaches only the parent, which then kills the worker.
         self.process = subprocess.Popen(  # noqa: S603
             command,
             stdin=subprocess.PIPE,
@@ -90,14 +90,14 @@ class Worker:
         self.stdout = cast(IO[bytes], self.process.stdout)
 
     def begin(self, job: Job) -> None:
-        """Gives the worker a run; it must have none. If it has just died, its output ends, which `read` finds."""
+        """Sends a job to an idle worker. If the worker has just died, `read` detects that from the end of its output."""
         self.job, self.began = job, time.monotonic()
         with contextlib.suppress(BrokenPipeError):
             self.stdin.write(job.to_line().encode() + b"\n")
             self.stdin.flush()
 
     def read(self) -> list[bytes] | None:
-        """The whole lines that have arrived, or None if the worker has ended."""
+        """Returns the complete lines that have arrived, or None if the worker has exited."""
         received = os.read(self.stdout.fileno(), READ_BYTES)
         if not received:
             return None
@@ -118,9 +118,9 @@ class Worker:
 
 
 class Pool:
-    """A context manager: leaving it ends all workers at once, whatever they do.
+    """A pool of workers, used as a context manager. Leaving it kills all workers immediately.
 
-    `compiled` is a folder of `compiled.py`, to run that code and not what the interpreter runs here.
+    If `compiled` is a build directory from `compiled.py`, workers run that code instead of the interpreted code.
     """
 
     def __init__(self, module: str, *, workers: int, limit_s: float, compiled: Path | None = None) -> None:
@@ -141,7 +141,8 @@ class Pool:
         self._selector.close()
 
     def completed(self, jobs: Iterable[Job]) -> Generator[Done]:
-        """Each job's outcome as it comes. Jobs are taken as workers become free; to stop early, close the generator.
+        """Yields each job's result as it completes. Jobs are consumed as workers become idle. To stop early, close the
+        generator.
 
         Raises `WorkerWontStart`.
         """
@@ -158,7 +159,7 @@ class Pool:
                 self._end(worker)
 
     def _hand_out(self, waiting: Iterator[Job]) -> None:
-        """Gives a job to each worker that has none, as long as there are jobs."""
+        """Gives a job to each idle worker while there are jobs left."""
         idle = [worker for worker in self._workers if worker.job is None]
         for _ in range(len(idle) + self._count - len(self._workers)):
             job = next(waiting, None)
@@ -180,7 +181,7 @@ class Pool:
             return self._died(worker)
         outcome = None
         for line in lines:
-            if not worker.has_started:  # Its first line says what it can do: enough to know that it lives.
+            if not worker.has_started:  # The first line lists the supported faults, and shows that the worker started.
                 self._has_started = worker.has_started = True
                 worker.began = time.monotonic()
             elif worker.job is not None:
@@ -189,7 +190,7 @@ class Pool:
 
     def _died(self, worker: Worker) -> Done | None:
         self._end(worker)
-        if not self._has_started:  # Once one has, what ends the next at its start is that one's bad luck.
+        if not self._has_started:  # Once any worker has started, a later death at startup fails only that run.
             raise WorkerWontStart(worker.last_words().rpartition("\n")[2] or "the worker ended without a word")
         status = worker.process.returncode
         how = f"signal {-status}" if status < 0 else f"status {status}"

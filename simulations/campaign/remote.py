@@ -1,11 +1,11 @@
-"""Runs on many machines, by Dask's `distributed`: it knows its workers, and gives what a lost one had to another.
+"""Distributes runs over many machines with Dask's `distributed`, which tracks workers and reassigns lost work.
 
-Seeds travel in small batches. A batch whose worker was killed is given to another by the scheduler; one that has killed
-several comes back and is handed in seed by seed, so that the seed at fault is found and the others are not lost with
-it. Whatever comes twice is counted once, since a run is decided by its spec alone.
+Seeds are sent in small batches. If a worker is killed, the scheduler gives its batch to another. A batch that kills
+several workers is resubmitted one seed at a time, which isolates the seed at fault without losing the others. Duplicate
+results are counted once, since a run is determined by its spec.
 
-Dask's workers take code from whoever reaches them: they and the scheduler belong on a network of their own, or behind
-Dask's own TLS (`tls://`).
+Dask workers execute code from anyone who can reach them. Keep them and the scheduler on a private network, or use
+Dask's TLS (`tls://`).
 """
 
 import asyncio
@@ -25,28 +25,30 @@ from keycluster.simulations.campaign.origin import Origin, origin
 from keycluster.simulations.campaign.pool import DIED, Done, Job, Pool, WorkerWontStart, done_from_line
 from keycluster.simulations.runs import Failure, RunSpec, SeedReport, Simulator
 
-BATCH = {Simulator.CORE: 8, Simulator.REGION: 2}  # Runs: a few seconds' work, against a second to start a process.
-BATCHES_A_THREAD = 2  # One at work and one that waits.
+# Runs per batch: a few seconds of work, to amortise the second that a process takes to start.
+BATCH = {Simulator.CORE: 8, Simulator.REGION: 2}
+BATCHES_A_THREAD = 2  # One running and one queued.
 CONNECT_S = 15.0
-WORKERS_S = 60.0  # Until the first worker must be there.
-ATTEMPTS = 3  # With a seed alone, after its batch has come back.
-_LOG = logging.getLogger(__name__)  # A Dask worker's own.
-RETRIES = 2  # Of a batch that raised, on whichever worker.
+WORKERS_S = 60.0  # The timeout for the first worker to appear.
+ATTEMPTS = 3  # Attempts for a single seed after its batch has failed.
+_LOG = logging.getLogger(__name__)  # Used on Dask workers.
+RETRIES = 2  # Retries of a batch that raised an exception, on any worker.
 
 
 class RemoteFailed(Exception):
-    """The campaign can't go on: no scheduler, no workers, or workers with other code or versions."""
+    """The campaign can't continue: there is no scheduler, there are no workers, or their code or versions differ."""
 
 
 class CodeDiffers(Exception):
-    """Raised on a worker whose code differs, because its runs wouldn't be the ones that were asked for."""
+    """Raised on a worker whose code or package versions differ, because it would produce different runs."""
 
 
 def run_batch(module: str, specs: list[str], limit_s: float, asker: dict[str, str], is_compiled: bool) -> list[str]:
-    """On a Dask worker: each run in a process of ours, since a worker has threads and a simulation wants its own.
+    """Executes a batch on a Dask worker, in a subprocess, because the worker has threads and a simulation needs its own
+    process.
 
-    A machine's first batch waits until the code is compiled there. `asker` is what `what_decides` says where the
-    campaign is.
+    The first batch on a machine waits until the code is compiled there. `asker` is the result of `what_decides` on the
+    machine that runs the campaign.
     """
     _require_same(asker, here=origin())
     jobs = [Job(RunSpec.from_json(spec)) for spec in specs]
@@ -57,8 +59,7 @@ def run_batch(module: str, specs: list[str], limit_s: float, asker: dict[str, st
 
 
 def what_decides(one: Origin) -> dict[str, str]:
-    """The code and versions that must be the same wherever runs are done. Otherwise a trace couldn't be repeated
-    here."""
+    """Returns the code hash and versions that must match on all machines for a trace to be reproducible."""
     return {"code": one.code_sha256, **one.versions}
 
 
@@ -80,12 +81,12 @@ def completed(
     is_compiled: bool = False,
     tell: Callable[[str], None] = lambda text: None,
 ) -> Generator[Done]:
-    """Each job's outcome as it comes, from the workers of the scheduler at `address`; `tell` hears what is waited for.
+    """Yields each job's result as the workers of the scheduler at `address` complete it.
 
-    Raises `RemoteFailed`.
+    `tell` receives progress messages. Raises `RemoteFailed`.
     """
     try:
-        distributed: Any = import_module("distributed")  # Half of its functions have no types.
+        distributed: Any = import_module("distributed")  # Half of its functions have no type annotations.
     except ImportError:
         raise RemoteFailed("--on needs Dask: pip install 'keycluster[campaign]'") from None
     tell(f"looking for the scheduler at {address}, for {CONNECT_S:g} s at most")
@@ -99,13 +100,13 @@ def completed(
     try:
         yield from submitted.completed()
     finally:
-        with contextlib.suppress(Exception):  # What is lost with the connection needn't be cancelled.
+        with contextlib.suppress(Exception):  # If the connection is lost, there is nothing to cancel.
             client.cancel(submitted.batches)
         client.close(timeout=2)
 
 
 class _Submitted:
-    """Batches that are under way."""
+    """Submits batches to the scheduler and tracks those in flight."""
 
     def __init__(
         self,
@@ -137,7 +138,8 @@ class _Submitted:
                 if not self.batches:
                     return
                 ready = self._wait(list(self.batches), return_when="FIRST_COMPLETED").done
-            except (asyncio.CancelledError, concurrent.futures.CancelledError, OSError):  # A lost one cancels all.
+            # Losing the scheduler cancels all futures.
+            except (asyncio.CancelledError, concurrent.futures.CancelledError, OSError):
                 raise RemoteFailed("the scheduler is gone, and with it what it still had to do") from None
             for future in ready:
                 yield from self._received(future)
@@ -179,7 +181,7 @@ class _Submitted:
             yield from self._again(job, error)
 
     def _again(self, job: Job, error: object) -> Iterator[Done]:
-        """Submits the job alone, a few times."""
+        """Resubmits the job in a batch of its own, up to `ATTEMPTS` times."""
         spec = job.spec.to_json()
         self._attempts[spec] += 1
         if self._attempts[spec] <= ATTEMPTS:

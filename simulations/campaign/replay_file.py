@@ -1,4 +1,4 @@
-"""The file that repeats a failed run: its specification, its result, and the code and versions that it ran on."""
+"""The file that reproduces a failed run: its specification, its result, and the code and versions that it ran on."""
 
 import json
 from dataclasses import dataclass, field
@@ -14,7 +14,7 @@ from keycluster.simulations.runs import NO_REPLAY_FILE, Failure, RunSpec, SeedRe
 class ReplayFile:
     spec: RunSpec
     trace_sha256: str = ""
-    """Empty if the run had no end of its own."""
+    """Empty if the run didn't finish."""
     origin: Origin = field(default_factory=Origin)
     failures: list[Failure] = field(default_factory=list)
 

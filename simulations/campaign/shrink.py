@@ -1,12 +1,12 @@
-"""The smallest run that still fails: fewer faults, less time, fewer clients, fewer operations, fewer nodes.
+"""Finds the smallest run that still fails: fewer faults, less time, fewer clients, fewer operations, fewer nodes.
 
-Each fault has random numbers of its own, so leaving one out changes no other; but a run is chaotic, and what follows a
-change may go another way altogether. So this is a search for runs that fail *by the same checker*, no proof that the
-rest had no part in it. Faults go by delta debugging (Zeller and Hildebrandt, TSE 2002): halves, then quarters, then
-smaller parts; the search ends when no single fault can go, or with its time.
+Each fault has its own random generator, so removing one doesn't change the others. But runs are chaotic, and any change
+can send the rest of a run down a different path. This is therefore a search for runs that fail *the same checker*, not
+a proof that the removed faults were irrelevant. Faults are removed by delta debugging (Zeller and Hildebrandt, TSE
+2002): halves, then quarters, then smaller parts. The search stops when no single fault can be removed or time runs out.
 
-Plain values: what tries a run is handed in. Candidates are tried several at once and the first in their order is taken,
-so that with time enough the outcome doesn't depend on who was quicker.
+The caller supplies the function that executes runs. Several candidates are tried concurrently, and the first failing
+one in candidate order is taken, so given enough time the result doesn't depend on which finishes first.
 """
 
 import time
@@ -20,10 +20,10 @@ from keycluster.simulations.faults import Fault
 from keycluster.simulations.runs import RunSpec, SeedReport
 
 TIME_NS_MIN = 10 * MILLISECOND
-AFTER_NS = 1 * MILLISECOND  # Faults go on so long after what was found: time in which it must be found.
+AFTER_NS = 1 * MILLISECOND  # A shortened run keeps its fault phase for this long after the finding, so that it recurs.
 
 TryAll = Callable[[Sequence[RunSpec]], list[SeedReport]]
-"""Runs all of them and returns their reports in the same order."""
+"""Executes the given runs and returns their reports in the same order."""
 
 
 @dataclass(slots=True)
@@ -35,7 +35,7 @@ class Shrinking:
     checker: str
     tried: int = 0
     is_minimal: bool = False
-    """No single step of this search makes it smaller."""
+    """Whether no single step of this search can make the run smaller."""
 
     @property
     def spec(self) -> RunSpec:
@@ -47,8 +47,7 @@ class Shrinking:
 
 
 def shrink(report: SeedReport, try_all: TryAll, *, seconds: float, at_once: int = 1) -> Shrinking:
-    """Shrinks the run of `report`, which has failed and says what was drawn, while its first failure remains. Takes
-    about `seconds`."""
+    """Shrinks a failed run for about `seconds`, preserving its first failure. `report.drawn` must be set."""
     return _Search(report, try_all, ends=time.monotonic() + seconds, at_once=at_once).run()
 
 
@@ -60,7 +59,7 @@ class _Search:
         self._at_once = at_once
 
     def run(self) -> Shrinking:
-        """Tries the steps that save most first, and repeats all until a whole round has changed nothing."""
+        """Tries the most effective steps first, and repeats them all until a whole round changes nothing."""
         changed = True
         while changed and not self._is_late():
             changed = False
@@ -73,7 +72,7 @@ class _Search:
         return time.monotonic() >= self._ends
 
     def _take_first(self, candidates: Iterator[RunSpec]) -> bool:
-        """The first candidate that fails in the same way becomes the best one."""
+        """Adopts the first candidate that fails the same checker. Returns whether there was one."""
         while not self._is_late():
             batch = list(islice(candidates, self._at_once))
             if not batch:
@@ -87,7 +86,8 @@ class _Search:
         return False
 
     def _is_better(self, report: SeedReport, spec: RunSpec) -> bool:
-        """It fails in the same way, and a simulator that draws anew what was taken away can't keep the search going."""
+        """Whether the run fails the same checker and is strictly smaller. The size check keeps the search finite if a
+        simulator redraws something that was removed."""
         report.drawn = report.drawn or spec
         if not any(failure.checker == self.best.checker for failure in report.failures):
             return False
@@ -95,7 +95,7 @@ class _Search:
         return new != old and all(fewer <= more for fewer, more in zip(new, old, strict=True))
 
     def _cut_time(self) -> bool:
-        """Cuts the run after the moment of the finding, or in half. Faults beyond the new end go too."""
+        """Ends the run just after the finding, or as early as halfway. Faults after the new end are removed."""
         changed = False
         while self._take_first(_shorter(self.best.spec, self._found_at())):
             changed = True
@@ -112,7 +112,7 @@ class _Search:
         return changed
 
     def _drop_kinds(self) -> bool:
-        """Drops all faults of a kind at once, the most frequent kind first."""
+        """Tries removing all faults of one kind, starting with the most frequent kind."""
         changed = False
         for kind, _ in Counter(fault.kind for fault in self.best.faults).most_common():
             others = [fault for fault in self.best.faults if fault.kind is not kind]
@@ -120,7 +120,7 @@ class _Search:
         return changed
 
     def _drop_faults(self) -> bool:
-        """Delta debugging (ddmin) over complements: leaves out parts of the faults, ever smaller ones."""
+        """Delta debugging (ddmin) over complements: removes ever smaller subsets of the faults."""
         changed, parts = False, 2
         if self.best.faults and self._take_first(iter([self.best.spec.with_faults(())])):
             return True
@@ -136,7 +136,7 @@ class _Search:
         return changed
 
     def _cut_durations(self) -> bool:
-        """Halves the duration of each fault as often as the run still fails."""
+        """Halves the duration of each fault for as long as the run still fails."""
         changed = False
         for place in range(len(self.best.faults)):
             while place < len(self.best.faults) and self._take_first(_briefer(self.best.spec, place)):

@@ -1,4 +1,4 @@
-"""The sums of many runs, and what they never reached: a campaign that tested little must not look like a good one."""
+"""Aggregate results and coverage gaps of a campaign, so that one that tested little doesn't look like a success."""
 
 import time
 from collections import Counter
@@ -13,24 +13,24 @@ from keycluster.simulations.faults import FaultKind
 from keycluster.simulations.runs import SeedReport, Simulator
 
 EFFECT_NS_MIN = 60 * SECOND
-"""If no fault has an effect in this much simulated time under faults, the rates are wrong: it can't be bad luck."""
+"""If no fault has an effect in this much simulated time, the fault rates are wrong: it can't be bad luck."""
 
 WRITES: Final = CHANGES | {"Write", "CompareAndSet"}
-"""The changes that clients of both simulators ask for."""
+"""The write operations of both simulators."""
 USES: Final = frozenset(JUDGES) | {"Use"}
 """The data-plane operations of both simulators."""
 
 
 class Load(NamedTuple):
-    """Successful operations for each simulated second of all runs."""
+    """Successful operations per simulated second, over all runs."""
 
     writes: float
     uses: float
 
 
 LOAD_MIN: Final = {Simulator.CORE: Load(1.5, 1.5), Simulator.REGION: Load(1.0, 2.0)}
-"""By default there is twice as much load. Below this, regions are down most of the time: no work is done under faults,
-and what happens to calls isn't tested."""
+"""The minimum load for coverage; the default load is twice as high. Below this, regions are down most of the time, so
+calls aren't tested under faults."""
 
 
 @dataclass(slots=True)
@@ -45,7 +45,7 @@ class Totals:
     seeds: int = 0
     simulated_ns: int = 0
     wall_s: float = 0.0
-    """The wall time of all runs together, which is more than what passed if several ran at once."""
+    """The summed wall time of all runs. It exceeds the elapsed time if runs were concurrent."""
     events: int = 0
     faults: Counter[str] = field(default_factory=Counter)
     effects: Counter[str] = field(default_factory=Counter)
@@ -54,7 +54,7 @@ class Totals:
     failed: list[SeedReport] = field(default_factory=list)
 
     def add(self, report: SeedReport, marks: Mapping[str, Iterable[str]]) -> None:
-        """Adds a run. `marks`: all known marks, with the simulators that can reach them."""
+        """Adds a run. `marks` maps all known marks to the simulators that can reach them."""
         self.seeds += 1
         self.simulated_ns += report.simulated_ns
         self.wall_s += report.wall_s
@@ -71,12 +71,12 @@ class Totals:
 
     @property
     def elapsed_s(self) -> float:
-        """Real time of all runs, without the time spent on failures."""
+        """The elapsed real time of the runs, excluding the time spent shrinking and drawing failures."""
         return (self.ended or time.monotonic()) - self.began
 
     @property
     def speed(self) -> float:
-        """Simulated seconds for each second of one core."""
+        """Simulated seconds per real second on one CPU core."""
         return self.simulated_ns / SECOND / self.wall_s if self.wall_s else 0.0
 
     @property
@@ -106,8 +106,8 @@ class Totals:
         return sorted(kind.value for kind in self.kinds if not self.faults[kind.value])
 
     def gaps(self, *, coverage: bool) -> list[str]:
-        """The reasons why these runs have shown too little. With `coverage`, all marks and kinds must have been seen,
-        under load."""
+        """Returns the reasons why these runs tested too little. With `coverage`, every mark must have been hit and
+        every kind of fault must have had an effect, under enough load."""
         gaps = []
         if self.kinds and not self.faults.total() and self.simulated_ns >= EFFECT_NS_MIN:
             gaps.append("no fault had an effect in any run")

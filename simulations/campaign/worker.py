@@ -1,12 +1,13 @@
-"""One run after the other, in a process of its own: `python -m keycluster.simulations.campaign.worker MODULE [CODE]`.
+"""A process that executes runs one at a time: `python -m keycluster.simulations.campaign.worker MODULE [CODE]`.
 
-With a hash of the code it is one that must run what was compiled from it (`compiled.py`).
+If the code hash CODE is given, the worker must be running the compiled build of that code (`compiled.py`).
 
-A line of JSON in is a run to be done, a line out is what came of it. Simulations patch their process (trio's scheduler,
-marks' counters), may hang and may kill it; here that costs one seed's run and is told as that seed's failure.
+Each input line is a job in JSON, and each output line is a result. The first output line lists the supported faults.
+Simulations patch their process (trio's scheduler, the counters of marks) and may hang or kill it. In a worker this
+costs only one run, and is reported as that seed's failure.
 
-The first line out says what the simulator can do. Standard output is kept for these lines: what a run prints goes to
-standard error. The process ends with its input, also in the middle of a run: nobody is left who'd read of it.
+Standard output is reserved for results; anything that a run prints goes to standard error. The process exits when its
+input closes, even in the middle of a run, since nobody would read the result.
 """
 
 import json
@@ -32,11 +33,11 @@ MODULES = {
     Simulator.CORE: "keycluster.simulations.core.run",
     Simulator.REGION: "keycluster.simulations.region.run",
 }
-TRACEBACK_LINES = 6  # Of an exception that a run ended by: the rest is seen in a replay.
+TRACEBACK_LINES = 6  # The number of traceback lines reported for an uncaught exception. A replay shows the rest.
 
 
 class SimulatorModule(Protocol):
-    """What a simulator offers."""
+    """The interface of a simulator's module."""
 
     SUPPORTED: tuple[FaultKind, ...]
     run: Callable[..., SeedReport]
@@ -48,8 +49,8 @@ def load(module: str) -> SimulatorModule:
 
 
 def run_job(simulator: SimulatorModule, job: dict[str, Any]) -> SeedReport:
-    """Does one run, and draws it if the job says so. Never raises: an exception that a run doesn't catch is a failure
-    of that run."""
+    """Executes one run, and draws its timeline if the job asks for it. An uncaught exception in the run is reported as
+    its failure."""
     spec = RunSpec.from_json(job["spec"])
     trace = Trace(keep=True) if job.get("draw_to") else None
     began = time.monotonic()
@@ -68,7 +69,7 @@ def run_job(simulator: SimulatorModule, job: dict[str, Any]) -> SeedReport:
 
 
 def result_line(report: SeedReport, marks: dict[str, list[str]]) -> dict[str, Any]:
-    """The line that `pool` reads."""
+    """Returns the result in the form that `pool` reads."""
     return {
         "report": report.to_json(),
         "drawn": None if report.drawn is None else report.drawn.to_json(),
@@ -77,7 +78,7 @@ def result_line(report: SeedReport, marks: dict[str, list[str]]) -> dict[str, An
 
 
 def _lines_until_end(source: TextIO) -> Iterator[str]:
-    """The lines of `source`. At its end the process ends, whatever it is doing then."""
+    """Yields the lines of `source`. When `source` closes, the process exits immediately."""
     lines: queue.SimpleQueue[str] = queue.SimpleQueue()
 
     def read() -> None:
