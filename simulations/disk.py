@@ -1,20 +1,20 @@
-"""A disk that loses what wasn't synced: the simulation's `Disk`, with SQLite on top of it.
+"""A simulated `Disk` that loses unsynced writes in a crash. SQLite runs on it through a VFS (`sqlite_vfs.py`).
 
-Files live in memory. Each keeps what is *durable* beside what readers see, and the writes since its last sync.
-`crash` decides by the seed, file by file, what of those reached the disk: nothing, all, a beginning, or any of their
-sectors of 512 bytes; a new file may be missing, a removed one may be back. A sector arrives whole or not at all, and
-a write harms no byte outside itself: what SQLite calls powersafe overwrite, and what it assumes of real disks too.
+Files live in memory. Each has the content that readers see, its *durable* content, and the writes since its last sync.
+For each file, `crash` uses the seed to decide which of those writes reached the disk: none, all, a prefix, or any
+subset of their 512-byte sectors. A new file may be missing, and a removed one may be back. A sector is written
+atomically, and a write never damages bytes outside its range. SQLite calls this powersafe overwrite and assumes it of
+real disks too.
 
-SQLite runs on it through a VFS (`sqlite_vfs.py`).
+Other faults can be switched on: syncs that do nothing (`syncs_lie`), a full disk (`bytes_max`), bit rot (`flip`),
+stalls (`stall`, `resume`), a crash in the middle of an operation (`crash_after`), and device errors (`fails`,
+`syncs_fail_next`).
 
-What else can go wrong, each a switch: syncs that do nothing (`syncs_lie`), a full disk (`bytes_max`), bit rot (`flip`),
-operations that stall (`stall`, `resume`), a crash in the midst of an operation (`crash_after`), errors of the device
-(`fails`, `syncs_fail_next`).
+A failed sync behaves as on Linux. The unsynced writes may or may not have reached the disk, but they count as written,
+so the next sync succeeds without writing them. Readers then see either those writes, as on ext4, or the durable
+content.
 
-A sync that fails leaves things as Linux does: what wasn't synced reached the disk or didn't, and counts as written from
-then on, so that the next sync says yes and writes none of it. Readers see it, as with ext4, or what is on the disk.
-
-A process gets the disk by `mount`: what one that was killed by a crash still wants of it fails.
+A process gets the disk from `mount`. After a crash, all further operations of that process fail.
 """
 
 import errno
@@ -34,8 +34,9 @@ from keycluster.cluster.environment import FolderInUse
 from keycluster.simulations.memory_file import MemoryFile, Truncate, Write, cut, put, sectors
 from keycluster.simulations.sqlite_vfs import CrashVfs, seed_sqlite
 
-_JULIAN_START_MS = 213_000_000_000_000  # Some day in 2037: SQLite wants a time, nothing of ours rests on it.
-ROTTEN_BYTES = 1_024  # One wrong bit in as many bytes: most of a small database is zeros, which are never read.
+_JULIAN_START_MS = 213_000_000_000_000  # A fixed date: SQLite needs a time, but no code of ours depends on it.
+# One bit is flipped per this many bytes, since most of a small database is zeros that are never read.
+ROTTEN_BYTES = 1_024
 ROOMY_BYTES = 1 << 40  # The free space that is reported if `bytes_max` isn't set.
 _numbers = count(1)
 
@@ -43,19 +44,19 @@ T = TypeVar("T")
 
 
 class DiskGone(OSError):
-    """The machine of this disk has crashed: nothing works until it is started again."""
+    """The disk's machine has crashed. All operations fail until it is restarted."""
 
 
 @dataclass(slots=True)
 class DiskCounts:
-    """What has happened to a disk so far."""
+    """Counters of a disk's operations and faults."""
 
     works: int = 0  # Calls of `run`.
     crashes: int = 0
-    writes_lost: int = 0  # Not one sector of the write arrived.
-    writes_torn: int = 0  # Some sectors did, some did not.
+    writes_lost: int = 0  # No sector of the write reached the disk.
+    writes_torn: int = 0  # Only some sectors of the write reached the disk.
     full: int = 0
-    failed: int = 0  # Writes and syncs that the device refused.
+    failed: int = 0  # Writes and syncs that failed with a device error.
     stalls: int = 0
 
     @property
@@ -64,23 +65,26 @@ class DiskCounts:
 
 
 class CrashDisk:
-    """See the module's docstring. Must be closed, because it holds registered VFSes, and a temporary folder until the
-    process ends."""
+    """The simulated disk of one machine; see the module's docstring.
+
+    It must be closed, because it otherwise holds its registered VFSes and a temporary directory until the process
+    exits.
+    """
 
     def __init__(self, seed: int) -> None:
         self.counts = DiskCounts()
         self.on_gone: Callable[[], None] = _nothing
-        """Called from within the operation when `crash_after` comes true."""
+        """Called from within the operation that triggers the crash set by `crash_after`."""
         self.on_rot: Callable[[], object] = _nothing
-        """Called when `rots_next` has come true."""
+        """Called when the write selected by `rots_next` is corrupted."""
         self.syncs_lie = False
         self.bytes_max: int | None = None
-        self.fails = False  # Whether each write and sync fails.
+        self.fails = False  # Whether every write and sync fails.
         self.syncs_fail_next = 0
         self.on_failure: Callable[[Path | None], None] = _no_matter
-        """Called with the file, from within the operation, when the device refuses a write or sync."""
-        self.rots_next: str | None = None  # A file's name. The next write to it is stored with a few wrong bits.
-        self.delay_s = 0.0  # How long `run` takes on the simulation's clock, in addition to stalls.
+        """Called with the file's path, from within the operation, when a write or sync fails with a device error."""
+        self.rots_next: str | None = None  # A file name. The next write to that file is stored with a few bits flipped.
+        self.delay_s = 0.0  # The simulated time that `run` takes, in addition to stalls.
         self.operations = 0  # Writes, syncs, truncations, removals and renames so far.
         self.epoch = 0
         self._random = random.Random(seed)
@@ -91,7 +95,8 @@ class CrashDisk:
         self._crash_at: int | None = None
         self._gone = False
         self._resumed: trio.Event | None = None
-        memory = Path("/dev/shm")  # noqa: S108 (holds empty files and SQLite's shared memory, in a folder of our own)
+        # Only a private subdirectory is used, for empty files and SQLite's shared memory.
+        memory = Path("/dev/shm")  # noqa: S108
         self._scratch = Path(tempfile.mkdtemp(prefix="keycluster-disk-", dir=memory if memory.is_dir() else None))
         self._remove_scratch = weakref.finalize(self, shutil.rmtree, self._scratch, ignore_errors=True)
         self._anchors: dict[Path, Path] = {}
@@ -106,9 +111,11 @@ class CrashDisk:
         return self._vfses[-1].name
 
     async def run(self, work: Callable[[], T]) -> T:
-        """Runs the work inline, so that the order of events is the scheduler's alone. Once begun it isn't abandoned,
-        like work in a thread: a cancelled caller waits for it while the disk is slow. Raises `DiskGone` if a crash
-        comes first."""
+        """Runs the work inline, so that only the scheduler determines the order of events.
+
+        Like work in a thread, it isn't abandoned once started: a cancelled caller still waits for a slow disk. Raises
+        `DiskGone` if the machine crashes first.
+        """
         await trio.lowlevel.checkpoint_if_cancelled()
         epoch = self.epoch
         self.counts.works += 1
@@ -213,11 +220,11 @@ class CrashDisk:
         return unlock
 
     def mount(self) -> "MountedDisk":
-        """The disk for one process, valid until the next crash or `unmount`."""
+        """Returns a handle for one process, valid until the next crash or `unmount`."""
         return MountedDisk(self)
 
     def unmount(self) -> None:
-        """The process was killed: its open files are dead, but what it wrote is still there."""
+        """Simulates killing the process: its open files become invalid, but its writes are kept."""
         self._locks.clear()
         self._crash_at = None
         self._gone = False
@@ -228,8 +235,8 @@ class CrashDisk:
     # Faults.
 
     def crash(self) -> None:
-        """Crashes and restarts the machine. What wasn't synced is kept, torn or lost by the seed, and open files are
-        dead."""
+        """Crashes and restarts the machine. The seed decides whether unsynced writes are kept, torn or lost. Open files
+        become invalid."""
         self.counts.crashes += 1
         names = set(self._durable_names) | set(self._files)
         survivors = {path: file for path in sorted(names) if (file := self._survivor(path)) is not None}
@@ -243,17 +250,17 @@ class CrashDisk:
         return self.bytes_max is None and not self.fails and not self.syncs_fail_next
 
     def crash_after(self, operations: int) -> None:
-        """The next `operations` succeed, then all fail until `crash` is called. The last one may have taken effect or
-        not."""
+        """Lets the next `operations` operations succeed, then fails all until `crash` is called. The operation that
+        triggers the crash may or may not take effect."""
         self._crash_at = self.operations + operations
 
     def spare(self) -> None:
-        """Takes back `crash_after`, if it hasn't come true."""
+        """Cancels `crash_after` if it hasn't triggered yet."""
         self._crash_at = None
 
     @property
     def is_gone(self) -> bool:
-        """Whether `crash_after` has come true."""
+        """Whether the crash set by `crash_after` has triggered."""
         return self._gone
 
     def flip(self, path: Path, offset: int, mask: int = 0xFF) -> None:
@@ -278,21 +285,21 @@ class CrashDisk:
             self._resumed = None
 
     def bytes_used(self) -> int:
-        """The size of all files."""
+        """Returns the total size of all files."""
         return sum(len(file.content) for file in self._files.values())
 
     def files(self) -> dict[Path, bytes]:
-        """What readers would see now, by path."""
+        """Returns the content that readers would see now, by path."""
         return {path: bytes(file.content) for path, file in sorted(self._files.items())}
 
     def put(self, path: Path, content: bytes) -> None:
-        """Puts a file there as if it had always been there, such as a copy from elsewhere or from an hour ago."""
+        """Installs a file as already durable, such as a copy from another machine or from an earlier time."""
         file = MemoryFile(bytearray(content), bytearray(content))
         self._files[path] = file
         self._durable_names[path] = file
 
     def fill(self, files: Mapping[Path, bytes]) -> None:
-        """Puts these files there and removes all others. The disk must not be mounted."""
+        """Replaces all files with these. The disk must not be mounted."""
         self._files.clear()
         self._durable_names.clear()
         for path, content in files.items():
@@ -303,10 +310,10 @@ class CrashDisk:
             vfs.unregister()
         self._remove_scratch()
 
-    # What the VFS and the `Disk` interface share.
+    # Operations shared by the VFS and the `Disk` interface.
 
     def open_file(self, path: Path) -> MemoryFile:
-        """Opens the file, and makes it if there is none."""
+        """Opens the file, creating it if necessary."""
         self._check()
         return self._files.setdefault(path, MemoryFile())
 
@@ -332,11 +339,11 @@ class CrashDisk:
         file.truncate(size)
 
     def sync_file(self, file: MemoryFile) -> None:
-        """Syncs a new file's folder too, as both SQLite and the `Disk` interface do."""
+        """Syncs the file. For a new file this also syncs its directory, as SQLite and the `Disk` interface both do."""
         try:
             self._step()
         except DiskGone:
-            if self._random.random() < 0.5:  # The disk did it, and only the answer was an error.
+            if self._random.random() < 0.5:  # The sync completed, although it reported an error.
                 self._sync(file)
             raise
         if self.fails or self.syncs_fail_next:
@@ -356,7 +363,7 @@ class CrashDisk:
             self._sync_folder(path.parent)
 
     def anchor(self, path: Path) -> Path:
-        """The empty real file that stands for a database where SQLite's own VFS keeps locks and shared memory."""
+        """Returns the empty real file on which SQLite's own VFS keeps this database's locks and shared memory."""
         return self._anchors.setdefault(path, self._folder / f"{len(self._anchors)}.db")
 
     def random_bytes(self, number: int) -> bytes:
@@ -375,7 +382,7 @@ class CrashDisk:
         raise OSError(errno.EIO, "Input/output error")
 
     def _lose_unsynced(self, file: MemoryFile) -> None:
-        """See the module's docstring."""
+        """Simulates a failed sync as Linux handles it; see the module's docstring."""
         file.durable = self._torn(file)
         file.unsynced.clear()
         if self._random.random() < 0.5:
@@ -388,8 +395,7 @@ class CrashDisk:
                 self._sync_folder(path.parent)
 
     def _sync_folder(self, folder: Path) -> None:
-        """Makes the names in a folder durable and the removal of files final. The durability of contents doesn't
-        change."""
+        """Makes a directory's new entries and removals durable. File contents aren't synced."""
         for path in {path for path in (*self._durable_names, *self._files) if path.parent == folder}:
             if path in self._files:
                 self._durable_names[path] = self._files[path]
@@ -419,12 +425,12 @@ class CrashDisk:
         self._vfses.append(CrashVfs(self, f"keycluster-crash-{next(_numbers)}"))
 
     def _survivor(self, path: Path) -> MemoryFile | None:
-        """The file that a crash leaves under this name, if any."""
+        """Returns the file that survives a crash under this name, if any."""
         durable, present = self._durable_names.get(path), self._files.get(path)
-        if present is None:  # Removed, and the removal not synced.
+        if present is None:  # The file was removed, but the removal wasn't synced.
             if self._random.random() < 0.5:
                 return None
-        elif durable is not present and self._random.random() < 0.5:  # New, and its name not synced.
+        elif durable is not present and self._random.random() < 0.5:  # The new directory entry wasn't synced.
             present = durable
         file = present or durable
         if file is None:
@@ -439,7 +445,7 @@ class CrashDisk:
         kept = {"nothing": 0, "beginning": self._random.randint(0, len(writes))}.get(way, len(writes))
         for write in writes[:kept]:
             self._arrive(content, write, torn=way == "any")
-        if kept and way == "beginning":  # The write that was under way.
+        if kept and way == "beginning":  # The write that was in flight.
             for write in writes[kept : kept + 1]:
                 self._arrive(content, write, torn=True)
         self.counts.writes_lost += len(writes[kept:])
@@ -459,8 +465,11 @@ class CrashDisk:
 
 
 class MountedDisk:
-    """The `Disk` interface for one process. After a crash of the machine everything fails with `DiskGone`, since by
-    then the files belong to another process. Only reads that SQLite is in the middle of go on (`sqlite_vfs.py`)."""
+    """One process's handle to the disk, implementing `Disk`.
+
+    After the machine crashes, every operation raises `DiskGone`, since the files then belong to another process. Only
+    reads that SQLite has already started continue (`sqlite_vfs.py`).
+    """
 
     def __init__(self, disk: CrashDisk) -> None:
         self._disk = disk

@@ -1,11 +1,11 @@
-"""One language for faults, used by both simulators and by the nemesis of real processes.
+"""Fault kinds and fault schedules, shared by both simulators and by the nemesis for real processes.
 
-A *schedule* is a list of faults, drawn from a seed before the run begins. Each has its time, its kind, its duration and
-its strength. A fault chooses its victims when it happens, by its own random numbers, so that leaving out one fault
-changes the draws of no other: a schedule can be shrunk.
+A *schedule* is a list of faults, drawn from a seed before the run begins. Each fault has a time, a kind, a duration and
+a strength. It chooses its victims when it fires, using its own random generator, so removing one fault doesn't change
+the draws of any other. This makes schedules shrinkable.
 
-Swarm testing (Groce et al., ISSTA 2012): each seed leaves some kinds out and draws a rate of its own for each of the
-others, since a fault that is always present hides what only happens without it.
+Schedules use swarm testing (Groce et al., ISSTA 2012): each seed omits some kinds and draws a rate for each of the
+others, since a fault that is always present hides bugs that appear only without it.
 """
 
 import random
@@ -21,66 +21,66 @@ from keycluster.cluster.types import MILLISECOND, SECOND
 
 
 class FaultKind(StrEnum):
-    """Every kind of fault. Each simulator says which of them it can do."""
+    """All kinds of fault. Each simulator lists the ones that it supports."""
 
-    LOSS = "loss"  # A part of the messages on every link is lost.
+    LOSS = "loss"  # A fraction of the messages on every link is lost.
     DELAY = "delay"  # Some messages take far longer than others.
     DUPLICATE = "duplicate"
     REORDER = "reorder"  # Messages overtake each other.
     RESET = "reset"  # Connections break.
-    PARTITION = "partition"  # The members fall into two sides.
-    ONE_WAY = "one-way"  # Nothing gets from one side to the other, the way back works.
+    PARTITION = "partition"  # The members are split into two sides.
+    ONE_WAY = "one-way"  # Messages are lost in one direction between two sides.
     PARTIAL = "partial"  # Some links between some members are cut, in some directions.
-    CLOG = "clog"  # Swizzled: links stop one by one and go on in another order; what was sent meanwhile arrives then.
-    LAG = "lag"  # One member gets no messages, and a client asks it for changes that it misses.
+    CLOG = "clog"  # Swizzle-clogging: links stall one by one and resume in another order, delivering the backlog.
+    LAG = "lag"  # One member gets no messages, while a client asks it about the writes that it misses.
     AZ_LOSS = "az-loss"  # All nodes of an AZ crash or are cut off together.
-    CRASH = "crash"  # Memory and unsynced writes are lost; starts again later.
-    CRASH_AT_STEP = "crash-at-step"  # At a chosen await of a node's tasks.
-    CRASH_AT_WRITE = "crash-at-write"  # At a chosen operation of its disk, which may be done or not, or torn.
+    CRASH = "crash"  # Memory and unsynced writes are lost. The node restarts later.
+    CRASH_AT_STEP = "crash-at-step"  # A crash at a chosen await in a node's tasks.
+    CRASH_AT_WRITE = "crash-at-write"  # A crash at a chosen disk operation, which is completed, lost or torn.
     CRASH_ALL = "crash-all"  # A power cut of the whole region.
-    RESTART = "restart"  # Told to stop, as by SIGTERM, and started again.
-    PAUSE = "pause"  # SIGSTOP, past the end of leases, then SIGCONT.
-    PAUSE_BEFORE_OUTPUT = "pause-before-output"  # Between an input and what it leads to.
-    CLIENT_CRASH = "client-crash"  # A program that uses the region is killed, with calls under way; another one begins.
+    RESTART = "restart"  # A graceful stop, as by SIGTERM, followed by a start.
+    PAUSE = "pause"  # SIGSTOP, possibly until leases have expired, then SIGCONT.
+    PAUSE_BEFORE_OUTPUT = "pause-before-output"  # A pause between an input and the resulting output.
+    CLIENT_CRASH = "client-crash"  # A client is killed with calls in flight, and a new one starts.
     CLIENT_PAUSE = "client-pause"
     DRIFT = "drift"  # Machines' clocks run at different rates, within the bound.
     WALL_JUMP = "wall-jump"  # The wall clock of a machine jumps.
-    WALL_LEAP = "wall-leap"  # The wall clocks of all machines leap together, by minutes to an hour.
+    WALL_LEAP = "wall-leap"  # The wall clocks of all machines jump together, by minutes to an hour.
     DISK_SLOW = "disk-slow"
-    DISK_STALL = "disk-stall"  # The disk answers nothing for a while.
-    APPLY_HANG = "apply-hang"  # A member's apply makes no progress, though all else of it runs.
-    BIT_ROT = "bit-rot"  # A bit of a file or of a snapshot flips, or a leader's state loses a row without a trace.
+    DISK_STALL = "disk-stall"  # The disk completes no operations for a while.
+    APPLY_HANG = "apply-hang"  # A member stops applying entries, but otherwise keeps running.
+    BIT_ROT = "bit-rot"  # A bit flips in a file or snapshot, or a leader's state silently loses a row.
     DISK_FULL = "disk-full"
-    DISK_ERROR = "disk-error"  # The disk refuses a sync, or all writes and syncs for a while.
+    DISK_ERROR = "disk-error"  # The disk fails one sync, or all writes and syncs for a while.
     ROLLED_BACK = "rolled-back"  # A node starts on an old copy of its disk.
-    COMPACT = "compact"  # The log is cut so far that members that lag need a snapshot.
+    COMPACT = "compact"  # The log is compacted so far that lagging members need a snapshot.
     ADD_VOTER = "add-voter"
     ADD_LEARNER = "add-learner"
     CHANGE_ROLE = "change-role"
     REMOVE = "remove"
-    REPLACE = "replace"  # Some or all members are replaced at once, even if some are down.
+    REPLACE = "replace"  # Some or all members are replaced together, even if some are down.
     TRANSFER = "transfer"  # Leadership is transferred.
-    SEALED_RESTART = "sealed-restart"  # The seal can't be opened for a while: the node stays down.
-    UPGRADE = "upgrade"  # Nodes restart one after the other with another release.
+    SEALED_RESTART = "sealed-restart"  # The seal is unavailable for a while, so the node stays down.
+    UPGRADE = "upgrade"  # A rolling restart onto another release.
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault. Times are nanoseconds from the run's beginning."""
+    """One fault. Times are in nanoseconds from the start of the run."""
 
     number: int
-    """Names the fault within its schedule, even if others are left out."""
+    """Identifies the fault within its schedule, even after others are removed."""
     at_ns: int
     kind: FaultKind
     for_ns: int
-    """How long it lasts, for kinds that have a duration."""
+    """The duration, for kinds that have one."""
     strength: float
-    """From 0 to 1: a chance, a part or a severity, depending on the kind."""
+    """A value from 0 to 1: a probability, a fraction or a severity, depending on the kind."""
     seed: int
     """The seed of the fault's own draws, such as its victims."""
 
     def rng(self) -> random.Random:
-        """A generator with the same numbers each time."""
+        """Returns a new generator that yields the same numbers each time."""
         return random.Random(self.seed)
 
     def to_json(self) -> dict[str, Any]:
@@ -97,7 +97,7 @@ class Effective:
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
-        """By kind."""
+        """The number of effective faults of each kind."""
         self._numbers: set[int] = set()
 
     def add(self, fault: Fault) -> None:
@@ -107,16 +107,16 @@ class Effective:
 
 
 class DiskEffect(StrEnum):
-    """What happened to writes. Several faults may have a part in that, so it is counted by write."""
+    """The fate of a disk write. Several faults can contribute to it, so it is counted per write."""
 
-    LOST = "writes-lost"  # At a crash or by a failed sync: nothing of it is on the disk.
-    TORN = "writes-torn"  # Likewise: some sectors of it are.
+    LOST = "writes-lost"  # After a crash or a failed sync, none of the write is on the disk.
+    TORN = "writes-torn"  # After a crash or a failed sync, only some of its sectors are on the disk.
     REFUSED = "writes-refused"  # The disk was full, or reported an error.
 
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How a kind is drawn: its duration, and how much rarer than others it is."""
+    """The duration range and relative frequency of a kind of fault."""
 
     shortest_ns: int
     longest_ns: int
@@ -124,7 +124,7 @@ class Shape:
 
 
 _BRIEF = Shape(20 * MILLISECOND, 400 * MILLISECOND)
-_LEASE_LONG = Shape(20 * MILLISECOND, 2_200 * MILLISECOND)  # Some end before a lease would, some long after.
+_LEASE_LONG = Shape(20 * MILLISECOND, 2_200 * MILLISECOND)  # Some are shorter than a lease, some much longer.
 _LONG = Shape(300 * MILLISECOND, 4 * SECOND)
 
 SHAPES: dict[FaultKind, Shape] = {
@@ -170,17 +170,17 @@ SHAPES: dict[FaultKind, Shape] = {
 }
 
 GAP_MS_MEANS = (80, 200, 300, 400, 600, 1_200)
-"""The mean time between two faults. A seed draws one of these, so that a few runs are storms, and in most of them work
-is done between faults."""
+"""The mean time between two faults. Each seed draws one of these values, so that a few runs are storms and most get
+work done between faults."""
 
 DURATION_SCALES = (1, 1, 1, 6)
-"""A factor for the duration of all faults of a seed. With 6, members are gone for longer than streams, leases or logs
-wait for them. The time between faults grows by only half as much, so members are gone more often too."""
+"""Factors for the duration of all faults of a seed. With 6, members are away for longer than streams, leases or logs
+wait for them. The time between faults grows only half as much, so members are also away for more of the time."""
 
 CALM_CHANCE = 0.6  # Chance that a seed has calm windows, in which no fault begins.
 STORM_NS = (2 * SECOND, 8 * SECOND)
 CALM_NS = (2 * SECOND, 6 * SECOND)
-NODES_USUAL = 3  # With more nodes the time between faults is longer, in proportion.
+NODES_USUAL = 3  # With more nodes, the time between faults grows in proportion.
 
 MINUTE = 60 * SECOND
 LEAPS_NS = (
@@ -189,24 +189,24 @@ LEAPS_NS = (
     (11 * MINUTE, 59 * MINUTE),
     (60 * MINUTE, 65 * MINUTE),
 )
-"""One of these ranges is drawn: less and more than request ids are remembered for (10 minutes of running time), and
-enough to put destruction on hold (an hour)."""
+"""The ranges from which the size of a clock jump is drawn: shorter and longer than the retention of request ids (10
+minutes of running time), and long enough to put destruction on hold (an hour)."""
 LEAPT_NS_MAX = 10 * 3_600 * SECOND
-"""The most that all leaps of a run may add up to, either way. It is less than a day, so that nothing that waits for
-days becomes due."""
+"""The limit on the sum of a run's clock jumps, in either direction. It is less than a day, so that nothing with a
+waiting period of days becomes due."""
 LEAP_BACK_CHANCE = 0.2
-TAKEN_BACK_CHANCE = 0.25  # Chance that a leap was a time server's error, which is corrected when the fault is over.
+TAKEN_BACK_CHANCE = 0.25  # Chance that a jump is a time server's error, corrected when the fault ends.
 
 KIND_CHANCE = 0.5  # Chance that a seed has a kind at all.
-KIND_RATES = (0.2, 1.0, 1.0, 5.0)  # How often, against the other kinds of the same seed.
+KIND_RATES = (0.2, 1.0, 1.0, 5.0)  # Frequencies relative to the other kinds of the same seed.
 
 
 def draw_schedule(
     seed: int, *, time_ns: int, kinds: Iterable[FaultKind], nodes: int = NODES_USUAL, gap_scale: float = 1.0
 ) -> tuple[Fault, ...]:
-    """The faults of a seed within `time_ns`, in order of time, for a region of so many nodes.
+    """Returns a seed's faults within `time_ns`, in time order, for a region of `nodes` nodes.
 
-    `gap_scale` stretches the time between faults: a simulator of whole nodes has fewer to each simulated second.
+    `gap_scale` stretches the time between faults. The simulator of whole nodes uses fewer faults per simulated second.
     """
     rng = random.Random(f"schedule/{seed}")
     supported = sorted(kinds)
@@ -221,7 +221,7 @@ def draw_schedule(
 
 
 def _times(rng: random.Random, *, time_ns: int, gap_ns: float) -> Iterable[int]:
-    """Draws when faults begin: at random, and in some seeds not in calm windows."""
+    """Draws the faults' start times at random. Some seeds have calm windows in which no fault starts."""
     has_calm = rng.random() < CALM_CHANCE
     at, storm_ends = int(rng.expovariate(1 / gap_ns)), rng.randint(*STORM_NS)
     while True:
@@ -257,17 +257,17 @@ def _draw(
 
 @dataclass(frozen=True, slots=True)
 class Leap:
-    """What a `WALL_LEAP` does."""
+    """The clock jump caused by a `WALL_LEAP` fault."""
 
     by_ns: int
     is_taken_back: bool
-    """Whether clocks go back when the fault is over. Otherwise the leap stays, as after the suspension of a whole
-    region."""
+    """Whether the clocks are corrected when the fault ends. Otherwise the jump stays, as after a whole region was
+    suspended."""
 
 
 def draw_leap(rng: random.Random, *, leapt_ns: int) -> Leap | None:
-    """`leapt_ns` is how far all clocks have leapt so far. Returns None if this leap would take them too far from true
-    time."""
+    """Draws a clock jump, or returns None if it would take the clocks too far from true time. `leapt_ns` is the sum of
+    the jumps so far."""
     by_ns = rng.randint(*rng.choice(LEAPS_NS)) * (-1 if rng.random() < LEAP_BACK_CHANCE else 1)
     leap = Leap(by_ns, rng.random() < TAKEN_BACK_CHANCE)
     return leap if abs(leapt_ns + by_ns) <= LEAPT_NS_MAX else None

@@ -31,7 +31,7 @@ class MemoryFile:
         self.unsynced.append(Truncate(size))
 
     def sync(self) -> None:
-        for write in self.unsynced:  # Not a copy of the content: files are large, writes small.
+        for write in self.unsynced:  # Replay the writes instead of copying: files are large, writes are small.
             if isinstance(write, Write):
                 put(self.durable, write.offset, write.content)
             else:
@@ -51,7 +51,7 @@ def cut(content: bytearray, size: int) -> None:
 
 
 def sectors(write: Write) -> list[Write]:
-    """The write cut at multiples of 512 bytes of the file."""
+    """Splits a write at the file's 512-byte sector boundaries."""
     parts = []
     offset, end = write.offset, write.offset + len(write.content)
     while offset < end:

@@ -1,6 +1,6 @@
-"""Marks for rare moments that no node can see by itself: what fails beside what, and for whom an answer was meant.
+"""Coverage marks for rare situations that no single node can observe, such as two failures that overlap.
 
-Each simulator hits them where it sees them: `core/world.py`, `region/checks/state_checks.py`.
+The simulators hit these marks themselves, in `core/world.py` and `region/checks/state_checks.py`.
 """
 
 from typing import Final

@@ -1,7 +1,7 @@
-"""The specification and the report of a run, the same for both simulators, from the command line to a campaign.
+"""The specification and the report of a run, shared by both simulators, the command line and campaigns.
 
-A `RunSpec` says everything that decides a run: with the same code it gives the same trace, byte for byte. It travels as
-JSON: to worker processes, to other machines, and in the file that repeats a failure.
+A `RunSpec` fully determines a run: with the same code it produces the same trace, byte for byte. It is serialised as
+JSON for worker processes, other machines and replay files.
 """
 
 import json
@@ -18,10 +18,10 @@ from keycluster.cluster.types import MILLISECOND, SECOND
 from keycluster.simulations.faults import Fault, FaultKind
 
 FORMAT = 1
-"""The version of the JSON."""
+"""The version of the JSON format."""
 
 TIME_NS_MIN, TIME_NS_MAX = MILLISECOND, 10_000_000 * SECOND
-NODES_MAX = 9  # As `keycluster dev` has it; faults add some more.
+NODES_MAX = 9  # The same limit as in `keycluster dev`. Faults can add more nodes.
 CLIENTS_MAX = 100
 OPERATIONS_PER_S_MIN, OPERATIONS_PER_S_MAX = 0.001, 10_000.0
 NO_REPLAY_FILE = "this is no replay file"
@@ -31,50 +31,51 @@ class Simulator(StrEnum):
     CORE = "core"
     REGION = "region"
     TORTURE = "torture"
-    """Not a simulator, but real processes. The same seed gives the same faults, but never the same run."""
+    """Real processes instead of a simulator. The same seed gives the same faults, but never the same run."""
 
     @property
     def time_ns(self) -> int:
-        """How long a run has faults if nothing else is specified."""
+        """The default duration of a run's fault phase."""
         return 20 * SECOND if self is Simulator.REGION else 60 * SECOND
 
 
 class SpecMalformed(ValueError):
-    """A run can't be made from this. The text says why."""
+    """The specification is invalid. The message says why."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunSpec:
-    """Everything that decides a run. Values that are None are drawn from the seed."""
+    """The parameters that determine a run. Values that are None are drawn from the seed."""
 
     simulator: Simulator
     seed: int
     time_ns: int
-    """The time with faults. Liveness and quiescence come after it."""
+    """The duration of the fault phase. The liveness and quiescence checks follow it."""
     kinds: tuple[FaultKind, ...] | None = None
-    """The kinds of faults to draw from. None: all that the simulator can do. Empty: no faults."""
+    """The kinds of fault to draw from. None means all that the simulator supports, and empty means no faults."""
     nodes: int | None = None
-    """Founding voters."""
+    """The number of founding voters."""
     clients: int | None = None
     operations_per_s: float | None = None
-    """Operations of all clients together, in each simulated second."""
+    """The total rate of all clients, in operations per simulated second."""
     faults: tuple[Fault, ...] | None = None
-    """Exactly these faults, instead of drawn ones: a shrunk schedule."""
+    """An explicit schedule, such as a shrunk one, to use instead of drawing one."""
     before: str | None = None
-    """Upgrades begin at the release in this folder, a checkout of it. None: at today's, without its newest version."""
+    """The directory with a checkout of the release that upgrades start from. If None, they start from the current code
+    without its newest region version."""
 
     def with_faults(self, faults: Iterable[Fault]) -> "RunSpec":
         return replace(self, faults=tuple(faults))
 
     def require_supported(self, supported: Iterable[FaultKind]) -> None:
-        """Raises `SpecMalformed` if the simulator can't do all of the faults."""
+        """Raises `SpecMalformed` if the simulator doesn't support all of the faults."""
         asked = {*(self.kinds or ()), *(fault.kind for fault in self.faults or ())}
         beyond = sorted(asked.difference(supported))
         if beyond:
             raise SpecMalformed(f"the simulator {self.simulator} has no faults of kind {', '.join(beyond)}")
 
     def to_json(self) -> str:
-        """The specification on one line."""
+        """Returns the specification as one line of JSON."""
         return json.dumps(
             {
                 "format": FORMAT,
@@ -92,7 +93,7 @@ class RunSpec:
 
     @classmethod
     def from_json(cls, text: str) -> Self:
-        """Raises `SpecMalformed`."""
+        """Parses the output of `to_json`. Raises `SpecMalformed`."""
         value = json_object(text)
         if "format" not in value:
             raise SpecMalformed(f"{NO_REPLAY_FILE}: it has no format")
@@ -108,7 +109,8 @@ class RunSpec:
         return spec
 
     def _require_ranges(self) -> None:
-        """Simulators trust their input: without a node or any time they would fail in arbitrary ways."""
+        """Validates ranges. Simulators trust their input, and would fail in arbitrary ways with zero nodes or zero
+        time."""
         ranges: list[tuple[str, float | None, float, float]] = [
             ("seed", self.seed, 0, math.inf),
             ("time_ns", self.time_ns, TIME_NS_MIN, TIME_NS_MAX),
@@ -147,17 +149,17 @@ class Failure:
     """A checker's finding."""
 
     checker: str
-    """The checker's short name, as in the heads of planted bugs."""
+    """The checker's short name, as used in the headers of planted bugs."""
     message: str
     at_ns: int | None = None
-    """When it was found, on the run's clock. None: at the run's end."""
+    """The simulated time of the finding, or None if it was found at the end of the run."""
 
     def to_json(self) -> dict[str, Any]:
         return {"checker": self.checker, "message": self.message, "at_ns": self.at_ns}
 
     @classmethod
     def from_json(cls, value: dict[str, Any]) -> Self:
-        """Raises `TypeError` for what isn't one."""
+        """Parses the output of `to_json`. Raises `TypeError` for malformed input."""
         return cls(**value)
 
 
@@ -171,15 +173,15 @@ class SeedReport:
     wall_s: float = 0.0
     events: int = 0
     faults: Counter[str] = field(default_factory=Counter)
-    """By kind: faults that had an effect, not those that were drawn."""
+    """The number of faults of each kind that had an effect. More may have been drawn."""
     drawn: RunSpec | None = None
-    """The same run with nothing left to draw, from which shrinking begins. Its trace is the same, byte for byte."""
+    """The same run with all drawn values filled in, from which shrinking starts. It produces an identical trace."""
     operations: Counter[str] = field(default_factory=Counter)
-    """Clients' operations by outcome. A run in which nothing succeeds has shown nothing."""
+    """Client operations by outcome. A run in which nothing succeeds has tested nothing."""
     marks: Counter[str] = field(default_factory=Counter)
     failures: list[Failure] = field(default_factory=list)
     effects: Counter[str] = field(default_factory=Counter)
-    """Effects that several faults may have caused together: `DiskEffect`, by write."""
+    """The number of disk writes with each `DiskEffect`. Several faults may have caused one together."""
 
     def to_json(self) -> dict[str, Any]:
         """The report as `keycluster simulate --json` prints it."""
@@ -199,7 +201,7 @@ class SeedReport:
 
     @classmethod
     def from_json(cls, value: dict[str, Any], spec: RunSpec) -> Self:
-        """Reads what `to_json` made for a run of `spec`, with its rounded values. Raises `KeyError` or `TypeError`."""
+        """Parses the output of `to_json` for a run of `spec`; times stay rounded. Raises `KeyError` or `TypeError`."""
         return cls(
             spec=spec,
             trace_sha256=value["trace_sha256"],

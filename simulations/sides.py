@@ -1,12 +1,12 @@
-"""Draws the two sides of a cut from names of nodes and clients, the same for simulated links and real ones."""
+"""Draws the two sides of a network partition from the names of nodes and clients, for simulated and real links."""
 
 import random
 from collections.abc import Iterable, Sequence
 
 
 def draw_sides(everybody: Sequence[str], victim: str | None, rng: random.Random) -> tuple[list[str], list[str]]:
-    """`victim` with some companions, and all others. At least one name is on the other side. Both sides are empty if
-    that is impossible."""
+    """Returns `victim` with some random companions, and everyone else. The second side has at least one name. Both
+    sides are empty if that is impossible."""
     if victim is None or len(everybody) < 2:
         return [], []
     others = [name for name in everybody if name != victim]

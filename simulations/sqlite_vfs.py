@@ -1,9 +1,9 @@
 """SQLite on the simulated disk: an apsw VFS over `CrashDisk`.
 
-Randomness and time come from the disk's seed. SQLite's generator, which also draws a WAL's salts, is one for the
-whole process, so each new disk seeds it anew. Only shared memory and locks of a database come from SQLite's own VFS,
-on an empty file in a memory-backed folder, one folder between two crashes: so the connections of a node that crashed
-can't touch what the restarted one sees. What they still do goes nowhere.
+Randomness and time come from the disk's seed. SQLite's random generator, which also draws WAL salts, is global to the
+process, so each new disk reseeds it. Only a database's shared memory and locks come from SQLite's own VFS, on an empty
+file in a memory-backed directory. Each crash starts a new directory, so a crashed node's connections can't affect the
+restarted node. Their remaining writes are discarded.
 """
 
 import errno
@@ -22,7 +22,8 @@ SECTOR_BYTES = 512
 
 
 class CrashVfs(apsw.VFS):
-    """Gives SQLite the disk's files. Inherits only what shared memory needs. Each start of the machine gets its own."""
+    """Gives SQLite access to the simulated disk's files, and inherits only the support for shared memory. Each boot of
+    the machine gets its own instance."""
 
     def __init__(self, disk: "CrashDisk", name: str) -> None:
         self._disk = disk
@@ -43,11 +44,11 @@ class CrashVfs(apsw.VFS):
         flags[1] = flags[0]
         if path is not None and flags[0] & apsw.SQLITE_OPEN_MAIN_DB:
             return _DatabaseFile(self._disk, file, path, flags)
-        return _PlainFile(self._disk, file)  # type: ignore[return-value]  # Has all methods that SQLite asks for.
+        return _PlainFile(self._disk, file)  # type: ignore[return-value]  # Implements all methods that SQLite needs.
 
     def xDelete(self, filename: str, syncdir: bool) -> None:  # noqa: N802
         if self._epoch != self._disk.epoch or self._disk.is_gone:
-            return  # A dead node's connection tidies up, but the WAL is its successor's now.
+            return  # A dead node's connection is cleaning up, but the WAL now belongs to its successor.
         try:
             self._disk.remove_file(Path(filename), synced=syncdir)
         except OSError as error:
@@ -70,7 +71,8 @@ class CrashVfs(apsw.VFS):
 
 
 class _Seed(apsw.VFS):
-    """SQLite's own VFS, except for the bytes that seed its random generator, which it gets from the default VFS."""
+    """A temporary default VFS that supplies the seed for SQLite's random generator, and otherwise acts like SQLite's
+    own."""
 
     def __init__(self, chance: random.Random) -> None:
         self._chance = chance
@@ -83,18 +85,18 @@ class _Seed(apsw.VFS):
 def seed_sqlite(chance: random.Random) -> None:
     apsw.Connection(":memory:").close()  # A process's first connection draws some random bytes.
     vfs = _Seed(chance)
-    apsw.randomness(0)  # Forgets its state …
-    apsw.randomness(1)  # … and starts from new bytes.
+    apsw.randomness(0)  # Discards the generator's state.
+    apsw.randomness(1)  # Reseeds it from the default VFS.
     vfs.unregister()
 
 
 class _Operations:
-    """Reads and writes of one open file. After a crash they go nowhere: the handle's machine is no more.
+    """Reads and writes of one open file. After a crash, writes are silently discarded.
 
-    They don't fail either, since nobody is left to take an error: connections of a dead node are closed by the garbage
-    collector, at any time, so what they do must not even draw a random number. Between `crash_after` coming true and
-    `crash`, writes and syncs fail and reads go on: they acknowledge nothing, and apsw can't take an error in each place
-    where SQLite reads (a copy's end).
+    They don't fail, since no caller is left to handle an error. The garbage collector closes a dead node's connections
+    at an arbitrary time, so they must not even draw a random number. After `crash_after` triggers and before `crash`,
+    writes and syncs fail but reads continue. Reads acknowledge nothing, and apsw can't handle an error everywhere that
+    SQLite reads (such as at the end of a copy).
     """
 
     def __init__(self, disk: "CrashDisk", file: "MemoryFile") -> None:
@@ -149,10 +151,10 @@ class _PlainFile:
         return self._operations.size()
 
     def xClose(self) -> None:  # noqa: N802
-        """Temporary files have no name, so nothing is left of them."""
+        """Does nothing: temporary files have no name, so there is nothing to remove."""
 
     def xLock(self, level: int) -> None:  # noqa: N802
-        """No other connection has the file."""
+        """Does nothing: no other connection has the file open."""
 
     def xUnlock(self, level: int) -> None:  # noqa: N802
         """See `xLock`."""
@@ -171,7 +173,8 @@ class _PlainFile:
 
 
 class _DatabaseFile(apsw.VFSFile):
-    """A database: its content is the disk's, its locks and shared memory are SQLite's own on the empty anchor file."""
+    """A database file. Its content is on the simulated disk. Its locks and shared memory are SQLite's own, on the empty
+    anchor file."""
 
     def __init__(self, disk: "CrashDisk", file: "MemoryFile", path: Path, flags: list[int]) -> None:
         self._operations = _Operations(disk, file)

@@ -1,7 +1,7 @@
-"""The records of a run, in order: always hashed, but kept only if they will be read.
+"""The ordered records of a run. They are always hashed, but kept only if they will be read.
 
-The hash decides whether two runs were the same. A time line (`timeline/`) is drawn from the records of a run that is
-repeated with `keep`, which changes nothing else.
+The hash shows whether two runs were identical. To draw a timeline (`timeline/`), a run is repeated with `keep`, which
+changes nothing else.
 """
 
 import hashlib
@@ -12,34 +12,34 @@ import msgspec
 
 Detail = int | str | bytes | float | bool | None
 
-BATCH: Final = 2_048  # Records hashed at once: a call for each costs more than the rest of it.
+BATCH: Final = 2_048  # Records are hashed in batches, because the call overhead exceeds the cost of one record.
 
 
 def _header_bytes(count: int) -> int:
-    """The header of a msgpack array with fewer than 65,536 members: fixarray or array 16."""
+    """Returns the header size of a msgpack array with fewer than 65,536 elements: fixarray or array 16."""
     return 1 if count < 16 else 3
 
 
 class What:
-    """Kinds of records that a time line draws in their own way. Others are text in their lane."""
+    """Kinds of record that a timeline draws specially. Other kinds appear as text in their lane."""
 
-    LEADS: Final = "leads"  # From now on this node leads; detail: term.
-    FOLLOWS: Final = "follows"  # It leads no more.
-    SERVES: Final = "serves"  # Its lease began; detail: nothing.
+    LEADS: Final = "leads"  # The node became leader. Detail: term.
+    FOLLOWS: Final = "follows"  # The node stopped being leader.
+    SERVES: Final = "serves"  # The node's lease began. No detail.
     SERVES_NOT: Final = "serves-not"
     STARTS: Final = "starts"
     CRASHES: Final = "crashes"
-    STOPS: Final = "stops"  # Ended in order, or by itself; detail: why.
+    STOPS: Final = "stops"  # The node stopped gracefully or exited by itself. Detail: the reason.
     PAUSES: Final = "pauses"
     RESUMES: Final = "resumes"
-    CUT: Final = "cut"  # Lane "network"; detail: a description of the links.
+    CUT: Final = "cut"  # Lane "network". Detail: a description of the links.
     HEALED: Final = "healed"
-    FAULT: Final = "fault"  # Lane "nemesis"; detail: kind, whom, for how long.
-    CALL: Final = "call"  # Lane: a client; detail: call number, operation, key.
-    RETURNS: Final = "returns"  # detail: call number, outcome, node.
-    APPLIES: Final = "applies"  # detail: index.
-    SETTLED: Final = "settled"  # detail: index.
-    OFFENCE: Final = "offence"  # A finding; detail: checker, message, then the numbers of the calls it is about.
+    FAULT: Final = "fault"  # Lane "nemesis". Detail: kind, victim, duration.
+    CALL: Final = "call"  # A client's lane. Detail: call number, operation, key.
+    RETURNS: Final = "returns"  # Detail: call number, outcome, node.
+    APPLIES: Final = "applies"  # Detail: index.
+    SETTLED: Final = "settled"  # Detail: index.
+    OFFENCE: Final = "offence"  # A finding. Detail: checker, message, and the numbers of the calls involved.
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class Trace:
         self._encode = msgspec.msgpack.Encoder().encode
 
     def note(self, at_ns: int, lane: str, what: str, *detail: Detail) -> None:
-        """`at_ns` is the run's own clock; a lane is a node, a client, "network" or "nemesis"."""
+        """Appends a record. `at_ns` is simulated time, and `lane` is a node, a client, "network" or "nemesis"."""
         self._batch.append((at_ns, lane, what, detail))
         if len(self._batch) >= BATCH:
             self._flush()
@@ -68,7 +68,7 @@ class Trace:
     def _flush(self) -> None:
         self.count += len(self._batch)
         encoded = self._encode(self._batch)
-        # Without the list's own header, so that the hash doesn't depend on the batches.
+        # Omit the array header, so that the hash doesn't depend on batch boundaries.
         self._hash.update(encoded[_header_bytes(len(self._batch)) :])
         if self._keeps:
             self._kept += [Record(*record) for record in self._batch]
@@ -80,6 +80,6 @@ class Trace:
         return self._hash.copy().hexdigest()
 
     def records(self) -> list[Record]:
-        """The kept records: all or none."""
+        """Returns all records if `keep` was set, and otherwise an empty list."""
         self._flush()
         return self._kept
