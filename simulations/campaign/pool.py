@@ -90,7 +90,8 @@ class Worker:
         self.stdout = cast(IO[bytes], self.process.stdout)
 
     def begin(self, job: Job) -> None:
-        """Sends a job to an idle worker. If the worker has just died, `read` detects that from the end of its output."""
+        """Sends a job to an idle worker. If the worker has just died, `read` detects that from the end of its
+        output."""
         self.job, self.began = job, time.monotonic()
         with contextlib.suppress(BrokenPipeError):
             self.stdin.write(job.to_line().encode() + b"\n")

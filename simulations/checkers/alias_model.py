@@ -55,7 +55,8 @@ class AliasModel:
         return call.code == NOT_FOUND and not exists
 
     def _carried_out(self, state: str, call: Call) -> str | None:
-        """Returns the state after the call, or None if the call would have been rejected or had a different response."""
+        """Returns the state after the call, or None if the call would have been rejected or had a different
+        response."""
         exists = state != NO_TARGET
         match call.operation:
             case "CreateAlias":

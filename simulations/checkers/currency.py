@@ -115,7 +115,8 @@ def _judge_refusal(call: Call, view: View, state: str) -> Complaint:
 
 
 def _judge_no_key(call: Call, view: View) -> Complaint:
-    """Checks AccessDeniedException, which is returned if the blob's key doesn't exist and the request doesn't name it."""
+    """Checks AccessDeniedException, which is returned if the blob's key doesn't exist and the request doesn't name
+    it."""
     blob_key = view.key_of_blob.get(call.arguments.get("CiphertextBlob", b""))
     if call.code != ACCESS_DENIED or blob_key is None:
         return None

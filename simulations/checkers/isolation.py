@@ -78,7 +78,8 @@ class _Owners:
                 self._key_stores[call.value["CustomKeyStoreId"]] = call.account
 
     def refusal_due(self, call: Call) -> str | None:
-        """Returns the error code that the call must get if it asks for another account's resource, and otherwise None."""
+        """Returns the error code that the call must get if it asks for another account's resource, and otherwise
+        None."""
         if not call.account:
             return None
         if self._key_stores.get(call.arguments.get("CustomKeyStoreId") or "", call.account) != call.account:

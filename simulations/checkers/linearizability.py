@@ -72,7 +72,8 @@ class Result(Generic[S]):
     """The calls that could have come after `placed`, none of which fitted."""
 
     def describe(self) -> str:
-        """Describes the violation for a report: the end of the longest valid order, and the calls that don't fit there."""
+        """Describes the violation for a report: the end of the longest valid order, and the calls that don't fit
+        there."""
         lines = [f"{self.verdict.value} after {self.steps} steps; {len(self.placed)} calls placed, lastly:"]
         lines += [f"  {call.describe()}" for call in self.placed[-5:]]
         lines.append(f"which leads to {self.state}; there none of these fits:")

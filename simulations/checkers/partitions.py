@@ -80,7 +80,8 @@ def _had_no_effect(call: Call) -> bool:
 
 
 def is_refused_for_caller(call: Call) -> bool:
-    """Whether the call was rejected because of the caller or overload, rather than because of the request or the state."""
+    """Whether the call was rejected because of the caller or overload, rather than because of the request or the
+    state."""
     return call.kind is OutcomeKind.REFUSED and call.code not in DECIDED_BY_REQUEST | DECIDED_BY_STATE
 
 
