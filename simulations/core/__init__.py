@@ -1,18 +1,19 @@
-"""Groups of replicas (Raft core, leases, time) on a bare event heap: no trio, no SQLite, for depth.
+"""The core simulator: replicas (Raft, leases, cluster time) on a bare event heap. Without trio and SQLite, it is fast
+enough to explore deeply.
 
-state      the key state's stand-in
-member     one replica, its disk, from a start to a crash
-machine    what a member runs on: its clock
-storage    the work of its disk
-network    which machines reach each other, and when
-world      the heap, inputs and outputs; scenarios of tests are written with it
-server     a node's request server; `served` has one at each member
-clients    callers that retry, and their history
-checks/    what must hold after each step, and once all faults are over
-faults/    carries out a schedule of faults
-run        one run from a seed: faults, liveness, then quiescence
-speed      simulated seconds to a wall second
+state      a small stand-in for the key state
+member     one replica and its disk, from a start to a crash
+machine    the machine that a member runs on, with its clock
+storage    simulated disk work: writes, applying entries, snapshots
+network    connectivity and delays between machines
+world      the event heap, inputs and outputs; tests write scenarios with it
+server     a node's request server; `served` adds one to each member
+clients    clients that retry, and their history
+checks/    invariants checked after each step, and after all faults have ended
+faults/    injects a schedule of faults
+run        one run from a seed: faults, then liveness, then quiescence
+speed      measures simulated seconds per real second
 
-All checkers look only at what a step changed, so that a step costs the same in a run of any length. Messages are handed
-over as objects: testing their codec is left to the region simulator.
+The checkers examine only the changes made by a step, so a step costs the same however long the run is. Messages are
+passed as objects; the region simulator tests their codec.
 """

@@ -1,9 +1,10 @@
-"""Callers: they ask any node, follow the leader, and retry under the same number until they give up.
+"""Simulated clients. They call any node, follow leader hints, and retry with the same request number until they give
+up.
 
-Each has at most one call under way and pauses in between. Their calls are a history (`checkers/history.py`), which is
-checked for linearizability at the end, register by register: changes and both kinds of control-plane reads. Data-plane
-calls are checked as they are answered (`server.py`), since less is promised for them: they must show changes that have
-returned, but not what another read saw.
+Each client has at most one call in flight and pauses between calls. The calls form a history (`checkers/history.py`).
+At the end, writes and both kinds of control-plane read are checked for linearizability, per register. Data-plane calls
+have a weaker guarantee and are checked as they are served (`server.py`): they must see all acknowledged writes, but not
+necessarily a value that another read saw.
 """
 
 import random
@@ -23,14 +24,14 @@ from keycluster.simulations.core.state import ANYTHING, STAMP_BYTES, encode_chan
 from keycluster.simulations.core.world import World
 from keycluster.simulations.trace import What
 
-REGISTERS: Final = 3  # Few, so that callers meet.
-KINDS: Final = (WRITE, WRITE, USE, USE, READ, CONFIRM)  # Drawn from: a third of all calls are changes.
-COMPARE_CHANCE: Final = 0.3  # That a change expects the value that the caller saw last.
-ATTEMPT_NS: Final = (200 * MILLISECOND, 800 * MILLISECOND)  # Until the next attempt if no answer came.
-PAUSE_NS: Final = (5 * MILLISECOND, 80 * MILLISECOND)  # After an answer that says "not here".
+REGISTERS: Final = 3  # Few, so that clients conflict.
+KINDS: Final = (WRITE, WRITE, USE, USE, READ, CONFIRM)  # A third of all calls are writes.
+COMPARE_CHANCE: Final = 0.3  # Chance that a write is a compare-and-set on the last value seen.
+ATTEMPT_NS: Final = (200 * MILLISECOND, 800 * MILLISECOND)  # The timeout of one attempt.
+PAUSE_NS: Final = (5 * MILLISECOND, 80 * MILLISECOND)  # The pause before retrying a rejected attempt.
 PATIENCE_NS: Final = (2 * SECOND, 8 * SECOND)
-STAYS_CHANCE: Final = 0.7  # That a caller asks the same node again.
-KNOWS_MEMBERS_CHANCE: Final = 0.9  # Otherwise it asks any machine, like a program with an old list of nodes.
+STAYS_CHANCE: Final = 0.7  # Chance that a client calls the same node again.
+KNOWS_MEMBERS_CHANCE: Final = 0.9  # Otherwise it calls any machine, as with a stale node list.
 
 NOBODY: Final = NodeId("")
 
@@ -44,12 +45,12 @@ class Client:
     number: int
     name: str
     node: NodeId
-    """The node that it asks next."""
+    """The node that this client calls next."""
     request: Request | None = None
     call: Call | None = None
     changes: int = 0
     seen: dict[int, int] = field(default_factory=dict)
-    """The value it saw last in each register."""
+    """The last value that this client saw in each register."""
     began_at: int = 0
     gives_up_at: int = 0
 
@@ -64,18 +65,18 @@ class Callers:
         operations_per_s: float,
         ask: Callable[[NodeId, Request], None],
     ) -> None:
-        """`ask` sends a request to a node. `operations_per_s` is the rate of all callers together."""
+        """`ask` sends a request to a node. `operations_per_s` is the total rate of all clients."""
         self.history = History()
         self.resting = False
-        """Whether callers begin no new calls. Those under way go on."""
+        """Whether clients start no new calls. Calls in flight continue."""
         self.know_members = False
-        """Whether all callers know who the members are. Others may wait in vain for one that was removed."""
+        """Whether all clients know the current members. Otherwise they may wait in vain for a removed one."""
         self._world = world
         self._ask_node = ask
         self._rng = random.Random(f"clients/{seed}")
         self._think_ns = count * SECOND / operations_per_s
         self._values = 0
-        self._changes: dict[bytes, Call] = {}  # By their commands.
+        self._changes: dict[bytes, Call] = {}  # Write calls, by their encoded commands.
         first = next(iter(world.machines))
         self._clients = [Client(number, f"client {number}", first) for number in range(1, count + 1)]
 
@@ -89,12 +90,12 @@ class Callers:
     # A call
 
     def _begin(self, client: Client, before: Call | None) -> None:
-        """Begins the next call, unless that has happened already."""
+        """Starts the client's next call, unless one has already started."""
         if client.call is before and not self.resting:
             self._ask(client, self._rng.choice(KINDS))
 
     def ask_now(self, kind: int) -> Call:
-        """Begins a call of the first client that has none under way. If all have one, a client gives its call up."""
+        """Starts a call on the first idle client. If none is idle, one abandons its current call."""
         client = min(self._clients, key=lambda client: client.request is not None)
         if client.request is not None:
             self._end(client, unknown("given up"), "")
@@ -134,14 +135,15 @@ class Callers:
         return operation, arguments, command
 
     def _any_node(self, but: NodeId = NOBODY) -> NodeId:
-        """Any node except `but`, mostly a member: machines of removed members run on."""
+        """Picks a node other than `but`. It is usually a member, although the machines of removed members keep
+        running."""
         nodes = sorted(self._world.machines)
         if self._rng.random() < KNOWS_MEMBERS_CHANCE or self.know_members:
             nodes = self._members() or nodes
         return self._rng.choice([node for node in nodes if node != but] or nodes)
 
     def _members(self) -> list[NodeId]:
-        """By the newest state on any disk."""
+        """Returns the members according to the newest state on any disk."""
         machines = self._world.machines
         newest = max((machine.disk.state for machine in machines.values()), key=lambda state: state.index)
         return [node for node in sorted(machines) if newest.membership.is_member(node)]
@@ -151,7 +153,7 @@ class Callers:
         self._later(self._rng.randint(*ATTEMPT_NS), self._late, client, request)
 
     def _late(self, client: Client, request: Request) -> None:
-        """This attempt got no answer in time. Asks another node, if it is still the newest attempt."""
+        """Handles an attempt's timeout by trying another node, unless a newer attempt has started."""
         if client.request is request:
             client.node = self._any_node(but=client.node)
             self._again(client, request)
@@ -167,7 +169,7 @@ class Callers:
         self._send(client, client.request)
 
     def answered(self, answer: Answer) -> None:
-        """An answer has come. A success also counts if it answers an earlier attempt of the same call."""
+        """Handles a response. A success counts even if it belongs to an earlier attempt of the same call."""
         client = self._clients[answer.request.client - 1]
         current = client.request
         if current is None or current.call != answer.request.call:
@@ -198,7 +200,8 @@ class Callers:
     # At the end
 
     def check(self, committed: Iterable[Entry]) -> list[Found]:
-        """Linearizability of what was read and changed, register by register. `committed`: as far as is known."""
+        """Checks reads and writes for linearizability, per register. `committed` holds the entries known to be
+        committed."""
         for entry in committed:
             call = self._changes.get(entry.payload[STAMP_BYTES:])
             if call is not None:

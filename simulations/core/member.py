@@ -1,7 +1,7 @@
-"""One replica as its driver sees it: a disk, and a state that takes time to apply.
+"""One replica as its driver sees it, with a disk and a state machine that takes time to apply entries.
 
-The disk keeps what a completed write wrote; a crash loses writes under way. What a member applied becomes visible,
-durable and reported in one step, as one synced transaction with a refresh of the readers makes it.
+The disk keeps completed writes, and a crash loses those in flight. Applied entries become visible, durable and reported
+in a single step. In a real node, one synced transaction followed by a refresh of the readers does the same.
 """
 
 import random
@@ -21,12 +21,12 @@ from keycluster.cluster.versions import FIRST
 from keycluster.cluster.witness import Acknowledged
 from keycluster.simulations.core.state import AppliedState
 
-DIGESTS_KEPT: Final = 512  # As many as a leader's answer may be behind what is applied here, and more.
+DIGESTS_KEPT: Final = 512  # More than the entries by which a leader's response can lag behind the applied index.
 
 
 @dataclass(slots=True)
 class DurableLog:
-    """The core's `LogReader`: entries above the base."""
+    """The durable log, implementing the Raft core's `LogReader`. It holds the entries above `base`."""
 
     base: LogIndex
     base_term: Term
@@ -74,7 +74,7 @@ class DurableLog:
             self.base, self.base_term = upto, term
 
     def reset_to(self, meta: SnapshotMeta) -> None:
-        """Keeps what follows the snapshot only if the log has the snapshot's own last entry."""
+        """Resets the log to a snapshot. Later entries are kept only if the log contains the snapshot's last entry."""
         if self.has(meta.index, meta.term):
             self.compact(meta.index)
         else:
@@ -86,7 +86,7 @@ class DurableLog:
 
 @dataclass(slots=True)
 class Disk:
-    """What survives a crash."""
+    """The state that survives a crash."""
 
     log: DurableLog
     state: AppliedState
@@ -101,12 +101,12 @@ class Disk:
             self.witness = dict(write.witness)
 
     def copy(self) -> "Disk":
-        """A copy, such as a backup that is restored later."""
+        """Returns a copy, like a backup that is restored later."""
         return Disk(self.log.copy(), self.state, self.hard_state, dict(self.witness))
 
 
 class Member:
-    """One node's life from a start to a crash."""
+    """One incarnation of a node, from a start to a crash."""
 
     def __init__(
         self,
@@ -153,10 +153,10 @@ class Member:
         self.unapplied: list[Entry] = []
         self._incoming: AppliedState | None = None
         self._stored_of: SnapshotMeta | None = None
-        self._stored_bytes = 0  # How much of the incoming snapshot is stored, without a gap.
+        self._stored_bytes = 0  # The contiguous bytes of the incoming snapshot that are stored.
         self.is_incoming_whole = False
 
-    # Results of what `ready` asked for
+    # Completions of the work that `ready` requested
 
     def apply_some(self, count: int, now: Instant) -> list[Entry]:
         """Applies up to `count` of the committed entries in one transaction. Returns them."""
@@ -177,7 +177,7 @@ class Member:
     def store_chunk(
         self, chunk: IncomingChunk, now: Instant, find: Callable[[SnapshotMeta], AppliedState | None]
     ) -> None:
-        """A chunk's bytes aren't used: the whole state is looked up by the snapshot's description."""
+        """Stores a snapshot chunk. Its bytes aren't used; the whole state is looked up by the snapshot's metadata."""
         self._incoming = find(chunk.meta)
         follows = chunk.offset == 0 or (chunk.meta, chunk.offset) == (self._stored_of, self._stored_bytes)
         self._stored_of, self._stored_bytes = chunk.meta, chunk.offset + len(chunk.data) if follows else 0
@@ -185,7 +185,8 @@ class Member:
         self.replica.snapshot_chunk_stored(chunk.meta, offset_next=chunk.offset + len(chunk.data), now=now)
 
     def install_snapshot(self, meta: SnapshotMeta, now: Instant) -> bool:
-        """Returns False if the snapshot no longer exists and was refused."""
+        """Installs the incoming snapshot. Returns False if it was rejected because it is corrupt or no longer
+        exists."""
         state = self._incoming
         if state is None or state.meta != meta:
             self.replica.snapshot_refused(meta, now)

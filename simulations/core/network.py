@@ -1,10 +1,10 @@
-"""Which machines reach each other, and when. Chances are per frame; delays in nanoseconds.
+"""Connectivity and delays between machines. Probabilities are per frame, and delays are in nanoseconds.
 
-A frame is what one machine has for another after one input. It takes between `delay_ns_min` and that plus
-`delay_ns_spread`, so frames overtake each other.
+A frame holds the messages from one machine to another that result from one input. It takes `delay_ns_min` plus up to
+`delay_ns_spread`, so frames can be reordered.
 
-Link conditions, cuts and clogs each have the number of the fault that began them, and a function `then`, which is
-called when a frame first feels them.
+Link conditions, cuts and clogs each carry the number of the fault that started them, and a callback `then`, which is
+called when they first affect a frame.
 """
 
 import random
@@ -15,20 +15,20 @@ from enum import Enum
 from keycluster.cluster.types import NodeId
 
 Link = tuple[NodeId, NodeId]
-"""Sender and receiver: each direction is a link of its own."""
+"""A (sender, receiver) pair. Each direction is a separate link."""
 Then = Callable[[], None]
 
 
 def nothing() -> None:
-    """For callers that don't need to know."""
+    """A callback that does nothing."""
 
 
 class Effect(Enum):
-    """What link conditions do to frames."""
+    """The effect of link conditions on a frame."""
 
     LOST = "lost"
     DOUBLED = "doubled"
-    DELAYED = "delayed"  # It takes longer than any frame does without a fault.
+    DELAYED = "delayed"  # The frame took longer than is possible without a fault.
     OVERTAKEN = "overtaken"  # A delayed frame was overtaken by one that was sent later on the same link.
 
 
@@ -42,7 +42,7 @@ class LinkConditions:
 
 @dataclass(frozen=True, slots=True)
 class _Awaited:
-    """Conditions that no frame has felt so far."""
+    """Link conditions that haven't affected any frame yet."""
 
     conditions: LinkConditions
     effect: Effect
@@ -53,22 +53,22 @@ class _Awaited:
 class Network:
     delay_ns_min: int = 200_000
     delay_ns_spread: int = 800_000
-    slow_chance: float = 0.0  # As in `LinkConditions`: the worst value of all present conditions.
+    slow_chance: float = 0.0  # This and the next three are the worst values of all active `LinkConditions`.
     slow_ns_max: int = 0
     loss: float = 0.0
     duplicate: float = 0.0
     cut: set[Link] = field(default_factory=set)
-    clogged: set[Link] = field(default_factory=set)  # Frames on these links wait until they are free again.
+    clogged: set[Link] = field(default_factory=set)  # Frames on these links are held until the clog ends.
     _cuts: dict[int, frozenset[Link]] = field(default_factory=dict)
     _clogs: dict[int, frozenset[Link]] = field(default_factory=dict)
     _conditions: dict[int, LinkConditions] = field(default_factory=dict)
-    _late: dict[Link, int] = field(default_factory=dict)  # When the last delayed frame arrives, as far as is known.
+    _late: dict[Link, int] = field(default_factory=dict)  # The latest known arrival time of a delayed frame.
     _unfelt_conditions: dict[int, _Awaited] = field(default_factory=dict)
     _unfelt_cuts: dict[int, Then] = field(default_factory=dict)
     _unfelt_clogs: dict[int, Then] = field(default_factory=dict)
 
     def delays(self, rng: random.Random, link: Link, t: int) -> list[int]:
-        """The delays of a frame sent at `t`, one for each copy that arrives."""
+        """Returns the delays of a frame sent at `t`, one for each copy that arrives."""
         if rng.random() < self.loss:
             self.had(Effect.LOST)
             return []
@@ -84,7 +84,7 @@ class Network:
         return self.delay_ns_min + int(rng.random() * self.delay_ns_spread)
 
     def _look_at(self, delays: list[int], link: Link, t: int) -> None:
-        """Reports the effects that show in these delays."""
+        """Reports the effects that these delays show."""
         if len(delays) > 1:
             self.had(Effect.DOUBLED)
         for delay in delays:
@@ -98,7 +98,7 @@ class Network:
     # Link conditions
 
     def begin_conditions(self, number: int, conditions: LinkConditions, effect: Effect, then: Then) -> None:
-        """`then` is called when a frame first feels this effect."""
+        """Activates link conditions. `then` is called when they first have `effect` on a frame."""
         self._conditions[number] = conditions
         self._unfelt_conditions[number] = _Awaited(conditions, effect, then)
         self._set_conditions()
@@ -109,7 +109,7 @@ class Network:
         self._set_conditions()
 
     def _set_conditions(self) -> None:
-        """Sets each value to the worst one of all present conditions."""
+        """Sets each parameter to its worst value among the active conditions."""
         present = self._conditions.values()
         self.loss = max((conditions.loss for conditions in present), default=0.0)
         self.duplicate = max((conditions.duplicate for conditions in present), default=0.0)
@@ -117,8 +117,8 @@ class Network:
         self.slow_ns_max = max((conditions.slow_ns_max for conditions in present), default=0)
 
     def had(self, effect: Effect) -> None:
-        """Called when a frame, or a caller's message, felt this effect. It is attributed to conditions that no worse
-        ones hide."""
+        """Records an effect on a frame or client message. It is attributed to the conditions that aren't masked by
+        worse ones."""
         if self._unfelt_conditions:
             for number, awaited in list(self._unfelt_conditions.items()):
                 if awaited.effect is effect and self._rules(awaited.conditions, effect):
@@ -132,7 +132,7 @@ class Network:
             return conditions.duplicate >= self.duplicate
         return conditions.slow_chance >= self.slow_chance or conditions.slow_ns_max >= self.slow_ns_max
 
-    # Cuts and clogs may overlap, so each is ended by its own number.
+    # Cuts and clogs. They may overlap, so each is ended by its own number.
 
     def begin_cut(self, number: int, links: Iterable[Link], then: Then = nothing) -> None:
         self._cuts[number] = frozenset(links)
@@ -140,25 +140,25 @@ class Network:
         self.cut = set().union(*self._cuts.values())
 
     def end_cut(self, number: int) -> frozenset[Link]:
-        """Returns the links that are free now."""
+        """Ends a cut, and returns the links that are no longer cut."""
         ended = self._cuts.pop(number, frozenset())
         self._unfelt_cuts.pop(number, None)
         self.cut = set().union(*self._cuts.values())
         return ended - self.cut
 
     def stopped(self, link: Link) -> None:
-        """A frame was lost by cuts."""
+        """Records that a frame was dropped on a cut link."""
         for number in [number for number in self._unfelt_cuts if link in self._cuts[number]]:
             self._unfelt_cuts.pop(number)()
 
     def begin_clog(self, number: int, links: Iterable[Link], then: Then = nothing) -> None:
-        """Stops links. May be called again with the same number, for more links."""
+        """Stalls links. Can be called again with the same number to add more links."""
         self._clogs[number] = self._clogs.get(number, frozenset()) | frozenset(links)
         self._unfelt_clogs[number] = then
         self.clogged = set().union(*self._clogs.values())
 
     def end_clog(self, number: int, link: Link) -> bool:
-        """Frees one link of a clog. Returns whether it is free now."""
+        """Removes one link from a clog. Returns whether no other clog holds it."""
         rest = self._clogs.pop(number, frozenset()) - {link}
         if rest:
             self._clogs[number] = rest
@@ -168,12 +168,12 @@ class Network:
         return link not in self.clogged
 
     def held(self, link: Link) -> None:
-        """A frame waits because of clogs."""
+        """Records that a frame is held on a clogged link."""
         for number in [number for number in self._unfelt_clogs if link in self._clogs[number]]:
             self._unfelt_clogs.pop(number)()
 
     def heal(self) -> None:
-        """Everything reaches everybody, soon and once."""
+        """Ends all network faults, so that every frame arrives promptly and exactly once."""
         for each in (self._cuts, self._clogs, self._conditions):
             each.clear()
         for unfelt in (self._unfelt_cuts, self._unfelt_clogs, self._unfelt_conditions):

@@ -1,8 +1,8 @@
-"""One run: a time with faults, then liveness, then the last checks.
+"""One run of the core simulator: a fault phase, a liveness phase, and final checks.
 
-Liveness (after TigerBeetle's VOPR): a random majority of the voters is healed. The rest stay, at best, as they are:
-down, stopped, cut off, or up with a disk or an apply that makes no progress, for good. The majority must serve again
-and make a change within a bound. Then the rest is healed too, and all members must serve and leave nothing unanswered.
+The liveness phase follows TigerBeetle's VOPR. A random majority of the voters is healed, while the rest stay faulty:
+down, paused, isolated, or running with a stalled disk or a hung apply. The majority must serve again and commit a write
+within a time limit. Then the rest are healed too, and all members must serve and leave no request pending.
 """
 
 import gc
@@ -37,8 +37,8 @@ from keycluster.simulations.trace import Trace, What
 SUPPORTED: Final[tuple[FaultKind, ...]] = tuple(ACTS)
 
 RECOVERY_NS_MAX: Final = 10 * SECOND
-"""Until a healed majority serves and has made a change: an election or a few, the leases of silent members, a
-snapshot."""
+"""The time limit for a healed majority to serve and commit a write. It allows for a few elections, the leases of
+unresponsive members and a snapshot."""
 
 LIVENESS: Final = "liveness"
 INVARIANT: Final = "invariant"
@@ -47,7 +47,8 @@ LOST: Final = "acknowledged-lost"
 
 
 def run(spec: RunSpec, *, trace: Trace | None = None) -> SeedReport:
-    """Never raises for a finding: that is in the report. With a trace given, its owner can draw the time line."""
+    """Executes a run. Findings are returned in the report, never raised. Pass a `trace` to draw a timeline
+    afterwards."""
     with _collected_once():
         return _run(spec, trace or Trace())
 
@@ -75,7 +76,7 @@ def _run(spec: RunSpec, trace: Trace) -> SeedReport:
 
 @contextmanager
 def _collected_once() -> Iterator[None]:
-    """Collects garbage only at the end, the run itself included. Older objects are ignored."""
+    """Defers garbage collection to the end of the block, and collects only objects created inside it."""
     was_enabled = gc.isenabled()
     gc.disable()
     gc.freeze()
@@ -113,7 +114,7 @@ class CoreRun(ServedWorld):
         return machine
 
     def run(self) -> list[Failure]:
-        """The whole run."""
+        """Executes all phases of the run and returns its failures."""
         try:
             self.start_all()
             self.callers.start()
@@ -122,7 +123,7 @@ class CoreRun(ServedWorld):
             self._recover_with_majority()
             self._recover_all()
             return [self._failure_of(found, None) for found in self.callers.check(self.safety.committed)]
-        except Exception as error:  # noqa: BLE001  # Whatever it is, it is this run's finding.
+        except Exception as error:  # noqa: BLE001  # Any exception is a finding of this run.
             return [self._failure_of(error, self.t)]
 
     def _failure_of(self, error: Exception, at_ns: int | None) -> Failure:
@@ -134,8 +135,10 @@ class CoreRun(ServedWorld):
     # Liveness
 
     def _drop_changes_to_come(self) -> None:
-        """Drops changes of members that wait for leases, or travel after their leader's death. They could make the
-        region depend on nodes that are about to be frozen."""
+        """Drops membership changes that are waiting for leases, or are in flight from a dead leader.
+
+        They could make the region depend on nodes that are about to be frozen.
+        """
         for node, machine in self.machines.items():
             if machine.member is not None and machine.member.replica.membership_change_waits:
                 self.crash(node)
@@ -143,7 +146,7 @@ class CoreRun(ServedWorld):
 
     def _recover_with_majority(self) -> None:
         self._drop_changes_to_come()
-        self.nemesis.end()  # Puts newest disks back, which may know of other configurations.
+        self.nemesis.end()  # Restores the newest disks, which may hold other configurations.
         healed = self._draw_majority()
         self.trace.note(self.t, "nemesis", "heals", *healed)
         for node in self.machines:
@@ -155,8 +158,8 @@ class CoreRun(ServedWorld):
         self._demand_service(healed)
 
     def _draw_majority(self) -> list[NodeId]:
-        """Enough members of every configuration that may still be used: on disks, and in the memory of running
-        members."""
+        """Draws a set of nodes that is a quorum in every configuration that may still be used, on disks or in
+        memory."""
         machines = self.machines.values()
         memberships = [membership for machine in machines for membership in memberships_on(machine.disk)]
         memberships += [machine.member.core.membership for machine in machines if machine.member is not None]
@@ -169,8 +172,8 @@ class CoreRun(ServedWorld):
         return sorted(healed)
 
     def _freeze(self, node: NodeId) -> None:
-        """Freezes the other members for good. Some of them can still vote or even lead, and must give that up in
-        time."""
+        """Gives a node outside the healed majority a lasting fault. With some faults it can still vote or even lead,
+        and must give that up in time."""
         how = self._rng.choice(("down", "stopped", "cut off", "its apply hangs", "its disk stalls"))
         self.trace.note(self.t, node, "stays frozen", how)
         match how:
@@ -208,7 +211,7 @@ class CoreRun(ServedWorld):
         quiescence.require_soon_settled()
 
     def _demand_service(self, healed: list[NodeId]) -> None:
-        """The healed members serve, a change is made, and no change of members is left half done."""
+        """Requires that the healed members serve, a write succeeds, and no membership change is left incomplete."""
         deadline = self.t + RECOVERY_NS_MAX
         acknowledged = self.acknowledged.count
         change = self.callers.ask_now(WRITE)
@@ -217,7 +220,7 @@ class CoreRun(ServedWorld):
                 raise Found(LIVENESS, self._what_hangs(healed, acknowledged))
             self.run_for(SECOND // 20)
             if change.outcome is not None and self.acknowledged.count == acknowledged:
-                change = self.callers.ask_now(WRITE)  # Given up: a lone client among many dead nodes may have to.
+                change = self.callers.ask_now(WRITE)  # The client gave up, as it may if many nodes are dead.
 
     def _all_serve(self, healed: list[NodeId]) -> bool:
         leader = self.leader()
@@ -227,7 +230,8 @@ class CoreRun(ServedWorld):
         return all(self.may_serve(node) for node in healed if node in members)
 
     def _members_change(self) -> bool:
-        """A change of members that has begun ends by itself, once the leases of those that leave have run out (L9)."""
+        """Whether a membership change is in progress. It must complete by itself once the departing members' leases
+        expire (L9)."""
         leader = self.leader()
         replica = leader.replica if leader is not None else None
         return replica is not None and (replica.core.membership.is_joint or replica.membership_change_waits)
@@ -245,7 +249,7 @@ class CoreRun(ServedWorld):
         )
 
     def require_nothing_lost(self) -> None:
-        """Every member that serves has all acknowledged changes in its state."""
+        """Checks that every serving member has applied all acknowledged writes."""
         for node, machine in self.machines.items():
             if self.may_serve(node):
                 demand(
@@ -255,7 +259,7 @@ class CoreRun(ServedWorld):
                 )
 
     def _require_nothing_waits(self) -> None:
-        """If all members serve and nothing is changed, everything that was read is soon known to be settled."""
+        """Checks that no read is still waiting to be settled, now that all members serve and there are no writes."""
         for node, machine in self.machines.items():
             if self.may_serve(node) and machine.server is not None:
                 waiting = list(machine.server.unsettled.by_index)
@@ -263,7 +267,7 @@ class CoreRun(ServedWorld):
 
 
 def failure_of(error: Exception, at_ns: int | None) -> Failure:
-    """The failure that a run ended with."""
+    """Converts the exception that ended a run into a failure."""
     match error:
         case Found():
             return Failure(error.checker, str(error), at_ns)

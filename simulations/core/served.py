@@ -14,9 +14,9 @@ from keycluster.simulations.core.server import Acknowledged, Answer, Request, Re
 from keycluster.simulations.core.world import World
 from keycluster.simulations.trace import Trace
 
-CALL_NS_MIN: Final = 200_000  # One way between a caller and a node takes this long,
-CALL_NS_SPREAD: Final = 800_000  # and up to this much more.
-REFUSED_NS: Final = 1 * MILLISECOND  # Until a caller learns that a node is down.
+CALL_NS_MIN: Final = 200_000  # The minimum one-way delay between a client and a node.
+CALL_NS_SPREAD: Final = 800_000  # The most that is added to that delay at random.
+REFUSED_NS: Final = 1 * MILLISECOND  # The time until a client learns that a node is down.
 
 
 class ServedWorld(World):
@@ -42,7 +42,7 @@ class ServedWorld(World):
             machine.server = RequestServer(machine, self.safety, self.acknowledged)
         super().start(node)
 
-    # Messages between callers and servers
+    # Messages between clients and servers
 
     def _ask(self, node: NodeId, request: Request) -> None:
         if self.network.loss and self.draw() < self.network.loss:
@@ -72,7 +72,7 @@ class ServedWorld(World):
     def _answered(self, answer: Answer, _: None) -> None:
         self.callers.answered(answer)
 
-    # Answers of servers
+    # Responses from servers
 
     def _at_server(self, server: RequestServer, now: Instant) -> None:
         server.stepped(now)
@@ -90,7 +90,7 @@ class ServedWorld(World):
             machine.server.applied(entries)
 
     def state_replaced(self, machine: Machine) -> None:
-        """Only a member that has lost the lead installs a snapshot. Its callers have to ask the next leader."""
+        """Only a member that is no longer leader installs a snapshot, so its clients must retry at the next leader."""
         if machine.server is not None:
             machine.server.set_back()
             machine.server.applied(())

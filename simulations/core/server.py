@@ -1,12 +1,14 @@
-"""What a node does with a caller's request, on top of its replica: as `node/consensus/proposals.py` and
-`node/api/dispatch.py` do it. What waits, and until when, is decided by the same code (`cluster/pending.py`).
+"""A node's request handling on top of its replica, modelled on `node/consensus/proposals.py` and
+`node/api/dispatch.py`.
 
-- A change is proposed where the node leads, and answered once it is applied and may be acknowledged (L5). What an
-  earlier leadership of this node put into the log is set back: the caller sends it again under the same number.
-- A data-plane call (`Use`) is answered at once under the lease (L3).
-- A control-plane read under the lease is answered once what it saw is settled (L10); one by ReadIndex likewise.
+The product's own code (`cluster/pending.py`) decides which requests wait, and for how long.
 
-Beside it stand the checks that need to know the log: what a call may rest on at least.
+- A write is proposed if the node is the leader, and acknowledged once it is applied and L5 allows it. Proposals from an
+  earlier leadership of this node fail, and the client retries them with the same number.
+- A data-plane call (`Use`) is served immediately under the lease (L3).
+- A control-plane read, under the lease or by ReadIndex, returns once the state that it saw is settled (L10).
+
+This module also has the checks that need the log, which verify that each call sees a recent enough state.
 """
 
 from collections.abc import Sequence
@@ -34,7 +36,7 @@ _UNCONFIRMED = Mark("a read by ReadIndex fails", within=("core",))
 _TAKEN = Mark("a leader's proposal is overtaken, in its place or by its own repeat", within=("core",))
 
 NOTHING: Final = LogIndex(0)
-LATE_NS_MAX: Final = 1 * SECOND  # A tick, and a hand-over that lets a leader go on for a while.
+LATE_NS_MAX: Final = 1 * SECOND  # Allows for a tick, and for a leader that continues during a transfer.
 READ_INDEX: Final = "read-index"
 ACKNOWLEDGED: Final = "acknowledged"
 STALE_USE: Final = "contract-2"
@@ -45,7 +47,7 @@ WRITE: Final = 0
 USE: Final = 1
 READ: Final = 2
 CONFIRM: Final = 3
-"""What is asked for: a change, a data-plane call, a control-plane read under the lease, one by ReadIndex."""
+"""The kinds of request: a write, a data-plane call, a control-plane read under the lease, and one by ReadIndex."""
 
 
 @dataclass(slots=True, eq=False)
@@ -58,11 +60,15 @@ class Request:
     register: int
     command: bytes = b""
     number: int = 0
-    """Of the change, among its client's."""
+    """A write's sequence number among its client's writes."""
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """`value`: what stood in the register; of a change, whether it was made. None: try again, at `hint` if known."""
+    """A response to a client.
+
+    `value` is the register's value for a read, and whether it took effect for a write. None means that the client
+    should retry, at `hint` if that is set.
+    """
 
     request: Request
     node: NodeId
@@ -73,14 +79,14 @@ class Answer(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class Acknowledged:
-    """Of the whole run: the newest change that was acknowledged to anybody."""
+    """The highest index and the total number of the writes acknowledged to any client in the run."""
 
     index: LogIndex = NOTHING
     count: int = 0
 
 
 class RequestServer:
-    """One life of one node."""
+    """The request server of one incarnation of a node."""
 
     __slots__ = (
         "_acknowledged",
@@ -99,15 +105,16 @@ class RequestServer:
         self._safety = safety
         self._acknowledged = acknowledged
         self.answers: list[Answer] = []
-        """To be sent by whoever made this node step."""
+        """Responses waiting to be sent by the code that stepped this node."""
         self.in_log: PendingProposals[Request, bool] = PendingProposals()
         self.unsettled: PendingReads[list[Answer]] = PendingReads(list)
-        self._asked: dict[int, tuple[Request, int, Instant]] = {}  # By ReadIndex: what was committed then, and when.
+        # Pending ReadIndex reads, each with the commit index and the time at which it began.
+        self._asked: dict[int, tuple[Request, int, Instant]] = {}
         self._numbers = 0
-        self._to_read: list[tuple[LogIndex, Request]] = []  # Confirmed; this node hasn't applied that far yet.
+        self._to_read: list[tuple[LogIndex, Request]] = []  # Confirmed reads, waiting for their index to be applied.
 
     def take(self, request: Request, now: Instant, wall: WallTime) -> None:
-        """A request has come; both clocks were read after that."""
+        """Handles a request. Both clocks were read after it arrived."""
         machine = self._machine
         member = machine.member
         if member is None:
@@ -134,8 +141,8 @@ class RequestServer:
             self._read(request)
 
     def _require_answered(self, now: Instant) -> None:
-        """Each read gets an answer in time, if only that it failed: the oldest first. After a pause it comes with the
-        tick that is overdue."""
+        """Checks that the oldest ReadIndex read gets a response in time, even if it is an error. After a pause, the
+        overdue tick delivers it."""
         if self._asked and self._machine.member is not None and now < self._machine.tick_due:
             request, _, asked_at = next(iter(self._asked.values()))
             demand(
@@ -184,7 +191,7 @@ class RequestServer:
         self.unsettled.waiter_at(state.index).append(Answer(request, self._machine.node, value, state.index))
 
     def confirmed(self, answers: Sequence[ReadAnswer]) -> None:
-        """What became of reads by ReadIndex."""
+        """Handles the results of ReadIndex requests."""
         for answer in answers:
             request, floor, _ = self._asked.pop(answer.request)
             if isinstance(answer, ReadState):
@@ -203,7 +210,8 @@ class RequestServer:
         self._read_confirmed()
 
     def _require_own_term_committed(self) -> None:
-        """Else a leader doesn't know how far others had committed (6.4, step 1)."""
+        """Checks that the leader has committed an entry of its own term. Until then it doesn't know the commit index
+        (6.4, step 1)."""
         machine = self._machine
         if machine.still_leads and machine.member is not None:
             core = machine.member.core
@@ -221,7 +229,8 @@ class RequestServer:
                 self._to_read.append((index, request))
 
     def applied(self, entries: Sequence[Entry]) -> None:
-        """Keeps the outcomes of our own proposals; an index that another term's entry took is set back."""
+        """Records the outcomes of this node's proposals. A proposal fails if an entry of another term took its
+        index."""
         self._read_confirmed()
         if not self.in_log.by_index:
             return
@@ -232,23 +241,24 @@ class RequestServer:
                 continue
             request = proposal.waiter
             number, made = sessions.get(request.client, (0, False))
-            outcome = made if number == request.number else None  # None: the caller has gone on, this is a late repeat.
+            outcome = made if number == request.number else None  # None: a late retry; the client has moved on.
             if self.in_log.applied(entry.index, entry.term, outcome) is not None:
                 _TAKEN.hit()
                 self._refuse(request, None)
 
     def set_back(self) -> None:
-        """Leads no more: whether what it put into the log is committed is not known here."""
+        """Fails all pending proposals after a loss of leadership, since this node can't know whether they will
+        commit."""
         for request in self.in_log.leadership_lost():
             self._refuse(request, None)
 
     @property
     def asked(self) -> int:
-        """Reads by ReadIndex that have got no answer, or wait to be applied."""
+        """The number of ReadIndex reads that are waiting for confirmation or for their index to be applied."""
         return len(self._asked) + len(self._to_read)
 
     def stepped(self, now: Instant) -> None:
-        """Answers what may be answered now."""
+        """Releases the responses that may be sent now."""
         member = self._machine.member
         if member is None:
             return
@@ -260,7 +270,8 @@ class RequestServer:
                 self.answers += answers
 
     def _succeed(self, request: Request, made: bool, index: LogIndex) -> None:
-        """L5. What is acknowledged is committed: from here on, in every leader's log (`safety.py`)."""
+        """Acknowledges a write (L5), checking that it is committed. `safety.py` checks that every later leader has
+        it."""
         committed = self._safety.committed
         demand(
             index <= len(committed) and committed[index - 1].payload.endswith(request.command),

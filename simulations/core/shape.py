@@ -1,4 +1,4 @@
-"""What a run looks like before anything happens: drawn from its seed, unless the spec says it."""
+"""The initial configuration of a run, drawn from its seed unless the spec sets it."""
 
 import random
 from dataclasses import dataclass, replace
@@ -14,7 +14,8 @@ LEARNERS = (0, 0, 1, 2)
 AZS = (3, 3, 4, 5)
 CLIENTS = (1, 2, 3, 4, 6)
 OPERATIONS_PER_S = (5.0, 10.0, 20.0, 20.0, 50.0)
-# All members are configured with the wide bound: then no other margin hides a missing correction for drift.
+# Drift bounds. All members are configured with the drawn bound, and the wide one is so large that no other margin hides
+# a missing drift correction.
 DRIFT_PPM = (1_000, 1_000, 1_000, 90_000)
 TIGHT_CHANCE = 0.3  # Chance that windows and caps are so small that they fill up.
 TIGHT = RaftConfig(
@@ -28,7 +29,7 @@ TIGHT = RaftConfig(
     reads_pending_max=2,
 )
 WALL_OFFSET_NS_MAX = 1 * SECOND
-DELAYS_NS = ((200_000, 800_000), (200_000, 800_000), (2_000_000, 18_000_000))  # Least, and added at most.
+DELAYS_NS = ((200_000, 800_000), (200_000, 800_000), (2_000_000, 18_000_000))  # Pairs of minimum delay and spread.
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,11 +59,11 @@ class Shape:
         return Network(delay_ns_min=self.delay_ns_min, delay_ns_spread=self.delay_ns_spread)
 
     def az_of(self, node: NodeId) -> str:
-        """Nodes are placed in the AZs in turn, as an operator does it."""
+        """Places nodes in the AZs round-robin, as an operator would."""
         return f"az{(int(node[1:]) - 1) % self.azs + 1}"
 
     def clock_of(self, node: NodeId) -> Clock:
-        """Each node has a clock of its own, which doesn't depend on other nodes."""
+        """Draws a node's clock, independently of the other nodes."""
         rng = random.Random(f"clock/{self.seed}/{node}")
         bound = self.drift_ppm
         return Clock(
@@ -72,7 +73,7 @@ class Shape:
 
 
 def draw_shape(spec: RunSpec, supported: tuple[FaultKind, ...]) -> Shape:
-    """Draws the shape of a run. Values that the spec gives change no other draw."""
+    """Draws the shape of a run. Values set in the spec don't affect the other draws."""
     rng = random.Random(f"shape/{spec.seed}")
     voters, learners, azs = rng.choice(VOTERS), rng.choice(LEARNERS), rng.choice(AZS)
     clients, operations_per_s = rng.choice(CLIENTS), rng.choice(OPERATIONS_PER_S)
@@ -99,7 +100,7 @@ def draw_shape(spec: RunSpec, supported: tuple[FaultKind, ...]) -> Shape:
 
 
 def drawn(spec: RunSpec, shape: Shape) -> RunSpec:
-    """The same run with nothing left to draw but what the seed alone decides."""
+    """Returns the spec with the drawn values filled in. Values without a field in the spec still come from the seed."""
     return replace(
         spec,
         nodes=shape.voters,

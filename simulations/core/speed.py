@@ -1,8 +1,8 @@
-"""How fast the core simulator is: `python -m keycluster.simulations.core.speed`, interpreted and compiled.
+"""Measures the core simulator's speed, interpreted and compiled: `python -m keycluster.simulations.core.speed`.
 
-Measured by processor time, with 5 nodes at 20 operations a simulated second: once without faults and once with usual
-ones, the median of some seeds. Of each seed the fastest of three equal runs counts: what else the machine does makes a
-run slower, never faster. What is compiled is measured by a process of its own; `--interpreted` leaves it out.
+It measures CPU time with 5 nodes at 20 operations per simulated second, without faults and with the usual ones, and
+reports the median over several seeds. Each seed counts with the fastest of three identical runs, since other load on
+the machine can only slow a run down. The compiled code is measured in a separate process; `--interpreted` skips it.
 """
 
 import cProfile
@@ -40,8 +40,8 @@ class Speed:
 
 
 def measure(*, seconds: int = 60, kinds: tuple[FaultKind, ...] | None = ()) -> Speed:
-    """The speed over that many simulated seconds, as the median of some seeds. `kinds` as in `RunSpec`: none, or None
-    for all."""
+    """Returns the median speed over several seeds, each run for `seconds` simulated seconds. `kinds` is as in
+    `RunSpec`: empty for no faults, None for all."""
     speeds = []
     for seed in SEEDS:
         took = inf
@@ -60,8 +60,8 @@ def measure(*, seconds: int = 60, kinds: tuple[FaultKind, ...] | None = ()) -> S
 
 
 def where_time_goes(*, seconds: int = 60, kinds: tuple[FaultKind, ...] | None = ()) -> dict[str, float]:
-    """The share of each part of the code in a run, in percent, as a profiler measures it. (Profiling makes calls more
-    expensive.)"""
+    """Returns each part of the code's share of a run's time, in percent. Profiling inflates the cost of function
+    calls."""
     profile = cProfile.Profile()
     profile.runcall(run, _spec(1, seconds, kinds))
     shares = Counter[str]()
@@ -103,7 +103,7 @@ def main() -> int:
 
 
 def _measured_compiled() -> dict[str, Any]:
-    """Runs this very module in the folder of the compiled code."""
+    """Runs this module in a subprocess that imports the compiled code."""
     folder = compiled_code(lambda text: print(text, file=sys.stderr))
     command = [sys.executable, "-P", "-m", "keycluster.simulations.core.speed", INTERPRETED]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(folder), *filter(None, sys.path)])}

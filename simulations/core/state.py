@@ -1,8 +1,9 @@
-"""The key state's stand-in: a few registers, the outcome of each caller's newest change, and a digest of all before it.
+"""A stand-in for the key state: a few registers, the outcome of each client's latest write, and a digest of all
+entries.
 
-States are values. The result of applying an entry is remembered at the state before it. So the second member that
-applies the same entry to the same state gets the very same object: five members cost as much as one, and members that
-differ hold different objects for ever.
+States are immutable, and each memoises the result of applying the next entry. A second member that applies the same
+entry to the same state gets the same object. Five members therefore cost as much as one, and members that diverge hold
+different objects from then on.
 """
 
 import hashlib
@@ -25,15 +26,16 @@ STAMP_BYTES: Final = 16
 
 _CHANGE: Final = struct.Struct(">4sHIHqq")  # Mark, client, number, register, expected, value.
 _MARK: Final = b"set:"
-ANYTHING: Final = -1  # Expects no particular value. Registers begin with 0, and clients write greater values.
+ANYTHING: Final = -1  # Matches any value. Registers start at 0, and clients write larger values.
 
 Session = tuple[int, bool]
-"""A client's newest change: its number, and whether it was made. It isn't if another value stood there than
-expected."""
+"""A client's latest write: its number, and whether it took effect. It didn't if the register held an unexpected value.
+"""
 
 
 def encode_change(*, client: int, number: int, register: int, expected: int, value: int) -> bytes:
-    """`number` rises with each change of a client. A repeat has the same number and is made only once."""
+    """Encodes a write. `number` increases with each write of a client. A retry has the same number and is applied only
+    once."""
     return _CHANGE.pack(_MARK, client, number, register, expected, value)
 
 
@@ -113,7 +115,7 @@ class AppliedState:
         self.time = ClusterTime(max(self.time, int.from_bytes(payload[:8], "big")))
         self.running_ns = max(self.running_ns, int.from_bytes(payload[8:STAMP_BYTES], "big"))
         if len(payload) != STAMP_BYTES + _CHANGE.size or not payload.startswith(_MARK, STAMP_BYTES):
-            return  # Scenarios of tests write arbitrary bytes.
+            return  # Test scenarios write arbitrary bytes.
         _, client, number, register, expected, value = _CHANGE.unpack_from(payload, STAMP_BYTES)
         if number <= self.sessions.get(client, (0, False))[0]:
             return

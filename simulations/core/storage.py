@@ -1,7 +1,8 @@
-"""The work of machines' disks: they write, apply and store snapshots, and each of these takes time.
+"""Simulated disk work: writing the log, applying entries and storing snapshots, each of which takes time.
 
-As in `node/consensus/raft_driver.py`: one write at a time, and those that come meanwhile share the next one; one batch
-of entries at a time; a snapshot is installed after all earlier writes and batches.
+It follows `node/consensus/raft_driver.py`. One write is in flight at a time, and writes that arrive meanwhile are
+merged into the next (group commit). One batch of entries is applied at a time. A snapshot is installed after all
+earlier writes and batches.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 
 SNAPSHOT_BYTES: Final = 300_000  # Two chunks.
 INSTALL_WRITES: Final = 100
-"""Replacing the state takes this many times as long as a write, so that leaders may come and go meanwhile."""
+"""Installing a snapshot takes as long as this many writes, so that leaders can change in the meantime."""
 SUFFIX: Final = "snapshot-suffix"
 CHUNKS: Final = "snapshot-chunks"
 APPLYING: Final = "applying"
@@ -34,12 +35,12 @@ APPLYING: Final = "applying"
 class Storage:
     def __init__(self, world: "World") -> None:
         self._world = world
-        self.writes_lost = 0  # Writes that crashes took before they were done.
+        self.writes_lost = 0  # Writes that were incomplete at a crash.
 
     # The log
 
     def write(self, machine: Machine, persist: ReplicaPersist) -> None:
-        """Writes that come while one is under way share the next one."""
+        """Queues a write. Writes that arrive while one is in flight are merged into the next."""
         if persist.truncate_from is not None and machine.still_leads:
             self._world.safety.leader_takes_back(machine.node, persist.truncate_from)
         machine.to_write.append(persist)
@@ -55,7 +56,7 @@ class Storage:
         world.push(at, None, ANY_LIFE, self._wrote, machine, machine.life)
 
     def _wrote(self, machine: Machine, life: int) -> None:
-        """The disk completes the write even while the process is stopped, which learns of it later."""
+        """Completes a write. The disk does so even while the process is paused; the process learns of it later."""
         if machine.life != life or machine.writing is None:
             return
         if machine.disk_stalls:
@@ -96,7 +97,7 @@ class Storage:
         machine.member.replica.persisted(ticket, now)
 
     def crashed(self, machine: Machine) -> None:
-        """Called before the machine's memory is lost. Writes under way and waiting ones are lost too."""
+        """Counts the in-flight and queued writes as lost. Must be called before the machine's memory is discarded."""
         self.writes_lost += len(machine.writing or ()) + len(machine.to_write)
 
     def set_stalls(self, machine: Machine, stalls: bool) -> None:
@@ -108,7 +109,7 @@ class Storage:
     # Applying
 
     def apply(self, machine: Machine, member: Member, entries: Sequence[Entry]) -> None:
-        """Applies some of the entries soon, together with others that wait."""
+        """Checks newly committed entries and queues them to be applied in batches."""
         leading = [(m.node, m.leads_in, m.disk.log) for m in self._world.contract.leading.values() if m.leads_in]
         known = len(self._world.safety.committed)
         self._world.safety.handed_out(machine.node, member.core.term, entries, leading)
@@ -178,7 +179,7 @@ class Storage:
         machine.member.store_chunk(chunk, now, find)
 
     def _install(self, machine: Machine, now: Instant, meta: SnapshotMeta, _: None) -> None:
-        """The driver installs a snapshot only after all writes and batches that it was given before."""
+        """Installs a snapshot. Like the real driver, it first waits for all earlier writes and batches."""
         member = machine.member
         if member is None:
             return
@@ -214,11 +215,11 @@ class Storage:
 
 
 def _require_bounded(node: NodeId, member: Member) -> None:
-    """A single entry is handed out however large it is. The bound is for several together."""
+    """Checks the limit on unapplied bytes. It doesn't apply to a single entry, which is released whatever its size."""
     waiting, most = sum(map(entry_bytes, member.unapplied[:-1])), member.core.config.apply_bytes_max
     demand(waiting <= most, APPLYING, f"{node} has {waiting} bytes and an entry more to apply, of {most} at most")
 
 
 def _nothing(_meta: SnapshotMeta) -> AppliedState | None:
-    """Returned for a snapshot that doesn't verify."""
+    """The lookup for a corrupted snapshot, which fails verification."""
     return None

@@ -1,10 +1,11 @@
-"""The simulated world: event heap, network and machines. Takes inputs to replicas and their outputs on.
+"""The simulated world: event heap, network and machines. It delivers inputs to replicas and processes their outputs.
 
-An event is one tuple; no other object is made for it. A machine gets *inputs*: its clock is read, the replica called,
-its outputs handed on, and the checkers look at what changed. All random numbers come from one generator, in the order
-of events.
+An event is a single tuple, with no other allocation. For each *input* to a machine, the world reads its clock, calls
+the replica, processes the outputs, and runs the checkers on the changes. All random numbers come from one generator, in
+event order.
 
-Scenarios (`tests/cluster/leases`) use the same world with `feed`, `meddle`, `stops_before_output` and the run methods.
+Test scenarios (`tests/cluster/leases`) drive the same world with `feed`, `meddle`, `stops_before_output` and the run
+methods.
 """
 
 import random
@@ -39,14 +40,15 @@ ANSWERS: Final = frozenset({AppendReply, LeaseAnswer, VoteReply})
 
 Input = Callable[[Member, Instant], object]
 Meddle = Callable[[NodeId, NodeId, ReplicaMessage], int | None]
-"""(sender, receiver, message) -> further delay in nanoseconds, or None if the message is lost. For scenarios."""
+"""A hook for scenarios: (sender, receiver, message) -> extra delay in nanoseconds, or None to drop the message."""
 Stops = Callable[[Machine, NodeId, ReplicaMessage], bool]
-"""(machine, sender, message) -> whether the process stops between this message and what it leads to."""
+"""A hook for scenarios: (machine, sender, message) -> whether the process pauses between this message and its outputs.
+"""
 _Sent = tuple[Machine, int, Sequence[ReplicaMessage], int]
-"""A frame on its way: its sender, the sender's life, the messages, and the receiver's life when it was sent."""
+"""A frame in flight: its sender, the sender's life, the messages, and the receiver's life when it was sent."""
 Event = tuple[int, int, Machine | None, int, Callable[..., None], Any, Any]
-"""Real time, number within that instant, machine (None: not an input), its life, the function to call, and two values
-for it."""
+"""A heap entry: real time, sequence number, machine (None if the event isn't an input), the machine's life, the
+function to call, and its two arguments."""
 
 
 class World:
@@ -71,16 +73,16 @@ class World:
         self.meddle: Meddle | None = None
         self.stops_before_output: Stops | None = None
         self.on_message: Callable[[NodeId, NodeId, ReplicaMessage], None] | None = None
-        """(sender, receiver, message), called as the message is handled."""
+        """Called with (sender, receiver, message) as each message is handled."""
         self.on_rolled_back: Callable[[Machine, RolledBack], None] | None = None
         self.machines: dict[NodeId, Machine] = {}
         self.contract = Contract(self.machines)
         self.contract.on_role = self._role_changed
         self.safety = RaftSafety()
         self.storage = Storage(self)
-        self.wall_leapt_ns = 0  # By how much all wall clocks have leapt together.
+        self.wall_leapt_ns = 0  # The sum of the jumps that all wall clocks made together.
         self._heap: list[Event] = []
-        self._held: list[tuple[Machine, _Sent]] = []  # On clogged links.
+        self._held: list[tuple[Machine, _Sent]] = []  # Frames held on clogged links.
         self._events = 0
         self.draw = self.rng.random
         self._arrives = self._arrive  # Bound once, because most events are arrivals.
@@ -93,8 +95,8 @@ class World:
     # Machines
 
     def add_machine(self, node: NodeId, *, ppm: int = 0) -> Machine:
-        """A new machine with an empty disk; it knows the region's first configuration, like a node that was founded
-        with it or has joined."""
+        """Adds a machine with an empty disk. Like a founding or joining node, it knows the region's initial
+        configuration."""
         state = AppliedState(index=LogIndex(0), term=Term(0), membership=self.genesis)
         disk = Disk(DurableLog(LogIndex(0), Term(0)), state)
         machine = Machine(node, disk, clock_base=self.rng.randrange(10**15), clock_ppm=ppm)
@@ -128,8 +130,11 @@ class World:
         self._hand_on(machine, now)
 
     def greet(self, knowing: Machine, known: Machine) -> bool:
-        """A link comes up: one end tells the other what it knows that the other acknowledged. Returns False if one is
-        down."""
+        """Simulates the hello on a new connection, in which `knowing` reports the last acknowledgement that it knows
+        from `known`.
+
+        Returns False if either machine is down.
+        """
         if knowing.replica is None or known.replica is None:
             return False
         known.greeted[knowing.node] = knowing.life
@@ -142,7 +147,7 @@ class World:
         return known.member is not None
 
     def _rolled_back(self, machine: Machine, noticed: RolledBack) -> None:
-        """The machine noticed that its disk is an old copy."""
+        """Handles a machine's discovery that its disk is an old copy."""
         if self.on_rolled_back is None:
             raise noticed
         self.on_rolled_back(machine, noticed)
@@ -152,7 +157,7 @@ class World:
             self.start(node)
 
     def crash(self, node: NodeId) -> None:
-        """Memory and writes under way are lost."""
+        """Crashes a machine, losing its memory and its in-flight writes."""
         machine = self.machines[node]
         if machine.member is not None:
             self._look_at_failure(machine)
@@ -162,7 +167,7 @@ class World:
         machine.lose_memory()
 
     def pause(self, node: NodeId) -> None:
-        """SIGSTOP: the process does nothing. Inputs wait, and its clock is read only when they are handled."""
+        """Pauses a process, like SIGSTOP. Its inputs are queued, and its clock is read only when they are handled."""
         machine = self.machines[node]
         if not machine.paused and machine.member is not None:
             self._look_at_failure(machine)
@@ -170,7 +175,8 @@ class World:
             self.trace.note(self.t, node, What.PAUSES)
 
     def _look_at_failure(self, machine: Machine) -> None:
-        """Called before a running machine crashes or stops."""
+        """Hits a coverage mark if a second voter fails during a membership change. Called before a machine crashes or
+        pauses."""
         if machine.paused or machine.member is None:
             return
         core = machine.member.core
@@ -187,7 +193,7 @@ class World:
         machine.paused = False
         self.trace.note(self.t, node, What.RESUMES)
         now = machine.now(self.t)
-        self.contract.require_current(machine, now)  # A request may be the first thing that it looks at.
+        self.contract.require_current(machine, now)  # A request may be the first thing that it handles.
         if machine.drain_waits:
             machine.drain_waits = False
             self._hand_on(machine, now)
@@ -202,15 +208,15 @@ class World:
     def after(self, ns: int, event: Callable[[], None]) -> None:
         self.at(self.t + ns, event)
 
-    def push(  # noqa: PLR0917  # An event's own fields, in its order.
+    def push(  # noqa: PLR0917  # The arguments are an event's fields, in order.
         self, t: int, machine: Machine | None, life: int, give: Callable[..., None], a: Any, b: Any
     ) -> None:
-        """Pushes an input for one life of a machine, or an event that belongs to no machine (None)."""
+        """Schedules an input for one life of a machine, or a global event if `machine` is None."""
         self._events += 1
         heappush(self._heap, (t if t > self.t else self.t, self._events, machine, life, give, a, b))
 
     def run_until(self, t: int) -> None:
-        """Takes steps up to real time `t`. Checkers run after each one."""
+        """Processes events up to real time `t`. The checkers run after each step."""
         heap = self._heap
         while heap and heap[0][0] <= t:
             self.t, _, machine, life, give, a, b = heappop(heap)
@@ -228,8 +234,7 @@ class World:
         self.run_until(self.t + ns)
 
     def run_while(self, condition: Callable[[], bool], *, ns_max: int) -> int:
-        """Runs until `condition` no longer holds. Returns how long that took. Raises `InvariantBroken` after
-        `ns_max`."""
+        """Runs until `condition` is false, and returns the time taken. Raises `InvariantBroken` after `ns_max`."""
         begun = self.t
         while condition():
             require(bool(self._heap) and self._heap[0][0] <= begun + ns_max, f"still so after {ns_max / SECOND} s")
@@ -239,14 +244,14 @@ class World:
     # Inputs
 
     def take(self, machine: Machine, give: Give, a: Any, b: Any) -> None:
-        """Handles one input of a running machine: reads its clock, calls the replica and hands on its outputs."""
+        """Handles one input of a running machine: reads its clock, calls the replica and processes its outputs."""
         now = machine.now(self.t)
         give(machine, now, a, b)
         if not machine.drain_waits:
             self._hand_on(machine, now)
 
     def _hand_on(self, machine: Machine, now: Instant) -> None:
-        """Hands on what the replica has to say since its last input, and looks at what changed."""
+        """Processes the replica's outputs since its last input, and runs the checkers."""
         trap, member = machine.trap, machine.member
         if trap is not None and trap.what is not TrapKind.CRASH_AT_WRITE and trap.springs():
             self._spring(machine, trap, now)
@@ -254,7 +259,7 @@ class World:
         if member is None:
             return
         ready = member.replica.ready()
-        if ready is not NOTHING_TO_DO:  # Two of five inputs lead to nothing.
+        if ready is not NOTHING_TO_DO:  # Two in five inputs produce no output.
             self._work_off(machine, member, ready)
         machine.tick_due = member.replica.next_wakeup(now)
         if machine.tick_due < machine.wakes_at:
@@ -277,10 +282,10 @@ class World:
             self.storage.take_snapshots(machine, ready)
 
     def _at_server(self, server: RequestServer, now: Instant) -> None:
-        """Called after each input of a machine whose request server has something to do."""
+        """A hook called after each input of a machine whose request server has pending work."""
 
     def _spring(self, machine: Machine, trap: Trap, now: Instant) -> None:
-        """The fault that waited for this input strikes between the input and its outputs, or in the middle of these."""
+        """Fires a trap, either between an input and its outputs or partway through the outputs."""
         machine.trap = None
         if trap.what is TrapKind.PAUSE_BEFORE_OUTPUT:
             machine.drain_waits = True
@@ -296,7 +301,7 @@ class World:
         trap.then()
 
     def feed(self, machine: Machine, give: Input) -> None:
-        """An input that a scenario defines."""
+        """Delivers an input defined by a test scenario."""
         if machine.member is None:
             return
         if machine.paused:
@@ -305,20 +310,20 @@ class World:
             self.take(machine, _give, give, None)
 
     def _wake(self, machine: Machine) -> None:
-        """Called when the machine's tick is due."""
+        """Schedules a wakeup for the machine's next tick."""
         machine.wakes_at = machine.tick_due
         at = max(self.t + 1, machine.real(machine.tick_due))
         self.push(at, None, ANY_LIFE, self._woken, machine, machine.wakes_at)
 
     def _woken(self, machine: Machine, wakes_at: Instant) -> None:
-        """Ticks the replica if its clock has reached the instant. Does nothing if it has been woken earlier."""
+        """Ticks the replica if its tick is due. Does nothing if another wakeup has superseded this one."""
         if machine.member is None or machine.wakes_at != wakes_at:
             return
         machine.wakes_at = NO_TICK
         if machine.paused:
             machine.waiting.append((self._tick, None, None))
         elif machine.tick_due > machine.now(self.t):
-            self._wake(machine)  # Each input since has put the tick off.
+            self._wake(machine)  # Inputs have postponed the tick in the meantime.
         else:
             self.take(machine, self._tick, None, None)
 
@@ -360,39 +365,41 @@ class World:
     # Hooks for subclasses
 
     def _read_answers(self, machine: Machine, answers: Sequence[ReadAnswer]) -> None:
-        """The replica has answered reads."""
+        """Called when the replica has results for ReadIndex requests."""
 
     def applied(self, machine: Machine, entries: Sequence[Entry]) -> None:
-        """The member has applied these entries."""
+        """Called when the member has applied these entries."""
 
     def state_replaced(self, machine: Machine) -> None:
-        """The member's state was replaced by a snapshot's."""
+        """Called when a snapshot has replaced the member's state."""
 
     def set_clock(self, machine: Machine, ppm: int) -> None:
-        """Its clock runs at another rate from now on."""
+        """Changes the rate of the machine's clock from now on."""
         machine.set_rate(ppm, self.t)
         if machine.member is not None and machine.wakes_at != NO_TICK:
             self._wake(machine)
 
     def leap(self, by_ns: int) -> None:
-        """Sets all wall clocks forwards or back together, also those of machines that are off or will be added."""
+        """Moves all wall clocks forwards or back together, including those of machines that are down or are added
+        later."""
         self.wall_leapt_ns += by_ns
         for machine in self.machines.values():
             machine.wall_offset_ns += by_ns
             machine.wall_offset_founded_ns += by_ns
 
     def set_disk_stalls(self, node: NodeId, stalls: bool) -> None:
-        """No write completes until it is set back."""
+        """Starts or ends a disk stall, during which no write completes."""
         self.storage.set_stalls(self.machines[node], stalls)
 
     def set_apply_hangs(self, node: NodeId, hangs: bool) -> None:
-        """Its apply makes no progress from the next batch on, though all else of it runs."""
+        """Starts or ends a hang of the node's apply loop, from the next batch on. The rest of the node keeps
+        running."""
         self.storage.set_apply_hangs(self.machines[node], hangs)
 
     # Network
 
     def _send_all(self, machine: Machine, messages: Sequence[tuple[NodeId, ReplicaMessage]]) -> None:
-        """Messages for one receiver travel together, as on a stream."""
+        """Sends messages. Those for the same receiver travel in one frame, as on a stream."""
         require_kept(machine, messages)
         if self.meddle is not None:
             for receiver, message in messages:
@@ -421,7 +428,7 @@ class World:
         if network.loss or network.duplicate or network.slow_chance:
             for delay in network.delays(self.rng, (machine.node, receiver), self.t):
                 self.push(self.t + delay + further, None, ANY_LIFE, self._arrives, target, sent)
-        else:  # As `push` does it: most events are made here.
+        else:  # `push` is inlined here, because most events are created here.
             self._events += 1
             t = self.t + network.delay_ns_min + int(self.draw() * network.delay_ns_spread) + further
             heappush(self._heap, (t, self._events, None, ANY_LIFE, self._arrives, target, sent))
@@ -439,7 +446,7 @@ class World:
             self._held.append((target, sent))
             return
         if target.greeted.get(sender.node, ANY_LIFE) < life and (sender.life != life or not self.greet(sender, target)):
-            return  # On a new stream nothing comes before the hello. (Frames of an earlier life may arrive after it.)
+            return  # On a new stream the hello comes first. Frames from an earlier life may arrive after it.
         if meant_for != target.life and not ANSWERS.isdisjoint(map(type, frame)):
             moments.FOR_FORMER_PROCESS.hit()
         if target.paused:
@@ -455,13 +462,13 @@ class World:
             self._hand_on(target, now)
 
     def release_held(self) -> None:
-        """Delivers what waited on links that aren't clogged any more."""
+        """Delivers the frames that were held on links that are no longer clogged."""
         held, self._held = self._held, []
         for target, sent in held:
             self.push(self.t, None, ANY_LIFE, self._arrives, target, sent)
 
     def drop_frames_of_the_dead(self) -> None:
-        """Drops frames on their way whose sender's process has ended."""
+        """Drops in-flight frames whose sender has crashed since sending them."""
 
         def is_of_the_dead(event: Event) -> bool:
             return event[4] is self._arrives and event[6][0].life != event[6][1]
@@ -474,11 +481,11 @@ class World:
         others = set(self.machines) - {node, *keep}
         self.network.cut |= {(node, other) for other in others} | {(other, node) for other in others}
 
-    # Questions
+    # Queries
 
     @property
     def settled(self) -> LogIndex:
-        """The newest that any replica ever took for settled."""
+        """The highest index that any replica has considered settled."""
         return self.contract.settled
 
     @property
@@ -486,7 +493,7 @@ class World:
         return self.contract.settled_at
 
     def leader(self) -> Machine | None:
-        """The machine that leads in the highest term, of those that run."""
+        """Returns the running machine that is leader in the highest term, if any."""
         leading = [machine for machine in self.contract.leading.values() if machine.replica is not None]
         return max(leading, key=lambda machine: machine.leads_in or 0, default=None)
 
@@ -499,7 +506,7 @@ class World:
         return machine.replica is not None and machine.replica.may_serve(machine.now(self.t))
 
     def propose(self, machine: Machine, commands: list[bytes]) -> LogIndex:
-        """Proposes at a running member. Raises what `Replica.propose` raises."""
+        """Proposes commands at a running member. Exceptions from `Replica.propose` propagate."""
         require(machine.replica is not None, "proposed at a member that doesn't run")
         first: list[LogIndex] = []
         self.feed(

@@ -1,1 +1,1 @@
-"""What must hold in a group of replicas: Raft's safety, leases, contract 2, and quiescence at the end."""
+"""Invariants of a group of replicas: Raft's safety properties, leases, contract 2, and quiescence at the end."""

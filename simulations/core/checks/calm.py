@@ -1,4 +1,4 @@
-"""What callers may expect where no fault is at work: all members serve all the time, and calls succeed soon."""
+"""Checks availability without faults: all members serve continuously, and calls succeed quickly."""
 
 from typing import Final
 
@@ -11,12 +11,12 @@ SUCCESS: Final = "success"
 CALM_NS: Final = 1_500 * MILLISECOND
 LOOK_EVERY_NS: Final = 20 * MILLISECOND
 SERVE_SHARE_MIN: Final = 0.99
-"""Of the members, at all looks together. A lease is renewed long before it ends."""
+"""The minimum share of members that serve, over all samples. Leases are renewed long before they expire."""
 SOON_NS: Final = 400 * MILLISECOND
 
 
 def require_success(world: ServedWorld) -> None:
-    """Lets callers go on for a while. Raises `Found`."""
+    """Runs the clients for `CALM_NS` and checks the results. Raises `Found`."""
     world.callers.know_members = True
     begun, ends, looks, serving = len(world.callers.history.calls), world.t + CALM_NS, 0, 0
     while world.t < ends:

@@ -1,16 +1,18 @@
-"""Contract 2 and what belongs to it. After each step of a machine, checks only what the step can have changed.
+"""Checks contract 2 and related invariants after each step of a machine, looking only at state that the step can
+change.
 
-- Whatever any replica takes for *settled*, every replica that may serve has applied. A success may leave once its index
-  is settled, and a read is answered once what it saw is (L10). So this is stronger than "no acknowledged change is
-  missing where a request could be answered". A replica begins to serve only in a step of its own, and the settled
-  index rises only in a step of some replica. So the replica that took a step is checked each time, and all others when
-  the index rises.
-- At most one leader serves, and none that has told another one to take over, for the rest of its term (L8).
-- A leader commits entries of older terms only along with one of its own (dissertation 3.6.2). Harm from a violation
-  would show only after half a dozen crashes.
-- A replica's settled index and its cluster time never fall. Running time never exceeds the time that has passed.
-- States are equal at equal index.
-- A replica that has committed its newest membership uses no older one.
+- If any replica considers an index *settled*, every replica that may serve has applied it. A write is acknowledged once
+  its index is settled, and a read returns once the state that it saw is (L10). This is therefore stronger than "no
+  serving node lacks an acknowledged write". A replica starts to serve only in one of its own steps, and the settled
+  index rises only in a step of some replica. So the replica that stepped is always checked, and all others are checked
+  when the index rises.
+- At most one leader serves. A leader that has told another member to take over doesn't serve for the rest of its term
+  (L8).
+- A leader commits entries of older terms only together with one of its own (dissertation 3.6.2). A violation would
+  cause harm only after half a dozen crashes.
+- A replica's settled index and cluster time never decrease. Running time never exceeds the elapsed time.
+- States at the same index are equal.
+- A replica that has committed its newest membership doesn't use an older one.
 """
 
 from collections.abc import Callable, Mapping
@@ -35,23 +37,24 @@ GIVEN_UP: Final = "serves-after-hand-over"
 SETTLED_FALLS: Final = "settled-falls"
 TIME_FALLS: Final = "cluster-time"
 RUNNING_TIME: Final = "running-time"
-ROUNDING_NS_MAX: Final = 1 * MILLISECOND  # Of clocks whose rates change.
+ROUNDING_NS_MAX: Final = 1 * MILLISECOND  # Allows for rounding when clock rates change.
 DIVERGED: Final = "states-diverge"
 
 
 class Contract:
     def __init__(self, machines: Mapping[NodeId, Machine]) -> None:
-        self.settled = LogIndex(0)  # The newest that any replica ever took for settled.
+        self.settled = LogIndex(0)  # The highest index that any replica has considered settled.
         self.settled_at: list[tuple[int, LogIndex]] = []
         self.leading: dict[NodeId, Machine] = {}
         self.on_role: Callable[[Machine, Term | None], None] = lambda machine, term: None
-        """Called when a member begins to lead (with its term) or stops leading (with None)."""
+        """Called with the term when a member becomes leader, and with None when it steps down."""
         self._machines = machines
-        self._newest_term = Term(0)  # In which anybody has led.
+        self._newest_term = Term(0)  # The highest term that has had a leader.
         self._digests: dict[LogIndex, bytes] = {}
 
     def stepped(self, machine: Machine, member: Member, t: int, now: Instant) -> None:
-        """`member` runs on the machine; `now` is its clock at `t`. Raises `Found`."""
+        """Checks the machine after a step. `member` runs on it, and `now` is its clock at real time `t`. Raises
+        `Found`."""
         replica, core = member.replica, member.core
         term = core.term if core.is_leader else None
         if term != machine.leads_in:
@@ -81,7 +84,7 @@ class Contract:
             self._require_one_leader(t)
 
     def _look_at_leases(self, machine: Machine, member: Member, t: int) -> None:
-        """Checks the member's own lease and its quorum lease when they begin or are prolonged."""
+        """Checks the member's serving lease and quorum lease when they begin or are renewed."""
         lease, quorum_lease = member.replica._holder.serve_until, None
         if machine.leads_in is not None:
             quorum_lease = member.core.quorum_lease_until
@@ -95,7 +98,7 @@ class Contract:
             require_quorum_bound(machine, self._machines, t)
 
     def require_current(self, machine: Machine, now: Instant) -> None:
-        """Raises unless the member doesn't serve or has applied all that is settled."""
+        """Raises `Found` if the member may serve without having applied the settled index."""
         replica = machine.replica
         applied = machine.disk.state.index
         if replica is not None and applied < self.settled and replica.may_serve(now):
@@ -122,11 +125,13 @@ class Contract:
         self.on_role(machine, term)
 
     def _newest_leader(self) -> Machine | None:
-        """The newest leader, or None if it leads no more: older leaders may not know which leases it granted."""
+        """Returns the leader of the highest term, or None if it has stepped down. Older leaders may not know which
+        leases it granted."""
         return next((machine for machine in self.leading.values() if machine.leads_in == self._newest_term), None)
 
     def _leads(self, machine: Machine, t: int) -> None:
-        """A member has become leader. It may hear of its election late, when a newer leader exists."""
+        """Checks a member that has become leader. It may learn of its election late, when a newer leader already
+        exists."""
         self._newest_term = max(self._newest_term, machine.leads_in or self._newest_term)
         if self._newest_leader() is machine:
             require_old_leases_over(machine, self.leading.values(), t)
@@ -140,7 +145,7 @@ class Contract:
             self._role_changed(machine, None)
 
     def shows_time(self, machine: Machine, time: ClusterTime | None) -> None:
-        """Checks the cluster time that the replica shows now."""
+        """Checks that the replica's cluster time hasn't gone backwards."""
         if time is None:
             return
         if time < machine.time:
@@ -148,7 +153,8 @@ class Contract:
         machine.time = time
 
     def stamps(self, machine: Machine, time: ClusterTime, running_ns: int, *, ns_max: int) -> None:
-        """Checks the times in a command's stamp. `ns_max` have passed since the beginning by the fastest clock."""
+        """Checks a command's timestamps. `ns_max` is the time since the start of the run, by the fastest possible
+        clock."""
         if running_ns > ns_max + ROUNDING_NS_MAX:
             raise Found(RUNNING_TIME, f"{machine.node} says {running_ns} ns of no more than {ns_max}")
         if time < machine.stamped:
@@ -156,7 +162,7 @@ class Contract:
         machine.stamped = time
 
     def reached(self, node: NodeId, index: LogIndex, digest: bytes) -> None:
-        """The member's state at `index` has this digest."""
+        """Records a member's state digest at `index`, and checks that it equals the other members' digests."""
         known = self._digests.setdefault(index, digest)
         if known != digest:
             raise Found(DIVERGED, f"{node} applied another entry at {index} than others did, or before it")

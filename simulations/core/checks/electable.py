@@ -1,8 +1,8 @@
-"""Checks, when an entry is first taken for committed, that no member without it could win an election.
+"""Checks, when an entry is first considered committed, that no member without it could win an election.
 
-Leader Completeness in `safety.py` is about leaders that were elected. This is about all that could be, if just the
-right machines crashed now. It follows from the same proof (dissertation 3.6.3): a member without the entry has a log
-that is less up to date than those of a majority. Only disks are compared, since a crash takes the rest.
+Leader Completeness in `safety.py` covers the leaders that were elected. This covers all that could be elected if the
+right machines crashed now. It follows from the same proof (dissertation 3.6.3): the log of a member without the entry
+is less up to date than those of a majority. Only disks are compared, since a crash loses everything else.
 """
 
 from collections.abc import Iterable
@@ -15,7 +15,8 @@ from keycluster.simulations.core.member import Disk
 
 
 def memberships_on(disk: Disk) -> list[Membership]:
-    """The applied membership, and those in the log behind it. A member that starts from this disk uses the last one."""
+    """Returns the applied membership, followed by the later ones in the log. A member that starts from this disk uses
+    the last."""
     behind = disk.log.held[max(0, disk.state.index - disk.log.base) :]
     return [
         disk.state.membership,
@@ -24,7 +25,8 @@ def memberships_on(disk: Disk) -> list[Membership]:
 
 
 def require_unelectable(entry: Entry, machines: Iterable[Machine]) -> None:
-    """Of `machines`, those with an old copy of their disk are left out: they neither vote nor stand."""
+    """Raises `Found` if a machine without `entry` could be elected. Ignores machines with a rolled-back disk, which
+    neither vote nor campaign."""
     whole = [machine for machine in machines if not machine.is_rolled_back]
     logs = {machine.node: machine.disk.log for machine in whole}
     ends = {node: (log.term(log.last_index), log.last_index) for node, log in logs.items()}

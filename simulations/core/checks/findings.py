@@ -1,4 +1,4 @@
-"""The exception of this simulator's checkers."""
+"""The exception that the core simulator's checkers raise."""
 
 from typing import Final
 
@@ -6,16 +6,17 @@ from keycluster.cluster.invariant import InvariantBroken
 
 
 class Found(InvariantBroken):
-    """A checker found a violation. `checker` names it, as in reports and in the patches' heads."""
+    """A checker found a violation. `checker` is its name, as used in reports and in the headers of planted bugs."""
 
     def __init__(self, checker: str, message: str, *, calls: tuple[int, ...] = ()) -> None:
         super().__init__(message)
         self.checker: Final = checker
         self.calls: Final = calls
-        """The numbers of the calls that the violation is about."""
+        """The numbers of the calls involved in the violation."""
 
 
 def demand(condition: bool, checker: str, message: str, *, calls: tuple[int, ...] = ()) -> None:
-    """For rare checks only, because the message is built even if `condition` holds."""
+    """Raises `Found` unless `condition` holds. Use it only in infrequent checks, because the message is always
+    built."""
     if not condition:
         raise Found(checker, message, calls=calls)

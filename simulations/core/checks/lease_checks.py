@@ -1,14 +1,14 @@
-"""Checks leases against each other as they begin, so that no write and no cut is needed to expose a violation.
+"""Checks leases against each other as they begin, so that a violation is found without a write or a partition.
 
-- When a member becomes leader, every older leader's quorum lease is over (L4, L7, L8).
-- While a leader has its quorum lease, members that no longer stick to it are no quorum (L4, L7). Checked as the quorum
-  lease begins.
-- A new leader counts all members, whether or not they hold a lease, except itself and the last leader (L6, L9).
-- The newest leader counts every holder of a lease at least as long as the lease lasts (L1, L2, L3, L6, L9). Checked
-  when a lease begins, and for all leases when a member becomes leader.
+- When a member becomes leader, the quorum lease of every older leader has expired (L4, L7, L8).
+- While a leader has its quorum lease, the members whose stickiness to it has expired don't form a quorum (L4, L7). This
+  is checked when the quorum lease begins.
+- A new leader counts every member as a lease holder, except itself and the previous leader (L6, L9).
+- The newest leader counts every lease for at least as long as it lasts (L1, L2, L3, L6, L9). This is checked when a
+  lease begins, and for all leases when a member becomes leader.
 
-Ends are compared in real time, by the current rates of the clocks: any combination of rates within the bound may occur.
-A stopped member counts too, since its clock goes on.
+Expiry times are compared in real time at the clocks' current rates, since any combination of rates within the drift
+bound can occur. Paused members are included, because their clocks keep running.
 """
 
 from collections.abc import Iterable, Mapping
@@ -24,7 +24,7 @@ COUNTED: Final = "lease-not-counted"
 
 
 def require_old_leases_over(new: Machine, leading: Iterable[Machine], t: int) -> None:
-    """Called when `new` has become leader."""
+    """Checks that no other leader still has a quorum lease when `new` becomes leader."""
     for machine in leading:
         until = machine.member.core.quorum_lease_until if machine is not new and machine.member is not None else None
         if until is not None and machine.real(until) > t:
@@ -35,13 +35,13 @@ def require_old_leases_over(new: Machine, leading: Iterable[Machine], t: int) ->
 
 
 def require_members_counted(leader: Machine, t: int) -> None:
-    """Called when `leader` has become leader: it must count all possible holders of older leases, learners and both
-    halves."""
+    """Checks that a new leader counts all possible holders of older leases, including learners and both halves of a
+    joint configuration."""
     if leader.member is None:
         return
     core, leadership, now = leader.member.core, leader.member.replica._leadership, leader.now(t)
     if leadership is None or now - core._replication.began_at >= core.config.lease_ns:
-        return  # It was stopped as it became leader: the leases that it counted may have run out.
+        return  # It was paused as it became leader, so the leases that it counted may have expired.
     newest = memberships_on(leader.disk)[-1]
     for node in sorted({*newest.members, *core.committed_membership.members} - {leader.node, core.last_term_leader}):
         if leadership.book.counted_until(node, now) is None:
@@ -49,7 +49,8 @@ def require_members_counted(leader: Machine, t: int) -> None:
 
 
 def require_quorum_bound(leader: Machine, machines: Mapping[NodeId, Machine], t: int) -> None:
-    """While `leader` has its quorum lease, members that could vote for another one must be no quorum (L4, L7)."""
+    """Checks that the members free to vote for another candidate during `leader`'s quorum lease aren't a quorum (L4,
+    L7)."""
     if leader.member is None:
         return
     core = leader.member.core
@@ -67,15 +68,18 @@ def require_quorum_bound(leader: Machine, machines: Mapping[NodeId, Machine], t:
 
 
 def _sticks_until(voter: Machine, term: Term, election_ns: int, t: int) -> int:
-    """The real time until which the member sticks to the leader of the term, if that is the newest that it heard. A
-    member that is down votes for nobody before it has run for E, whatever is on its disk."""
+    """Returns the real time until which the voter sticks to the leader of `term`, or 0 if that isn't the newest leader
+    that it heard.
+
+    A member that is down won't vote until it has run for the election timeout E, regardless of its disk.
+    """
     if voter.member is None:
         return voter.real(Instant(voter.now(t) + election_ns))
     return voter.real(Instant(voter.heard_at + election_ns)) if voter.heard_term == term else 0
 
 
 def require_counted(holder: Machine, leader: Machine, t: int) -> None:
-    """If `holder` has a lease, the newest `leader` must count it until its end."""
+    """Checks that the newest `leader` counts `holder`'s lease, if it has one, until it expires."""
     if holder.member is None or leader.member is None or holder is leader or holder.leads_in is not None:
         return
     until = holder.member.replica._holder.serve_until

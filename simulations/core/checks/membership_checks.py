@@ -1,8 +1,8 @@
-"""Checks changes of the membership when they are first taken for committed.
+"""Checks membership changes when they are first considered committed.
 
-- Voters change by a joint phase, which begins with the old voters and ends with the new ones (dissertation 4.3). A step
-  without it does harm only if two majorities without a common member then take just the wrong decisions.
-- A member that is taken out holds no lease any more, since from here on no leader counts it (L9).
+- The set of voters changes only through joint consensus, which starts with the old voters and ends with the new ones
+  (dissertation 4.3). Skipping it would cause harm only if two disjoint majorities then made conflicting decisions.
+- A removed member no longer holds a lease, since no leader counts it from then on (L9).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -24,7 +24,7 @@ class MembershipChecks:
         self._machines = machines
 
     def committed(self, entries: Sequence[Entry], t: int) -> None:
-        """Takes committed entries in order, each once. Raises `Found`."""
+        """Checks newly committed entries, which must be passed in order and only once. Raises `Found`."""
         for entry in entries:
             if entry.kind is EntryKind.MEMBERSHIP:
                 before, self._newest = self._newest, decode_membership_entry(entry.payload).membership

@@ -1,12 +1,12 @@
-"""Checks, as messages leave, that whatever a member says is on its disk (dissertation 3.8).
+"""Checks, as messages are sent, that the state they promise is already on the sender's disk (dissertation 3.8).
 
-A vote or an acknowledgement that is given too soon does harm only if the member crashes within the millisecond in which
-its disk is still writing, and others then do just the right things. Checked here, no crash is needed.
+A premature vote or acknowledgement causes harm only if the member crashes within the millisecond that its write takes,
+and the others then act in just the right way. This check needs no crash.
 
-Likewise for a leader's answers that have to wait for an entry of its own term: leases (L2) and ReadIndex (6.4).
+The same applies to a leader's responses that must wait for an entry of its own term: leases (L2) and ReadIndex (6.4).
 
-Also checks how much a leader has under way to one member. More than the window harms nobody here, but would exhaust a
-real node's memory if a member is slow for long.
+This module also checks how much a leader has in flight to each member. Exceeding the window is harmless here, but would
+exhaust a real node's memory if a member stayed slow.
 """
 
 from collections.abc import Callable, Sequence
@@ -36,7 +36,7 @@ LEASES: Final = "lease-granted-too-soon"
 
 
 def require_kept(machine: Machine, messages: Sequence[tuple[NodeId, ReplicaMessage]]) -> None:
-    """`messages` are about to leave the machine."""
+    """Checks the messages that the machine is about to send. Raises `Found`."""
     gives_up_in = machine.gave_up_in
     for receiver, message in messages:
         look = _LOOKS.get(type(message))
@@ -88,7 +88,7 @@ _LOOKS: Final[dict[type, Callable[[Machine, NodeId, Any], None]]] = {
     LeaseAnswer: _look_at_lease,
     ReadIndexReply: _look_at_read,
 }
-"""By a message's exact type, because `isinstance` is slow for msgspec's structures."""
+"""The check for each message, by exact type, because `isinstance` is slow on msgspec structs."""
 
 
 def _require_term(machine: Machine, message: AppendReply | VoteReply | VoteRequest | AppendEntries) -> None:
@@ -98,10 +98,11 @@ def _require_term(machine: Machine, message: AppendReply | VoteReply | VoteReque
 
 
 def _require_voter(machine: Machine) -> None:
-    """The sender must be a voter in its newest membership, or in an older one that isn't committed yet or not by all
-    (4.2.2).
+    """Checks that a candidate is a voter in its newest membership, or in an older one while the change may be
+    uncommitted (4.2.2).
 
-    A member that follows a leader is no candidate any more: its request for votes from before only waited for its disk.
+    A member that follows a leader is no longer a candidate. Its vote request is an old one that was waiting for the
+    disk.
     """
     if machine.member is None or machine.member.core.leader is not None:
         return
@@ -117,7 +118,8 @@ def _require_vote(machine: Machine, receiver: NodeId, message: VoteReply) -> Non
 
 
 def _require_own_term(machine: Machine, message: LeaseAnswer | ReadIndexReply, checker: str) -> None:
-    """A leader knows what is committed once an entry of its own term is. Its answers about that must wait for it."""
+    """Checks that the leader has committed an entry of its own term. Until then it doesn't know the commit index, so
+    its responses must wait."""
     core = machine.member.core if machine.member is not None else None
     if core is not None and core.is_leader and core.term == message.term and not core.own_term_committed:
         raise Found(
@@ -126,13 +128,14 @@ def _require_own_term(machine: Machine, message: LeaseAnswer | ReadIndexReply, c
 
 
 def _require_grantable(machine: Machine, holder: NodeId, message: LeaseAnswer) -> None:
-    """L2, L8. Judged by the newest input of the core, which may be slightly older than the grant."""
+    """Checks that the leader may grant this lease (L2, L8). Uses the time of the core's latest input, which may be
+    slightly before the grant."""
     core = machine.member.core if machine.member is not None else None
     if core is None or not core.is_leader or core.term != message.term:
         return
     until = core.quorum_lease_until
     if core.hand_over_sent:
-        has_told = machine.gave_up_in == core.term  # Otherwise it tells the successor in this very step.
+        has_told = machine.gave_up_in == core.term  # Otherwise TimeoutNow is sent in this same step.
         wrong = "after it told another one to lead" if has_told else None
     elif until is None or until <= core._member.now:
         wrong = "without a quorum lease"
@@ -143,8 +146,11 @@ def _require_grantable(machine: Machine, holder: NodeId, message: LeaseAnswer) -
 
 
 def _require_successor_ready(machine: Machine, receiver: NodeId) -> None:
-    """3.10: the successor must have the whole log, or nobody votes for it. A leader that removes itself has stepped
-    down by now and is exempt: it can't lead on, whatever its successor has."""
+    """Checks that the target of a leadership transfer is a voter with the whole log; otherwise it wouldn't get votes
+    (3.10).
+
+    The log check skips a leader that removes itself. It has already stepped down and can't continue in any case.
+    """
     core = machine.member.core if machine.member is not None else None
     if core is None:
         return
@@ -158,11 +164,10 @@ def _require_successor_ready(machine: Machine, receiver: NodeId) -> None:
 
 
 def _require_stored(machine: Machine, message: AppendReply) -> None:
-    """The acknowledged entry itself must be stored, not just any at that index. The match of a rejection acknowledges
-    nothing.
+    """Checks that the acknowledged entry itself is stored, not just any entry at that index.
 
-    An answer of an earlier term, which waited for the disk, may mean an entry that has been replaced since. That is
-    harmless: to the leader of that term it is late news, as from a slow network.
+    The match index in a rejection acknowledges nothing. A reply from an earlier term that waited for the disk may refer
+    to an entry that has since been replaced. That is harmless: to that term's leader it looks like a delayed message.
     """
     log, member = machine.disk.log, machine.member
     if message.rejected is not None or message.match <= log.base or member is None or message.term < member.core.term:
@@ -177,8 +182,11 @@ def _require_stored(machine: Machine, message: AppendReply) -> None:
 
 
 def _require_window(machine: Machine, receiver: NodeId) -> None:
-    """The last append may exceed the window by the size of one append. While the window has room, no entry may wait to
-    be sent: the last one would wait for another one to come."""
+    """Checks the in-flight window, which may be exceeded by at most one append.
+
+    While the window has capacity, no entry may be left unsent, or the last entry would have to wait for another to
+    arrive.
+    """
     progress = machine.member.core._replication.progress.get(receiver) if machine.member is not None else None
     if progress is None or machine.member is None:
         return

@@ -1,13 +1,12 @@
-"""What must hold once all faults are over: operators' requests are carried out, and then nothing is left over.
+"""Checks after all faults have ended: operator requests complete, and the region then becomes quiescent.
 
-Faults hide what merely fails to happen: a change that is never begun looks like one that a fault has stopped, and
-leases that are never prolonged look like leases that had no time to be. In a healthy region there is no such excuse.
+Faults can hide work that never happens. A change that was never started looks like one that a fault interrupted, and
+leases that are never renewed look like leases that had no chance to be. A healthy region has no such excuse.
 
-- Leadership goes where an operator wants it, a voter becomes a learner, and then leaves: each within a bound.
-- When there are no requests, all members go on serving and know cluster time. All that was written is committed,
-applied
-  and settled everywhere. No read waits, no window is open, and hardly any message is sent.
-- Every member knows what every other one has acknowledged, as far as the last entries told it.
+- A leadership transfer, a demotion to learner and a removal each complete within a time limit.
+- Without requests, all members keep serving and know cluster time. Every entry is committed, applied and settled
+  everywhere. No read is waiting, no append is in flight, and only periodic messages are sent.
+- Every member's witness table reflects the other members' acknowledgements, as of the latest entries.
 """
 
 from collections import Counter
@@ -30,38 +29,39 @@ from keycluster.simulations.core.server import WRITE
 QUIESCENCE: Final = "peace"
 
 DONE_NS_MAX: Final = 10 * SECOND
-"""For an operator's request: an election or a few, and the leases of members that leave."""
+"""The time limit for an operator request. It allows for a few elections and for the leases of departing members."""
 SETTLE_NS: Final = 500 * MILLISECOND
-"""For the last reports and notices, and for repeats that were sent before their answers arrived."""
+"""Time for the last reports and notices, and for retransmissions that were sent before their responses arrived."""
 QUIET_NS: Final = 3 * SECOND
-"""Longer than all periodic work: leases, time-outs, repeated reports."""
+"""The observation period. It is longer than all periodic work: leases, timeouts and repeated reports."""
 STEP_NS: Final = 50 * MILLISECOND
 WAYS: Final = 5
-"""The messages for one change: entry, acknowledgement, commit index, report of what is applied, notice of what is
-settled."""
+"""The message delays in one write: entry, acknowledgement, commit index, applied report and settled notice."""
 ATTEMPTS: Final = 4
 LATE_MAX: Final = 2
-"""The network may let one message overtake another; then a heartbeat is needed after all. And a heartbeat may come just
-in time for a change that would be late without it."""
+"""The number of attempts that may settle late. If the network reorders messages, a heartbeat is needed after all.
+Conversely, a heartbeat may by chance rescue a write that would have been late."""
 WORK_NS_MAX: Final = 10 * MILLISECOND
-"""For writing and applying at both ends."""
+"""The time allowed for writing and applying at both ends."""
 DUE_TOLERANCE: Final = 0.25
-"""Clocks may be fast or slow by a tenth, and a message at either end of the period may or may not count."""
+"""The tolerance on counts of periodic messages. Clocks may be off by a tenth, and a message at either end of the period
+may or may not be counted."""
 
 BEHIND_NS_MAX: Final = 200 * MILLISECOND
-"""A server reuses the cluster time that it shows for a while, so the replica may have been told a newer one."""
+"""The most that reported cluster time may lag. A server caches it for a while, so the replica may know a newer value.
+"""
 
 
 class Quiescence:
     def __init__(self, world: ServedWorld) -> None:
-        """Expects that all machines run, all links work, and the region serves."""
+        """Expects that all machines are running, all links work, and the region is serving."""
         self._world = world
         self._was_obeyed = False
 
-    # Operators' requests
+    # Operator requests
 
     def require_obeyed(self) -> None:
-        """Operators' requests must be carried out. Raises `Found`."""
+        """Checks that a leadership transfer, a demotion and a removal all complete. Raises `Found`."""
         others = self._other_voters()
         if not others:
             return
@@ -82,8 +82,8 @@ class Quiescence:
         return machine.member
 
     def _require_handed_over(self, target: NodeId) -> None:
-        """The hand-over must happen at once: with a leader that only steps down, an election would have the same result
-        later."""
+        """Checks that a leadership transfer completes within an election timeout. If the leader merely stepped down, a
+        later election could give the same result."""
         world, late = self._world, 0
         in_time_ns = world.raft.election_ns * 3 // 4
         deadline = world.t + DONE_NS_MAX
@@ -109,7 +109,7 @@ class Quiescence:
         return f"{leader.node}: voters {' '.join(target.voters)} learners {' '.join(target.learners)}"
 
     def _until(self, is_done: Callable[[], bool], ask: Callable[[Machine], str]) -> None:
-        """Asks again and again, like an operator who is told that it isn't possible just now."""
+        """Repeats a request until it is done, like an operator who is told to try again later."""
         deadline, asked = self._world.t + DONE_NS_MAX, "nobody leads"
         while not is_done():
             demand(self._world.t < deadline, QUIESCENCE, f"all are well, and this isn't done: {asked}")
@@ -119,13 +119,16 @@ class Quiescence:
             self._world.run_for(STEP_NS)
 
     def require_soon_settled(self) -> None:
-        """L5, L10: each step of a change must lead to the next, until it is acknowledged and known to be settled.
-        Periodic messages (heartbeats, repeated reports, questions for leases) must not be needed."""
+        """Checks that each step of a write triggers the next, until it is acknowledged and known to be settled (L5,
+        L10).
+
+        This must not depend on periodic messages (heartbeats, repeated reports, lease requests).
+        """
         late = [late for _ in range(ATTEMPTS) if (late := self._late_to_settle())]
         demand(len(late) <= LATE_MAX, QUIESCENCE, f"all is quiet, and changes aren't settled soon: {late}")
 
     def _late_to_settle(self) -> list[str]:
-        """Makes one change. Returns the members that don't know in time that it is settled."""
+        """Performs one write, and returns the members that don't learn in time that it is settled."""
         world = self._world
         before, deadline = self._leader().core.last_index, world.t + DONE_NS_MAX
         change = world.callers.ask_now(WRITE)
@@ -138,10 +141,10 @@ class Quiescence:
         settled = [(machine.node, member.replica.settled_index) for machine, member in self._members()]
         return [f"{node} {index} of {before + 1}" for node, index in settled if index <= before]
 
-    # Nothing is left over
+    # No leftover work or state
 
     def require_quiet(self) -> None:
-        """While callers rest, nothing may be left over. Raises `Found`."""
+        """Checks that no work or state is left over while the clients are idle. Raises `Found`."""
         self._world.run_for(SETTLE_NS)
         heard = self._listen()
         members = list(self._members())
@@ -157,7 +160,7 @@ class Quiescence:
         _require_little_said(heard, len(members) - 1, self._world.raft, self._world.config)
 
     def _listen(self) -> Counter[str]:
-        """Counts the messages that members get from each other, by kind."""
+        """Runs for `QUIET_NS` and counts the messages between members, by type."""
         heard = Counter[str]()
         members = {machine.node for machine, _ in self._members()}
 
@@ -224,7 +227,7 @@ def _require_nothing_asked(machine: Machine) -> None:
 
 
 def _require_nothing_kept(machine: Machine, member: Member) -> None:
-    """Checks for state that is never removed, and so would pile up."""
+    """Checks for leaked state, which would accumulate."""
     replica, core = member.replica, member.core
     kept: dict[str, Sized] = {
         "leases that wait to be applied": replica._holder._waiting,
@@ -248,8 +251,8 @@ def _require_windows_closed(leader: Member) -> None:
 
 
 def _require_told(members: list[tuple[Machine, Member]]) -> None:
-    """Tables of acknowledgements travel with entries. Some were written in this term, so each member knows what each
-    other one acknowledged in it."""
+    """Checks that each member knows an acknowledgement of the current term from every member. Witness tables travel
+    with entries, and some were written in this term."""
     for machine, member in members:
         for other, _ in members:
             for where, known in (
@@ -264,7 +267,7 @@ def _require_told(members: list[tuple[Machine, Member]]) -> None:
 
 
 def _require_little_said(heard: Counter[str], followers: int, raft: RaftConfig, config: ReplicaConfig) -> None:
-    """Allows only heartbeats and questions for leases, with their answers, as often as they are due."""
+    """Checks that the only messages were heartbeats, lease requests and their responses, at the expected rate."""
     due = {
         "AppendEntries": QUIET_NS // raft.heartbeat_ns,
         "AppendReply": QUIET_NS // raft.heartbeat_ns,

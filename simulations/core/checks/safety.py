@@ -1,15 +1,15 @@
-"""Raft's five safety properties (dissertation, figure 3.2), each checked when something that it speaks of changes.
+"""Checks Raft's five safety properties (dissertation, figure 3.2), each when the state that it constrains changes.
 
-Election Safety       when a member becomes leader: one leader is remembered for each term.
-Leader Append-Only    when a leader writes: what it takes back would be part of a write.
-Log Matching          when an entry is written: an index and a term name one entry *and the term before it*, so by
-                      induction all before it are equal too.
-Leader Completeness   when a member becomes leader: its log has the newest entry that was committed before its term
-                      and so, by Log Matching, all; and when an entry proves to be committed, in the logs of leaders.
-State Machine Safety  when entries are handed out to apply: one entry is remembered for each index.
+- Election Safety, when a member becomes leader: the checker remembers one leader per term.
+- Leader Append-Only, when a leader writes: any truncation would be part of a write.
+- Log Matching, when an entry is written: an index and a term identify one entry *and the preceding entry's term*, so by
+  induction all earlier entries are equal too.
+- Leader Completeness, when a member becomes leader: its log has the newest entry committed before its term, and so by
+  Log Matching all of them. Current leaders' logs are also checked when an entry turns out to be committed.
+- State Machine Safety, when entries are released for applying: the checker remembers one entry per index.
 
-Also: a leader begins with an entry that names it. Without that entry it would commit nothing, and so serve nothing,
-until a client wants a change; and the next leader wouldn't know whose lease it may ignore (L6).
+It also checks that a leader's first entry names the leader. Without that entry it would commit nothing, and so serve
+nothing, until a client writes. The next leader also wouldn't know whose lease it may ignore (L6).
 """
 
 from bisect import bisect_left
@@ -32,15 +32,16 @@ STATE_MACHINE_SAFETY: Final = "state-machine-safety"
 class RaftSafety:
     def __init__(self) -> None:
         self.leaders: dict[Term, NodeId] = {}
-        self.committed: list[Entry] = []  # From index 1 on, as first handed out by anybody.
-        self._committed_by: list[Term] = []  # The term, or a later one, in which each was committed; never falling.
-        self._written: dict[tuple[LogIndex, Term], tuple[Entry, Term]] = {}  # With the term of the one before.
+        self.committed: list[Entry] = []  # Starting at index 1, as first released for applying by any member.
+        # An upper bound on the term in which each entry was committed. Never decreases.
+        self._committed_by: list[Term] = []
+        self._written: dict[tuple[LogIndex, Term], tuple[Entry, Term]] = {}  # Each entry, with its predecessor's term.
 
     def led(self, node: NodeId, term: Term, log: DurableLog) -> None:
-        """A member has become leader. `log` is all that it had before its own first entry, and is on disk by then."""
+        """Checks a new leader. `log` is its durable log before its own first entry."""
         other = self.leaders.setdefault(term, node)
         demand(other == node, ELECTION_SAFETY, f"{node} and {other} lead in term {term}")
-        count = bisect_left(self._committed_by, term)  # Votes may come late: what later terms committed isn't its own.
+        count = bisect_left(self._committed_by, term)  # Votes may arrive late, so ignore commits of later terms.
         if count:
             self._require_has(node, term, log, self.committed[count - 1])
 
@@ -52,11 +53,12 @@ class RaftSafety:
         )
 
     def leader_takes_back(self, node: NodeId, truncate_from: LogIndex) -> None:
-        """A member that leads, and led before its newest input, wants to truncate its log."""
+        """Reports that a member wants to truncate its log although it was leader both before and after its latest
+        input."""
         raise Found(APPEND_ONLY, f"{node} leads, and takes back its own entries from {truncate_from} on")
 
     def written(self, node: NodeId, before: Term, entries: Sequence[Entry]) -> None:
-        """`entries` are on `node`'s disk, behind one of term `before`."""
+        """Checks `entries`, which `node` has written to disk after an entry of term `before`."""
         for entry in entries:
             known, known_before = self._written.setdefault((entry.index, entry.term), (entry, before))
             if known_before != before or (known is not entry and known != entry):
@@ -75,8 +77,8 @@ class RaftSafety:
         entries: Sequence[Entry],
         leading: Sequence[tuple[NodeId, Term, DurableLog]],
     ) -> None:
-        """`node`, in `term`, takes `entries` for committed. `leading`: who leads now, in which term, with which log on
-        disk."""
+        """Checks `entries`, which `node` considers committed in `term`. `leading` lists the current leaders with their
+        terms and durable logs."""
         for entry in entries:
             if entry.index <= len(self.committed):
                 known = self.committed[entry.index - 1]

@@ -1,12 +1,11 @@
-"""Checks votes as they are given, so that no overlapping leases are needed to expose a violation.
+"""Checks votes as they are granted, so that a violation is found without leases having to overlap.
 
-- L7: a member that heard a leader less than E ago by its own clock, or was started less than E ago, gives neither vote
-  nor pre-vote, whatever became of terms and processes since.
-- Nor does a leader while it has its quorum lease: it would depose itself.
-- L8: a hand-over overrules that in the very next term only.
-- A vote or pre-vote is given only to a candidate whose log is at least as up to date (3.6.1). Each is checked by
-itself,
-  because a voter that lets a wrong pre-vote through still stops the vote, and the other way round.
+- L7: a member that heard a leader or started less than the election timeout E ago, by its own clock, grants no vote or
+  pre-vote, even across term changes and restarts.
+- A leader grants none while it has its quorum lease, since it would depose itself.
+- L8: a leadership transfer overrides stickiness only in the very next term.
+- A vote or pre-vote goes only to a candidate whose log is at least as up to date (3.6.1). Votes and pre-votes are
+  checked separately, because a correct check of one would mask a bug in the other.
 """
 
 from typing import Final, NamedTuple
@@ -22,13 +21,13 @@ UP_TO_DATE: Final = "log-up-to-date"
 
 
 class Stand(NamedTuple):
-    """What binds a voter when a request comes."""
+    """A voter's state just before it handles a vote request."""
 
     term: Term
     vote: NodeId | None
     log_end: tuple[Term, LogIndex]
     leads_until: Instant | None = None
-    """The end of its quorum lease, if it leads."""
+    """The expiry of its quorum lease, if it is the leader."""
 
 
 LEADERS_OWN: Final = frozenset({AppendEntries, InstallSnapshot})
@@ -36,18 +35,19 @@ LEADERS_OWN: Final = frozenset({AppendEntries, InstallSnapshot})
 
 
 def started(machine: Machine, now: Instant) -> None:
-    """A machine has started. Its earlier life may have heard a leader a moment ago, in this term at the latest."""
+    """Records that a machine has started. Just before the restart it may have heard a leader, of at most its stored
+    term."""
     machine.heard_at, machine.heard_term = now, machine.disk.hard_state.term
 
 
 def heard(machine: Machine, member: Member, sender: NodeId, term: Term, now: Instant) -> None:
-    """The machine has taken one of `LEADERS_OWN`, of this term."""
+    """Records that the machine has handled a `LEADERS_OWN` message of this term."""
     if member.core.term == term and member.core.leader == sender:
         machine.heard_at, machine.heard_term = now, term
 
 
 def took(machine: Machine, sender: NodeId, message: VoteRequest, before: Stand, now: Instant) -> None:
-    """The machine has handled the request; `before` is what bound it until then. Raises `Found`."""
+    """Checks a vote request that the machine has just handled. `before` is its previous state. Raises `Found`."""
     if _is_granted(machine, sender, message, before):
         _require_unbound(machine, sender, message, now)
         if before.leads_until is not None and now < before.leads_until:
@@ -58,7 +58,7 @@ def took(machine: Machine, sender: NodeId, message: VoteRequest, before: Stand, 
 
 
 def stand_of(machine: Machine) -> Stand:
-    """Must be taken before the request is handled, since the same input may change it."""
+    """Captures the voter's state. Call this before the request is handled, since the request may change it."""
     if machine.member is None:
         hard_state, log = machine.disk.hard_state, machine.disk.log
         return Stand(hard_state.term, hard_state.vote, (log.term(log.last_index), log.last_index))

@@ -1,1 +1,1 @@
-"""Carries out a schedule of faults on a group of replicas: `nemesis.py` times them."""
+"""Injects a schedule of faults into a group of replicas. `nemesis.py` controls their timing."""

@@ -1,6 +1,6 @@
-"""Requests of an operator, or of a node itself, to a leader: other members, another leader, a shorter log.
+"""Administrative requests from an operator or a node: membership changes, leadership transfers and log compaction.
 
-Every member that takes itself for the leader is asked, even if its leadership is over.
+A request goes to every member that believes it is the leader, even a deposed one.
 """
 
 import random
@@ -17,8 +17,8 @@ from keycluster.simulations.faults import FaultKind
 
 VOTERS_MIN = 1
 MEMBERS_MAX = 7
-MACHINES_MAX = 12  # Node ids are never used twice: so many may come and go in one run.
-CHANGES_MAX = 3  # In one step.
+MACHINES_MAX = 12  # The total over one run, since node ids are never reused.
+CHANGES_MAX = 3  # The most membership changes in one step.
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class MemberChange:
         return f"{self.leader}: voters {' '.join(self.target.voters)} learners {' '.join(self.target.learners)}"
 
     def has(self, kind: FaultKind) -> bool:
-        """Whether a change of that kind is part of the step: a later draw may undo an earlier one."""
+        """Whether the step includes a change of this kind. A later draw may have undone an earlier one."""
         before, target = self.before, self.target
         match kind:
             case FaultKind.ADD_VOTER:
@@ -45,8 +45,8 @@ class MemberChange:
 
 
 def change_members(world: World, kind: FaultKind, rng: random.Random) -> MemberChange | None:
-    """Asks for one change of this kind, sometimes with others in the same step. Returns the change that a leader has
-    begun, or None."""
+    """Requests a membership change of this kind, sometimes combined with others. Returns the change if a leader started
+    it, and otherwise None."""
     for machine in list(world.contract.leading.values()):
         replica = machine.replica
         if replica is None:
@@ -65,7 +65,7 @@ def change_members(world: World, kind: FaultKind, rng: random.Random) -> MemberC
 
 
 def remove(world: World, gone: NodeId) -> bool:
-    """Takes a member out. Returns whether a leader has begun it."""
+    """Requests the removal of a member. Returns whether a leader has started it."""
     for machine in list(world.contract.leading.values()):
         replica = machine.replica
         if replica is None or not replica.core.membership.is_member(gone):
@@ -79,7 +79,7 @@ def remove(world: World, gone: NodeId) -> bool:
 
 
 def propose(world: World, machine: Machine, target: Membership) -> bool:
-    """Asks the leader for this membership. Returns whether the change has begun."""
+    """Proposes this membership to the leader. Returns whether the change has started."""
     accepted: list[bool] = []
 
     def propose(member: Member, now: Instant) -> None:
@@ -128,8 +128,8 @@ def _change_role(voters: set[NodeId], learners: set[NodeId], rng: random.Random)
 
 
 def transfer(world: World, rng: random.Random) -> tuple[Machine, Machine] | None:
-    """Transfers leadership to any other voter, dead or alive. Returns the leader and the target, or None if nothing has
-    begun."""
+    """Transfers leadership to a random voter, running or not. Returns the leader and the target, or None if no transfer
+    started."""
     for machine in list(world.contract.leading.values()):
         replica = machine.replica
         if replica is None:
@@ -141,8 +141,8 @@ def transfer(world: World, rng: random.Random) -> tuple[Machine, Machine] | None
 
 
 def hand_over(world: World, machine: Machine) -> bool:
-    """Hands over as a node does that is told to stop: to the voter with the longest log of those heard lately. Returns
-    False if there is none."""
+    """Transfers leadership as a node does on shutdown: to the recently heard voter with the longest log. Returns False
+    if there is none."""
     replica = machine.replica
     if replica is None or not replica.core.is_leader:
         return False
@@ -153,7 +153,7 @@ def hand_over(world: World, machine: Machine) -> bool:
 
 
 def hand_over_to(world: World, machine: Machine, target: NodeId) -> bool:
-    """Returns whether the hand-over has begun."""
+    """Transfers leadership to `target`. Returns whether the transfer has started."""
     accepted: list[bool] = []
 
     def give(member: Member, now: Instant) -> None:
@@ -168,7 +168,8 @@ def hand_over_to(world: World, machine: Machine, target: NodeId) -> bool:
 
 
 def compact(machine: Machine) -> str | None:
-    """Cuts the log as far as allowed. Returns None if there is nothing to cut or the disk is busy."""
+    """Compacts the log as far as allowed and returns a description. Returns None if there is nothing to compact or the
+    disk is busy."""
     log = machine.disk.log
     upto = LogIndex(min(machine.disk.state.index, log.last_index))
     if machine.writing is not None or upto <= log.base:

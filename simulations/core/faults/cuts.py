@@ -1,4 +1,5 @@
-"""Links that are cut, each set for a while of its own; where two sets overlap, a link is free once both have ended."""
+"""Cuts sets of links, each for its own duration. A link in several sets is restored when all of those cuts have
+ended."""
 
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -11,7 +12,7 @@ from keycluster.simulations.trace import What
 
 Cut = NewType("Cut", int)
 Later = Callable[[int, Callable[[], None]], None]
-"""Takes nanoseconds and a function to call after that time, unless the faults are over by then."""
+"""Schedules a function to be called after a delay in nanoseconds, unless the fault phase has ended by then."""
 
 
 class Cuts:
@@ -22,7 +23,7 @@ class Cuts:
         self._texts: dict[Cut, str] = {}
 
     def begin(self, cut: Iterable[Link], ns: int, then: Then) -> Cut:
-        """Begins the cut. `then` is called when it stops a frame for the first time."""
+        """Cuts the links for `ns`. `then` is called when the cut first drops a frame."""
         self._count += 1
         number = Cut(self._count)
         self._texts[number] = links.describe(cut)

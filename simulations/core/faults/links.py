@@ -1,4 +1,4 @@
-"""Chooses the links that a fault of the network hits."""
+"""Chooses the links that a network fault affects."""
 
 import random
 from collections.abc import Iterable
@@ -55,5 +55,5 @@ def _side(world: World, victim: Machine | None, strength: float, rng: random.Ran
 
 
 def describe(cut: Iterable[Link]) -> str:
-    """`n1>n2 n2>n1`."""
+    """Formats links as `n1>n2 n2>n1`."""
     return " ".join(f"{a}>{b}" for a, b in sorted(cut))

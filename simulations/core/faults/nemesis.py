@@ -1,8 +1,8 @@
-"""Carries out a schedule of faults. Each fault chooses its victim when it happens, by its own random numbers.
+"""Injects a schedule of faults. Each fault chooses its victim when it fires, using its own random generator.
 
-Half of the faults seek the leader, and some wait for a bad moment (`triggered_faults.py`). A fault that finds no victim
-isn't even traced. A fault counts once it has had an effect: link conditions, cuts and clogs when a frame first felt
-them, faults of disks when work first waited, changes of members once they are committed.
+Half of the faults target the leader, and some wait for a critical moment (`triggered_faults.py`). A fault that finds no
+victim leaves no trace record. A fault is counted once it has an effect: link conditions, cuts and clogs when they first
+affect a frame, disk faults when they first delay work, and membership changes when they are committed.
 """
 
 import random
@@ -27,21 +27,21 @@ from keycluster.simulations.trace import What
 
 SEEKS_LEADER = 0.5
 SEEKS_MEMBER = 0.9
-TRAP_STEPS_MAX = 40  # A node takes a hundred or so in a second.
+TRAP_STEPS_MAX = 40  # A node takes about a hundred steps per second.
 TRAP_WRITES_MAX = 5
 SLOWEST_WRITE_NS = 80 * MILLISECOND
-WALL_JUMP_NS_MAX = 200 * SECOND  # Beyond a minute a node refuses to serve.
-TRIGGERED_CHANCE = 0.5  # Chance that a fault which can waits for a bad moment.
+WALL_JUMP_NS_MAX = 200 * SECOND  # A node refuses to serve if its clock is off by more than a minute.
+TRIGGERED_CHANCE = 0.5  # Chance that a fault waits for a critical moment, if it can.
 CRASH_TRIGGERED_CHANCE = 0.2
-RESTART_TRIGGERED_CHANCE = 0.4  # For the three kinds of triggered restarts together.
-CUT_TWICE_CHANCE = 0.5  # Chance that leaders change while a disk stalls, if there are enough voters.
-COPY_AGES_NS = 200 * MILLISECOND  # How old a copy of a disk is when it replaces the disk,
-COPY_KEPT_NS_MAX = 5 * SECOND  # and how much older it may get if little is written.
-HAND_OVER_NS_MAX = 2 * SECOND  # How long a node that is told to stop waits for another leader.
+RESTART_TRIGGERED_CHANCE = 0.4  # The total for the three kinds of triggered restart.
+CUT_TWICE_CHANCE = 0.5  # Chance that leaders change during a disk stall, if there are enough voters.
+COPY_AGES_NS = 200 * MILLISECOND  # The minimum age of a disk copy when it replaces the disk.
+COPY_KEPT_NS_MAX = 5 * SECOND  # The extra time that the copy is kept if little is written.
+HAND_OVER_NS_MAX = 2 * SECOND  # The time that a stopping leader waits for a successor.
 
 Act = Callable[["Nemesis", Fault, random.Random], str | None]
-"""Begins a fault and makes sure that it is counted. Returns a description of the victims, or None if nothing
-happened."""
+"""Starts a fault and arranges for it to be counted. Returns a description of the victims, or None if nothing happened.
+"""
 
 
 class Nemesis:
@@ -52,8 +52,9 @@ class Nemesis:
         self._world = world
         self._schedule = schedule
         self._drift_ppm = drift_ppm
-        self._unfelt: dict[tuple[NodeId, FaultKind], list[Fault]] = defaultdict(list)  # The next work feels them.
-        self._asked: list[tuple[Fault, Membership]] = []  # Changes of members that leaders have begun.
+        # Faults that haven't delayed any work yet.
+        self._unfelt: dict[tuple[NodeId, FaultKind], list[Fault]] = defaultdict(list)
+        self._asked: list[tuple[Fault, Membership]] = []  # Membership changes that leaders have started.
         self._ended = False
         world.memberships.on_committed = self._members_changed
         self.rollbacks = RollBacks(world, self._restart_later)
@@ -72,7 +73,7 @@ class Nemesis:
             self._world.at(fault.at_ns, partial(self._begin, fault))
 
     def end(self) -> None:
-        """Ends everything that it began. Nothing new begins."""
+        """Ends all active faults and prevents new ones."""
         world = self._world
         self._ended = True
         self._unfelt.clear()
@@ -110,8 +111,8 @@ class Nemesis:
         return [machine for machine in self._world.machines.values() if machine.replica is not None]
 
     def _victim(self, rng: random.Random) -> Machine | None:
-        """A running machine, mostly a member: machines of removed members run on, and there are more and more of
-        them."""
+        """Picks a running machine, usually a member. The machines of removed members keep running and accumulate over
+        time."""
         leader = self._world.leader()
         if leader is not None and rng.random() < SEEKS_LEADER:
             return leader
@@ -163,7 +164,8 @@ class Nemesis:
         return " ".join(f"{name} {value:.3g}" for name, value in asdict(conditions).items() if value)
 
     def _reset(self, fault: Fault, rng: random.Random) -> str | None:
-        """Breaks connections, which come up again: a whole disk must never be taken for a rolled-back one."""
+        """Resets the victim's connections. On reconnecting, an intact disk must never be mistaken for a rolled-back
+        one."""
         victim = self._victim(rng)
         if victim is None:
             return None
@@ -194,7 +196,7 @@ class Nemesis:
         return links.describe(cut)
 
     def _clog(self, fault: Fault, rng: random.Random) -> str | None:
-        """A "swizzled" clog: links stop one by one, and go on one by one in another order."""
+        """Swizzle-clogging: links stall one by one, and resume one by one in a different order."""
         chosen = links.some_of_all(self._world, 0.2 + 0.8 * fault.strength, rng)
         if not chosen:
             return None
@@ -266,7 +268,7 @@ class Nemesis:
             self._restart_later(node, fault.for_ns)
 
     def _restart(self, fault: Fault, rng: random.Random) -> str | None:
-        """Restarts as after SIGTERM: a leader hands over first and waits for another one to lead."""
+        """Restarts a node as after SIGTERM. A leader first transfers leadership and waits for its successor."""
         if rng.random() < RESTART_TRIGGERED_CHANCE:
             triggered = self._triggered
             kinds = (triggered.restart_before_vote, triggered.restart_while_installing, triggered.two_terms_in_a_write)
@@ -305,7 +307,7 @@ class Nemesis:
     # Machines
 
     def _drift(self, fault: Fault, rng: random.Random) -> str:
-        """Gives every clock another rate. What it shows stays the same."""
+        """Gives every clock a new rate without changing its current reading."""
         bound = self._drift_ppm
         for machine in self._world.machines.values():
             before = machine.clock_ppm
@@ -329,7 +331,7 @@ class Nemesis:
         machine.wall_offset_ns -= by
 
     def _wall_leap(self, fault: Fault, rng: random.Random) -> str | None:
-        """In half of the cases, waits until a member campaigns, when cluster time is about to pass to another
+        """Makes all wall clocks jump. Half of the time it waits for an election, when cluster time passes to a new
         leader."""
         leap = draw_leap(rng, leapt_ns=self._world.wall_leapt_ns)
         if leap is None:
@@ -351,7 +353,7 @@ class Nemesis:
             return None
         victim.write_ns = 2 * MILLISECOND + int(SLOWEST_WRITE_NS * fault.strength)
         victim.apply_ns = victim.write_ns
-        self._unfelt[victim.node, fault.kind].clear()  # The disk has only the newest fault's speed now.
+        self._unfelt[victim.node, fault.kind].clear()  # Only the newest fault determines the disk's speed.
         self._lasts(fault, victim, partial(self._disk_well, victim))
         return f"{victim.node} {victim.write_ns}"
 
@@ -359,7 +361,7 @@ class Nemesis:
         machine.write_ns = machine.apply_ns = WRITE_NS
 
     def _lasts(self, fault: Fault, machine: Machine, end: Callable[[], None]) -> None:
-        """Ends the fault in its time. It is counted when work of the machine first waits because of it."""
+        """Schedules the end of a fault. It is counted when it first delays work on the machine."""
         unfelt = self._unfelt[machine.node, fault.kind]
         unfelt.append(fault)
         machine.felt = partial(self._felt, machine.node)
@@ -396,7 +398,7 @@ class Nemesis:
         return str(victim.node)
 
     def _roll_back(self, fault: Fault, rng: random.Random) -> str | None:
-        """Copies the disk now, to put the copy in later."""
+        """Copies the victim's disk now, and swaps the copy in later."""
         victim = self._victim(rng)
         if victim is None:
             return None
@@ -406,15 +408,19 @@ class Nemesis:
         return str(victim.node)
 
     def _put_in(self, fault: Fault, machine: Machine, copy: Disk, rng: random.Random, until: int) -> None:
-        """Puts the copy in once the disk has acknowledged more than the copy has: before that no peer could notice."""
+        """Swaps the copy in once the node has acknowledged more than the copy holds. Before that, no peer could detect
+        it."""
         if self.rollbacks.put_in(machine, copy, rng):
             self.took_effect(fault)
         elif self._world.t < until:
             self._later(COPY_AGES_NS, partial(self._put_in, fault, machine, copy, rng, until))
 
     def _bit_rot(self, fault: Fault, rng: random.Random) -> str | None:
-        """Bit rot of a snapshot: a member is down while the others' logs go past it, and gets a damaged snapshot, which
-        must be refused and made again. (Damage to a store or log is left to the simulator of whole nodes.)"""
+        """Corrupts a snapshot. A member stays down while the others compact their logs, and then receives a damaged
+        snapshot, which must be rejected and created again.
+
+        The region simulator covers corruption of stores and logs.
+        """
         victim = self._victim(rng)
         if victim is None:
             return None
@@ -423,7 +429,7 @@ class Nemesis:
         return str(victim.node)
 
     def _compact(self, fault: Fault, rng: random.Random) -> str | None:
-        """Cuts the log so far that lagging members need a snapshot."""
+        """Compacts the log so far that lagging members need a snapshot."""
         victim = self._victim(rng)
         cut = changes.compact(victim) if victim is not None else None
         if cut is not None:
@@ -443,7 +449,8 @@ class Nemesis:
         return str(change)
 
     def _members_changed(self, membership: Membership) -> None:
-        """A membership is committed, at least as the new half of a joint one."""
+        """Counts the faults whose target membership is now committed, possibly as the new half of a joint
+        configuration."""
         new = (membership.voters, membership.learners)
         for fault, target in self._asked:
             if (target.voters, target.learners) == new:
@@ -451,7 +458,7 @@ class Nemesis:
         self._asked = [asked for asked in self._asked if (asked[1].voters, asked[1].learners) != new]
 
     def _transfer(self, fault: Fault, rng: random.Random) -> str | None:
-        """Transfers leadership. In many cases another fault hits the hand-over."""
+        """Transfers leadership, and often injects a second fault during the transfer."""
         leader_and_target = changes.transfer(self._world, rng)
         if leader_and_target is None:
             return None

@@ -1,8 +1,8 @@
-"""Nodes that restart on an old copy of their disk.
+"""Restarts nodes on an old copy of their disk.
 
-Only peers can notice (`cluster/witness.py`). So a copy is put in only if a running peer knows of an acknowledgement
-that the copy lacks. Then the node must notice before it does anything else. It stays out until it gets its newest disk
-back, or is removed and replaced.
+Only peers can detect this (`cluster/witness.py`), so a copy is swapped in only if a running peer knows of an
+acknowledgement that the copy lacks. The node must then detect the rollback before it does anything else. It stays down
+until it gets its newest disk back, or is removed and replaced.
 """
 
 import random
@@ -28,8 +28,8 @@ class RollBacks:
     def __init__(self, world: ServedWorld, restart_later: Callable[[NodeId, int], None]) -> None:
         self._world = world
         self._restart_later = restart_later
-        self._newest: dict[NodeId, Disk] = {}  # The newest disks of nodes that run, or ran, on an old copy.
-        self._removed: set[NodeId] = set()  # To be taken out of the configuration; they never start again.
+        self._newest: dict[NodeId, Disk] = {}  # The real disks of nodes that were started on an old copy.
+        self._removed: set[NodeId] = set()  # Nodes to remove from the configuration. They never restart.
         self._ended = False
         world.on_rolled_back = self._noticed
 
@@ -37,8 +37,8 @@ class RollBacks:
         return node in self._newest
 
     def put_in(self, machine: Machine, copy: Disk, rng: random.Random) -> bool:
-        """Crashes the machine and starts it on the copy. Returns False if no peer could notice, or the copy lacks
-        nothing."""
+        """Crashes the machine and starts it on the copy. Returns False if no peer could detect that, or the copy is up
+        to date."""
         node = machine.node
         if machine.replica is None or self.keeps_out(node) or not self._would_be_noticed(machine, copy):
             return False
@@ -83,7 +83,8 @@ class RollBacks:
             self._restart_later(machine.node, 0)
 
     def _remove(self, machine: Machine) -> None:
-        """Repeats until the removal has begun: there may be no leader just now, or another change may be under way."""
+        """Retries until the removal has started. There may be no leader at the moment, or another change may be in
+        progress."""
         if not self._ended and not changes.remove(self._world, machine.node) and self._is_member(machine.node):
             self._world.after(TRY_AGAIN_NS, partial(self._remove, machine))
 
@@ -91,7 +92,7 @@ class RollBacks:
         return any(machine.disk.state.membership.is_member(node) for machine in self._world.machines.values())
 
     def end(self) -> None:
-        """Gives all nodes their newest disks back. Those removed meanwhile are no members any more."""
+        """Gives all nodes their newest disks back. Nodes that were removed in the meantime stay removed."""
         self._ended = True
         for node, newest in self._newest.items():
             self._world.machines[node].disk = newest

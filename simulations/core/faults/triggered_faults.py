@@ -1,8 +1,7 @@
-"""Faults that wait for a trigger: the moment at which they do most harm. Most moments do none, and random faults seldom
-meet the others.
+"""Faults that wait for the moment at which they do most harm. Such moments are rare, and random faults seldom hit them.
 
-Each begins with an event that happens anyway, makes the moment likelier if it can, looks for it repeatedly, and gives
-up after a while.
+Each fault builds on an event that happens anyway, makes its trigger more likely if it can, polls for it, and gives up
+after a while.
 """
 
 import random
@@ -21,25 +20,26 @@ from keycluster.simulations.core.network import Then, nothing
 from keycluster.simulations.core.world import World
 from keycluster.simulations.faults import Fault
 
-LOOK_NS: Final = 1 * MILLISECOND  # How often a fault looks whether its moment has come.
-CLOSE_LOOK_NS: Final = 200_000  # The same, where less than a message's delay matters.
-WAIT_NS_MAX: Final = 1 * SECOND  # How long a fault waits for its moment.
+LOOK_NS: Final = 1 * MILLISECOND  # The interval at which a fault polls for its trigger.
+CLOSE_LOOK_NS: Final = 200_000  # The polling interval for triggers shorter than a message delay.
+WAIT_NS_MAX: Final = 1 * SECOND  # The time that a fault waits for its trigger.
 RELAY_NS_MAX: Final = 3 * SECOND
-ALONE_MAX: Final = 8  # Changes that a leader writes while no member follows it.
-JOINT_NS_MAX: Final = 2 * SECOND  # A change may wait for leases first (L9).
-VOTERS_BESIDE_MIN: Final = 4  # Beside a leader: a majority must be left without it and one more.
+ALONE_MAX: Final = 8  # The most writes that an isolated leader appends.
+JOINT_NS_MAX: Final = 2 * SECOND  # A membership change may first wait for leases (L9).
+VOTERS_BESIDE_MIN: Final = 4  # Besides the leader. A majority must remain without the leader and one more voter.
 CUT_NS: Final = (100 * MILLISECOND, 2 * SECOND)
-OVERTAKEN_NS_MIN: Final = 1_500 * MILLISECOND  # Longer than a lease, for which changes wait.
-RELAY_CUT_NS: Final = (1 * SECOND, 4 * SECOND)  # Longer than some elections that nobody wins.
+OVERTAKEN_NS_MIN: Final = 1_500 * MILLISECOND  # Longer than a lease, which writes may have to wait for.
+RELAY_CUT_NS: Final = (1 * SECOND, 4 * SECOND)  # Longer than a few failed elections.
 UNHEARD_NS: Final = (400 * MILLISECOND, 1_200 * MILLISECOND)  # Longer than a leader waits for its successor.
-SOON_NS: Final = 30 * MILLISECOND  # Shorter than the time after which a restarted node has heard the leader again.
+SOON_NS: Final = 30 * MILLISECOND  # Shorter than a restarted node needs to hear the leader again.
 RESTART_NS: Final = (1 * MILLISECOND, 25 * MILLISECOND)
-BACK_NS: Final = (100 * MILLISECOND, 400 * MILLISECOND)  # After a restart. Meanwhile others have handed over.
+# Downtime in a restart, during which others transfer leadership.
+BACK_NS: Final = (100 * MILLISECOND, 400 * MILLISECOND)
 STALL_NS_MAX: Final = 300 * MILLISECOND
-SLOW_WRITE_NS: Final = (10 * MILLISECOND, 40 * MILLISECOND)  # A snapshot is installed for seconds then.
+SLOW_WRITE_NS: Final = (10 * MILLISECOND, 40 * MILLISECOND)  # Installing a snapshot then takes seconds.
 
 Happened = Callable[[Fault, str], None]
-"""Called with a description when a fault has a further effect."""
+"""Called with a description when a fault has an additional effect."""
 TookEffect = Callable[[Fault], None]
 CrashFor = Callable[[NodeId, int], None]
 
@@ -83,7 +83,7 @@ class TriggeredFaults:
         return None if leader is None or leader.leads_in is None else (leader, leader.leads_in)
 
     def _voters_beside(self, leader: Machine, *others: Machine) -> list[NodeId]:
-        """The other running voters."""
+        """Returns the running voters other than `leader` and `others`."""
         replica = leader.replica
         voters = () if replica is None else replica.core.membership.voters
         out = {leader.node, *(machine.node for machine in others)}
@@ -94,13 +94,14 @@ class TriggeredFaults:
         self._cuts.begin(cut, ns, then)
         self._happened(fault, links.describe(cut))
 
-    # The leader is cut off, …
+    # Faults that isolate the leader
 
     def at_candidate(self, fault: Fault, rng: random.Random, ns: int, *, provokes: bool) -> str | None:
-        """… just when another voter campaigns: the leader does harm only in a very short time.
+        """Isolates the leader just as another voter campaigns. The window in which the leader can do harm is very
+        short.
 
-        To provoke a campaign, another voter hears nothing of the leader meanwhile. Voters that still hear the leader
-        must refuse.
+        If `provokes` is set, one voter stops hearing the leader so that it campaigns. Voters that still hear the leader
+        must reject it.
         """
         leads = self._leads_in()
         if leads is None:
@@ -126,8 +127,11 @@ class TriggeredFaults:
         return f"{links.describe(deaf)}, and in wait for its candidate: {links.describe(cut)}"
 
     def until_successor(self, fault: Fault, rng: random.Random) -> str | None:
-        """… and comes back, with entries that only it has, when the next leader has just begun. That one has truncated
-        its log already, or is cut off now, so that the two histories meet at other members."""
+        """Isolates the leader, and brings it back with entries that only it has just after the next leader has started.
+
+        By then the new leader has either compacted its log or been isolated too, so that the two histories meet on
+        other members.
+        """
         leads = self._leads_in()
         if leads is None:
             return None
@@ -140,8 +144,7 @@ class TriggeredFaults:
         return f"{links.describe(cut)}, until another one leads"
 
     def _write(self, leader: Machine, count: int) -> None:
-        """Writes changes as callers would that still reach the leader. If they are ever committed, they change
-        nothing."""
+        """Proposes writes as clients that still reach the leader would. If they are ever committed, they are no-ops."""
         with suppress(RaftError, NoClusterTime):
             if count:
                 self._world.propose(leader, [b"written alone"] * count)
@@ -150,7 +153,7 @@ class TriggeredFaults:
         return self._world.leader() is not old and self._has_begun(term)
 
     def _has_begun(self, term: Term) -> bool:
-        """Whether there is a leadership after that of `term` whose first entry is applied and whose disk is idle."""
+        """Whether there is a leader of a term after `term` that has applied its first entry and has an idle disk."""
         leads = self._leads_in()
         if leads is None or leads[1] <= term:
             return False
@@ -167,10 +170,10 @@ class TriggeredFaults:
         else:
             self._cut_off(fault, leader, rng.randint(*RELAY_CUT_NS), partial(self._took_effect, fault))
 
-    # Others
+    # Other triggered faults
 
     def at_succession(self, fault: Fault, act: Callable[[], None]) -> bool:
-        """Acts soon after another member campaigns. Returns False if there is no leader."""
+        """Calls `act` soon after another member campaigns. Returns False if there is no leader."""
         leads = self._leads_in()
         if leads is None:
             return False
@@ -186,7 +189,7 @@ class TriggeredFaults:
         return True
 
     def restart_before_vote(self, fault: Fault, rng: random.Random) -> str | None:
-        """Restarts a voter just before another one, which the leader doesn't reach, asks for its vote."""
+        """Restarts a voter just before it is asked for its vote by another voter that can't hear the leader."""
         leads = self._leads_in()
         voters = self._voters_beside(leads[0]) if leads is not None else []
         if leads is None or len(voters) < 2:
@@ -209,7 +212,8 @@ class TriggeredFaults:
         return 0 < machine.real(machine.replica.core._member.election_due) - self._world.t < SOON_NS
 
     def in_joint_phase(self, fault: Fault, rng: random.Random) -> None:
-        """The leader is lost when another member knows of the joint configuration, which the next leader has to end."""
+        """Crashes or isolates the leader once another member knows the joint configuration, which the next leader must
+        then complete."""
         leads = self._leads_in()
         if leads is None:
             return
@@ -232,8 +236,7 @@ class TriggeredFaults:
         self._when(has_come, loses, ns_max=JOINT_NS_MAX)
 
     def overtake(self, fault: Fault, victim: Machine) -> int:
-        """A node is down for so long that it needs a snapshot, since the others' logs have gone past it. Returns for
-        how long."""
+        """Keeps a node down while the others compact their logs, so that it needs a snapshot. Returns the downtime."""
         ns = max(fault.for_ns, OVERTAKEN_NS_MIN)
         self._crash_for(victim.node, ns)
         self._later(ns - MILLISECOND, partial(self._compact_beside, victim))
@@ -245,9 +248,11 @@ class TriggeredFaults:
                 changes.compact(machine)
 
     def restart_while_installing(self, fault: Fault, rng: random.Random) -> str | None:
-        """A leader restarts while a member installs its snapshot, leads again before that is done, and has a newer
-        snapshot for it. This happens in a rolling restart, if leadership returns to the node that was restarted
-        first."""
+        """Restarts the leader while a member installs its snapshot. It becomes leader again before the installation
+        finishes, and offers a newer snapshot.
+
+        This happens in a rolling restart if leadership returns to the node that was restarted first.
+        """
         leads = self._leads_in()
         voters = self._voters_beside(leads[0]) if leads is not None else []
         if not voters:
@@ -275,7 +280,8 @@ class TriggeredFaults:
         return f"{victim.node}, for long, and then the leader"
 
     def _lead_again(self, old: Machine, term: Term) -> None:
-        """If another node has led since `term`, it hands over to `old`, which then offers a new snapshot."""
+        """Transfers leadership back to `old` if another node has taken over since `term`. `old` then offers a new
+        snapshot."""
         leader = self._world.leader()
         if leader is not None and leader is not old:
             changes.hand_over_to(self._world, leader, old.node)
@@ -286,9 +292,11 @@ class TriggeredFaults:
         self._when(lambda: self._world.leader() is old and self._has_begun(term), compacts, ns_max=RELAY_NS_MAX)
 
     def two_terms_in_a_write(self, fault: Fault, rng: random.Random) -> str | None:
-        """A member comes back into a new term, and before that is on its disk there is the next term. So its answers of
-        the first term leave in the second one. The first term's leader doesn't know of the second yet and accepts
-        them."""
+        """Restarts a member into a new term, and starts another term before the first is on its disk.
+
+        The member's responses from the first term are then sent during the second. The first term's leader doesn't know
+        of the second term yet, and accepts them.
+        """
         leads = self._leads_in()
         voters = self._voters_beside(leads[0]) if leads is not None else []
         if leads is None or len(voters) < 2:
@@ -319,9 +327,11 @@ class TriggeredFaults:
         return f"{victim.node}, while {old.node} hands over to {second.node}, and back"
 
     def cut_log_twice(self, fault: Fault, rng: random.Random) -> str | None:
-        """While a member's disk stalls, two leaders replace the end of its log, one after the other. The second one has
-        the first one's first entry, so that it replaces less. Then one write has to cut the log off twice, and the
-        later cut isn't the one that counts."""
+        """Stalls a member's disk while two successive leaders overwrite the end of its log.
+
+        The second leader has the first one's first entry, so it overwrites less. A single disk write must then truncate
+        the log twice, and the earlier truncation is the one that counts.
+        """
         leads = self._leads_in()
         voters = self._voters_beside(leads[0]) if leads is not None else []
         if leads is None or len(voters) < VOTERS_BESIDE_MIN:
@@ -330,7 +340,7 @@ class TriggeredFaults:
         victim = self._world.machines[rng.choice(voters)]
 
         def write_for_victim(leader: Machine) -> Cut:
-            """Nobody but the victim gets what the leader writes from now on."""
+            """Partitions the network so that only the victim receives the leader's new entries."""
             rest = [node for node in self._world.machines if node not in (leader.node, victim.node)]
             number = self._cuts.begin(links.between([leader.node, victim.node], rest), RELAY_NS_MAX, nothing)
             self._write(leader, rng.randint(1, ALONE_MAX))
@@ -343,7 +353,7 @@ class TriggeredFaults:
             return leads is not None and leads[1] > term
 
         def keep_from_committing() -> None:
-            """The new leader hears nobody, so that it can't know whether its first entry is committed."""
+            """Drops all responses to the new leader, so that it can't know whether its first entry is committed."""
             leads = self._leads_in()
             if leads is None or leads[0] is victim:
                 return
@@ -368,10 +378,10 @@ class TriggeredFaults:
         self._when(has_later_leader, keep_from_committing, ns_max=RELAY_NS_MAX, look_ns=CLOSE_LOOK_NS)
         return f"{victim.node}, while one leader after the other writes for it alone"
 
-    # Hand-overs
+    # Faults during leadership transfers
 
     def unheard(self, fault: Fault, leader: Machine, target: Machine, rng: random.Random) -> None:
-        """Nobody takes over: the target no longer hears the leader from the moment at which it is told to."""
+        """Makes a transfer fail: the target stops hearing the leader at the moment when TimeoutNow is sent."""
         ns, term = rng.randint(*UNHEARD_NS), leader.leads_in
 
         def cuts() -> None:
@@ -381,7 +391,7 @@ class TriggeredFaults:
         self._when(lambda: term is not None and leader.gave_up_in == term, cuts, look_ns=CLOSE_LOOK_NS)
 
     def again(self, fault: Fault, leader: Machine, target: Machine, rng: random.Random) -> None:
-        """The target hands over again, and a voter hears only of the second hand-over."""
+        """Makes the target transfer leadership again, while one voter hears only of the second transfer."""
         voters = self._voters_beside(leader, target)
         if not voters:
             return
