@@ -1,44 +1,44 @@
-# Alert rules for Prometheus. They expect a scrape job for each region, whose name begins with "keycluster".
-# What to do when one fires: docs/monitoring.md.
+# Prometheus alert rules. They expect one scrape job per region, with a name that starts with "keycluster".
+# docs/monitoring.md says how to respond to each alert.
 groups:
   - name: keycluster
     rules:
-      # Calls fail.
+      # Requests are failing or slow.
       - alert: KeyclusterRegionDown
         expr: (sum by (job) (keycluster_ready) or sum by (job) (up{job=~"keycluster.*"})) == 0
         for: 30s
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.job }}: no node answers and takes changes"}
+        annotations: {summary: "{{ $labels.job }}: no node is ready to serve reads and writes"}
       - alert: KeyclusterCallsFail
         expr: |
           sum by (job) (rate(keycluster_requests_total{code=~"KMSInternalException|KeyUnavailableException|DependencyTimeoutException"}[5m]))
           / sum by (job) (rate(keycluster_requests_total[5m])) > 0.01
         for: 5m
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.job }}: nodes refuse {{ $value | humanizePercentage }} of all calls though nothing is wrong with these"}
+        annotations: {summary: "{{ $labels.job }}: {{ $value | humanizePercentage }} of requests fail with server-side errors"}
       - alert: KeyclusterSlow
         expr: |
           histogram_quantile(0.99, sum by (job, le) (rate(keycluster_request_seconds_bucket{operation=~"Encrypt|Decrypt|GenerateDataKey"}[5m]))) > 0.25
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.job }}: one use of keys in a hundred takes over {{ $value | humanizeDuration }}"}
+        annotations: {summary: "{{ $labels.job }}: p99 latency of Encrypt, Decrypt and GenerateDataKey is {{ $value | humanizeDuration }}"}
 
       # The next failure may stop the region.
       - alert: KeyclusterNodeDown
         expr: up{job=~"keycluster.*"} == 0
         for: 2m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} shows no metrics"}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} can't be scraped"}
       - alert: KeyclusterNodeNotReady
         expr: keycluster_ready == 0
         for: 2m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} refuses calls"}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} is not ready to serve requests"}
       - alert: KeyclusterPeersUnreached
         expr: keycluster_peers_connected < on (job, instance) sum by (job, instance) (keycluster_members) - 1
         for: 2m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} reaches only {{ $value }} other members"}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} is connected to only {{ $value }} other members"}
       - alert: KeyclusterElections
         expr: max by (job) (changes(keycluster_term[15m])) > 3
         labels: {severity: warning}
@@ -46,14 +46,14 @@ groups:
       - alert: KeyclusterLeasesLapse
         expr: increase(keycluster_lease_lapses_total[15m]) > 5
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} got its lease too late {{ $value | humanize }} times within 15 minutes"}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} renewed its lease too late {{ $value | humanize }} times within 15 minutes"}
       - alert: KeyclusterMemberLags
         expr: keycluster_member_lag_entries > 10000
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.member }} of {{ $labels.job }} lacks {{ $value }} entries of the log"}
+        annotations: {summary: "{{ $labels.member }} of {{ $labels.job }} is {{ $value }} log entries behind the leader"}
 
-      # A machine needs somebody.
+      # A machine needs attention.
       - alert: KeyclusterClockOff
         expr: abs(keycluster_clock_offset_seconds) > 5
         for: 2m
@@ -63,23 +63,23 @@ groups:
         expr: keycluster_disk_free_bytes < 2 * 1024^3
         for: 5m
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} has only {{ $value | humanize1024 }}B of disk left"}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} has only {{ $value | humanize1024 }}B of free disk space"}
       - alert: KeyclusterWarns
         expr: keycluster_warnings == 1
         for: 15m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} warns about: {{ $labels.about }}"}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} has a warning about: {{ $labels.about }}"}
       - alert: KeyclusterPartsRestart
         expr: increase(keycluster_actor_restarts_total[1h]) > 5
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }}: parts of the node fail again and again"}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }}: components of the node are restarting repeatedly"}
 
-      # The audit trail. Raise the limits on age if `deliver_seconds` is over 1800, or `digest_seconds` over 7200.
+      # The audit trail. Raise the age thresholds if `deliver_seconds` is over 1800, or `digest_seconds` over 7200.
       - alert: KeyclusterAuditStops
         expr: keycluster_audit_spool_failing == 1 or keycluster_audit_spool_bytes / keycluster_audit_spool_max_bytes > 0.5
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} has little room for audit records, without which it answers nothing"}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} has a failing or over half full audit spool; it stops serving if it can't store audit records"}
       - alert: KeyclusterAuditUndelivered
         expr: keycluster_audit_undelivered_seconds > 1800 or keycluster_audit_delivery_failing == 1
         for: 10m
@@ -91,7 +91,7 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.job }}: audit files have waited {{ $value | humanizeDuration }} for a digest"}
 
-      # The region couldn't be restored, or only to an old state. Nodes that lag behind don't count.
+      # The region couldn't be restored, or only to an old state. Lagging nodes are ignored.
       - alert: KeyclusterNoRecoveryKey
         expr: max by (job) (keycluster_recovery_key) == 0
         for: 1h
@@ -113,4 +113,4 @@ groups:
         expr: keycluster_hsm_links{state="away"} > 0
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} doesn't reach {{ $value }} HSMs"}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} can't reach {{ $value }} HSMs"}
