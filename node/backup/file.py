@@ -52,21 +52,21 @@ class BackupFile:
             head = read_head(beginning)
             whole += head.snapshot_bytes + head.parts * TAG_BYTES
         if size != whole or size == len(beginning) + HASH_BYTES:
-            raise BackupRefused(f"it isn't whole: it has {size:,} bytes")
+            raise BackupRefused(f"it is incomplete or has the wrong size ({size:,} bytes)")
         digest = sha256()
         for offset in range(0, size - HASH_BYTES, READ_BYTES):
             content = disk.read_at(path, offset, min(READ_BYTES, size - HASH_BYTES - offset))
             digest.update(content)
             progress(len(content))
         if digest.digest() != disk.read_at(path, size - HASH_BYTES, HASH_BYTES):
-            raise BackupRefused("it is damaged: its content isn't what was written")
+            raise BackupRefused("it is damaged: its checksum doesn't match")
         return cls(path, beginning, head)
 
     def check_version(self) -> None:
         """Raises `BackupRefused` if the backup's region version is too new for this release to restore."""
         if self.head.version > KNOWN.newest:
             raise BackupRefused(
-                f"its region was in version {self.head.version}, which this release doesn't know: install a newer one"
+                f"it has region version {self.head.version}, which this release doesn't support: install a newer one"
             )
 
     def open(self, key: OpenRecoveryKey, *, disk: Disk, entropy: Entropy) -> OpenedBackup:

@@ -31,10 +31,10 @@ def read_recovery_key(data: Path, disk: Disk) -> RecoveryKeyRecord:
     Blocking. Raises `BackupRefused` or `StoreError`.
     """
     if not StateStore.exists(disk, data / STATE_FOLDER):
-        raise BackupRefused("it is no node's data folder")
+        raise BackupRefused("it is not a node's data directory")
     row = read_unverified(disk, data / STATE_FOLDER, Table.RECOVERY_KEY, ONLY_ROW)
     if row is None:
-        raise BackupRefused("the region had no recovery key: only the node's own seal opens this folder")
+        raise BackupRefused("the region had no recovery key: only the node's own seal opens this directory")
     try:
         return decode_record(row, RecoveryKeyRecord)
     except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -58,11 +58,11 @@ def opened_folder(data: Path, key: OpenRecoveryKey, *, region: str, environment:
         except (WrapError, TokenInvalid, GenerationUnknown, ValueError, IndexError):
             is_authentic = False
         if not is_authentic:
-            raise BackupRefused(f"it doesn't open: it was changed, or isn't of region {region}")
+            raise BackupRefused(f"it can't be decrypted: it was modified, or doesn't belong to region {region}")
         state = StateStore.open(disk, data / STATE_FOLDER, keyring.state_keys(keyring.newest))
         try:
             if not state.fits_copy(data):
-                raise BackupRefused("there is no room beside it for a copy of the state")
+                raise BackupRefused("its disk has too little free space for a copy of the state")
             snapshot = state.write_snapshot(copy)
         finally:
             state.close()

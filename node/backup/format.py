@@ -129,7 +129,7 @@ class PartCipher:
             return self.key.decrypt(_nonce(number), part, None)
         except InvalidTag:
             raise BackupRefused(
-                "it doesn't open: it was changed, or wasn't made by the region whose recovery key this is"
+                "it can't be decrypted: it was modified, or wasn't created by this recovery key's region"
             ) from None
 
 
@@ -165,12 +165,12 @@ def begin_backup(
 def head_length(prefix: bytes) -> int:
     """Returns the header's length, given the file's first `PREFIX_BYTES` bytes. Raises `BackupRefused`."""
     if len(prefix) != PREFIX_BYTES or not prefix.startswith(MAGIC[:-1]):
-        raise BackupRefused("it is no backup of a region")
+        raise BackupRefused("it is not a region backup")
     if not prefix.startswith(MAGIC):
-        raise BackupRefused("it has a format that this release doesn't know: install a newer one")
+        raise BackupRefused("it has a format that this release doesn't support: install a newer one")
     (length,) = _LENGTH.unpack_from(prefix, len(MAGIC))
     if not 0 < length <= HEAD_BYTES_MAX:
-        raise BackupRefused("its head is damaged")
+        raise BackupRefused("its header is damaged")
     return int(length)
 
 
@@ -179,9 +179,9 @@ def read_head(beginning: bytes) -> BackupHead:
     try:
         head = _heads.decode(beginning[PREFIX_BYTES:])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise BackupRefused("its head is damaged") from None
+        raise BackupRefused("its header is damaged") from None
     if encode(head) != beginning[PREFIX_BYTES:]:
-        raise BackupRefused("its head is damaged")
+        raise BackupRefused("its header is damaged")
     return head
 
 
@@ -198,11 +198,11 @@ def open_backup(beginning: bytes, key: OpenRecoveryKey, *, entropy: Entropy) -> 
     head = read_head(beginning)
     given = recovery_key_id(key.key_pair.public)
     if head.recovery_key != given:
-        raise BackupRefused(f"it needs the shares of recovery key {head.recovery_key}, and these are of {given}")
+        raise BackupRefused(f"it needs the shares of recovery key {head.recovery_key}, but these belong to {given}")
     try:
         secrets = _secrets.decode(entropy.unwrap(head.wrapped, key_pair=key.key_pair, info=_wrap_info(head.region)))
     except (WrapError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise BackupRefused("it doesn't open: its head was changed") from None
+        raise BackupRefused("it can't be decrypted: its header was modified") from None
     return secrets, _cipher(secrets.fresh, key.authentication_key, beginning)
 
 

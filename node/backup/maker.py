@@ -84,7 +84,7 @@ class BackupMaker:
     async def begin(self, *, with_region_id: bool = False) -> Backup:
         """Starts a backup by copying the current state. Raises KmsError."""
         if self._turn.locked() or (self._backup is not None and self._is_fetched(self._backup)):
-            raise ConflictException("Another backup is being fetched from this node: try another node, or later")
+            raise ConflictException("Another backup is being fetched from this node: try another node, or retry later")
         async with self._turn:
             await self._erase()
             if not self._consensus.may_serve():
@@ -96,7 +96,7 @@ class BackupMaker:
                 snapshot, generations = await self._copy()
             except NoRoomForCopy:
                 raise LimitExceededException(
-                    "This node's disk has no room for a copy of the state: try another node"
+                    "This node's disk has too little free space for a copy of the state: try another node"
                 ) from None
             head, cipher = begin_backup(
                 key,
@@ -111,7 +111,7 @@ class BackupMaker:
             )
             backup_id = self._entropy.random_bytes(ID_BYTES).hex()
             self._backup = Backup(backup_id, head, read_head(head).parts, cipher, trio.current_time())
-            log.info("backup begun", index=snapshot.index, parts=self._backup.parts)
+            log.info("backup started", index=snapshot.index, parts=self._backup.parts)
             return self._backup
 
     async def _copy(self) -> tuple[SnapshotMeta, Generations]:
@@ -121,7 +121,7 @@ class BackupMaker:
             await self._consensus.settled(snapshot.index)  # The copy may be ahead of the view and the keyring.
             view = self._consensus.view
             if view.applied_index < snapshot.index or lacking(self._keyring, view):
-                raise KMSInternalException("This node isn't current. Try another node of the region.")
+                raise KMSInternalException("This node isn't up to date. Try another node of the region.")
             return snapshot, self._keyring.export()
 
     async def read(self, backup_id: str, number: int) -> bytes:
@@ -129,7 +129,7 @@ class BackupMaker:
         async with self._turn:
             backup = self._backup
             if backup is None or backup.id != backup_id or number >= backup.parts:
-                raise NotFoundException("This node doesn't have the backup any more: make a new one")
+                raise NotFoundException("This node no longer has the backup: start a new one")
             backup.read_at = trio.current_time()
             backup.is_read = backup.is_read or number == backup.parts - 1
             plain = await self._disk.run(lambda: self._disk.read_at(self._path, number * PART_BYTES, PART_BYTES))

@@ -138,7 +138,7 @@ class MembershipActor:
             try:
                 self._next_change(tenure, now)
             except RaftError as refusal:
-                log.debug("membership change has to wait", reason=str(refusal))
+                log.debug("membership change deferred", reason=str(refusal))
             if self._is_as_wanted(tenure):
                 await self.alarm.wait(REST_S)
 
@@ -182,7 +182,7 @@ class MembershipActor:
             if target is not None and self._may_all_leave(set(membership.members) - set(target.members), rows, now):
                 self._replica.propose_membership(target, now)
                 self._pump()
-                log.info("membership changes", voters=target.voters, learners=target.learners)
+                log.info("membership change proposed", voters=target.voters, learners=target.learners)
 
     def _may_all_leave(self, nodes: Set[NodeId], rows: Mapping[NodeId, MemberRecord], now: Instant) -> bool:
         """Calls `may_leave` for every node, without short-circuiting, so that they drain their spools concurrently."""

@@ -82,10 +82,10 @@ class AddressUpdater:
             try:
                 outcome = await self._consensus.propose(command)
             except KmsError as refusal:
-                log.info("new addresses have to wait", reason=refusal.message)
+                log.info("address update deferred", reason=refusal.message)
                 return
             if outcome.error_code is not None:
-                log.warning("new addresses are refused", reason=outcome.error_message)
+                log.warning("address update rejected", reason=outcome.error_message)
 
 
 def _addresses(row: MemberRecord) -> tuple[str, str, str]:

@@ -101,10 +101,10 @@ class Admitter:
 
     async def _admit(self, question: bytes, source: str) -> bytes:
         if not self.consensus.may_serve():
-            raise DependencyTimeoutException("This node can't know whether it is current: ask another one")
+            raise DependencyTimeoutException("This node has no lease and may be out of date: try another node")
         now = self.consensus.cluster_time()
         if now is None:
-            raise DependencyTimeoutException("This node doesn't know the region's time yet: ask another one")
+            raise DependencyTimeoutException("This node doesn't know the region's time yet: try another node")
         view = self.consensus.view
         seen = view.applied_index
         prepared = prepare_admission(
@@ -150,15 +150,15 @@ def prepare_admission(
     version = region_version(view)
     if request.version < version:
         raise ValidationException(
-            f"The region is in version {version}, which the new node's release doesn't know: install a newer one there"
+            f"The region is in version {version}, which the new node doesn't support: install a newer release on it"
         )
     if request.region != secrets.region:
         raise ValidationException(f"This is region {secrets.region}, the new node is configured for {request.region}")
     if request.timing != timing:  # Members with different timing would close its streams (peer_link.py).
-        raise ValidationException("lease_ms and election_ms must be what the region's other nodes have")
+        raise ValidationException("lease_ms and election_ms must match those of the region's other nodes")
     authority = load_authority(view, AuthorityName.CLIENT)
     if authority is None or authority.certificate != secrets.client_ca:
-        raise DependencyTimeoutException("This node is renewing its certificates: ask another one")
+        raise DependencyTimeoutException("This node is renewing its certificates: try another node")
     member = load_member(view, request.node)
     if member is not None and (standing is _Standing.REPEATED or _is_admitted_so(member, request)):
         is_certified = is_issued_by(member.certificates[0], secrets.peer_ca)
@@ -208,7 +208,7 @@ def _token_secret(token: JoinTokenRecord | None, keyring: Keyring) -> bytes | No
     try:
         return open_secret(keyring, Purpose.JOIN_TOKEN, token.secret_sealed, owner=token.token_id)
     except GenerationUnknown:
-        raise DependencyTimeoutException("This node lacks one of the region's domain keys: ask another one") from None
+        raise DependencyTimeoutException("This node lacks one of the region's domain keys: try another node") from None
     except TokenInvalid:
         return None
 
@@ -236,7 +236,7 @@ def _new_member(
     now: ClusterTime,
 ) -> NewMember:
     if NAME_PATTERN.fullmatch(request.node) is None:  # Validate the name before it goes into a certificate.
-        raise ValidationException("The new node's name: 1 to 64 letters, digits, and any of _ . -")
+        raise ValidationException("The new node's name must be 1 to 64 letters, digits, or any of _ . -")
     try:
         peer_host, native_host, aws_host = (
             _reachable_host(address) for address in (request.peer_address, request.native_address, request.aws_address)
@@ -275,7 +275,7 @@ def _reachable_host(address: str) -> str:
     """Returns the host of an address that other nodes will dial. Raises `AddressMalformed`."""
     host, port = split_address(address)
     if port == 0:
-        raise AddressMalformed(f"{address!r} names no port")
+        raise AddressMalformed(f"{address!r} has no port")
     return host
 
 

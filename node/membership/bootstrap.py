@@ -78,7 +78,7 @@ def found_region(
     Raises `FolderTaken`, `SealError`, `AccessKeyUnfit`, `ConfigError` or `OSError`.
     """
     if config.role is not MemberRole.VOTER:
-        raise ConfigError("role: a region's first node is a voter")
+        raise ConfigError("role: a region's first node must be a voter")
     access_key = access_key or generate_access_key(environment.entropy)
     check_access_key(account, access_key)
     with new_data_folder(config.data, environment.disk, keep_pending=False):

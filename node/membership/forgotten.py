@@ -30,8 +30,8 @@ def farewell(node: NodeId, forgotten: Sequence[ForgottenRecord]) -> str:
     newest = max(forgotten, key=lambda record: record.since)
     survivor = next((record.survivor for record in forgotten if record.node == node), newest.survivor)
     return (
-        f"the region goes on without {node}: its majority was lost, and {survivor} was told to go on alone. "
-        f"To come back, {node} has to join anew, with an empty data folder and under another node id"
+        f"the region continues without {node}: it lost its quorum and was recovered from {survivor} alone. "
+        f"To return, {node} must join again with an empty data directory and a new node id"
     )
 
 
@@ -88,6 +88,6 @@ class ForgottenMembers:
             return None
         others, region = ", ".join(self._others), self._secrets().region
         return (
-            f"there are two regions {region}, with the same keys: {others} was told to go on alone, as "
-            "this one was. Neither knows what the other changes. Stop one for good, and let its machines join the other"
+            f"there are two regions {region} with the same keys (split brain): {others} was also recovered alone. "
+            "Neither sees the other's writes. Shut one down permanently, and join its machines to the other"
         )

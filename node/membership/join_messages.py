@@ -142,7 +142,7 @@ def answer(admission: Admission, *, question: bytes, secret: bytes, server_certi
     proof = _prove(secret, Side.REGION, server_certificate, hashlib.sha256(question).digest() + body)
     payload = _encoder.encode(_Proven(body, proof))
     if len(payload) > PAYLOAD_BYTES_MAX:
-        raise JoinMalformed(f"an admission of {len(payload)} bytes; a frame before log-in holds {PAYLOAD_BYTES_MAX}")
+        raise JoinMalformed(f"the join response has {len(payload)} bytes; the limit is {PAYLOAD_BYTES_MAX}")
     return payload
 
 
@@ -151,10 +151,10 @@ def read_answer(payload: bytes, *, question: bytes, secret: bytes, server_certif
     proven = _open(payload)
     expected = _prove(secret, Side.REGION, server_certificate, hashlib.sha256(question).digest() + proven.body)
     if not hmac.compare_digest(proven.proof, expected):
-        raise JoinMalformed("the answer is not the region's")
+        raise JoinMalformed("the response is not from the token's region")
     admission = _decode(_admissions, proven.body)
     if admission.version != VERSION:
-        raise JoinMalformed(f"an admission of version {admission.version}")
+        raise JoinMalformed(f"unsupported join response version {admission.version}")
     return admission
 
 
@@ -168,13 +168,13 @@ def _prove(secret: bytes, side: Side, server_certificate: bytes, said: bytes) ->
 
 def _open(payload: bytes) -> _Proven:
     if len(payload) > PAYLOAD_BYTES_MAX:
-        raise JoinMalformed(f"{len(payload)} bytes are too many")
+        raise JoinMalformed(f"the message is too long ({len(payload)} bytes)")
     try:
         proven = _proven.decode(payload)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise JoinMalformed("not a message of a join") from None
+        raise JoinMalformed("not a join message") from None
     if _encoder.encode(proven) != payload:  # Requiring the canonical encoding rules out hidden extra bytes.
-        raise JoinMalformed("not a message's one encoding")
+        raise JoinMalformed("the message is not canonically encoded")
     return proven
 
 
@@ -182,7 +182,7 @@ def _decode(decoder: msgspec.msgpack.Decoder[BodyType], body: bytes) -> BodyType
     try:
         decoded = decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise JoinMalformed("not a message of a join") from None
+        raise JoinMalformed("not a join message") from None
     if encode(decoded) != body:
-        raise JoinMalformed("not a message's one encoding")
+        raise JoinMalformed("the message is not canonically encoded")
     return decoded

@@ -30,7 +30,7 @@ class JoinTokenMalformed(ValueError):
     """The string is not a complete join token."""
 
     def __init__(self) -> None:
-        super().__init__(f"this is not a whole join token: one begins with {PREFIX!r} and has no blanks in it")
+        super().__init__(f"this is not a complete join token: a token starts with {PREFIX!r} and has no spaces")
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,5 +98,5 @@ def _parse_addresses(content: bytes) -> tuple[str, ...]:
         addresses.append(content[position + 1 : end].decode("ascii"))
         position = end
     if position != len(content):
-        raise AddressMalformed("bytes behind the last address")
+        raise AddressMalformed("trailing bytes after the last address")
     return tuple(addresses)

@@ -147,13 +147,13 @@ def check_admission(
     """
     now = environment.clock.wall()
     if fingerprint(admission.client_ca) != token.client_ca_fingerprint:
-        raise CertificateRefused("the region's client CA has not the fingerprint that the token names")
+        raise CertificateRefused("the region's client CA doesn't match the fingerprint in the token")
     check_issued(server, authority_certificate=admission.client_ca, now=now)
     check_issued(admission.native_certificate, authority_certificate=admission.client_ca, now=now)
     check_issued(admission.peer_certificate, authority_certificate=admission.peer_ca, now=now)
     shown = (public_key_of(admission.peer_certificate), public_key_of(admission.native_certificate))
     if shown != (request.peer_public_key, request.native_public_key):
-        raise CertificateRefused("the region issued certificates for other keys than this node's")
+        raise CertificateRefused("the region issued certificates for keys that aren't this node's")
     if not admission.wraps:
         raise SealError("the region sent no domain key")
     secrets = NodeSecrets(
@@ -222,8 +222,8 @@ async def _ask_everywhere(
         except _NotHere as setback:
             setbacks.append(f"{address}: {setback}")
         except trio.TooSlowError:
-            setbacks.append(f"{address}: no answer within {ANSWER_SECONDS_MAX:g} s")
-    raise JoinFailed("no address of the token admitted this node:\n" + "\n".join(setbacks))
+            setbacks.append(f"{address}: no response within {ANSWER_SECONDS_MAX:g} s")
+    raise JoinFailed("none of the token's addresses admitted this node:\n" + "\n".join(setbacks))
 
 
 async def _ask_at(
@@ -246,7 +246,7 @@ async def _ask_as(
     try:
         server = stream.peer_certificate
         if server is None:
-            raise _NotHere("it shows no certificate")
+            raise _NotHere("the server presented no certificate")
         entropy = environment.entropy
         fresh = entropy.new_wrap_key_pair(hybrid=True) if version > FIRST else None
         request = new_request(
@@ -279,7 +279,7 @@ async def _exchange(stream: ByteStream, question: bytes) -> bytes:
         while True:
             content = await stream.receive_some(RECEIVE_BYTES)
             if not content:
-                raise _NotHere("it closed the connection without an answer")
+                raise _NotHere("the server closed the connection without a response")
             for body in splitter.feed(content):
                 return _read_reply(body)
     except (trio.BrokenResourceError, FrameMalformed) as error:
@@ -295,7 +295,7 @@ def _read_reply(body: bytes) -> bytes:
             raise _NotHere(message.message)
         failure = _NotRead if message.message.startswith(MALFORMED_TEXT) else JoinFailed
         raise failure(f"refused ({message.code}): {message.message}")
-    raise FrameMalformed("not an answer to a join")
+    raise FrameMalformed("not a join response")
 
 
 def _pending_keys(config: NodeConfig, seal: Seal, environment: Environment) -> PendingKeys:

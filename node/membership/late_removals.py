@@ -40,11 +40,11 @@ class LateRemovals:
         late = [node for node, since in self._since.items() if now - since >= REMOVAL_LATE_NS]
         warning = None
         if late:
-            answers = f"for {', '.join(sorted(unready))} to answer and catch up, or " if unready else ""
+            answers = f"for {', '.join(sorted(unready))} to respond and catch up, or " if unready else ""
             warning = (
-                f"to be removed and members still: {', '.join(late)}. They wait {answers}for newcomers to vote in "
-                "their place (keycluster token, keycluster join): with too few voters that answer the region would stop"
+                f"removal is delayed for {', '.join(late)}: waiting {answers}for replacement voters "
+                "(keycluster token, keycluster join). With too few responsive voters the region would stop"
             )
         if warning is not None and warning != self.warning:
-            log.warning("removals wait", nodes=late, unready=sorted(unready))
+            log.warning("removals delayed", nodes=late, unready=sorted(unready))
         self.warning = warning

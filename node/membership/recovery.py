@@ -85,11 +85,11 @@ def look_at_survivor(node: NodeId, stores: Stores) -> Survivor:
     log, view, end = stores.log, stores.state.view, _end_of(stores)
     members = [member for member in load_members(view) if member.state is not MemberState.REMOVED]
     if node not in [member.node for member in members] or not end.membership.is_member(node):
-        raise RecoveryRefused(f"{node} can't go on: by its own log it is no member of the region, or not yet")
+        raise RecoveryRefused(f"can't recover {node}: according to its own log it is not a member, or not yet")
     if lacking(stores.keyring, view):
-        raise RecoveryRefused(f"{node} can't go on: it had only just joined, and lacks one of the region's domain keys")
+        raise RecoveryRefused(f"can't recover {node}: it had only just joined, and lacks one of the domain keys")
     if end.membership.has_quorum([node]):
-        raise RecoveryRefused(f"{node} is a majority of its region's voters by itself: start it")
+        raise RecoveryRefused(f"{node} is already a majority of its region's voters: start it normally")
     return Survivor(
         term=log.term(log.last_index),
         last_index=log.last_index,
@@ -112,7 +112,7 @@ async def check_others_are_gone(
         with suppress(DialError):
             answer = await call_peer(peer, hello, network=environment.network, secrets=secrets)
             said = f", and says: {answer.reason}" if isinstance(answer, Farewell) else ""
-            found.append(f"{member.node} answers at {member.peer_address}{said}")
+            found.append(f"{member.node} responds at {member.peer_address}{said}")
 
     async with trio.open_nursery() as nursery:
         for member in survivor.others:

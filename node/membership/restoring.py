@@ -78,9 +78,9 @@ def restore_region(
     any exception from `backup.content`.
     """
     if config.role is not MemberRole.VOTER:
-        raise ConfigError("role: a region's first node is a voter")
+        raise ConfigError("role: a region's first node must be a voter")
     if config.region != backup.region:
-        raise ConfigError(f"region: this is a backup of {backup.region!r}, whose keys' ARNs have that name")
+        raise ConfigError(f"region: this is a backup of {backup.region!r}, and its key ARNs contain that name")
     check_access_key(account, access_key)
     disk, entropy = environment.disk, environment.entropy
     with new_data_folder(config.data, disk, keep_pending=False):
@@ -136,7 +136,7 @@ def _check_room(data: Path, backup: OpenedBackup, environment: Environment) -> N
     twice."""
     needed, free = 3 * backup.snapshot_bytes, environment.disk.free(data)
     if free < needed:
-        raise RestoreFailed(f"{data}: restoring takes {needed >> 20:,} MiB of room, and there are {free >> 20:,} MiB")
+        raise RestoreFailed(f"{data}: the restore needs {needed >> 20:,} MiB, but only {free >> 20:,} MiB are free")
 
 
 def _region_of(view: StateReader) -> RegionRecord:
@@ -145,7 +145,7 @@ def _region_of(view: StateReader) -> RegionRecord:
         raise RestoreFailed("the backup has no region")
     if region.version > KNOWN.newest:
         raise RestoreFailed(
-            f"the backup is in version {region.version}, which this release doesn't know: install a newer one"
+            f"the backup is in version {region.version}, which this release doesn't support: install a newer one"
         )
     return region
 
@@ -185,4 +185,4 @@ def _begin(
     for outcome in state.apply(entries, apply_entry).results:
         refusal = None if outcome is None else outcome.error()
         if refusal is not None:
-            raise RestoreFailed(f"the backup's state can't begin a region: {refusal.message}")
+            raise RestoreFailed(f"can't start a region from the backup's state: {refusal.message}")

@@ -68,10 +68,10 @@ class VersionRaiser:
         try:
             self._replica.propose_version(version, self._clock.now())
         except RaftError as refusal:
-            log.debug("the region's version has to wait", reason=str(refusal))
+            log.debug("region version upgrade deferred", reason=str(refusal))
             return
         _RISES.hit()
-        log.info("the region's version rises", version=version)
+        log.info("raising the region's version", version=version)
         self._pump()
 
     def warning(self) -> str | None:
@@ -83,15 +83,15 @@ class VersionRaiser:
         if not held_back:
             return None
         return (
-            f"the region stays in version {present} until all nodes run a release that knows version {newest}; "
-            f"it waits for {', '.join(held_back)}. A node that is gone for good has to be removed"
+            f"the region stays in version {present} until all nodes run a release that supports version {newest}; "
+            f"waiting for {', '.join(held_back)}. Remove any node that is permanently gone"
         )
 
     def _held_back(self, version: int) -> list[str]:
         """Lists the members that aren't known to support `version`, each with the reason."""
         known = self._known()
         return [
-            f"{node} (knows {known[node]})" if node in known else f"{node} (not connected)"
+            f"{node} (supports {known[node]})" if node in known else f"{node} (not connected)"
             for node in self._members()
             if node not in known or known[node].newest < version
         ]

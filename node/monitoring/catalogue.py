@@ -80,31 +80,31 @@ def _requests(seen: "Seen") -> Iterator[tuple[Labels, float]]:
 METRICS: Final = (
     _each(
         "node_info",
-        "Always 1. The labels say which node this is and which release it runs",
+        "Always 1. The labels identify the node and its release",
         ("region", "node", "az", "release"),
         lambda seen: {(seen.config.region, seen.config.node, seen.config.az, seen.release): 1},
     ),
     _one(
-        "ready", "1 if the node answers and can have changes made, as `/ready` says", lambda seen: not seen.not_ready()
+        "ready", "1 if the node can serve reads and writes, as reported by `/ready`", lambda seen: not seen.not_ready()
     ),
     _each(
         "warnings",
-        "1 for each subject that `keycluster status` warns of now. That command has the whole text",
+        "1 for each subject with an active warning. `keycluster status` shows the full message",
         ("about",),
         lambda seen: {(subject,): 1 for subject in seen.member.warnings()},
     ),
-    _count("actor_restarts_total", "Parts of the node that failed and were started again", lambda seen: seen.restarts),
+    _count("actor_restarts_total", "Restarts of failed components within the node", lambda seen: seen.restarts),
     # Requests.
     _each(
         "requests_total",
-        "Answers by API, operation and error code. The code is empty if the request was carried out",
+        "Requests by API, operation and error code. The code is empty for a successful request",
         ("api", "operation", "code"),
         lambda seen: dict(_requests(seen)),
         kind=Kind.COUNTER,
     ),
     _each(
         "request_seconds",
-        "From a request's arrival until its answer leaves, for requests that were carried out",
+        "Latency of successful requests, from arrival until the response is sent",
         ("api", "operation"),
         lambda seen: {
             (api, operation): times
@@ -115,65 +115,75 @@ METRICS: Final = (
     ),
     _each(
         "requests_waiting",
-        "Requests that wait for the region's agreement, for an HSM, or for their client to read",
+        "Requests waiting for consensus, for an HSM, or for their client to read",
         ("api",),
         lambda seen: {(api,): counted.waiting for api, counted in seen.apis.items()},
     ),
     _each(
         "connections",
-        "Open connections of clients",
+        "Open client connections",
         ("api",),
         lambda seen: {(api,): counted.connections for api, counted in seen.apis.items()},
     ),
     _each(
         "connections_refused_total",
-        "Connections that were closed because there were too many",
+        "Connections closed because a connection limit was reached",
         ("api",),
         lambda seen: {(api,): counted.turned_away for api, counted in seen.apis.items()},
         kind=Kind.COUNTER,
     ),
     _each(
         "request_servers",
-        "Processes that answer callers, by their state: `ready`, `late`, `starting` or `down`",
+        "Request server processes by state: `ready`, `late`, `starting` or `down`",
         ("state",),
         lambda seen: {(state.value,): count for state, count in seen.servers_by_state.items()},
     ),
     _count(
         "request_server_restarts_total",
-        "Those that ended or hung, and were started again",
+        "Restarts of request servers that exited or hung",
         lambda seen: sum(other.restarts for other in seen.others),
     ),
     # Leases and leader.
-    _one("lease", "1 while the node holds a lease, without which it answers nothing", lambda seen: seen.status.serving),
-    _count("lease_lapses_total", "Leases that ended before the next one came", lambda seen: seen.status.lapses),
-    _one("leader", "1 if this node leads the region", lambda seen: seen.core.is_leader),
-    _one("leader_known", "1 if the node knows who leads", lambda seen: seen.status.leader is not None),
-    _one("term", "Raft's term. It rises with each election", lambda seen: seen.status.term),
+    _one("lease", "1 while the node holds a lease, which it needs to serve requests", lambda seen: seen.status.serving),
+    _count("lease_lapses_total", "Leases that expired before they were renewed", lambda seen: seen.status.lapses),
+    _one("leader", "1 if this node is the Raft leader", lambda seen: seen.core.is_leader),
+    _one("leader_known", "1 if the node knows the current leader", lambda seen: seen.status.leader is not None),
+    _one("term", "The Raft term, which increases with each election", lambda seen: seen.status.term),
     _each(
         "members",
-        "Members of the region by their role: `voter` or `learner`",
+        "Members of the region by role: `voter` or `learner`",
         ("role",),
         lambda seen: {
             ("voter",): len(seen.core.membership.voters),
             ("learner",): len(seen.core.membership.learners),
         },
     ),
-    _one("peers_connected", "Other members that this node reaches", lambda seen: len(seen.member.peers.connected())),
+    _one(
+        "peers_connected",
+        "Other members that this node is connected to",
+        lambda seen: len(seen.member.peers.connected()),
+    ),
     _one(
         "version",
-        "The region's version. It rises once all nodes run a release that knows the next one",
+        "The region's version. It increases once all nodes run a release that supports the next one",
         lambda seen: seen.core.version,
     ),
     # The log.
-    _one("log_index", "The newest entry in this node's log", lambda seen: seen.core.last_index),
-    _one("log_committed_index", "The newest entry that is committed", lambda seen: seen.core.commit_index),
+    _one("log_index", "Index of the last entry in this node's log", lambda seen: seen.core.last_index),
+    _one("log_committed_index", "Index of the last committed entry", lambda seen: seen.core.commit_index),
     _one(
-        "log_applied_index", "The newest entry that this node acts on", lambda seen: seen.member.replica.applied_index
+        "log_applied_index",
+        "Index of the last entry that this node has applied",
+        lambda seen: seen.member.replica.applied_index,
     ),
-    _one("log_settled_index", "The newest entry that all serving nodes act on", lambda seen: seen.status.settled_index),
+    _one(
+        "log_settled_index",
+        "Index of the last entry that all serving nodes have applied",
+        lambda seen: seen.status.settled_index,
+    ),
     _each(
         "member_lag_entries",
-        "Entries that a member lacks. Only the leader has it",
+        "Replication lag of each member, in log entries. Reported only by the leader",
         ("member",),
         lambda seen: {
             (member,): seen.core.last_index - progress.match for member, progress in seen.core.progress.items()
@@ -182,49 +192,49 @@ METRICS: Final = (
     # Clock, disk and caches.
     _one(
         "clock_offset_seconds",
-        "How far this machine's clock is ahead of the region's. Beyond 60 either way the node refuses",
+        "This machine's clock minus cluster time. Beyond 60 s in either direction the node rejects requests",
         lambda seen: seen.clock_offset_s,
     ),
-    _one("disk_free_bytes", "Room on the disk of the data folder", lambda seen: seen.member.free_bytes),
+    _one("disk_free_bytes", "Free space on the data directory's disk", lambda seen: seen.member.free_bytes),
     _one(
         "cache_bytes",
-        "Memory that cached keys and rows take",
+        "Memory used by cached keys and rows",
         lambda seen: seen.cache_bytes,
     ),
     _one(
         "cache_max_bytes",
-        "What they may take",
+        "Memory limit for cached keys and rows",
         lambda seen: seen.server.context.cache.bytes_max * (1 + len(seen.others)),
     ),
     _count(
         "cache_loads_total",
-        "Keys and rows that were not in the cache and had to be read",
+        "Cache misses: keys and rows that had to be read from the store",
         lambda seen: seen.server.context.cache.loads + sum(other.cache_loads for other in seen.others),
     ),
     # The audit trail.
     _one(
         "audit_spool_bytes",
-        "Audit records on this node that aren't delivered yet",
+        "Size of the undelivered audit records on this node",
         lambda seen: seen.server.room.total,
     ),
     _one(
         "audit_spool_max_bytes",
-        "With so many the node refuses all but changes",
+        "Spool size at which the node rejects all requests except writes",
         lambda seen: seen.server.room.data_max,
     ),
     _one(
         "audit_spool_failing",
-        "1 if the node can't keep audit records, and so answers nothing",
+        "1 if the node can't store audit records and therefore serves no requests",
         lambda seen: bool(seen.server.room.trouble),
     ),
     _one(
         "audit_undelivered_seconds",
-        "The age of the oldest record that isn't delivered. 0 if all are",
+        "Age of the oldest undelivered audit record, or 0 if there is none",
         lambda seen: seen.seconds_since(seen.delivery.oldest) if seen.delivery.oldest else 0,
     ),
     _one(
         "audit_delivery_failing",
-        "1 if the place for the audit trail takes no records",
+        "1 if delivery to the audit store is failing",
         lambda seen: seen.duties.delivery.failure is not None,
     ),
     _count(
@@ -234,7 +244,7 @@ METRICS: Final = (
     ),
     _one(
         "audit_signed_seconds",
-        "How long the oldest delivered file has waited for a digest. 0 if none waits",
+        "Time for which the oldest unsigned audit file has waited for a digest, or 0 if there is none",
         lambda seen: seen.seconds_since(since) if (since := seen.duties.unsigned_since()) else 0,
     ),
     # Backups.
@@ -248,11 +258,11 @@ METRICS: Final = (
         "1 if there is a verified backup for the current recovery key. Absent while the region's version is below 3",
         lambda seen: seen.backups.last_backup is not None if seen.backups.records_backups else None,
     ),
-    _one("backup_age_seconds", "The age of the last verified backup, if there is one", lambda seen: seen.backup_age_s),
+    _one("backup_age_seconds", "Age of the last verified backup, if there is one", lambda seen: seen.backup_age_s),
     # Custom key stores.
     _each(
         "hsm_links",
-        "HSMs of connected custom key stores, by how this node reaches them: only `ready` ones can be asked",
+        "HSMs of connected custom key stores, by this node's connection state. Only `ready` ones are usable",
         ("state",),
         lambda seen: {
             (state,): count

@@ -69,7 +69,7 @@ class MonitoringListener:
                 )
             except OSError as error:
                 if not is_told:
-                    log.warning("no metrics are served: set another [metrics] listen", reason=str(error))
+                    log.warning("can't serve metrics: set [metrics] listen to another address", reason=str(error))
                 is_told = True
             task_status.started(self._config.listen)
             if self._config.is_default:
@@ -93,7 +93,7 @@ class MonitoringListener:
 
     async def _answer(self, request: HttpRequest) -> Answer:
         if request.method not in (b"GET", b"HEAD"):
-            return HTTPStatus.METHOD_NOT_ALLOWED, _line("Only GET is answered here."), PLAIN
+            return HTTPStatus.METHOD_NOT_ALLOWED, _line("Only GET and HEAD are supported."), PLAIN
         match request.target.partition(b"?")[0]:
             case b"/health":
                 return HTTPStatus.OK, _line("alive"), PLAIN
@@ -106,7 +106,7 @@ class MonitoringListener:
                 accepts = request.headers.get(b"accept", b"")
                 form = Format.OPENMETRICS if b"application/openmetrics-text" in accepts else Format.TEXT
                 return HTTPStatus.OK, await self._metrics(form), form
-        return HTTPStatus.NOT_FOUND, _line("Here are /health, /ready and /metrics."), PLAIN
+        return HTTPStatus.NOT_FOUND, _line("Not found. This port serves /health, /ready and /metrics."), PLAIN
 
     async def _metrics(self, form: Format) -> bytes:
         async with self._writes:

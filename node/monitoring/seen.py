@@ -20,8 +20,8 @@ from keycluster.node.processes.supervised import ServerState, SupervisedServer
 from keycluster.node.request_server import RequestServer
 
 NO_LEASE = "it has no lease"
-NO_LEADER = "it reaches no leader"
-NO_RECORDS = "its audit records can't be kept"
+NO_LEADER = "it can't reach a leader"
+NO_RECORDS = "it can't store audit records"
 
 
 @dataclass(frozen=True, slots=True)

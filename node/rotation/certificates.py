@@ -66,7 +66,7 @@ class CertificateKeeper:
         hosts = node_hosts(self._config)
         self._certified = certified_for(*hosts, before, view=self._view, entropy=environment.entropy, now=now)
         if self._certified.client_ca != before.client_ca:
-            log.info("clients' authority was renewed", fingerprint=fingerprint(self._certified.client_ca).hex())
+            log.info("client CA renewed", fingerprint=fingerprint(self._certified.client_ca).hex())
 
     async def _report(self, consensus: Consensus) -> bool:
         """Reports to the region that this node no longer needs a replaced CA. Returns False if that must be retried."""

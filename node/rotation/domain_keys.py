@@ -90,7 +90,7 @@ class DomainKeyKeeper:
 
     def warning(self) -> str | None:
         missing = lacking(self._keyring, self._view)
-        return f"this node lacks domain key {missing[-1]}, and asks the other members for it" if missing else None
+        return f"this node lacks domain key {missing[-1]} and is requesting it from its peers" if missing else None
 
     async def prepare_snapshot(self) -> None:
         """Fetches and seals the domain key that a received snapshot needs. Without it the snapshot is rejected."""

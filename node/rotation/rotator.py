@@ -45,11 +45,11 @@ class Rotator:
     def warning(self) -> str | None:
         """Returns a warning that says why rotation is stalled, or None."""
         if self._is_stuck:
-            return "a sealed secret in the region's state doesn't open, so no old domain key is retired"
+            return "a sealed secret in the region's state can't be decrypted, so old domain keys can't be retired"
         view = self._consensus.view
         voters = voters_without_key(view) if load_rotation(view).generation_due else []
         if voters and self._node not in voters:  # This node registers its own key within a second.
-            return f"a new domain key is due, and waits until these have run once or are removed: {', '.join(voters)}"
+            return f"a new domain key is due, but these voters must first be started or removed: {', '.join(voters)}"
         return None
 
     def _next(self) -> CommandBody | None:

@@ -101,8 +101,8 @@ def test_verify_says_what_a_backup_is(operator: Operator) -> None:
     (operator.folder / "damaged").write_bytes(content[:3000] + bytes(8) + content[3008:])
     (operator.folder / "cut").write_bytes(content[:-1])
     assert "damaged: it is damaged" in operator.run("backup", "verify", "damaged", status=1)
-    assert "isn't whole" in operator.run("backup", "verify", "cut", status=1)
-    assert "no backup" in operator.run("backup", "verify", "old.json", status=1)
+    assert "is incomplete" in operator.run("backup", "verify", "cut", status=1)
+    assert "not a region backup" in operator.run("backup", "verify", "old.json", status=1)
     assert "name one file" in operator.run("backup", "verify", status=2)
 
 
@@ -126,4 +126,6 @@ def test_restore_takes_enough_shares_and_an_empty_folder(operator: Operator) -> 
 def test_restore_from_the_disk_of_a_node_without_its_seal(operator: Operator) -> None:
     (operator.folder / "seals" / "old").unlink()
     assert "is restored" in operator.restore("old-data", shares=(5, 4, 3))
-    assert "no node's data folder" in operator.restore("shares", shares=(5, 4, 3), status=1, endpoints="more.json")
+    assert "not a node's data directory" in operator.restore(
+        "shares", shares=(5, 4, 3), status=1, endpoints="more.json"
+    )

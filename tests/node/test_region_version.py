@@ -59,7 +59,7 @@ async def test_version_rises_once_every_member_knows_it(tmp_path: Path) -> None:
             await region.stop(name)
             await region.start(name)
             await region.all_serve(voters=3)
-        await region.until(lambda: "n2 (knows version 1)" in warnings(region, "n0"))
+        await region.until(lambda: "n2 (supports version 1)" in warnings(region, "n0"))
         await region.stop("n2")
         await region.until(lambda: "n2 (not connected)" in warnings(region, "n0"))
         await region.create_key("n0")
@@ -85,7 +85,7 @@ async def test_version_rises_as_far_as_all_members_can_follow(tmp_path: Path) ->
             await region.stop(name)
             await region.start(name)
         await region.until(lambda: version_at(region, "n0") == KNOWN.newest)
-        await region.until(lambda: f"n1 (knows {KNOWN})" in warnings(region, "n0"))
+        await region.until(lambda: f"n1 (supports {KNOWN})" in warnings(region, "n0"))
 
 
 async def test_older_release_is_turned_away_after_the_rise(tmp_path: Path) -> None:
@@ -110,7 +110,7 @@ async def test_joiner_of_an_older_release_is_refused(tmp_path: Path, monkeypatch
         with monkeypatch.context() as patch:
             patch.setattr(joining, "KNOWN", OLDER)
             patch.setattr(joining.new_request, "__kwdefaults__", {"version": FIRST})
-            with pytest.raises(JoinFailed, match="the new node's release doesn't know"):
+            with pytest.raises(JoinFailed, match="the new node doesn't support"):
                 await region.join("n1", az="b")
 
 

@@ -148,7 +148,7 @@ def test_mistakes_are_one_line(machines: Machines) -> None:
     assert "voter" in fails("init", *machines.config("a1"), *endpoints)
     assert not machines.endpoints.exists()
     assert "holds no node yet" in fails("node", *machines.config("a1"))
-    assert "not a whole join token" in fails("join", *machines.config("a1"), given=b"nonsense\n")
+    assert "not a complete join token" in fails("join", *machines.config("a1"), given=b"nonsense\n")
     assert "No such file" in fails("join", *machines.config("a1"), "--token-file", str(machines.folder / "none"))
     path.write_text(path.read_text().replace('role = "learner"', 'role = "voter"\nzone = "b"'))
     assert "zone" in fails("init", *machines.config("a1"), *endpoints)

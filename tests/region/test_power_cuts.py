@@ -232,7 +232,7 @@ async def test_running_nodes_survive_power_cuts(memory: Path, tmp_path: Path) ->
         region.stop("b1", "a1")
     finally:
         region.end()
-    assert "the region's version rises" in region.runs["a1"][-1].text
+    assert "raising the region's version" in region.runs["a1"][-1].text
     assert "snapshot installed" in region.runs["b1"][-1].text
     for name, recording in region.recordings.items():
         disk = region.disk(name)

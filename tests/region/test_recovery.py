@@ -94,7 +94,7 @@ async def test_one_of_three_goes_on_with_every_acknowledged_key(machines: Machin
     machines.start("c1")
     assert machines.end_of("c1") == 1
     said = machines.log("c1").splitlines()[-1]
-    assert "the region goes on without c1" in said
+    assert "the region continues without c1" in said
     assert "a node was turned away" in "".join(machines.log(name) for name in ("a1", "d1", "e1"))
     async with KeyClient.from_endpoints(machines.endpoints) as client:
         for name in ("a1", "d1", "e1"):
@@ -116,7 +116,7 @@ async def test_two_survivors_that_were_told_to_go_on_say_so(machines: Machines) 
     machines.until(lambda nodes: all("two regions" in str(nodes[name]["warnings"]) for name in ("a1", "b1")))
     assert CALL_EVERY_S < WAIT_S_MAX
     for name, other in (("a1", "b1"), ("b1", "a1")):
-        assert f"{other} was told to go on alone" in machines.log(name)
+        assert f"{other} was also recovered alone" in machines.log(name)
     async with KeyClient.from_endpoints(machines.endpoints) as client:
         for name in ("a1", "b1"):
             members = (await client.at(name).node_status()).members

@@ -74,7 +74,7 @@ def test_another_recovery_key_is_told_from_the_right_one(tmp_path: Path) -> None
 def test_a_backup_that_a_stranger_made_is_refused(tmp_path: Path) -> None:
     """Anybody may know the public key. Without the authentication key what he makes doesn't open."""
     write_backup(tmp_path / "b", RecoveryKey(KEY.key_pair.public, b"\5" * 32))
-    with pytest.raises(BackupRefused, match="wasn't made by the region"):
+    with pytest.raises(BackupRefused, match="wasn't created by this recovery key's region"):
         opened(tmp_path / "b")
 
 
@@ -91,7 +91,7 @@ def test_every_damage_is_found_without_a_key(tmp_path: Path) -> None:
         with pytest.raises(BackupRefused):
             BackupFile.read(changed, DISK)
     changed.write_bytes(whole + b"\0")
-    with pytest.raises(BackupRefused, match="isn't whole"):
+    with pytest.raises(BackupRefused, match="is incomplete"):
         BackupFile.read(changed, DISK)
 
 
@@ -104,7 +104,7 @@ def test_a_changed_head_or_part_is_found_with_the_key(tmp_path: Path) -> None:
         content = whole[:-32].replace(old, new)
         assert content != whole[:-32]
         (tmp_path / "b").write_bytes(content + sha256(content).digest())
-        with pytest.raises(BackupRefused, match="doesn't open"):
+        with pytest.raises(BackupRefused, match="can't be decrypted"):
             opened(tmp_path / "b")
 
 
@@ -118,7 +118,11 @@ def test_a_backup_of_a_newer_region_is_told(tmp_path: Path) -> None:
 
 
 def test_other_files_are_no_backups(tmp_path: Path) -> None:
-    for content, text in ((b"", "no backup"), (b"KCSEAL\0\1" + bytes(100), "no backup"), (b"KCBACK\0\2" * 9, "newer")):
+    for content, text in (
+        (b"", "not a region backup"),
+        (b"KCSEAL\0\1" + bytes(100), "not a region backup"),
+        (b"KCBACK\0\2" * 9, "newer"),
+    ):
         (tmp_path / "b").write_bytes(content)
         with pytest.raises(BackupRefused, match=text):
             BackupFile.read(tmp_path / "b", DISK)

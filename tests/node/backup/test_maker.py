@@ -126,7 +126,7 @@ def no_recovery_key(consensus: CopyingConsensus) -> None:
 @pytest.mark.parametrize(
     ("trouble", "refusal", "text"),
     [
-        (no_room, LimitExceededException, "no room"),
+        (no_room, LimitExceededException, "too little free space"),
         (no_lease, KMSInternalException, "another node"),
         (no_recovery_key, ConflictException, "recovery-key create"),
     ],

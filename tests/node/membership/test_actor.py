@@ -112,8 +112,8 @@ def test_newcomer_is_awaited_for_a_while(known: int, admitted: int, heard: int |
 @pytest.mark.parametrize(
     ("unready", "what"),
     [
-        ("", "They wait for newcomers to vote in their place"),
-        ("n3 n9 n4", "They wait for n3, n4, n9 to answer and catch up, or for newcomers to vote"),
+        ("", "waiting for replacement voters"),
+        ("n3 n9 n4", "waiting for n3, n4, n9 to respond and catch up, or for replacement voters"),
     ],
 )
 def test_late_removal_is_told_with_what_it_waits_for(unready: str, what: str) -> None:
@@ -127,5 +127,5 @@ def test_late_removal_is_told_with_what_it_waits_for(unready: str, what: str) ->
     assert warning("n1", 0) is None
     told = warning("n1", REMOVAL_LATE_NS)
     assert told is not None
-    assert told.startswith(f"to be removed and members still: n1. {what}")
+    assert told.startswith(f"removal is delayed for n1: {what}")
     assert warning("", REMOVAL_LATE_NS) is None

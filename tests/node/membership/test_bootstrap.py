@@ -154,7 +154,7 @@ def test_unfit_access_key_is_refused_before_anything_is_made(
 
 def test_learner_founds_no_region(tmp_path: Path, environment: Environment) -> None:
     """Somebody must vote."""
-    with pytest.raises(ConfigError, match="first node is a voter"):
+    with pytest.raises(ConfigError, match="first node must be a voter"):
         found_region(
             node_config(tmp_path, "n1", role="learner"), account=ACCOUNT, access_key=None, environment=environment
         )

@@ -88,7 +88,7 @@ def test_answer_counts_for_its_question_and_server_alone() -> None:
         partial(read, ANSWER, secret=b"t" * 32),
         partial(read, ANSWER, certificate=b"somebody between"),
     ):
-        with pytest.raises(JoinMalformed, match="not the region's"):
+        with pytest.raises(JoinMalformed, match="not from the token's region"):
             attempt()
 
 
@@ -105,7 +105,7 @@ def test_proofs_are_as_documented() -> None:
 
 def test_proof_of_one_side_is_not_the_others() -> None:
     """A question sent back as an answer proves nothing."""
-    with pytest.raises(JoinMalformed, match="not the region's"):
+    with pytest.raises(JoinMalformed, match="not from the token's region"):
         read(QUESTION)
 
 
@@ -155,11 +155,11 @@ def test_unfit_fields_are_refused(field: tuple[str, object]) -> None:
 
 def test_longer_than_a_frame_is_refused() -> None:
     """Neither read nor written."""
-    with pytest.raises(JoinMalformed, match="too many"):
+    with pytest.raises(JoinMalformed, match="too long"):
         read_question(bytes(PAYLOAD_BYTES_MAX + 1))
     contact = Contact(NodeId("n"), b"k" * 91, "a" * 200 + ":1")
     large = replace(ADMISSION, contacts=(contact,) * 100)
-    with pytest.raises(JoinMalformed, match="a frame before log-in holds"):
+    with pytest.raises(JoinMalformed, match="bytes; the limit is"):
         answer(large, question=QUESTION, secret=SECRET, server_certificate=CERTIFICATE)
 
 

@@ -66,7 +66,7 @@ def test_unused_bits_at_the_end_are_zero() -> None:
 @given(st.text(max_size=300) | st.text("ABCDwxyz0189-_", max_size=300).map(lambda rest: PREFIX + rest))
 def test_any_other_text_is_refused(text: str) -> None:
     """Nothing but a token is a token, and the error shows nothing of what was given."""
-    with pytest.raises(JoinTokenMalformed, match="not a whole join token"):
+    with pytest.raises(JoinTokenMalformed, match="not a complete join token"):
         parse_join_token(text)
 
 

@@ -257,7 +257,7 @@ def test_proven_question_is_told_what_is_wrong(region: RegionOnDisk, tmp_path: P
         ({"peer_public_key": b"none"}, ValidationException, "public key doesn't parse"),
         ({"wrap_public_key": bytes(32)}, ValidationException, "wrap key"),
         ({"peer_address": "nowhere"}, ValidationException, "is not an address"),
-        ({"native_address": "192.0.2.1:0"}, ValidationException, "names no port"),
+        ({"native_address": "192.0.2.1:0"}, ValidationException, "has no port"),
     ):
         request = msgspec.structs.replace(good.request, **changes)
         question = ask(request, secret=token.secret, server_certificate=good.server)
@@ -293,7 +293,7 @@ async def test_lost_answer_is_asked_for_again(region: RegionOnDisk, tmp_path: Pa
     async with region.native_port() as address:
         token = region.issue_token(address=address)
         region.lose_answers = 1
-        with pytest.raises(JoinFailed, match="without an answer"):
+        with pytest.raises(JoinFailed, match="without a response"):
             await join_region(config, token, environment=region.environment)
         assert is_unfinished(config.data, region.environment.disk)
         member = region.member("n2")
@@ -309,7 +309,7 @@ async def test_lost_answer_is_asked_for_again_with_another_token(region: RegionO
     config = joiner(tmp_path)
     async with region.native_port() as address:
         region.lose_answers = 1
-        with pytest.raises(JoinFailed, match="without an answer"):
+        with pytest.raises(JoinFailed, match="without a response"):
             await join_region(config, region.issue_token(address=address), environment=region.environment)
         await join_region(config, region.issue_token(address=address), environment=region.environment)
     assert secrets_on_disk(config, region.environment).node == "n2"
@@ -343,7 +343,7 @@ async def test_address_that_fails_gives_way_to_the_next(region: RegionOnDisk, tm
     async with region.native_port() as address:
         token = region.issue_token(address=address)
         region.leases_missing = 2
-        with pytest.raises(JoinFailed, match="can't know whether it is current"):
+        with pytest.raises(JoinFailed, match="has no lease and may be out of date"):
             await join_region(config, token, environment=region.environment)
         addresses = ("127.0.0.1:1", address, address)
         await join_region(config, replace(token, addresses=addresses), environment=region.environment)
@@ -423,7 +423,7 @@ async def test_impostor_without_the_secret_is_not_believed(region: RegionOnDisk,
         )
         false = await nursery.start(serve)
         token = region.issue_token(address=address)
-        with pytest.raises(JoinFailed, match="not the region's"):
+        with pytest.raises(JoinFailed, match="not from the token's region"):
             await join_region(config, replace(token, addresses=(false,)), environment=region.environment)
         await join_region(config, replace(token, addresses=(false, address)), environment=region.environment)
         nursery.cancel_scope.cancel()
@@ -462,7 +462,7 @@ def test_answer_is_checked_whole(region: RegionOnDisk, tmp_path: Path) -> None:
         (partial(check, swapped(good, native_certificate=other)), CertificateRefused, "another authority"),
         (partial(check, swapped(good, peer_certificate=other)), CertificateRefused, "another authority"),
         (partial(check, swapped(good, peer_certificate=region.secrets.peer_certificate)), CertificateRefused,
-         "other keys"),
+         "keys that aren't this node's"),
         (partial(check, swapped(good, wraps=())), SealError, "no domain key"),
         (partial(check, swapped(good, wraps=((2, good.wraps[0][1]),))), SealError, "not for this node"),
         (partial(check, good, keys=new_pending_keys(region.environment.entropy)), SealError, "not for this node"),

@@ -72,7 +72,7 @@ def test_a_survivor_goes_on_with_all_that_was_acknowledged_and_grows_again() -> 
         assert listed >= {each.access_key_id for each in made}
         endings = await told(region, others)
         assert [node.name in text for node, text in zip(others, sorted(endings), strict=True)] == [True, True]
-        assert all(f"{survivor.name} was told to go on alone" in text for text in endings)
+        assert all(f"recovered from {survivor.name} alone" in text for text in endings)
         for name, az in (("n3", "b"), ("n4", "c")):
             await region.join(NodeId(name), az=az, role=MemberRole.VOTER)
         with trio.fail_after(SOON_S):
@@ -94,7 +94,7 @@ def test_a_member_that_the_survivor_never_knew_is_told_too() -> None:
         lose(region)
         await go_on(survivor)
         await start(region, survivor)
-        assert ["the region goes on without n3" in text for text in await told(region, [newcomer])] == [True]
+        assert ["the region continues without n3" in text for text in await told(region, [newcomer])] == [True]
 
     in_region(body)
 
@@ -108,8 +108,8 @@ def test_two_survivors_that_go_on_stay_apart_and_say_so() -> None:
             await go_on(node)
         await start(region, one, other)
         await trio.sleep(2 * CALL_EVERY_S)
-        assert f"{other.name} was told to go on alone" in await warnings(region, one)
-        assert f"{one.name} was told to go on alone" in await warnings(region, other)
+        assert f"{other.name} was also recovered alone" in await warnings(region, one)
+        assert f"{one.name} was also recovered alone" in await warnings(region, other)
         for node in (one, other):
             assert node.serves
             assert node.running is not None
@@ -127,12 +127,14 @@ def test_nothing_is_recovered_while_a_member_answers() -> None:
         stopped.crash("a test")
         with opened(stopped) as (stores, _, environment, secrets):
             survivor = look_at_survivor(stopped.name, stores)
-            with pytest.raises(RecoveryRefused, match=rf"{others[0].name} answers at .*; {others[1].name} answers at"):
+            with pytest.raises(
+                RecoveryRefused, match=rf"{others[0].name} responds at .*; {others[1].name} responds at"
+            ):
                 await check_others_are_gone(survivor, stopped.config, secrets=secrets, environment=environment)
         lose(region)
         await go_on(others[0])
         await start(region, others[0])
-        said = pytest.raises(RecoveryRefused, match=f"and says: the region goes on without {stopped.name}")
+        said = pytest.raises(RecoveryRefused, match=f"and says: the region continues without {stopped.name}")
         with opened(stopped) as (_, _, environment, secrets), said:
             await check_others_are_gone(survivor, stopped.config, secrets=secrets, environment=environment)
 
@@ -164,7 +166,7 @@ def test_the_whole_log_counts_and_a_crash_changes_nothing(monkeypatch: pytest.Mo
             assert (own.peer_address, own.role, own.state) == ("p:1", MemberRole.VOTER, MemberState.ACTIVE)
             assert lost is not None
             assert (lost.state, lost.identity_key) == (MemberState.REMOVED, b"")
-            with pytest.raises(RecoveryRefused, match=f"{node.name} is a majority of its region's voters by itself"):
+            with pytest.raises(RecoveryRefused, match=f"{node.name} is already a majority of its region's voters"):
                 look_at_survivor(node.name, stores)
 
     in_region(body)

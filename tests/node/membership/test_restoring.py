@@ -105,7 +105,7 @@ def test_a_restore_that_makes_no_sense_is_refused(
     with pytest.raises(SnapshotRefused):
         restore(config, replace(backup, snapshot=other))
     monkeypatch.setattr(RealDisk, "free", lambda *_: backup.snapshot_bytes)
-    with pytest.raises(RestoreFailed, match="MiB of room"):
+    with pytest.raises(RestoreFailed, match="MiB are free"):
         restore(config, backup)
     assert not holds_node(config.data, ENVIRONMENT.disk)
 
@@ -127,9 +127,9 @@ def test_a_node_without_its_seal_opens_with_the_recovery_key(tmp_path: Path, old
         other = derive_recovery_key(b"\2" * 32)
         for key, region in ((other, "us-east-1"), (KEY, "us-east-2")):
             opening = opened_folder(data, key, region=region, environment=ENVIRONMENT)
-            with pytest.raises(BackupRefused, match="doesn't open"), opening:
+            with pytest.raises(BackupRefused, match="can't be decrypted"), opening:
                 pass
-        with pytest.raises(BackupRefused, match="no node's data folder"):
+        with pytest.raises(BackupRefused, match="not a node's data directory"):
             read_recovery_key(tmp_path, ENVIRONMENT.disk)
     finally:
         (tmp_path / "lost").rename(old / "seals" / "n1")

@@ -123,7 +123,7 @@ def test_voter_whose_disk_hangs_is_not_counted_on() -> None:
             await region.until(lambda: running.member._membership.warning() is not None)
             await region.operate("CreateAccessKey", account="123456789012")
         assert leaving in region.rows()
-        assert f"They wait for {lame} to answer and catch up" in str(running.member._membership.warning())
+        assert f"waiting for {lame} to respond and catch up" in str(running.member._membership.warning())
 
     in_region(body)
 
@@ -149,7 +149,7 @@ def test_leader_says_which_removals_wait() -> None:
         return leaving, waiting
 
     leaving, warning = in_region(body)
-    assert warning.startswith(f"to be removed and members still: {leaving}. They wait for n2 to answer and catch up")
+    assert warning.startswith(f"removal is delayed for {leaving}: waiting for n2 to respond and catch up")
 
 
 def test_step_to_voters_who_do_not_answer_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
