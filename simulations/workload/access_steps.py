@@ -1,5 +1,5 @@
-"""The life of an access key: made, used at every node, withdrawn while it is in use, and refused by every node from
-then on."""
+"""The lifecycle of an access key: it is created, used at every node, deactivated while in use, and then rejected by
+every node."""
 
 from contextlib import suppress
 from functools import partial
@@ -19,7 +19,7 @@ from keycluster.simulations.workload.pool import Belief, KnownKey
 from keycluster.simulations.workload.step_context import Caller, StepContext, StepFunction
 
 USES: Final = 3
-"""Calls that may be under way when the key is withdrawn."""
+"""The number of calls that may be in flight when the access key is deactivated."""
 
 
 async def access_key(step: StepContext) -> None:
@@ -42,7 +42,7 @@ async def _live(step: StepContext, operator: StepContext, key: KnownKey, credent
             is_withdrawn = await _withdraw_in_use(holder, operator, key, credentials)
             if is_withdrawn:
                 await look_everywhere(holder, _uses(holder, key))
-    except KmsError as refusal:  # Refused at the log-in, though the access key hasn't been withdrawn yet.
+    except KmsError as refusal:  # The login was rejected, although the access key hasn't been deactivated yet.
         if not refusal.retryable:
             message = f"access key {credentials.access_key_id} was made and is refused at the log-in: {refusal.code}"
             step.shared.failures.append(Failure("currency", message, step.shared.record.now_ns()))
@@ -53,7 +53,7 @@ async def _live(step: StepContext, operator: StepContext, key: KnownKey, credent
 
 
 async def _withdraw_in_use(holder: StepContext, operator: StepContext, key: KnownKey, credentials: Credentials) -> bool:
-    """Withdraws the access key while calls use it. Returns whether it is certain that this succeeded."""
+    """Deactivates the access key while calls are using it. Returns whether the deactivation definitely succeeded."""
     async with trio.open_nursery() as nursery:
         for _ in range(USES):
             use = holder.rng.choice(_uses(holder, key))
@@ -63,7 +63,8 @@ async def _withdraw_in_use(holder: StepContext, operator: StepContext, key: Know
 
 
 async def _try_again(step: StepContext, key: KnownKey, credentials: Credentials) -> None:
-    """A node that can't know of the withdrawal may still accept the log-in, but must refuse all requests."""
+    """Logs in again with the deactivated key. A node that is out of date may accept the login, but must reject all
+    requests."""
     with suppress(KeyclusterError):
         async with step.caller.open_client(credentials) as client:
             holder = step.by(holder_of(step, credentials, client, suffix=" again"))
@@ -71,7 +72,8 @@ async def _try_again(step: StepContext, key: KnownKey, credentials: Credentials)
 
 
 def holder_of(step: StepContext, credentials: Credentials, client: ApiClient, *, suffix: str = "") -> Caller:
-    """Each client has a name of its own: each has to learn the region's time."""
+    """Returns a caller that uses this access key. Each client gets its own name, since each must learn the region's
+    time separately."""
     return Caller(
         name=f"{step.caller.name}/{credentials.access_key_id[-4:]}{suffix}",
         client=client,

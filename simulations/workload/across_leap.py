@@ -1,7 +1,7 @@
-"""A change that is requested again under its id after all wall clocks have leapt.
+"""Retries a write with the same request id after all wall clocks have jumped.
 
-The region must not remember changes by the time of day. The clocks leap while the change is unanswered and its client
-retries, or after the answer, before a client repeats it.
+The region must not expire request ids by wall-clock time. The clocks jump either while the write is in flight and its
+client is retrying, or between the response and a repeat.
 """
 
 from collections.abc import Awaitable, Callable
@@ -20,11 +20,12 @@ from keycluster.simulations.workload.step_context import StepContext
 
 CHANGE_SECONDS: Final = 4.0
 UNDER_WAY_SECONDS: Final = 0.02
-"""A change takes a few round trips and syncs: some leaps find it in no log yet, some already answered."""
+"""The longest delay from sending a write to the jump. A write takes a few round trips and syncs, so some jumps come
+before it is in any log and some after its response."""
 AGAIN_AFTER_SECONDS: Final = ((0.0, 0.0), (0.1, 0.6))
-"""The pause before each repeat, from and to. The leader learns others' clocks with their questions for leases, four
-times a second. Until then cluster time goes on as before."""
-DISABLE_CHANCE: Final = 0.5  # Chance that the change is undone before the leap, so that a second execution would show.
+"""The range of the pause before each repeat. The leader learns the other clocks from lease requests, four times a
+second. Until then, cluster time is unaffected by the jump."""
+DISABLE_CHANCE: Final = 0.5  # Chance that the write is undone before the jump, which exposes a second execution.
 UNANSWERED_CHANCE: Final = 0.5
 
 _PLAINTEXT: Final = b"by one whose key was enabled again"
@@ -32,12 +33,12 @@ _PLAINTEXT: Final = b"by one whose key was enabled again"
 
 @dataclass(frozen=True, slots=True)
 class LeapAhead:
-    """A leap that is about to happen, in either direction."""
+    """A pending clock jump, forwards or backwards."""
 
     begin: Callable[[], bool]
-    """Makes the clocks leap. Returns whether it did."""
+    """Triggers the jump, and returns whether it happened."""
     break_connections: Callable[[], None]
-    """Breaks the connections of the client that asks."""
+    """Breaks the calling client's connections."""
 
 
 async def ask_across(step: StepContext, leap: LeapAhead) -> None:

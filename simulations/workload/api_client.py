@@ -1,4 +1,4 @@
-"""One interface to a region's two APIs for all steps of a workload, and the client of the native API."""
+"""A common interface to a region's two APIs for all workload steps, and its implementation for the native API."""
 
 import re
 from collections.abc import Callable
@@ -16,41 +16,42 @@ CHANGES: Final = frozenset(name for name, operation in OPERATIONS.items() if ope
     "DeactivateAccessKey",
     "ConfirmTime",
 }
-"""Operations with a request id, by which a region carries them out once."""
+"""The write operations. Each carries a request id, which makes it idempotent."""
 
 _SERVICES: Final = (Service.IAM, Service.STS)
-"""Their operations have the service's name before their own, and the types of each are in a module of that name."""
+"""Services whose operation names have a prefix such as `iam:`. Each service's types are in a module of the same name.
+"""
 
 Answered: TypeAlias = tuple[Shape, str | None]
-"""A response and the node that gave it, if that is known."""
+"""A response and the node that sent it, if known."""
 
 
 class ApiClient(Protocol):
-    """A client of one of the two APIs. `kind` names the API: a request id of one API means nothing to the other."""
+    """A client of one of the two APIs. `kind` names the API. Request ids of one API mean nothing to the other."""
 
     @property
     def kind(self) -> str: ...
 
     @property
     def sends_ids(self) -> bool:
-        """Whether its changes have request ids. Without them the region can't tell a repeat from another change."""
+        """Whether writes carry request ids. Without them the region can't tell a retry from a new write."""
         ...
 
     @property
     def nodes(self) -> tuple[str, ...]:
-        """The nodes that it can ask, sorted."""
+        """The nodes that this client can call, sorted."""
         ...
 
     async def ask(self, request: Shape, *, at: str | None, seconds: float, request_id: bytes | None = None) -> Answered:
-        """Makes one call, with the client's own retries. With `at`, no other node is asked.
+        """Performs one call, including the client's own retries. If `at` is set, only that node is called.
 
-        Raises KeyclusterError, from which `outcome_of` derives the outcome: `DeadlineExceeded` if it is in doubt.
+        Raises KeyclusterError, which `outcome_of` classifies. `DeadlineExceeded` means that the outcome is unknown.
         """
         ...
 
 
 OpenApiClient = Callable[[Credentials], AbstractAsyncContextManager[ApiClient]]
-"""Opens a client of its own with that access key. Raises KeyclusterError."""
+"""Opens a separate client with the given access key. Raises KeyclusterError."""
 
 
 def operation_of(request: Shape) -> str:
@@ -64,9 +65,9 @@ _chosen: ContextVar[list[bytes] | None] = ContextVar("request ids", default=None
 
 
 def request_ids(fresh: Callable[[], bytes]) -> Callable[[], bytes]:
-    """A source of request ids for a `KeyClient`, through which a `NativeApiClient` can choose the id of a call.
+    """Returns a source of request ids for a `KeyClient`, which lets a `NativeApiClient` choose the id of a call.
 
-    The chosen id is returned once. So a client that wrongly draws a new id for each attempt is noticed.
+    The chosen id is returned only once, which exposes a client that wrongly draws a new id for each attempt.
     """
 
     def next_id() -> bytes:

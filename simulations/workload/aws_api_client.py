@@ -1,13 +1,12 @@
-"""A client of the AWS API that behaves like one of AWS's SDKs: keep-alive, a few attempts for each call, one id for all
-of them.
+"""A client of the AWS API that behaves like AWS's SDKs: keep-alive, and a few attempts per call that share one id.
 
-After botocore's "standard" retry mode: three attempts, with another one after a lost connection, HTTP 500 to 504 and
-throttling, after a random pause that doubles. All attempts of a call have one `amz-sdk-invocation-id`, by which the
-server makes a change once. AWS's SDKs for other languages also set their clock by a refusal's Date, and so does this
-client.
+It follows botocore's "standard" retry mode: up to three attempts, retrying after a lost connection, HTTP 500 to 504 and
+throttling, with jittered exponential backoff. All attempts of a call share one `amz-sdk-invocation-id`, which the
+server uses to apply a write only once. Like AWS's SDKs for other languages, this client also corrects clock skew from
+the Date header of an error response.
 
-Other tools that speak AWS's protocol send no such id. The server can't tell their repeated change from another one, so
-such a client repeats a change only if no earlier attempt can have made it.
+Other tools that speak AWS's protocol send no such id, so the server can't tell their retries from new writes. In that
+mode, this client retries a write only if no earlier attempt can have taken effect.
 """
 
 import random
@@ -37,14 +36,14 @@ BEFORE_THE_LOG: Final = frozenset(
         "UnrecognizedClientException",
     )
 )
-"""Refusals that depend on what the node knows of an access key now. They don't say what became of an earlier
-attempt."""
+"""Authentication errors, which depend on the node's current view of the access key. They reveal nothing about the
+outcome of an earlier attempt."""
 
 Dial = Callable[[str], Awaitable[ByteStream]]
-"""Connects to a node's AWS API, by its address. Raises `DialError`."""
+"""Connects to a node's AWS API at the given address. Raises `DialError`."""
 
 Hear = Callable[[str, Response], None]
-"""Is told of each answer that arrives, those that are followed by another attempt too, with the operation's name."""
+"""Called with the operation's name and each response that arrives, including responses that lead to a retry."""
 
 
 def _nobody(_operation: str, _response: Response) -> None:
@@ -52,7 +51,7 @@ def _nobody(_operation: str, _response: Response) -> None:
 
 
 class _Lost(Exception):
-    """An attempt got no answer."""
+    """An attempt got no response."""
 
     def __init__(self, *, was_sent: bool) -> None:
         super().__init__("no answer")
@@ -60,8 +59,11 @@ class _Lost(Exception):
 
 
 class AwsApiClient:
-    """The client of one program. `addresses`: where each node serves the AWS API. `wall`: this machine's clock, in
-    nanoseconds. `sends_ids`: whether its requests have an `amz-sdk-invocation-id`."""
+    """One program's client of the AWS API.
+
+    `addresses` maps each node to the address of its AWS API. `wall` is this machine's wall clock, in nanoseconds.
+    `sends_ids` controls whether requests carry an `amz-sdk-invocation-id`.
+    """
 
     kind = "aws"
 
@@ -85,7 +87,7 @@ class AwsApiClient:
         self._region = region
         self._wall = wall
         self._rng = rng
-        self._ahead_ns = 0  # How far the node's clock is ahead, by the Date of a refusal.
+        self._ahead_ns = 0  # The node's clock minus ours, from the Date header of an error response.
         self._idle: dict[str, list[ByteStream]] = {}
         self._node = rng.choice(self.nodes)
 
@@ -108,11 +110,11 @@ class AwsApiClient:
                 await stream.aclose()
 
     def choose(self) -> str:
-        """Chooses the same node as long as it answers, like a client of a name that resolves to several addresses."""
+        """Returns the same node for as long as it responds, like a client of a DNS name with several addresses."""
         return self._node
 
     def leave(self, node: str) -> None:
-        """The node didn't answer, so another one is asked next."""
+        """Switches to another node because this one didn't respond."""
         others = [other for other in self.nodes if other != node]
         if self._node == node and others:
             self._node = self._rng.choice(others)
@@ -126,7 +128,7 @@ class AwsApiClient:
             self._ahead_ns = there - self._wall()
 
     async def post(self, node: str, request: Shape, invocation: str | None, attempt: int) -> Response:
-        """Makes one attempt. Raises `_Lost`."""
+        """Sends one attempt. Raises `_Lost`."""
         address, operation = self._addresses[node], operation_of(request)
         body = msgspec.json.encode(request)
         headers = signed_headers(
@@ -170,7 +172,7 @@ class AwsApiClient:
 
 
 class _AwsCall:
-    """One call's attempts, and what is known after each of them."""
+    """The retry loop of one call. Tracks whether any attempt may have taken effect."""
 
     def __init__(self, client: AwsApiClient, request: Shape, invocation: str | None, at: str | None) -> None:
         self._client = client
@@ -179,7 +181,7 @@ class _AwsCall:
         self._at = at
         self._is_change = operation_of(request) in CHANGES
         self._is_under_way = False
-        self._in_doubt = False  # Whether an attempt may have been carried out, or may still be.
+        self._in_doubt = False  # Whether an attempt may have taken effect, or still may.
         self._refusal: KmsError | None = None
 
     async def until_answered(self) -> Answered:
@@ -203,7 +205,7 @@ class _AwsCall:
         raise self.given_up()
 
     def _take_refusal(self, response: Response, node: str) -> None:
-        """Raises the refusal, unless another attempt may help."""
+        """Raises the error in the response, unless a retry may succeed."""
         code, text = response.error()
         refusal = error_of(code, text)
         if isinstance(refusal, InvalidSignatureException) and text.startswith(SKEW_TEXTS):
@@ -220,7 +222,7 @@ class _AwsCall:
             raise refusal
 
     def given_up(self) -> Exception:
-        """The error for a call without a final answer, by what is known of it."""
+        """Returns the exception for a call without a final response, depending on whether it may have taken effect."""
         if self._is_change and (self._in_doubt or self._is_under_way):
             return DeadlineExceeded(f"no answer to {operation_of(self._request)}; it may have been made")
         if self._refusal is not None:

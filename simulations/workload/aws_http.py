@@ -1,7 +1,7 @@
-"""Requests to the AWS API as AWS's SDKs write them, and its answers: HTTP/1.1, JSON 1.1, Signature Version 4.
+"""Encodes AWS API requests as AWS's SDKs do, and parses the responses: HTTP/1.1, JSON 1.1, Signature Version 4.
 
-Source: "Create a signed AWS API request" in the AWS IAM User Guide; headers as botocore sends them. Those that describe
-a call's attempts are added after signing.
+The source is "Create a signed AWS API request" in the AWS IAM User Guide, with headers as botocore sends them. The
+headers that describe a call's attempts are added after signing.
 """
 
 import hmac
@@ -29,10 +29,10 @@ READ_BYTES: Final = 65_536
 def signed_headers(
     credentials: Credentials, *, service: str, region: str, host: str, target: str, body: bytes, wall_ns: int
 ) -> dict[str, str]:
-    """The headers of a JSON request to an AWS service, all of them signed, and the signature.
+    """Returns the signed headers of a JSON request to an AWS service, including the Authorization header.
 
-    `service` is the name in the credential's scope (`kms`), `target` the operation with its prefix
-    (`TrentService.Encrypt`), `wall_ns` the time of day.
+    `service` is the name in the credential scope (`kms`), `target` is the operation with its prefix
+    (`TrentService.Encrypt`), and `wall_ns` is the current time.
     """
     date = datetime.fromtimestamp(wall_ns // SECOND, UTC).strftime("%Y%m%dT%H%M%SZ")
     signed = {"content-type": CONTENT_TYPE, "host": host, "x-amz-date": date, "x-amz-target": target}
@@ -51,13 +51,13 @@ def signed_headers(
 
 
 def encode_request(headers: dict[str, str], body: bytes) -> bytes:
-    """A whole request: a POST to the root."""
+    """Encodes a complete HTTP request, a POST to `/`."""
     head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
     return f"POST / HTTP/1.1\r\n{head}content-length: {len(body)}\r\n\r\n".encode() + body
 
 
 class Response(msgspec.Struct, frozen=True):
-    """One whole answer."""
+    """A complete HTTP response."""
 
     status: int
     headers: dict[str, str]
@@ -65,17 +65,17 @@ class Response(msgspec.Struct, frozen=True):
     keeps_alive: bool
 
     def shape(self, request: Shape) -> Shape:
-        """The response to `request`. Raises msgspec.MsgspecError if the body isn't one."""
+        """Decodes the body as the response to `request`. Raises msgspec.MsgspecError if it doesn't match."""
         answer = response_type(OPERATIONS[operation_of(request)])
         return msgspec.json.decode(self.body or b"{}", type=answer)
 
     def error(self) -> tuple[str, str]:
-        """The error's code and text."""
+        """Returns the error's code and message."""
         members: dict[str, Any] = msgspec.json.decode(self.body)
         return members["__type"], members.get("message") or members.get("Message") or ""
 
     def wall_ns(self) -> int | None:
-        """The node's time, if it knows it."""
+        """Returns the node's time from the Date header, if there is one."""
         date = self.headers.get("date")
         return None if date is None else int(parsedate_to_datetime(date).timestamp()) * SECOND
 
@@ -96,16 +96,16 @@ class _Collector:
         self.body.append(part)
 
     def on_message_complete(self) -> None:
-        """Only now does llhttp know whether the connection stays open: after this call it has begun with the next
+        """Builds the response. The keep-alive flag is valid only here, because llhttp then moves on to the next
         message."""
         parser, body = self.parser, b"".join(self.body)
         self.whole = Response(parser.get_status_code(), self.headers, body, parser.should_keep_alive())
 
 
 async def exchange(stream: ByteStream, content: bytes) -> Response | None:
-    """Sends a request and waits for its answer; None if the stream ends instead.
+    """Sends a request and returns its response, or None if the stream closes first.
 
-    Raises trio.BrokenResourceError, and httptools.HttpParserError for what isn't HTTP.
+    Raises trio.BrokenResourceError, or httptools.HttpParserError if the response isn't HTTP.
     """
     await stream.send_all(content)
     collector = _Collector()

@@ -1,8 +1,8 @@
-"""A change that one member doesn't hear of: clients request it repeatedly, and ask that member for what it has missed.
+"""Writes to a key while one member is cut off, and probes that member for the write that it missed.
 
-Some violations of contract 2 need calls that are unlikely within the second for which the member still has its lease:
-the same change requested twice, a change that has no effect any more, a read at another node. Here a client makes all
-of them, on one key, while the member is cut off.
+Some violations of contract 2 need calls that are unlikely to occur in the second for which the member still has its
+lease: the same write requested twice, a write that has become a no-op, or a read at another node. Here one client
+issues all of them on one key.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,22 +19,22 @@ from keycluster.simulations.workload.pool import Belief, KnownKey
 from keycluster.simulations.workload.step_context import StepContext
 
 CHANGE_SECONDS: Final = 4.0
-"""A change waits for the lease of a member that doesn't answer: a second."""
+"""The timeout for a write. It first waits about a second for the unresponsive member's lease."""
 USE_SECONDS: Final = 4.0
-"""The member may have to reconnect first."""
+"""The timeout for a probe. The member may have to reconnect first."""
 USES: Final = 2
 AGAIN_AFTER_SECONDS: Final = (0.01, 0.2)
 READ_SECONDS: Final = 0.15
 READS_SECONDS: Final = 1.2
 PAUSE_SECONDS: Final = 0.005
-DISABLE_CHANCE: Final = 0.7  # Chance of a change that the data plane shows too.
+DISABLE_CHANCE: Final = 0.7  # Chance of a write that also affects the data plane.
 
 _PLAINTEXT: Final = b"by one who may have missed something"
 
 
 @dataclass(frozen=True, slots=True)
 class Behind:
-    """The member that will be cut off, and the leader. `begin` cuts it off, and returns whether it did."""
+    """The member to cut off, and the leader. `begin` cuts the member off and returns whether it did."""
 
     node: str
     leader: str
@@ -47,7 +47,7 @@ async def miss_a_change(step: StepContext, behind: Behind) -> None:
         return  # One of them is about to leave.
     if key is None or await step.ask(_using(key), at=behind.node, seconds=LOOK_SECONDS) is None:
         return
-    await step.ask(_reading(key), at=behind.leader, seconds=LOOK_SECONDS)  # Now it has connections to both.
+    await step.ask(_reading(key), at=behind.leader, seconds=LOOK_SECONDS)  # Opens a connection to the leader too.
     change = _draw(step, key)
     if not behind.begin():
         return
@@ -85,7 +85,7 @@ def _looks(change: Shape, key: KnownKey) -> Sequence[Shape]:
 
 
 async def _read_in_turns(step: StepContext, behind: Behind, read: Shape) -> None:
-    """Reads at both nodes in turns: what one answer has shown, no later one may contradict."""
+    """Reads from both nodes alternately. No response may show an older state than an earlier one did."""
     ends = trio.current_time() + READS_SECONDS
     while trio.current_time() < ends:
         for node in (behind.leader, behind.node):

@@ -1,7 +1,7 @@
-"""Calls at every node right after a change has returned, and changes that are requested twice.
+"""Probes every node immediately after a write has returned, and requests writes twice.
 
-This tests contract 2 where it is hardest to keep: a change returns from one node, and in the same instant every other
-node is asked for something that it must do now, or must not do any more.
+This tests contract 2 where it is hardest to keep. As soon as one node acknowledges a write, every node gets a request
+that the write has just allowed or forbidden.
 """
 
 from collections.abc import Callable, Sequence
@@ -17,20 +17,20 @@ from keycluster.simulations.workload.control_steps import CHANGES
 from keycluster.simulations.workload.step_context import StepContext, StepFunction
 
 LOOK_SECONDS: Final = 2.0
-"""For one call at one node, which may be lost for good."""
+"""The timeout for a probe at one node, which may be permanently down."""
 
 STATE_CHANGES: Final = frozenset({"disable_key", "enable_key", "schedule_deletion", "cancel_deletion"})
-"""Drawn twice as often as others, because a node that acts on an old state then does what it must not."""
+"""Writes that are drawn twice as often, because a node that acts on an old key state does something forbidden."""
 
 _PLAINTEXT: Final = b"looked at"
 
 
 Look = Callable[[StepContext, Any, Any], Sequence[Shape]]
-"""Takes a change and its response. Returns requests that show whether a node acts on the change."""
+"""Takes a write and its response, and returns probes that show whether a node has applied the write."""
 
 
 def looks_after(step: StepContext, request: Shape, response: Shape) -> Sequence[Shape]:
-    """Requests that show whether a node acts on the change."""
+    """Returns probes that show whether a node has applied the write."""
     return LOOKS[type(request)](step, request, response)
 
 
@@ -39,7 +39,7 @@ def _encrypting(key_id: str) -> Shape:
 
 
 def _using(step: StepContext, request: Any, response: Shape) -> Sequence[Shape]:
-    """Requests that show whether the key works: Encrypt, and Decrypt of an earlier ciphertext."""
+    """Returns probes that show whether the key is usable: Encrypt, and sometimes Decrypt of an earlier ciphertext."""
     key_id, about = request.key_id, step.pool.about(request)
     blobs = [known for known in step.pool.blobs[-200:] if known.key_id == about]
     if not blobs or step.rng.random() < 0.5:
@@ -90,7 +90,7 @@ LOOKS: Final[dict[type[Shape], Look]] = {
 
 
 async def look_everywhere(step: StepContext, looks: Sequence[Shape]) -> None:
-    """Asks all nodes at the same time, each with one of the requests."""
+    """Sends a randomly chosen probe to each node, concurrently."""
     async with trio.open_nursery() as nursery:
         for node in step.caller.client.nodes:
             look = step.rng.choice(looks)
@@ -98,7 +98,7 @@ async def look_everywhere(step: StepContext, looks: Sequence[Shape]) -> None:
 
 
 async def change_and_look(step: StepContext) -> None:
-    """Makes any change of the plan. If that succeeds, looks at every node."""
+    """Performs a random write from the plan and, if it succeeds, probes every node."""
     names = [name for name in CHANGES if step.plan.weights.get(name)]
     names += [name for name in names if name in STATE_CHANGES]
     request = CHANGES[step.rng.choice(names)](step) if names else None
@@ -110,7 +110,7 @@ async def change_and_look(step: StepContext) -> None:
 
 
 async def repeat(step: StepContext) -> None:
-    """Repeats an earlier change under its id, perhaps at another node or under another leader."""
+    """Repeats an earlier write with the same request id, possibly at another node or under another leader."""
     known = [change for change in step.pool.changes if change.api == step.caller.client.kind]
     if known:
         change = step.rng.choice(known)
@@ -118,7 +118,7 @@ async def repeat(step: StepContext) -> None:
 
 
 async def twins(step: StepContext) -> None:
-    """Requests one change twice at once, through two nodes."""
+    """Sends the same write twice concurrently, each to a random node."""
     names = [name for name in CHANGES if step.plan.weights.get(name)]
     request = CHANGES[step.rng.choice(names)](step) if names else None
     if request is None:
@@ -131,9 +131,9 @@ async def twins(step: StepContext) -> None:
 
 
 async def misuse_id(step: StepContext) -> None:
-    """Requests another change under the id of one that was made. It must be refused and leave everything as it is.
+    """Sends a different write with the request id of a successful one. It must be rejected and have no effect.
 
-    Not through the AWS API, which derives request ids from the request too.
+    Skipped for the AWS API, where the request id also depends on the request's content.
     """
     api = step.caller.client.kind
     made = [change for change in step.pool.changes if change.is_made and change.api == api != AwsApiClient.kind]

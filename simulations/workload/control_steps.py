@@ -1,6 +1,6 @@
-"""Changes and reads of the control plane.
+"""Control-plane writes and reads.
 
-A `draw_…` function chooses each change, so that `bursts.py` can look at its effect.
+Each write is chosen by a `draw_…` function, so that `bursts.py` can probe its effect.
 """
 
 from collections.abc import Callable
@@ -17,19 +17,20 @@ from keycluster.simulations.workload.step_context import StepContext, StepFuncti
 TAG_KEYS: Final = ("tenant", "cost centre", "stage", "ü")
 PAGES_MAX: Final = 6
 PAGE_LIMITS: Final = (None, None, 1, 3)
-DELETION_WINDOW_DAYS: Final = (7, 7, 14, 30)  # From the shortest to the longest.
+DELETION_WINDOW_DAYS: Final = (7, 7, 14, 30)  # Includes the minimum and the maximum.
 ROTATION_DAYS: Final = (None, 90, 365)
-IN_STORE_CHANCE: Final = 0.6  # For keys of an account that has a custom key store.
+IN_STORE_CHANCE: Final = 0.6  # Chance that a new key goes into the account's custom key store, if it has one.
 
 Draw = Callable[[StepContext], Shape | None]
-"""A request, or None if there is nothing yet for which to make one."""
+"""Draws a request, or returns None if there is no suitable resource yet."""
 
 
-# Changes.
+# Writes.
 
 
 def draw_create_key(step: StepContext) -> Shape | None:
-    """None once there are enough keys: all clients share a few keys, so that their calls meet."""
+    """Draws a CreateKey, or returns None if there are enough keys. Clients share a few keys, so that their calls
+    conflict."""
     if len(step.pool.keys) + step.pool.creating >= step.plan.keys_max:
         return None
     tags = _tags(step) if step.rng.random() < 0.3 else None
@@ -49,7 +50,8 @@ def _tags(step: StepContext) -> tuple[Tag, ...]:
 
 
 def _on_key(make: Callable[[StepContext, str], Shape], *beliefs: Belief) -> Draw:
-    """Mostly draws a key that is believed to be in one of these states, and names it by id or ARN."""
+    """Returns a `Draw` that picks a key, usually one believed to be in one of these states, and names it by id or
+    ARN."""
 
     def draw(step: StepContext) -> Shape | None:
         key = step.pool.key(step.rng, *(beliefs if step.rng.random() < 0.8 else ()))
@@ -81,13 +83,14 @@ draw_rotate_on_demand = _on_key(lambda step, key: wire.RotateKeyOnDemandRequest(
 
 
 def draw_schedule_deletion(step: StepContext) -> Shape | None:
-    """None if too few keys would stay: keys that are pending deletion leave little to do."""
+    """Draws a ScheduleKeyDeletion, or returns None if too few usable keys would remain."""
     pending = sum(key.belief is Belief.PENDING for key in step.pool.keys)
     return _draw_any_deletion(step) if 2 * (pending + 1) <= len(step.pool.keys) else None
 
 
 def draw_put_policy(step: StepContext) -> Shape | None:
-    """The default policy with another Id: its meaning is the only one supported, but the text is the caller's own."""
+    """Draws a PutKeyPolicy of the default policy with a different Id, which changes the text but not the
+    permissions."""
     key = step.pool.key(step.rng)
     if key is None:
         return None
@@ -136,7 +139,7 @@ CHANGES: Final[dict[str, Draw]] = {
     "disable_rotation": draw_disable_rotation,
     "rotate_on_demand": draw_rotate_on_demand,
 }
-"""The changes by the names of their steps."""
+"""The writes, by step name."""
 
 
 def _asking(draw: Draw) -> StepFunction:
@@ -174,7 +177,7 @@ def draw_get_rotation_status(step: StepContext) -> Shape | None:
 def _paged(
     make: Callable[[StepContext, str | None], Callable[[int | None, str | None], Shape]], *, of_key: bool
 ) -> StepFunction:
-    """Reads a list page by page."""
+    """Returns a step that reads a list page by page."""
 
     async def run(step: StepContext) -> None:
         key_id = _any_key(step) if of_key else None

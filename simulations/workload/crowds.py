@@ -1,7 +1,7 @@
-"""More calls at once, on one connection, than a node lets it have in flight. The client has to keep some back.
+"""Sends more concurrent calls on one connection than a node allows in flight, so the client must queue some.
 
-Several times, since a node that forgets to give back places in flight still has enough of them at first. Half of the
-calls are refused, and must give back theirs too.
+This is repeated, because a node that leaks in-flight slots still has enough of them at first. Half of the calls are
+rejected, and must release their slots too.
 """
 
 from functools import partial
@@ -22,14 +22,16 @@ NO_ALIAS: Final = "alias/of-no-key"
 
 
 async def crowd(step: StepContext) -> None:
-    """Only of native clients: those of the AWS API have one call at a time on each connection.
+    """Sends several bursts of reads. Only native clients do this; AWS API clients have one call per connection at a
+    time.
 
-    One crowd at a time: an account may have a thousand calls in flight at a node, and others use it too.
+    Only one such step runs at a time, because an account's clients share a limit of a thousand calls in flight per
+    node.
     """
     key, client = step.pool.key(step.rng), step.caller.client
     if key is None or client.kind != NativeApiClient.kind or step.shared.has_crowd:
         return
-    # Reads of the control plane: a use of a key is answered at once, and is never in flight.
+    # Use control-plane reads. A data-plane call is served immediately, so it is never in flight.
     reads: tuple[Shape, ...] = (
         wire.ListResourceTagsRequest(key_id=key.key_id),
         wire.DescribeKeyRequest(key_id=NO_ALIAS),

@@ -1,4 +1,4 @@
-"""Steps on the data plane: uses of keys, and requests that must fail."""
+"""Data-plane steps: operations that use keys, and requests that must fail."""
 
 from typing import Final
 
@@ -26,7 +26,7 @@ def _context(step: StepContext) -> dict[str, str] | None:
 
 
 def _usable_key(step: StepContext) -> str | None:
-    """A key by one of its names, sometimes a disabled one."""
+    """Picks a key, occasionally a disabled one, and returns its id, ARN or alias."""
     beliefs = (Belief.ENABLED,) if step.rng.random() < 0.85 else (Belief.DISABLED, Belief.PENDING)
     key = step.pool.key(step.rng, *beliefs)
     return None if key is None else step.pool.reference(step.rng, key, aliases=True)
@@ -72,7 +72,7 @@ async def decrypt(step: StepContext) -> None:
 
 
 def _opening(step: StepContext, known: KnownBlob) -> wire.DecryptRequest:
-    """The request that decrypts a known blob, with or without its key's name."""
+    """Returns a request that decrypts a known blob, with or without a KeyId."""
     key, key_id = step.pool.find(known.key_id), None
     if key is not None and step.rng.random() < 0.5:
         key_id = step.pool.reference(step.rng, key, aliases=True)
@@ -80,7 +80,7 @@ def _opening(step: StepContext, known: KnownBlob) -> wire.DecryptRequest:
 
 
 async def decrypt_wrongly(step: StepContext) -> None:
-    """Decrypts with another context, another key, or a changed byte."""
+    """Tries to decrypt with the wrong context, the wrong key, or a flipped bit."""
     known = step.pool.blob(step.rng, usable=True)
     if known is None:
         return
@@ -99,7 +99,7 @@ async def decrypt_wrongly(step: StepContext) -> None:
 
 
 async def re_encrypt(step: StepContext) -> None:
-    """Mostly re-encrypts to another key, with another context."""
+    """Re-encrypts a blob, usually to another key and with another context."""
     known, destination = step.pool.blob(step.rng, usable=True), _usable_key(step)
     if known is None or destination is None:
         return
@@ -114,7 +114,7 @@ async def re_encrypt(step: StepContext) -> None:
 
 
 class _RecordedKeys:
-    """The keys for envelope encryption. Its calls go into the history like all others."""
+    """The key client for envelope encryption. Its calls are recorded in the history like all others."""
 
     def __init__(self, step: StepContext) -> None:
         self._step = step
@@ -147,12 +147,12 @@ class _RecordedKeys:
 
 
 class _NoAnswer(Exception):
-    """The call had no response. The history has the reason."""
+    """The call got no successful response. The history has the reason."""
 
 
 async def envelope(step: StepContext) -> None:
-    """Encrypts and decrypts a message. If it doesn't open, or opens as something else, that is a failure, whatever the
-    nodes answered."""
+    """Encrypts and decrypts a message with envelope encryption. If the key calls succeed, any failure to recover the
+    plaintext is a finding."""
     key_id = _usable_key(step)
     if key_id is None:
         return

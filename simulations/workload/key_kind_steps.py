@@ -1,7 +1,8 @@
-"""The life of a key pair, an HMAC key or a key with imported material. Each change is followed by a use at every node.
+"""The lifecycle of a key pair, an HMAC key or a key with imported material. After each write, the key is used at every
+node.
 
-A step makes a key that no other step knows, and ends once a change has no certain outcome. It uses only what a
-simulated node can repeat (`region/environment/entropy.py`).
+Each step creates its own key, and stops at the first write that doesn't definitely succeed. It uses only algorithms
+that are deterministic on a simulated node (`region/environment/entropy.py`).
 """
 
 from collections.abc import Sequence
@@ -36,11 +37,12 @@ AES_KEY_WRAPPED: Final = bytes.fromhex(
     "c6985933791c5d83c481a2222debf7c30b256678d130b2342813d4f1be5e2ba85d0f41da3403fd1203bdf6eaf195e7bf"
     "a7fc31c32c8f1a7b0457bd2c9864406da41784a13f93b8d9a24e681d4f801f7ce027fa09f3efc685c7c15ca90e4d5bc1"
 )
-"""By RSAES-OAEP with SHA-256, under the one RSA key of simulated regions. The library would draw new bytes each run."""
+"""`AES_KEY` wrapped with RSAES-OAEP and SHA-256 under the fixed RSA key of simulated regions. It is a constant because
+the library would use fresh randomness in each run."""
 
 
 class _Key:
-    """One step's."""
+    """The key that one step creates and exercises."""
 
     def __init__(self, step: StepContext, spec: KeySpec) -> None:
         self.step = step
@@ -61,7 +63,7 @@ class _Key:
         await look_everywhere(self.step, (self._use(), *self._checks, wire.DescribeKeyRequest(key_id=self.key_id)))
 
     async def use(self) -> None:
-        """From now on looks also ask nodes to verify or decrypt the answer."""
+        """Uses the key once. Later probes also verify or decrypt the result."""
         self._checks += self._checks_of(await self.step.ask(self._use(), at=self.step.node()))
         await self.look()
 
@@ -93,7 +95,8 @@ async def _of_a_made_key(step: StepContext) -> None:
 
 
 async def _of_an_imported_key(step: StepContext) -> None:
-    """Its material may expire with its token, a day later. Only the leaps at the end of a run go so far."""
+    """Imports, deletes and reimports key material. The material may be set to expire with its import token a day later,
+    which only the clock jumps at the end of a run reach."""
     key = _Key(step, KEY_SPECS[step.rng.choice(IMPORTED)])
     await key.create(EXTERNAL)
     step.pool.imported.append(key.key_id)

@@ -1,5 +1,5 @@
-"""Makes keys in the account's custom key store. Or disconnects it, looks at once whether any node still uses it, and
-connects it again."""
+"""Creates keys in the account's custom key store, or disconnects the store, probes whether any node still uses it, and
+reconnects it."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -11,13 +11,15 @@ from keycluster.simulations.workload.bursts import look_everywhere
 from keycluster.simulations.workload.step_context import StepContext, StepFunction
 
 NEW_KEY_CHANCE: Final = 0.5
-"""Also when there are enough keys: most others are made in a run's first seconds, when no HSM has failed yet."""
+"""Chance of creating a key, even if there are enough. Most other keys are created in a run's first seconds, before any
+HSM has failed."""
 LEFT_OFF_CHANCE: Final = 0.2
-"""Chance that nobody connects it at once."""
+"""Chance that the store isn't reconnected immediately."""
 
 
 async def key_store(step: StepContext) -> None:
-    """Does nothing in an account without one."""
+    """Creates a key in the custom key store, or disconnects and reconnects it. Does nothing if the account has no
+    store."""
     store = step.pool.key_store
     if not store:
         return

@@ -1,7 +1,7 @@
-"""Which steps one seed's clients take, and how often: each seed leaves some out and takes others far more often.
+"""The mix of steps for one seed's clients. Each seed omits some steps and makes others far more frequent.
 
-Swarm testing (Groce et al., ISSTA 2012): a mix of everything never fills a queue with one kind of call, and so never
-finds the bugs that need that.
+This is swarm testing (Groce et al., ISSTA 2012). A uniform mix never fills a queue with one kind of call, and so misses
+the bugs that need that.
 """
 
 import random
@@ -12,9 +12,9 @@ CLIENTS_MIN, CLIENTS_MAX = 3, 12
 RATES_PER_S: Final = (5.0, 10.0, 20.0, 20.0, 40.0)
 HIGH_RATES_PER_S: Final = (80.0, 120.0)
 HIGH_RATE_CHANCE: Final = 0.02
-"""Low, because each call costs a simulator time: a run at a high rate takes as long as several others."""
+"""Low, because simulating calls is expensive: a run at a high rate takes as long as several others."""
 IN_FLIGHT_AT_HIGH_RATES: Final = 64
-"""Enough for many calls to wait together while nobody leads."""
+"""Enough for many calls to wait together while there is no leader."""
 ACCOUNTS: Final = (1, 2, 2, 2, 3)
 CROWD_CHANCE: Final = 0.1
 WITHOUT_IDS: Final = (0.0, 0.5, 1.0)
@@ -32,7 +32,7 @@ STEPS: Final[dict[str, float]] = {
     "re_encrypt": 2.0,
     "envelope": 1.0,
     "generate_random": 0.2,
-    # Changes
+    # Writes
     "create_key": 1.0,
     "disable_key": 3.0,
     "enable_key": 5.0,
@@ -48,7 +48,7 @@ STEPS: Final[dict[str, float]] = {
     "enable_rotation": 0.8,
     "disable_rotation": 0.5,
     "rotate_on_demand": 1.0,
-    # Reads of the control plane
+    # Control-plane reads
     "describe": 5.0,
     "list_keys": 0.7,
     "list_aliases": 1.0,
@@ -69,50 +69,51 @@ STEPS: Final[dict[str, float]] = {
     "service": 3.0,
     "key_kind": 3.0,
 }
-"""Every step's usual weight."""
+"""The default weight of each step."""
 
 KEY_STORE: Final = "key_store"
-"""The step of accounts that have a custom key store. It is in no swarm: other seeds don't draw for it."""
+"""The step for accounts with a custom key store. It is excluded from the swarm, so it doesn't affect other seeds'
+draws."""
 
 RIGHT: Final = "right"
-"""The step that makes users, roles, policies and grants. Likewise."""
+"""The step that creates users, roles, policies and grants. Excluded from the swarm."""
 
 SERVICE: Final = "service"
-"""The step that lets services in and throws them out. Likewise."""
+"""The step that grants and revokes services' access. Excluded from the swarm."""
 
 KEY_KIND: Final = "key_kind"
-"""The step that makes key pairs and HMAC keys, and imports material. Likewise."""
+"""The step that creates key pairs and HMAC keys, and imports material. Excluded from the swarm."""
 
 ALWAYS: Final = ("encrypt", "decrypt", "create_key", "enable_key", "describe")
-"""Steps that no seed leaves out: without them the others have nothing to work on."""
+"""Steps that no seed omits, because the others depend on them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Drawn by `draw_plan`. Tests may make their own."""
+    """The parameters of a workload. `draw_plan` draws them, and tests may build their own."""
 
     clients: int
     aws_clients: int
-    """How many of them use the AWS API."""
+    """The number of clients that use the AWS API."""
     clients_without_ids: int
-    """How many of those send no request ids, unlike AWS's SDKs."""
+    """The number of AWS API clients that, unlike AWS's SDKs, send no request ids."""
     accounts: int
-    """Client number n belongs to account n modulo this."""
+    """The number of accounts. Client n belongs to account n modulo this."""
     rate_per_s: float
-    """Calls a second, all clients together."""
+    """The total calls per second of all clients."""
     weights: dict[str, float]
     keys_max: int
-    """In each account."""
+    """The number of keys that the clients of each account try to create."""
     quota: int | None
-    """If set, the last account may have only so many keys, and goes on asking for `keys_max`."""
+    """If set, the last account is limited to this many keys, but keeps trying to create `keys_max`."""
     aliases: int
     pin_chance: float
     """Chance that a call is sent to one chosen node only."""
     context_chance: float
     seconds: tuple[float, ...]
-    """Time-outs of calls. One is drawn for each call."""
+    """Call timeouts. One is drawn for each call."""
     in_flight_max: int
-    """How many steps a client takes at the same time."""
+    """The most steps that a client runs concurrently."""
 
 
 def draw_plan(
@@ -125,7 +126,7 @@ def draw_plan(
     has_services: bool = False,
     has_key_kinds: bool = False,
 ) -> Plan:
-    """Arguments that are given aren't drawn, and change no other draw."""
+    """Draws a seed's plan. Arguments that are given replace drawn values and don't affect the other draws."""
     rng, people = random.Random(f"workload/{seed}"), random.Random(f"people/{seed}")
     drawn_clients, drawn_rate = rng.randint(CLIENTS_MIN, CLIENTS_MAX), rng.choice(RATES_PER_S)
     high_rate, is_high = people.choice(HIGH_RATES_PER_S), people.random() < HIGH_RATE_CHANCE

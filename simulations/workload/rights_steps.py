@@ -1,9 +1,9 @@
-"""The life of a right: given, used at every node, taken away, and refused by every node from then on. So is a service
-let in and thrown out.
+"""The lifecycle of a permission: it is granted, used at every node, revoked, and then denied by every node. A service's
+access to an account is exercised in the same way.
 
-A step makes the user, role or account that gets the right, and ends once a change has no certain outcome. Keys are
-those that everybody uses, so others may replace a policy or disable a key meanwhile. `checkers/rights.py` and
-`checkers/services.py` judge the answers by all that was changed.
+Each step creates the user, role or account that gets the permission, and stops at the first write that doesn't
+definitely succeed. The keys are shared, so other steps may replace a policy or disable a key in the meantime.
+`checkers/rights.py` and `checkers/services.py` take all writes into account when they check the responses.
 """
 
 import json
@@ -30,17 +30,17 @@ from keycluster.simulations.workload.pool import Belief, KnownKey
 from keycluster.simulations.workload.step_context import StepContext, StepFunction, Stopped
 
 OPERATIONS: Final = ("Encrypt", "DescribeKey")
-"""What is allowed, all or nothing."""
+"""The operations that a permission covers. It allows all of them or none."""
 POLICY: Final = "uses-keys"
 BORROWER: Final = "444455556666"
-"""An account with nothing of its own."""
-SESSION_SECONDS: Final = 12 * 3600  # Clocks may leap by an hour.
+"""An account with no resources of its own."""
+SESSION_SECONDS: Final = 12 * 3600  # Clocks may jump by an hour.
 NEXT_SECOND: Final = 1.01
 TURNS: Final = 2
 
 
 class _Life:
-    """One step's: `root` makes all changes, and others use `key`."""
+    """The state of one step. `root` performs the writes, and other principals use `key`."""
 
     def __init__(self, step: StepContext, key: KnownKey) -> None:
         self.step = step
@@ -54,14 +54,14 @@ class _Life:
 
     @asynccontextmanager
     async def holding(self, made: Any, *, is_native: bool = False) -> AsyncIterator[StepContext]:
-        """A client with this access key, of the same API as the step's unless it `is_native`."""
+        """Opens a client with this access key. It uses the step's API, or the native API if `is_native` is set."""
         credentials = Credentials(made.access_key_id, made.secret_access_key)
         caller = self.root.caller if is_native else self.step.caller
         async with caller.open_client(credentials) as client:
             yield self.step.by(holder_of(self.step, credentials, client))
 
     async def look(self, holder: StepContext, *, key_id: str = "") -> None:
-        """At every node."""
+        """Probes the holder's access to a key at every node."""
         key_id = key_id or self.key.arn
         looks = wire.EncryptRequest(key_id=key_id, plaintext=b"by right"), wire.DescribeKeyRequest(key_id=key_id)
         await look_everywhere(holder, looks)
@@ -75,7 +75,7 @@ class _Life:
         return made.access_key
 
     def key_policy(self, *principals: str) -> Shape:
-        """The default policy, and these principals may use the key too."""
+        """Returns a PutKeyPolicy request for the default policy plus permission for these principals to use the key."""
         document = json.loads(default_policy(AccountId(self.account), "aws"))
         document["Statement"] += [_allowing(Principal={"AWS": principal}) for principal in principals]
         return wire.PutKeyPolicyRequest(key_id=self.key.key_id, policy=json.dumps(document))
@@ -90,7 +90,7 @@ def _policy(*statements: dict[str, Any]) -> str:
     return json.dumps({"Version": "2012-10-17", "Statement": statements})
 
 
-# Ways to give a user or role the right. Each returns the request that takes it away.
+# Ways to grant the permission to a user or role. Each returns the request that revokes it.
 
 
 async def _by_key_policy(life: _Life, arn: str) -> Shape:
@@ -99,7 +99,8 @@ async def _by_key_policy(life: _Life, arn: str) -> Shape:
 
 
 async def _by_own_policy(life: _Life, arn: str, *, after: float | None = None) -> Shape:
-    """`after`: only for sessions that began in a later second, in seconds since 1970."""
+    """Grants the permission through an inline policy. If `after` (Unix time) is set, it applies only to sessions that
+    began in a later second."""
     only = {} if after is None else {"Condition": {"DateGreaterThan": {"aws:TokenIssueTime": date_text(after)}}}
     document = _policy(_allowing(**only))
     if ":role/" in arn:
@@ -126,11 +127,11 @@ async def _give_and_end(life: _Life, holder: StepContext, arn: str) -> None:
         await life.look(holder)
 
 
-# Lives.
+# Scenarios.
 
 
 async def _of_a_user(life: _Life) -> None:
-    """At last the access key is switched off."""
+    """Grants and revokes a user's permission, then deactivates the user's access key."""
     user = await life.new_user()
     own = await life.new_access_key()
     async with life.holding(own) as holder:
@@ -142,8 +143,11 @@ async def _of_a_user(life: _Life) -> None:
 
 
 async def _of_a_role(life: _Life) -> None:
-    """Its sessions are revoked, as people do it at AWS: the policy counts only for later ones. The next has the same
-    name. At last the role is deleted, while that one's credentials are out."""
+    """Grants and revokes a role's permission, then revokes its sessions as on AWS, with a policy that applies only to
+    later ones.
+
+    The next session has the same name. Finally the role is deleted while that session's credentials are still in use.
+    """
     user = await life.new_user()
     takes_roles = _policy(_allowing("sts:AssumeRole"))
     await life.change(
@@ -173,7 +177,8 @@ async def _of_a_role(life: _Life) -> None:
 
 
 async def _of_a_name(life: _Life) -> None:
-    """Whoever is made anew under an old name has none of its rights, until the same policy is put again."""
+    """Recreates a user under the same name. The new user has none of the old one's permissions until the key policy is
+    put again."""
     for is_anew in (False, True):
         user = await life.new_user()
         own = await life.new_access_key()
@@ -187,7 +192,8 @@ async def _of_a_name(life: _Life) -> None:
 
 
 async def _of_another_account(life: _Life) -> None:
-    """Its root may use one key, which it knows by an alias alone. Then the alias names another key."""
+    """Lets another account's root use one key, which it knows only by an alias, and then points the alias at another
+    key."""
     others = [key for key in life.step.pool.keys if key is not life.key and key.belief is Belief.ENABLED]
     if not others:
         return
@@ -206,9 +212,12 @@ _LIVES: Final = (_of_a_user, _of_a_role, _of_a_name, _of_another_account)
 
 
 async def _of_a_service(life: _Life) -> None:
-    """Let in, it uses the AWS managed key that the account has for it, and the key that a policy allows it. The managed
-    key is good for nobody else, and for the service only in its role. Thrown out, it uses nothing, and with the old
-    credentials not even once it is let in again."""
+    """Grants a service access to the account, and revokes it.
+
+    With access, the service can use its AWS managed key and a key whose policy allows it. Nobody else can use the
+    managed key, and the service can only through its role. After revocation it can use nothing, and its old credentials
+    stay invalid even if access is granted again.
+    """
     registering = admin.RegisterServiceRequest(name=f"sim{life.step.rng.randrange(10**9)}")
     made: admin.RegisterServiceResponse = await life.change(registering)
     letting_in = iam.CreateServiceLinkedRoleRequest(aws_service_name=made.principal)
@@ -258,7 +267,7 @@ async def _live(step: StepContext, through: Callable[[_Life], Awaitable[None]]) 
         await through(life)
     except Stopped:
         return
-    except KmsError as refusal:  # At a log-in, though none of these access keys is withdrawn before it.
+    except KmsError as refusal:  # A login failed, although no access key is revoked before its login.
         if not refusal.retryable:
             message = f"an access key of {life.name} was made and is refused at the log-in: {refusal.code}"
             step.shared.failures.append(Failure("currency", message, step.shared.record.now_ns()))

@@ -1,5 +1,5 @@
-"""What a step of a client works with: it sends calls, and writes each outcome into the history before anything else
-happens."""
+"""The context in which a client's step runs. It sends calls and records each outcome in the history before anything
+else can happen."""
 
 import random
 from collections.abc import Awaitable, Callable
@@ -29,7 +29,7 @@ REQUEST_ID_BYTES = 16
 
 
 class Stopped(Exception):
-    """A change has failed, or may have been made or not."""
+    """Ends a step because a write failed or its outcome is unknown."""
 
 
 @dataclass(slots=True)
@@ -62,34 +62,34 @@ class Caller:
     name: str
     client: ApiClient
     client_environment: ClientEnvironment
-    """For its envelope encryption."""
+    """The environment for this client's envelope encryption."""
     open_client: OpenApiClient
     operator: "Caller | None" = None
-    """A client that may do what only operators may. Set if this one can't: the AWS API has no such operations."""
+    """A client for operator-only operations. Set if this client uses the AWS API, which has no such operations."""
     access_key_id: str | None = None
     """None for an access key that is never deactivated."""
     account: str = ""
-    """Empty if all clients of the run have the same one."""
+    """The caller's account. Empty if all clients of the run share one."""
     calls: int = 0
     """Calls begun so far."""
 
 
 @dataclass(slots=True)
 class Shared:
-    """What all clients of a run share."""
+    """The state that all clients of a run share."""
 
     plan: Plan
     pool: Pool
     record: Record
     failures: list[Failure] = field(default_factory=list)
-    """What steps themselves found wrong."""
+    """Failures that steps detected themselves."""
     has_crowd: bool = False
-    """Whether a client is making as many calls as it can (`crowds.py`)."""
+    """Whether a client is running a burst of concurrent calls (`crowds.py`)."""
 
 
 @dataclass(slots=True)
 class StepContext:
-    """The context of one step. It has an `rng` of its own, so that its draws don't depend on other steps."""
+    """The context of one step. It has its own `rng`, so that its draws don't depend on other steps."""
 
     caller: Caller
     shared: Shared
@@ -104,20 +104,23 @@ class StepContext:
         return self.shared.pool.of(self.caller.account)
 
     def by(self, caller: Caller) -> "StepContext":
-        """The same step's context for another client."""
+        """Returns this step's context for another client."""
         return StepContext(caller, self.shared, self.rng)
 
     def node(self) -> str | None:
-        """Sometimes a node, to ask it and no other."""
+        """Returns a node to pin a call to, with the plan's `pin_chance`, and otherwise None."""
         nodes = self.caller.client.nodes
         return self.rng.choice(nodes) if nodes and self.rng.random() < self.plan.pin_chance else None
 
     def request_id(self) -> bytes | None:
-        """A new request id. None for a client that sends none."""
+        """Returns a new request id, or None if the client sends none."""
         return self.rng.randbytes(REQUEST_ID_BYTES) if self.caller.client.sends_ids else None
 
     async def change(self, request: Shape) -> Any:
-        """The response. Raises `Stopped` without one. Others don't repeat the request: it could undo a later one."""
+        """Performs a write and returns its response, or raises `Stopped`.
+
+        The write isn't offered to other steps for repeating, since a repeat could undo a later write.
+        """
         response = await self.ask(request, at=self.node(), request_id=self.request_id())
         if response is None:
             raise Stopped
@@ -126,15 +129,17 @@ class StepContext:
     async def ask(
         self, request: Shape, *, at: str | None = None, request_id: bytes | None = None, seconds: float | None = None
     ) -> Shape | None:
-        """Sends a request. Returns the response, or None for any other outcome. A change gets a new id unless one is
-        given, or the client sends none."""
+        """Sends a request and returns the response, or None for any other outcome.
+
+        A write gets a new request id, unless one is given or the client sends none.
+        """
         caller, pool, record = self.caller, self.pool, self.shared.record
         if not caller.client.sends_ids:
-            request_id = None  # A repeat through this client is a request of its own.
+            request_id = None  # A repeat through this client is a new request.
         is_change, change = operation_of(request) in CHANGES, None
         if is_change and request_id is None:
             request_id = self.request_id()
-            # Others can't repeat what was requested by an access key of its own: ids belong to a principal.
+            # Request ids are scoped to a principal, so others can't repeat a write made with a separate access key.
             if request_id is not None and caller.access_key_id is None:
                 change = Change(caller.client.kind, request, request_id)
                 pool.changes.append(change)
@@ -161,8 +166,8 @@ class StepContext:
 
 
 def _recorded(response: Shape) -> Members:
-    """The response as it stands in the history. Only a digest of a new access key's secret is kept, by which two
-    answers can be compared."""
+    """Converts a response for the history. A new access key's secret is replaced by its digest, which still lets two
+    responses be compared."""
     members = plain(response)
     for holder in (members, *filter(lambda member: isinstance(member, dict), members.values())):
         if "SecretAccessKey" in holder:
@@ -171,4 +176,4 @@ def _recorded(response: Shape) -> Members:
 
 
 StepFunction = Callable[[StepContext], Awaitable[None]]
-"""One kind of step in a plan, which makes a call or a few."""
+"""One kind of step in a plan. It performs one or more calls."""

@@ -1,4 +1,4 @@
-"""Calls that must never work: for what belongs to another account. `checkers/isolation.py` judges them."""
+"""Requests for another account's resources, which must never succeed. `checkers/isolation.py` checks them."""
 
 from collections.abc import Callable
 from typing import Final
@@ -26,7 +26,8 @@ ON_A_KEY_BY_ITSELF: Final[tuple[Callable[[str], Shape], ...]] = (
     lambda key: wire.ListAliasesRequest(key_id=key),
     lambda key: wire.CreateAliasRequest(alias_name="alias/theirs", target_key_id=key),
 )
-"""Requests that take no alias. None asks for deletion: a refused one would let the checkers expect the key's end."""
+"""Requests that take no alias. Deletion isn't among them, since even a rejected request would make the checkers expect
+it."""
 
 
 async def trespass(step: StepContext) -> None:
@@ -42,13 +43,13 @@ async def _use_key(step: StepContext, theirs: AccountPool) -> None:
 
 
 async def _use_alias(step: StepContext, theirs: AccountPool) -> None:
-    """By its ARN: the name alone means an alias of the caller's own account."""
+    """Uses another account's alias by its ARN. A bare alias name would refer to the caller's own account."""
     alias = step.rng.choice(list(theirs.targets) or theirs.aliases)
     await step.ask(step.rng.choice(ON_A_KEY)(theirs.keys[0].alias_arn(alias)), at=step.node())
 
 
 async def _open_blob(step: StepContext, theirs: AccountPool) -> None:
-    """Without its key's name, or with it."""
+    """Tries to decrypt another account's blob, with or without a KeyId."""
     known = theirs.blob(step.rng, usable=True)
     if known is None:
         return
@@ -61,8 +62,10 @@ async def _open_blob(step: StepContext, theirs: AccountPool) -> None:
 
 
 async def _use_request_id(step: StepContext, theirs: AccountPool) -> None:
-    """Makes a change of its own under the id of one of theirs, which has nothing to do with it. Often it is the same
-    request: a key like theirs, or an alias of the same name."""
+    """Performs a write in the caller's account with a request id that another account has used, which must not matter.
+
+    Often the request is identical too: the same CreateKey, or an alias of the same name.
+    """
     known = [change for change in theirs.changes if change.api == step.caller.client.kind]
     if not known:
         return

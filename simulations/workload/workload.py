@@ -1,4 +1,4 @@
-"""Many clients that use a few keys at a given rate until they are told to stop, and the calls at the end of a run."""
+"""Runs many clients that use a few keys at a given rate until they are stopped, and the final calls of a run."""
 
 import math
 import random
@@ -35,15 +35,15 @@ ALL_STEPS: Final[dict[str, StepFunction]] = {
     **KEY_KIND_STEPS,
 }
 PICKS_MAX: Final = 4
-"""How many kinds of step are tried until one finds something to do."""
+"""The most kinds of step that are tried until one has something to do."""
 KEYS_FIRST: Final = 2
-"""This many keys are made before any other step."""
+"""The number of keys that are created before any other step runs."""
 BACKLOG_MAX: Final = 8
-"""How many calls a client may be behind its rate: after a stall it doesn't make up for all that it missed."""
+"""The most calls that a client may fall behind its rate, so that it doesn't catch up on everything after a stall."""
 
 
 class Workload:
-    """The workload of one run, shared by all clients. `seed` decides every draw."""
+    """The workload of one run, shared by all clients. `seed` determines every draw."""
 
     def __init__(self, plan: Plan, record: Record, *, seed: str) -> None:
         if STEPS.keys() != ALL_STEPS.keys():
@@ -52,26 +52,27 @@ class Workload:
         self.shared = Shared(plan, pool, record)
         self._seed = seed
         self._stops = trio.Event()
-        self._numbers: dict[str, int] = {}  # Each client's last step, counted over all of its lives.
+        self._numbers: dict[str, int] = {}  # Each client's last step number, counted across its restarts.
 
     @property
     def is_over(self) -> bool:
         return self._stops.is_set()
 
     def stop(self) -> None:
-        """No new steps begin. Those under way end by themselves."""
+        """Stops starting new steps. Steps in progress run to completion."""
         self._stops.set()
 
     def go_on(self, *, rate_per_s: float, clients: int) -> None:
-        """After `stop`: clients may begin again, at this rate of all together."""
-        # While a store is disconnected, calls must fail. Whoever loses an access key has to connect anew.
+        """Lets clients start again after `stop`, at this total rate."""
+        # Drop steps that make calls fail or slow: disconnecting a store, and revoking access keys, which forces a
+        # reconnect.
         weights = {**self.shared.plan.weights, KEY_STORE: 0.0, RIGHT: 0.0, SERVICE: 0.0}
         self.shared.plan = replace(self.shared.plan, rate_per_s=rate_per_s, clients=clients, weights=weights)
         self._stops = trio.Event()
 
     async def run_client(self, caller: Caller, *, seconds: float = math.inf) -> None:
-        """Takes steps at this client's share of the rate, for `seconds` or until `stop`. Returns when all have
-        ended."""
+        """Runs steps at this client's share of the rate, for `seconds` or until `stop`. Returns when all have
+        finished."""
         plan, rng = self.shared.plan, self._rng(caller)
         ends, due, running = trio.current_time() + seconds, 0, 0
 
@@ -98,7 +99,7 @@ class Workload:
 
     def _rng(self, caller: Caller) -> random.Random:
         number = self._numbers[caller.name] = self._numbers.get(caller.name, 0) + 1
-        return random.Random(f"{self._seed}/turn/{caller.name}/{number}")  # Another text would change every run.
+        return random.Random(f"{self._seed}/turn/{caller.name}/{number}")  # Changing this string changes every run.
 
     async def _take_step(self, step: StepContext) -> None:
         pool, weights, caller = step.pool, self.shared.plan.weights, step.caller
@@ -113,7 +114,7 @@ class Workload:
     # At the end of a run
 
     async def prove_alive(self, caller: Caller, *, seconds: float) -> bool:
-        """Whether the client can make and use a key within `seconds`."""
+        """Whether the client can create and use a key within `seconds`."""
         step = self.next_step(caller)
         begun = trio.current_time()
         made = await step.ask(wire.CreateKeyRequest(description="proof of life"), seconds=seconds)
@@ -124,7 +125,8 @@ class Workload:
         return await step.ask(encrypting, seconds=left) is not None
 
     async def last_look(self, caller: Caller, *, nodes: Sequence[str], blobs_max: int) -> None:
-        """Reads every key at every node, and opens ciphertexts of the whole run at various nodes, for the checkers."""
+        """Gives the checkers a final view: reads every key at every node, and decrypts a sample of the run's
+        ciphertexts at random nodes."""
         step = self.next_step(caller)
         for key in step.pool.keys:
             describing = wire.DescribeKeyRequest(key_id=key.key_id)
