@@ -1,18 +1,18 @@
-"""Faults for real processes: a region of `keycluster dev`, whose nodes are killed, stopped and cut off from each other
-while clients use it, and the simulators' checkers over what the clients saw.
+"""Fault injection for real processes. The nodes of a `keycluster dev` region are killed, paused and partitioned while
+clients use it, and the simulators' checkers then examine the clients' history.
 
-folder.py      checks that a folder may be used, so that no region in use is touched
-links.py       TCP proxies between all programs: they cut, delay, stop and reset connections
-node_main.py   `keycluster node`, dialling from an address of its own, by which a proxy recognises it
-processes.py   nodes as processes: started, killed, stopped, paused
-region.py      a region's folder and processes, and the proxies before them
-store.py       the object store of the region's audit trail, which is out now and then
-watch.py       asks the nodes which one leads and which ones serve
-nemesis.py     carries out a schedule of faults
-clients.py     programs that run the simulators' workload
-load.py        programs that encrypt as fast as they are answered
-on_record.py   checks that each answer that they received has its audit record
-records.py     reads the audit records of a region that has stopped
-finish.py      what must work again once the faults stop
+folder.py      checks that a directory is safe to use, so that a running region is never touched
+links.py       TCP proxies between all programs, which cut, delay, stall and reset connections
+node_main.py   runs `keycluster node` with its own source address, by which the proxies recognise it
+processes.py   starts, kills, stops and pauses node processes
+region.py      a region's directory and processes, and the proxies in front of them
+store.py       the object store of the audit trail, with occasional outages
+watch.py       polls the nodes to see which one leads and which ones serve
+nemesis.py     injects a schedule of faults
+clients.py     clients that run the simulators' workload
+load.py        clients that encrypt as fast as they can
+on_record.py   checks that each response that a client received has an audit record
+records.py     reads the audit records of a stopped region
+finish.py      checks that the region recovers once the faults stop
 run.py         one run, from a spec to a report
 """

@@ -1,7 +1,6 @@
-"""Programs that use a region of real processes: with the product's own client over TLS, or like an AWS SDK over HTTP.
+"""Clients of a region of real processes. They use the product's own client over TLS, or act like an AWS SDK over HTTP.
 
-A program opens its client, works for a while, closes it and begins anew, so that log-ins happen under bad link
-conditions too.
+Each repeatedly opens a client, works for a while and closes it, so that logins also happen under bad link conditions.
 """
 
 import os
@@ -50,7 +49,7 @@ CLIENT_ENVIRONMENT: Final[ClientEnvironment] = replace(
 
 
 async def dial(address: str) -> ByteStream:
-    """Raises `DialError`."""
+    """Opens a TCP connection. Raises `DialError`."""
     try:
         connected = await trio.open_tcp_stream(*split_address(address))
     except OSError as error:
@@ -59,7 +58,7 @@ async def dial(address: str) -> ByteStream:
 
 
 class _HeardClient(NativeApiClient):
-    """A client whose answers must be on record in the end."""
+    """A native client that records its responses, so that they can be checked against the audit trail."""
 
     def __init__(self, key_client: KeyClient, answers: Answers) -> None:
         super().__init__(key_client)
@@ -77,8 +76,11 @@ class _HeardClient(NativeApiClient):
 
 @dataclass(slots=True, eq=False)
 class TortureClient:
-    """One program. `ports`: its own ways to the nodes. `answers`: hears of all that it receives. `aws`: the program
-    works like an SDK of AWS."""
+    """One client program.
+
+    `ports` are its own proxies to the nodes, and `answers` records every response that it receives. If `aws` is set, it
+    acts like an AWS SDK.
+    """
 
     name: str
     region: TortureRegion
@@ -92,7 +94,7 @@ class TortureClient:
         self.rng = random.Random(f"{self.seed}/program/{self.name}")
 
     async def work(self, workload: Workload) -> None:
-        """Lives one life after the other, until the workload stops."""
+        """Runs one session after another until the workload stops."""
         while not workload.is_over:
             seconds = self.rng.uniform(*LIFE_SECONDS)
             await self.live(partial(workload.run_client, seconds=seconds))
@@ -100,7 +102,8 @@ class TortureClient:
                 await trio.sleep(self.rng.uniform(*PAUSE_SECONDS))
 
     async def live(self, main: Callable[[Caller], Awaitable[object]]) -> None:
-        """One life: opens the client, calls `main` and closes the client. Ends early if no node can be reached."""
+        """Runs one session: opens the client, calls `main` and closes the client. Returns early if no node is
+        reachable."""
         operator_credentials = self.region.credentials
         try:
             async with self._native(operator_credentials) as native:

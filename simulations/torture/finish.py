@@ -1,6 +1,7 @@
-"""The end of a run: what must work again once the faults stop, as in `simulations/region/finish.py`.
+"""Checks that the region recovers once the faults stop, as in `simulations/region/finish.py`.
 
-Liveness: a random majority of the voters is healed, and the rest is lost for good. Quiescence: all nodes are back.
+In the liveness phase, a random majority of the voters is healed and the rest stay down. In the quiescence phase, all
+nodes are back.
 """
 
 import random
@@ -15,7 +16,7 @@ from keycluster.simulations.torture.region import TortureRegion
 from keycluster.simulations.torture.watch import Watch
 
 LIVENESS_S_MAX: Final = 60.0
-"""Elections, leases and starts take seconds. The rest is for a machine that is busy with other work."""
+"""The time limit for recovery. Elections, leases and starts take seconds; the rest allows for a busy machine."""
 
 Prove = Callable[[], Awaitable[bool]]
 """Returns whether a write succeeds."""
@@ -24,7 +25,7 @@ Prove = Callable[[], Awaitable[bool]]
 async def demand_liveness(
     region: TortureRegion, watch: Watch, rng: random.Random, *, clients: Iterable[str], prove: Prove
 ) -> None:
-    """Failures go to the region's report."""
+    """Takes out all nodes but a random majority, which must serve again. Failures go into the region's report."""
     voters = watch.voters()
     kept = sorted(rng.sample(voters, len(voters) // 2 + 1))
     rest = [node for node in region.nodes.values() if node.name not in kept]
@@ -41,7 +42,7 @@ async def demand_liveness(
 
 
 async def quiesce(region: TortureRegion, watch: Watch, *, prove: Prove) -> None:
-    """Expects that all nodes serve. Failures go to the region's report."""
+    """Requires that all nodes serve and a write succeeds. Failures go into the region's report."""
     region.note("nemesis", "detail", "peace", "everybody returns")
     if not await _come_back(watch, list(region.nodes), prove):
         region.found("liveness", f"all is healed, and {watch.describe()}")
@@ -55,7 +56,7 @@ async def _come_back(watch: Watch, names: list[str], prove: Prove) -> bool:
 
 
 def _lose(region: TortureRegion, node: NodeProcess, rng: random.Random, clients: Iterable[str]) -> list[LinkName]:
-    """Loses a node for good: off, stopped where it stands, or out of reach. Returns the links that were cut."""
+    """Takes a node out by killing, pausing or isolating it. Returns the links that were cut."""
     way = rng.choice(("crash", "cut", "pause"))
     if way == "crash":
         node.kill("lost for good")

@@ -1,7 +1,6 @@
-"""Checks a folder before anything in it is touched: torture uses an empty one, or one of `keycluster dev` that isn't in
-use.
+"""Checks a directory before anything in it is touched, since a user may name a running region or the wrong path.
 
-A user may name the folder of a running region, or a wrong one.
+Torture accepts an empty directory, or a `keycluster dev` directory that isn't in use.
 """
 
 import fcntl
@@ -14,18 +13,18 @@ from typing import Final
 SETTINGS: Final = "dev.json"
 """`dev` writes this file before any other that a user would miss."""
 LOCK: Final = "lock"
-"""Held while `dev` runs (flock), and while torture does, so that only one of them uses the region."""
+"""The file that `dev` and torture each lock (flock) while they run, so that only one of them uses the region."""
 DEV_LOG: Final = "torture-dev.log"
 LEFT_BY_A_REFUSAL: Final = frozenset({LOCK, DEV_LOG})
-"""Files of a `dev` that refused to start. A folder with nothing else counts as empty."""
+"""Files left by a `dev` that refused to start. A directory with nothing else counts as empty."""
 
 
 class RegionUnfit(Exception):
-    """The folder's region can't be used; the text says why."""
+    """The region in this directory can't be used. The message says why."""
 
 
 def prepare(folder: Path) -> None:
-    """Makes the folder if there is none. Raises `RegionUnfit` for one that is neither empty nor `dev`'s."""
+    """Creates the directory if necessary. Raises `RegionUnfit` if it is neither empty nor a `dev` directory."""
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         names = {path.name for path in folder.iterdir()}
@@ -39,8 +38,8 @@ def prepare(folder: Path) -> None:
 
 @contextmanager
 def locked(folder: Path) -> Iterator[None]:
-    """Locks the folder for this process. The lock ends with the process, however that ends. Raises `RegionUnfit` if
-    another process has it."""
+    """Locks the directory. The lock is released however this process exits. Raises `RegionUnfit` if another process
+    holds it."""
     try:
         descriptor = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:

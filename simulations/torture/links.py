@@ -1,8 +1,8 @@
-"""TCP proxies between programs, and what a nemesis does to the links that go through them.
+"""TCP proxies between programs, through which the nemesis injects network faults.
 
-A link is one direction between two programs. Bytes on a stopped link wait in the proxy and go on later, as with TCP's
-own retransmissions. While they wait, neither side learns anything, not even that the other one has gone. New
-connections are accepted all the same, but the dialler gets no bytes either.
+A link is one direction between two programs. Bytes on a stopped link wait in the proxy and are delivered later, as with
+TCP retransmissions. Meanwhile neither side learns anything, not even that the other has closed. New connections are
+still accepted, but carry no bytes either.
 """
 
 import contextlib
@@ -23,24 +23,27 @@ LinkName = tuple[str, str]
 
 READ_BYTES: Final = 65_536
 RETRANSMISSION_S: Final = (0.2, 0.4)
-"""The delay of a lost segment: Linux's least retransmission time-out, and once more."""
-_RESET_AT_CLOSE: Final = struct.pack("ii", 1, 0)  # SO_LINGER, no time: closing sends RST.
+"""The range of the delay for a lost segment: one to two times Linux's minimum retransmission timeout."""
+_RESET_AT_CLOSE: Final = struct.pack("ii", 1, 0)  # SO_LINGER with a zero timeout makes close send RST.
 
 
 @dataclass(frozen=True, slots=True)
 class LinkConditions:
-    """What happens to pieces of streams, on every link that isn't spared."""
+    """Simulated loss and delay for the chunks of a stream. They apply to every link that isn't spared."""
 
     loss: float = 0.0
-    """Chance that a piece must be sent again."""
+    """Chance that a chunk is delayed as if it had been retransmitted."""
     delay: float = 0.0
-    """Chance that it takes up to `delay_ns_max` longer."""
+    """Chance that a chunk is delayed by up to `delay_ns_max`."""
     delay_ns_max: int = 0
 
 
 class Links:
-    """The links of one run. Several faults may stop one link, which goes on when the last of them is over. Link
-    conditions don't apply to the links of the program `spared`, if there is one."""
+    """The state of all links in a run.
+
+    Several faults may stop the same link, which resumes when the last of them ends. Link conditions don't apply to the
+    links of the program named `spared`.
+    """
 
     def __init__(self, rng: random.Random, *, spared: str | None = None) -> None:
         self._rng = rng
@@ -48,7 +51,7 @@ class Links:
         self._stopped: Counter[LinkName] = Counter()
         self._goes_on: dict[LinkName, trio.Event] = {}
         self._conditions: dict[int, LinkConditions] = {}  # By the fault's number.
-        self._is_felt: dict[int, Callable[[], None]] = {}  # For conditions that no piece has felt yet.
+        self._is_felt: dict[int, Callable[[], None]] = {}  # Callbacks of conditions that have had no effect yet.
         self._connections: dict[Connection, None] = {}
 
     def stop(self, links: Iterable[LinkName]) -> None:
@@ -58,7 +61,7 @@ class Links:
                 self._goes_on[link] = trio.Event()
 
     def go_on(self, links: Iterable[LinkName]) -> None:
-        """Must be called once for each `stop`."""
+        """Resumes links. Must be called once for each `stop`."""
         for link in links:
             self._stopped[link] -= 1
             if self._stopped[link] <= 0:
@@ -66,7 +69,7 @@ class Links:
                 self._goes_on.pop(link).set()
 
     def begin_conditions(self, number: int, conditions: LinkConditions, *, is_felt: Callable[[], None]) -> None:
-        """`is_felt` is called once, when the first piece is lost or late."""
+        """Activates link conditions. `is_felt` is called once, when they first delay a chunk."""
         self._conditions[number] = conditions
         self._is_felt[number] = is_felt
 
@@ -75,14 +78,14 @@ class Links:
         self._is_felt.pop(number, None)
 
     def reset(self, one: str, other: str) -> int:
-        """Breaks all connections between the two. Returns how many."""
+        """Resets all connections between the two programs, and returns their number."""
         broken = [link for link in self._connections if {link.source, link.target} == {one, other}]
         for connection in broken:
             connection.reset()
         return len(broken)
 
     async def passes(self, link: LinkName) -> None:
-        """Returns when a piece may go over `link`."""
+        """Waits until a chunk may pass over `link`."""
         if self._spared not in link:
             for number, conditions in tuple(self._conditions.items()):
                 if self._rng.random() < conditions.loss:
@@ -98,7 +101,7 @@ class Links:
         await trio.sleep(seconds)
 
     async def carry(self, connection: "Connection") -> None:
-        """Passes on the bytes of both sides, until the connection ends."""
+        """Forwards bytes in both directions until the connection closes."""
         self._connections[connection] = None
         try:
             await connection.run(self)
@@ -107,7 +110,7 @@ class Links:
 
 
 class Connection:
-    """A connection through a proxy: `source` has dialled, and `target` is behind the proxy."""
+    """A proxied connection from `source` to `target`, which is behind the proxy."""
 
     def __init__(self, source: str, target: str, asking: trio.SocketStream, answering: trio.SocketStream) -> None:
         self.source = source
@@ -117,7 +120,7 @@ class Connection:
         self._scope = trio.CancelScope()
 
     async def run(self, links: Links) -> None:
-        """Closes both sides at the end."""
+        """Forwards bytes in both directions, and finally closes both sides."""
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
@@ -138,7 +141,7 @@ class Connection:
                     return
                 await sink.send_all(piece)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            await links.passes(link)  # A stopped link doesn't pass on a reset either.
+            await links.passes(link)  # A stopped link holds back a reset too.
             self.reset()
 
     def reset(self) -> None:
@@ -151,8 +154,8 @@ class Connection:
 
 @dataclass(frozen=True, slots=True)
 class Proxy:
-    """Stands before one port of `target`. `source` returns the dialler's name by its address, or None if it isn't
-    known."""
+    """A proxy in front of one port of `target`. `source` maps a peer's address to its name, or to None if it is
+    unknown."""
 
     target: str
     host: str
@@ -167,7 +170,7 @@ class Proxy:
         listen_port: int = 0,
         task_status: trio.TaskStatus[int] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serves until it is cancelled. Reports the port. Raises OSError."""
+        """Serves until cancelled, and reports its port through `task_status`. Raises OSError."""
         listeners = await trio.open_tcp_listeners(listen_port, host=listen_host)
 
         async def carry(asking: trio.SocketStream) -> None:
@@ -183,7 +186,7 @@ class Proxy:
             nursery.start_soon(trio.serve_listeners, carry, listeners)
 
     async def _dial(self, links: Links, source: str) -> trio.SocketStream | None:
-        """A stopped link hides both a node that would answer and one that wouldn't."""
+        """Connects to the target. While the link is stopped, the caller can't tell whether the target is up."""
         await links.passes((source, self.target))
         try:
             return await trio.open_tcp_stream(self.host, self.port)

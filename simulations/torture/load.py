@@ -1,6 +1,6 @@
-"""Programs that encrypt as fast as they are answered, so that a run of some minutes has a hundred thousand answers.
+"""Clients that encrypt as fast as they can, so that a run of a few minutes has a hundred thousand responses.
 
-Their calls change nothing that other clients see, and aren't in the history. They are looked for in the audit trail.
+Their calls don't affect other clients and aren't in the history, but they are checked against the audit trail.
 """
 
 from functools import partial
@@ -17,11 +17,11 @@ from keycluster.simulations.workload.workload import Workload
 IN_FLIGHT: Final = 16
 CALL_SECONDS: Final = 5.0
 PAUSE_S: Final = 0.1
-"""After a call without an answer, and while there is no key."""
+"""The pause after a call without a response, and while there is no key."""
 
 
 async def put_load(client: TortureClient, workload: Workload) -> None:
-    """Lives one life after the other, until the workload stops."""
+    """Runs one client session after another until the workload stops."""
     while not workload.is_over:
         await client.live(partial(_encrypt, client, workload))
         await trio.sleep(PAUSE_S)

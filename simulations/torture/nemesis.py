@@ -1,7 +1,7 @@
-"""Carries out a schedule of faults (`simulations/faults.py`) on a region of real processes.
+"""Injects a schedule of faults (`simulations/faults.py`) into a region of real processes.
 
-As in the simulators, a fault chooses its victims when its time comes, by its own random numbers. One that finds no
-victim has no effect and isn't counted. Faults may overlap. At the end of `run` all of them end.
+As in the simulators, a fault chooses its victims when it fires, using its own random generator. A fault that finds no
+victim has no effect and isn't counted. Faults may overlap, and all of them end when `run` returns.
 """
 
 import random
@@ -31,14 +31,14 @@ DELAYED_MAX: Final = 0.3
 DELAY_NS_MIN, DELAY_NS_MAX = 10 * MILLISECOND, 2 * SECOND
 TRANSFER_S_MAX: Final = 5.0
 REFUSES_S_MAX: Final = 20.0
-"""A node without its seal refuses to run as soon as Python has started."""
+"""The time limit for a node without its seal to exit. It should do so as soon as Python has started."""
 
 Strike = Callable[["Nemesis", Fault, random.Random], str | None]
-"""Carries out the fault and returns what it did, or None if it had no effect."""
+"""Injects a fault and returns a description, or None if it had no effect."""
 
 
 class Nemesis:
-    """The nemesis of one run. `clients`: names that may find themselves on either side of a cut."""
+    """The fault injector of one run. `clients` names the clients that may end up on either side of a partition."""
 
     def __init__(self, region: TortureRegion, watch: Watch, *, clients: Iterable[str]) -> None:
         self.region = region
@@ -50,7 +50,7 @@ class Nemesis:
         self._ended = trio.Event()
 
     async def run(self, faults: Iterable[Fault], *, time_ns: int) -> None:
-        """Carries out the faults for `time_ns` from now on. Returns when all of them are over."""
+        """Injects the faults over the next `time_ns`. Returns when all of them have ended."""
         begins = trio.current_time()
         async with trio.open_nursery() as self._nursery:
             for fault in faults:
@@ -74,7 +74,7 @@ class Nemesis:
         self.counts[kind.value] += 1
 
     async def for_its_time(self, fault_ns: int) -> None:
-        """Returns when a fault is over: after its duration, or when all faults are ended."""
+        """Waits for a fault's duration, or until all faults are ended."""
         with trio.move_on_after(fault_ns / SECOND):
             await self._ended.wait()
 
@@ -83,7 +83,7 @@ class Nemesis:
             self._nursery.start_soon(work)
 
     def victim(self, rng: random.Random) -> NodeProcess | None:
-        """A running node, often the leader."""
+        """Picks a running node, often the leader."""
         up, leader = self.region.up(), self.watch.leader()
         seeks_leader = rng.random() < LEADER_CHANCE
         found = [node for node in up if node.name == leader]
@@ -96,11 +96,11 @@ class Nemesis:
         return [*nodes, *self.clients] if rng.random() < CLIENTS_TOO_CHANCE else nodes
 
 
-# Faults of processes
+# Process faults
 
 
 def _keep_down(nemesis: Nemesis, node: NodeProcess, for_ns: int) -> None:
-    """Keeps a node down. It starts again when the last fault that keeps it down is over."""
+    """Keeps a node down for `for_ns`. It restarts when the last fault that keeps it down ends."""
     node.held_by += 1
 
     async def come_back() -> None:
@@ -121,7 +121,7 @@ def crash(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 
 def crash_all(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """All nodes crash at once, and come back one by one."""
+    """Kills all nodes together, and restarts them one by one."""
     running = [node for node in nemesis.region.nodes.values() if node.is_running and node.is_wanted]
     for node in running:
         node.kill("SIGKILL")
@@ -148,7 +148,7 @@ def restart(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 
 def sealed_restart(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """The seal is missing for a while. A node must refuse to run without it."""
+    """Restarts a node without its seal, which it must refuse, and later restarts it with the seal."""
     node = nemesis.victim(rng)
     if node is None:
         return None
@@ -191,7 +191,7 @@ def pause(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 
 def transfer(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """Counted once the leader has changed."""
+    """Requests a leadership transfer. The fault is counted once the leader has changed."""
 
     async def ask() -> None:
         try:
@@ -206,7 +206,7 @@ def transfer(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
     return None
 
 
-# Faults of links
+# Link faults
 
 
 def partition(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
@@ -221,14 +221,14 @@ def one_way(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 
 def partial_cut(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """Cuts any links in any direction, so that some members reach each other only by way of others."""
+    """Cuts random links in random directions, so that some members can reach each other only through others."""
     everybody = nemesis.everybody(rng)
     links = [link for link in links_between(everybody, everybody) if rng.random() < fault.strength]
     return _cut(nemesis, fault, links, _arrows(links))
 
 
 def clog(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """A "swizzled" clog, as in FoundationDB: links stop one by one and go on one by one in another order."""
+    """Swizzle-clogging, as in FoundationDB: links stall one by one, and resume one by one in a different order."""
     everybody = nemesis.everybody(rng)
     links = [link for link in links_between(everybody, everybody) if rng.random() < fault.strength]
     begins = sorted(rng.randint(0, fault.for_ns // 2) for _ in links)
@@ -246,7 +246,7 @@ def clog(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 
 def az_loss(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """All machines of an AZ crash, or nothing outside reaches them."""
+    """Crashes all nodes of an AZ, or isolates them from everything outside it."""
     up = nemesis.region.up()
     azs = sorted({node.az for node in up})
     if not azs:
@@ -308,7 +308,7 @@ def _cut(nemesis: Nemesis, fault: Fault, links: list[LinkName], what: str) -> st
 
 
 def _sides(nemesis: Nemesis, rng: random.Random) -> tuple[list[str], list[str]]:
-    """The leader is often in the smaller one."""
+    """Draws the two sides of a partition. The first is built around the victim, which is often the leader."""
     everybody, victim = nemesis.everybody(rng), nemesis.victim(rng)
     return draw_sides(everybody, None if victim is None else victim.name, rng)
 
@@ -322,7 +322,7 @@ def _names(nodes: Iterable[NodeProcess]) -> str:
 
 
 SPRINGS_LATER: Final = frozenset({FaultKind.LOSS, FaultKind.DELAY})
-"""Counted when the first piece is lost or late, not when the conditions begin."""
+"""Faults that are counted when they first delay a chunk, not when they begin."""
 
 STRIKES: Final[dict[FaultKind, Strike]] = {
     FaultKind.LOSS: loss,

@@ -1,8 +1,8 @@
-"""`keycluster` with its outgoing connections from one address of this machine: `node_main ADDRESS PARENT WORD…`.
+"""Runs `keycluster` with a fixed source address for outgoing connections: `node_main ADDRESS PARENT WORD…`.
 
-On one machine all nodes dial from 127.0.0.1, and a proxy couldn't tell which node a connection comes from. So each
-node's process dials from its own address of 127.0.0.0/8. It is also killed when its parent ends, whose process id is
-PARENT. SIGTERM, as for the nodes of `dev`, would wait for ever in a paused process. Nothing else differs.
+On one machine all nodes would connect from 127.0.0.1, and a proxy couldn't tell them apart. Each node therefore gets
+its own address in 127.0.0.0/8. The process also gets SIGKILL when its parent, with process id PARENT, exits. SIGTERM,
+which the nodes of `dev` use, would never be handled by a paused process. Nothing else differs.
 """
 
 import runpy
@@ -17,14 +17,14 @@ _connect = socket.socket.connect
 
 
 def dial_from(address: str) -> None:
-    """Lets this process dial from `address`, for all later connections over IPv4."""
+    """Binds all later outgoing IPv4 connections of this process to `address`."""
 
     def connect(self: socket.socket, to: Any) -> None:
         if self.family == socket.AF_INET and self.getsockname()[1] == 0:
             self.bind((address, 0))
         _connect(self, to)
 
-    socket.socket.connect = connect  # type: ignore[method-assign,assignment]  # That is the purpose.
+    socket.socket.connect = connect  # type: ignore[method-assign,assignment]  # Deliberate monkeypatch.
 
 
 if __name__ == "__main__":

@@ -1,18 +1,19 @@
-"""Contract 6 from the outside: each answer that a client received is on record, and so is each change that it knows of.
+"""A black-box check of contract 6: every response that a client received is audited, and so is every write that it
+knows of.
 
-How an answer finds its record:
+Responses are matched with audit records as follows:
 
-- AWS API: by the answer's id, the header `x-amzn-RequestId`, which the record has as `requestID`.
-- Native API, changes: by the request id that the client chose.
-- Native API, other calls: they have no id that both sides know. So they are counted, those that succeeded by operation
-  and key, those that were refused by operation and error. There must be as many records as answers, or more: a client
-  asks again if an answer was lost. So the record of a lost answer can hide that another one is missing.
+- AWS API: by the `x-amzn-RequestId` header, which the record has as `requestID`.
+- Native API writes: by the request id that the client chose.
+- Other native API calls have no id that both sides know, so they are counted: successes by operation and key, errors by
+  operation and error code. There must be at least as many records as responses, since a client retries if a response is
+  lost. The record of a lost response can therefore mask another missing record.
 
-A client may also learn of a change whose answer was lost: a key that it is shown has been created. The record of that,
-or a row in the region's journal, names the key.
+A client can also learn of a write whose response was lost, by seeing the created key in a list. An audit record or a
+row in the region's journal must then name that key.
 
-Left out are answers that need no record of their own. A node that can't serve says so, and the client asks again.
-Refusals of unknown callers, and those for asking too much, are recorded together, once a minute.
+Responses that need no record of their own are ignored. These are the retryable errors of a node that can't serve, and
+authentication and throttling errors, which are aggregated into one record per minute.
 """
 
 from collections import Counter
@@ -33,7 +34,7 @@ from keycluster.simulations.workload.aws_http import Response
 CHECKER: Final = "audit"
 SHOWN_MAX: Final = 10
 TOGETHER: Final = frozenset({*BEFORE_THE_LOG, ThrottlingException.code})
-"""Errors of which each has no record of its own."""
+"""Errors that are audited in aggregate, not individually."""
 CREATED: Final = "CreateKey"
 
 _Kind = tuple[str, str, str]
@@ -41,22 +42,23 @@ _Kind = tuple[str, str, str]
 
 
 class Answers:
-    """What the clients of one run received. An answer with an id takes about 150 bytes, others take none."""
+    """The responses that the clients of one run received. Each with an id takes about 150 bytes; the others are only
+    counted."""
 
     def __init__(self) -> None:
         self.count = 0
-        """All that must be on record."""
+        """The number of responses that must have an audit record."""
         self._by_id: dict[bytes, str] = {}
-        """The operations."""
+        """The operation of each response, by request id."""
         self._by_kind = Counter[_Kind]()
 
     def hear_aws(self, operation: str, response: Response) -> None:
-        """An answer of the AWS API has arrived."""
+        """Records a response of the AWS API."""
         if response.status == 200 or (response.status < 500 and response.error()[0] not in TOGETHER):
             self._expect(operation, bytes.fromhex(response.headers["x-amzn-requestid"].replace("-", "")))
 
     def hear_native(self, operation: str, answer: Shape | KmsError, request_id: bytes | None) -> None:
-        """An answer of the native API has arrived. `request_id`: of a change."""
+        """Records a response of the native API. `request_id` is set for writes."""
         if isinstance(answer, KmsError):
             if not answer.retryable and answer.code not in TOGETHER:
                 self._count((operation, "", answer.code))
@@ -76,8 +78,10 @@ class Answers:
     def check(
         self, records: Iterable[Record], journal: Iterable[bytes], *, shown_keys: Iterable[str]
     ) -> Iterator[Failure]:
-        """Finds answers and changes without a record. `shown_keys`: the ids of keys that clients have seen in lists and
-        that were created in this run."""
+        """Yields failures for responses and writes without an audit record.
+
+        `shown_keys` are the ids of the keys that were created in this run and that clients saw in lists.
+        """
         unrecorded, uncounted, uncreated = dict(self._by_id), Counter(self._by_kind), set(shown_keys)
         for record in records:
             request_id = (record.request_id or "").replace("-", "")
@@ -102,7 +106,8 @@ class Answers:
 
 
 def _used(operation: str, key: str) -> str:
-    """The id of a key that was used. Records of other operations name keys as their callers did."""
+    """Returns the key id for a data-plane operation, and otherwise "". Other records name keys the way their callers
+    did."""
     known = OPERATIONS.get(operation)
     return key.rpartition("/")[2] if known is not None and known.plane is Plane.DATA else ""
 

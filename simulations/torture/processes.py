@@ -1,6 +1,6 @@
-"""A node as a process of its own: started, killed, told to stop, paused. Everything is done by its process id.
+"""Starts, kills, stops and pauses a node's process, always by its process id.
 
-The processes end with this one, however it ends (PDEATHSIG), even paused ones.
+Node processes die with this process however it exits (PDEATHSIG), even if they are paused.
 """
 
 import os
@@ -19,18 +19,19 @@ from keycluster.node.system.hardening import child_environment
 from keycluster.simulations.trace import What
 
 STOP_S_MAX: Final = 15.0
-"""A leader hands over first. Half a second is for closing connections."""
+"""The time limit for a graceful stop, in which a leader first transfers leadership. Closing connections takes half a
+second."""
 LOG_LINES_SHOWN: Final = 1
 
 
 @dataclass(slots=True, eq=False)
 class NodeProcess:
-    """One node. `told` is called for each change, with the kind of trace record and a reason."""
+    """One node's process. `told` is called on each state change, with the kind of trace record and a reason."""
 
     name: str
     az: str
     address: str
-    """The address from which it dials."""
+    """The source address of the node's outgoing connections."""
     config: Path
     sealed_config: Path
     """The same configuration with a seal that doesn't exist."""
@@ -39,11 +40,11 @@ class NodeProcess:
     process: "subprocess.Popen[bytes] | None" = None
     is_paused: bool = False
     is_wanted: bool = False
-    """If it ends while this is set, it has ended by itself."""
+    """Whether the node should be running. An exit while this is set is a failure."""
     held_by: int = 0
-    """How many faults keep it down."""
+    """The number of faults that keep the node down."""
     log_bytes: int = 0
-    """The size of its log when it was last started."""
+    """The size of the node's log file when it was last started."""
 
     @property
     def is_running(self) -> bool:
@@ -51,21 +52,21 @@ class NodeProcess:
 
     @property
     def is_up(self) -> bool:
-        """Whether it runs, isn't paused, and isn't about to be ended."""
+        """Whether the node is running, isn't paused, and isn't being stopped."""
         return self.is_running and self.is_wanted and not self.is_paused
 
     def start(self) -> None:
-        """Starts it, unless it runs or a fault keeps it down."""
+        """Starts the node, unless it is running or a fault keeps it down."""
         if not self.is_running and not self.held_by:
             self.is_wanted = True
             self.launch(self.config)
 
     def launch(self, config: Path) -> None:
-        """Starts it, whatever comes of that."""
+        """Starts the process unconditionally, without expecting it to stay up."""
         with self.log.open("ab") as log:
             self.log_bytes = log.tell()
-            # Not through trio: it starts processes in a thread, and PDEATHSIG comes when the starting thread ends.
-            self.process = subprocess.Popen(  # noqa: S603 (our own command)
+            # Don't use trio here: it spawns from a worker thread, and PDEATHSIG fires when the spawning thread exits.
+            self.process = subprocess.Popen(  # noqa: S603  # Runs our own command.
                 [sys.executable, "-m", "keycluster.simulations.torture.node_main", self.address, str(os.getpid()),
                  "node", "--config", str(config)],
                 stdin=subprocess.DEVNULL,
@@ -73,17 +74,17 @@ class NodeProcess:
                 stderr=log,
                 cwd=config.parent,
                 env=dict(child_environment()),
-                start_new_session=True,  # A terminal's Ctrl-C reaches only this process, which then ends the nodes.
+                start_new_session=True,  # Ctrl-C then reaches only this process, which stops the nodes.
             )  # fmt: skip
         self.is_paused = False
         self.told(self, What.STARTS, f"pid {self.process.pid}")
 
     async def wait(self) -> int:
-        """Waits for its end. Returns its exit status."""
+        """Waits for the process to exit, and returns its exit status."""
         return 0 if self.process is None else await wait_for_end(self.process)
 
     def kill(self, why: str) -> None:
-        """SIGKILL. The process is gone when this returns."""
+        """Sends SIGKILL and waits until the process is gone."""
         self.is_wanted = False
         if self.process is not None and self.is_running:
             self.process.kill()
@@ -92,7 +93,8 @@ class NodeProcess:
         self.is_paused = False
 
     async def stop(self) -> str | None:
-        """SIGTERM. Returns what was wrong with its end, or None."""
+        """Sends SIGTERM and waits. Returns a description of the problem if the node didn't exit cleanly, and otherwise
+        None."""
         self.is_wanted = False
         process = self.process
         if process is None or not self.is_running:
@@ -111,7 +113,7 @@ class NodeProcess:
         return f"ended with status {status}: {self.last_words()}"
 
     def _was_up(self) -> bool:
-        """Whether it had started: before that Python ends by the signal itself."""
+        """Whether the node had finished starting. Before that, SIGTERM kills Python directly."""
         with self.log.open("rb") as log:
             log.seek(self.log_bytes)
             return b"node is up" in log.read()
@@ -129,6 +131,6 @@ class NodeProcess:
         self.is_paused = False
 
     def last_words(self) -> str:
-        """The end of its log."""
+        """Returns the end of the node's log."""
         lines = self.log.read_text(errors="replace").splitlines() if self.log.exists() else []
         return " ".join(lines[-LOG_LINES_SHOWN:])[:500]

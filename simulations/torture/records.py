@@ -1,6 +1,7 @@
-"""All audit records of a region whose nodes have stopped: those in delivered files, and those still in nodes' spools.
+"""Reads all audit records of a stopped region, from delivered files and from the nodes' spools.
 
-Also the changes that aren't on record yet. The region keeps those in its state (`cluster/state_machine/journal.py`).
+It also reads the writes that aren't audited yet, which the region keeps in its state
+(`cluster/state_machine/journal.py`).
 """
 
 import shutil
@@ -29,7 +30,7 @@ _CHANGES: Final = "SELECT record FROM rows WHERE tab = ?"
 
 
 class Record(Event, frozen=True, gc=False):
-    """One record, with the id by which its caller knows the answer."""
+    """An audit record, with the request id that its caller saw."""
 
     request_id: str | None = msgspec.field(default=None, name="requestID")
 
@@ -43,7 +44,7 @@ _FILE: Final = msgspec.json.Decoder(_File)
 
 
 class _Strict:
-    """A `Reporter` that lets no file be left out: a damaged one is a finding."""
+    """A `Reporter` that raises on an unreadable file instead of skipping it, since a damaged file is a finding."""
 
     def reads(self, file: TrailFile) -> None:
         pass
@@ -53,8 +54,10 @@ class _Strict:
 
 
 def read_records(nodes: Sequence[NodeConfig]) -> Iterator[Record]:
-    """Yields each record once, however often it was delivered. Holds one file at a time, and eight bytes or so for each
-    record. Raises `DamagedFile` and OSError."""
+    """Yields each record once, even if it was delivered several times.
+
+    Keeps one file in memory at a time, plus one number per record. Raises `DamagedFile` or OSError.
+    """
     seen = defaultdict[tuple[str, str], set[int]](set)
     for record in _all_records(nodes):
         numbers = seen[record.chain.incarnation, record.recipient_account_id]
@@ -86,9 +89,10 @@ def _spooled(node: NodeConfig) -> Iterator[Record]:
 
 
 def read_journals(nodes: Iterable[NodeConfig]) -> Iterator[bytes]:
-    """Yields what nodes' states have of changes that aren't on record yet. The key's ARN stands in it as text."""
+    """Yields the journal rows of writes that aren't audited yet, from each node's state. A row contains the key's ARN
+    as text."""
     for node in nodes:
-        with tempfile.TemporaryDirectory() as copy:  # Opening the database itself would change it.
+        with tempfile.TemporaryDirectory() as copy:  # Opening the original database would modify it.
             for path in (node.data / STATE_FOLDER).glob(f"{FILE_NAME}*"):
                 if not path.name.endswith("-shm"):
                     shutil.copy(path, copy)

@@ -1,8 +1,8 @@
-"""A folder of `keycluster dev`, its nodes as processes of our own, and a proxy before each of their ports.
+"""A `keycluster dev` region whose nodes run as our child processes, with a proxy in front of each port.
 
-`dev` makes the region and ends again. Then each node is started with the configuration that `dev` wrote, except that it
-listens at another address of this machine: a proxy listens at the advertised one. So the folder remains one of `dev`'s,
-which can start it again afterwards.
+`dev` creates the region and exits. Each node is then started with the configuration that `dev` wrote, except that it
+listens on another loopback address while a proxy listens on the advertised one. The directory stays usable, so `dev`
+can start the region again afterwards.
 """
 
 import json
@@ -35,17 +35,17 @@ from keycluster.simulations.trace import Trace
 
 HOST: Final = "127.0.0.1"
 HIDDEN_HOST: Final = "127.0.0.2"
-"""Where nodes listen. Only proxies connect there."""
+"""The address on which nodes listen. Only proxies connect to it."""
 DIALS_FROM: Final = "127.0.1.{}"
 OUTSIDE: Final = "outside"
-"""The name of all other programs that connect to a node. No fault hits them."""
+"""The name for all other programs that connect to a node. Faults don't affect their links."""
 OBJECTS: Final = "torture-objects"
-"""The link by which nodes find their object store."""
+"""The name of the symbolic link through which nodes reach their object store."""
 START_S_MAX: Final = 90.0
 STOP_S_MAX: Final = 30.0
 LOOK_AGAIN_S: Final = 0.05
 
-_DEV: Final = (  # Ends with this process, however that ends.
+_DEV: Final = (  # Runs `keycluster` so that it exits with this process, however that exits.
     "import runpy, sys; from keycluster.node.system.hardening import die_with_parent; "
     "die_with_parent(int(sys.argv.pop(1))); runpy.run_module('keycluster', run_name='__main__', alter_sys=True)"
 )
@@ -53,7 +53,7 @@ _DEV: Final = (  # Ends with this process, however that ends.
 
 @dataclass(frozen=True, slots=True)
 class NodePorts:
-    """The ports of one node. Proxies listen at them, and so does the node itself, at another address."""
+    """The ports of one node. The node and its proxies listen on the same ports, at different addresses."""
 
     peer: int
     native: int
@@ -61,24 +61,24 @@ class NodePorts:
 
 
 def make_region(folder: Path, *, nodes: int | None) -> dict[str, Any]:
-    """Lets `dev` make the region in `folder`, or start the existing one. Returns the content of its endpoints file.
+    """Runs `dev` to create the region in `folder` or start the existing one, and returns its endpoints file's content.
 
-    Blocking. Raises `RegionUnfit`. If another `dev` starts in between, ours ends, and the file may be the other's. So
-    the caller must lock the folder before it goes on.
+    Blocks, and raises `RegionUnfit`. If another `dev` starts in the meantime, ours exits and the file may be the
+    other's, so the caller must lock the directory before continuing.
     """
     prepare(folder)
     endpoints, log = folder / "endpoints.json", folder / DEV_LOG
     options = [] if nodes is None else ["--nodes", str(nodes)]
-    with locked(folder):  # Nobody uses the region, so this is the file of a killed `dev`.
+    with locked(folder):  # The region isn't in use, so an existing file was left by a killed `dev`.
         endpoints.unlink(missing_ok=True)
     with log.open("wb") as output:
-        dev = subprocess.Popen(  # noqa: S603 (our own command)
+        dev = subprocess.Popen(  # noqa: S603  # Runs our own command.
             [sys.executable, "-c", _DEV, str(os.getpid()), "dev", "--dir", str(folder), *options],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
             env=dict(child_environment()),
-            start_new_session=True,  # A terminal's Ctrl-C reaches only this process, which then ends `dev`.
+            start_new_session=True,  # Ctrl-C then reaches only this process, which stops `dev`.
         )
     try:
         deadline = time.monotonic() + START_S_MAX
@@ -134,7 +134,8 @@ class TortureRegion:
         self.nodes[name] = NodeProcess(name, az, address, path, sealed, folder / "node.log", self._told)
 
     def _with_store(self, config: NodeConfig) -> NodeConfig:
-        """All nodes of `dev` deliver to the same place."""
+        """Routes a node's audit delivery through the `LinkedStore`. All nodes of `dev` deliver to the same
+        directory."""
         if not isinstance(config.audit.objects, Path):
             return config
         self.store = self.store or LinkedStore(self.folder / OBJECTS, config.audit.objects)
@@ -142,11 +143,11 @@ class TortureRegion:
 
     @property
     def now_ns(self) -> int:
-        """The time since the run's beginning, by this machine's monotonic clock."""
+        """The time since the start of the run, on this machine's monotonic clock."""
         return int((trio.current_time() - self._began) * 1e9)
 
     def begin(self) -> None:
-        """The run begins now."""
+        """Resets the run's clock to zero."""
         self._began = trio.current_time()
 
     def note(self, lane: str, what: str, *detail: str | int) -> None:
@@ -165,7 +166,7 @@ class TortureRegion:
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[trio.Nursery]:
-        """Runs proxies before all ports, and all nodes. At the end all processes are ended."""
+        """Starts all proxies and nodes, and kills all node processes on exit."""
         async with trio.open_nursery() as nursery:
             try:
                 for name, ports in self.ports.items():
@@ -185,7 +186,7 @@ class TortureRegion:
         return self._by_address.get(address, OUTSIDE)
 
     async def _watch(self, node: NodeProcess) -> None:
-        """A node that ends by itself has found a problem or has one. Both are recorded, and it is started again."""
+        """Records a failure and restarts the node whenever it exits by itself."""
         while True:
             status = await node.wait()
             if node.is_wanted:
@@ -195,7 +196,7 @@ class TortureRegion:
             await trio.sleep(LOOK_AGAIN_S)
 
     async def private_ports(self, client: str, nursery: trio.Nursery) -> dict[str, NodePorts]:
-        """Proxies before the ports of all nodes for one client only, so that it has links of its own."""
+        """Starts proxies to all nodes for one client, so that it has links of its own. Returns their ports."""
         found = {}
         for name, ports in self.ports.items():
             own = []
@@ -206,14 +207,14 @@ class TortureRegion:
         return found
 
     def endpoints(self, ports: dict[str, NodePorts], credentials: Credentials) -> Endpoints:
-        """The nodes' native APIs at these ports."""
+        """Returns the endpoints of the nodes' native APIs at these ports."""
         addresses = tuple(
             NodeAddress(NodeId(name), self.nodes[name].az, HOST, own.native) for name, own in ports.items()
         )
         return Endpoints(self.name, addresses, credentials, self.ca_file)
 
     def operator(self, *, timeout: float) -> KeyClient:
-        """An operator's client, over links that no fault hits."""
+        """Returns an operator's client, whose links aren't affected by faults."""
         return KeyClient(self.endpoints(self.ports, self.credentials), timeout=timeout)
 
 
@@ -222,7 +223,8 @@ def _port(listener: ListenerConfig) -> int:
 
 
 def _hidden(config: NodeConfig) -> NodeConfig:
-    """The advertised addresses stay, so that nothing in the region's state changes."""
+    """Moves a node's listeners to `HIDDEN_HOST`. The advertised addresses stay, so the region's state doesn't
+    change."""
 
     def hidden(listener: ListenerConfig) -> ListenerConfig:
         return replace(listener, listen=f"{HIDDEN_HOST}:{_port(listener)}")
@@ -231,6 +233,6 @@ def _hidden(config: NodeConfig) -> NodeConfig:
 
 
 def _without_seal(config: NodeConfig, folder: Path) -> NodeConfig:
-    """A configuration as if the node's key file were gone. The real file is never moved: a run may be killed at any
-    moment, and the region is its user's."""
+    """Returns a configuration whose seal key file doesn't exist. The real file is never moved, because a run may be
+    killed at any moment and the region belongs to the user."""
     return replace(config, seal=replace(config.seal, path=folder / "no-seal.key"))

@@ -1,9 +1,9 @@
-"""One run on real processes: a region and its clients, from a spec to a report.
+"""One torture run on real processes, from a spec to a report. It has these phases:
 
-making                 `dev` makes the region, or starts the existing one
-faults and work        for as long as the spec says, on real clocks
+setup                  `dev` creates the region, or starts the existing one
+faults and workload    for the time that the spec sets, on real clocks
 liveness, quiescence   as in the simulators
-checks                 what clients saw, how nodes ended, and what is in their files
+checks                 the clients' history, the nodes' exits, and the contents of their files
 """
 
 import random
@@ -49,16 +49,16 @@ from keycluster.simulations.workload.workload import Workload
 SUPPORTED: Final[tuple[FaultKind, ...]] = tuple(kind for kind in FaultKind if kind in STRIKES)
 
 GAP_SCALE: Final = 4.0  # A killed process takes a second or two to come back.
-EPOCH_NS: Final = 20 * SECOND  # After this time other faults are drawn.
-REDRAWS_MAX: Final = 200  # For a rare kind of fault alone, in a run of some seconds.
+EPOCH_NS: Final = 20 * SECOND  # A new mix of faults is drawn for each period of this length.
+REDRAWS_MAX: Final = 200  # Needed if a run of a few seconds has only a rare kind of fault.
 BEGIN_S_MAX: Final = 60.0
 PROOF_S: Final = 20.0
-BLOBS_MAX: Final = 200  # How many ciphertexts of a run are opened again at its end.
-EMPTY: Final = "empty-run"  # A finding about the run, not about the region.
+BLOBS_MAX: Final = 200  # The most ciphertexts that are decrypted again at the end of a run.
+EMPTY: Final = "empty-run"  # A finding about the run itself, not about the region.
 USES: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.plane is Plane.DATA) - {
     "GenerateRandom"
 }
-STEPS_MAX: Final = 1_000_000  # For the search for an order, for each key: some seconds, which are short beside a run.
+STEPS_MAX: Final = 1_000_000  # The linearizability search's limit per key: a few seconds, short next to a run.
 WORKLOAD_ALIASES: Final = "alias/sim-"
 HISTORY: Final = "history.jsonl"
 VISITOR: Final = "visitor"
@@ -66,8 +66,8 @@ CLIENTS_DEFAULT: Final = 6
 RATE_DEFAULT: Final = 40.0
 
 Progress = Callable[[str, float, int, int], None]
-"""Called twice a second with the current phase, the seconds since its beginning, and the numbers of faults and calls so
-far. Also called once when judging begins."""
+"""Called twice a second with the current phase, the seconds since the run began, and the numbers of faults and calls so
+far. Also called once when checking begins."""
 
 
 @dataclass(slots=True)
@@ -78,18 +78,18 @@ class Torture:
     history: History = field(default_factory=History)
     trace: Trace = field(default_factory=lambda: Trace(keep=True))
     known_keys: Collection[str] = ()
-    """The keys that the region had before."""
+    """The keys that existed before the run."""
     load: int = 0
-    """How many programs encrypt as fast as they are answered (`load.py`)."""
+    """The number of clients that encrypt as fast as they can (`load.py`)."""
     on_record: int = 0
-    """How many answers have been looked for in the audit trail."""
+    """The number of responses that were checked against the audit trail."""
 
 
 def run_in(folder: Path, torture: Torture, *, progress: Progress | None = None) -> None:
-    """Runs in a folder of `dev`, new or not, which also gets the history. Findings are in the report, even if the run
-    is interrupted. Blocking.
+    """Runs torture in a new or existing `dev` directory, and writes the history there. Blocks.
 
-    Raises `RegionUnfit`. Then nothing of an existing region was touched.
+    Findings go into the report, even if the run is interrupted. If this raises `RegionUnfit`, an existing region was
+    left untouched.
     """
     began = time.perf_counter()
     content = make_region(folder, nodes=torture.report.spec.nodes)
@@ -104,14 +104,14 @@ def _run_in(folder: Path, content: dict[str, Any], torture: Torture, progress: P
     report = torture.report
     try:
         trio.run(_Run(folder, content, torture, progress).run)
-    except Exception as error:  # noqa: BLE001  # A fault of ours; what was seen until then is worth keeping.
+    except Exception as error:  # noqa: BLE001  # A bug in the harness. Keep the results so far.
         report.failures.append(Failure("torture", "".join(traceback.format_exception(error))))
     except BaseExceptionGroup as group:  # A nursery wraps Ctrl-C.
         if group.split(KeyboardInterrupt)[1] is None:
             raise KeyboardInterrupt from None
         raise
     finally:
-        with (folder / HISTORY).open("w") as file:  # Written before it is judged, which may take minutes.
+        with (folder / HISTORY).open("w") as file:  # Write the history first, since checking it may take minutes.
             file.writelines(f"{line}\n" for line in torture.history.to_json_lines())
         if progress is not None:
             progress("judging", report.simulated_ns / SECOND, report.faults.total(), len(torture.history.calls))
@@ -122,10 +122,9 @@ def _run_in(folder: Path, content: dict[str, Any], torture: Torture, progress: P
 
 
 def draw_faults(spec: RunSpec) -> tuple[Fault, ...]:
-    """Draws the whole schedule. One seed of `draw_schedule` leaves half of the kinds out, so a long run uses many of
-    them.
+    """Draws the whole schedule. One seed of `draw_schedule` omits half of the kinds, so a long run combines many seeds.
 
-    In a short run all drawn faults may come too late. Then others are drawn.
+    In a short run all faults may fall after its end, in which case the schedule is drawn again.
     """
     drawn = (_draw_faults(spec, salt) for salt in ("", *(f"/{number}" for number in range(REDRAWS_MAX))))
     return next(filter(None, drawn), ())
@@ -143,7 +142,7 @@ def _draw_faults(spec: RunSpec, salt: str) -> tuple[Fault, ...]:
 
 
 def judge(history: History, *, known_keys: Collection[str] = ()) -> list[Failure]:
-    """Runs the checkers over what clients saw. A checker that fails is a finding too, so that the history isn't
+    """Runs the checkers on the history. An exception in a checker is reported as a finding, so that the history isn't
     lost."""
     try:
         return check_all(history, known_keys=known_keys, steps_max=STEPS_MAX)
@@ -152,7 +151,7 @@ def judge(history: History, *, known_keys: Collection[str] = ()) -> list[Failure
 
 
 def demand_something_shown(history: History, faults: Counter[str], *, is_asked_for_faults: bool) -> Iterable[Failure]:
-    """A run in which nothing succeeds, or nothing goes wrong, has shown nothing. So that is a failure."""
+    """Fails a run that tested nothing, because no operation succeeded or no fault had an effect."""
     succeeded = {call.operation for call in history.calls if call.is_ok}
     if not succeeded & CHANGES:
         yield Failure(EMPTY, "no change succeeded in the whole run")
@@ -191,7 +190,7 @@ class _Run:
         report.drawn = replace(
             spec, nodes=len(region.nodes), clients=drawn.clients, operations_per_s=drawn.rate_per_s, faults=faults
         )
-        # Request ids are drawn too. With an earlier run's seed the region would repeat its remembered answers.
+        # Request ids come from this seed. If it were reused, the region would replay an earlier run's responses.
         workload = Workload(
             drawn,
             Record(self._history, lambda: region.now_ns, self._torture.trace),
@@ -274,7 +273,7 @@ class _Run:
             await trio.sleep(0.5)
 
     async def _end(self, region: TortureRegion) -> None:
-        """Stops all nodes in order, then checks their files."""
+        """Stops all nodes gracefully, then checks their files."""
         self._doing = "ending"
         for node in region.nodes.values():
             wrong = await node.stop()
@@ -290,7 +289,7 @@ class _Run:
     def _look_at_trail(self, region: TortureRegion) -> Iterable[Failure]:
         configs = [load_config(node.config) for node in region.nodes.values()]
         if any(isinstance(config.audit.objects, Bucket) for config in configs):
-            return  # What is in a bucket can't be read with a node's credentials.
+            return  # A node's credentials can't read from a bucket.
         shown = shown_keys(self._history).difference(self._torture.known_keys)
         self._torture.on_record = self._answers.count
         try:
@@ -315,8 +314,8 @@ async def _prove(visitor: TortureClient, workload: Workload) -> bool:
 
 
 async def _tidy_up(operator: KeyClient) -> list[str]:
-    """Finds the keys that exist already, and deletes aliases that an earlier run left, since the history begins without
-    them."""
+    """Returns the existing keys, and deletes aliases left by an earlier run, since the history assumes that there are
+    none."""
     keys: list[str] = []
     marker = None
     while True:
@@ -333,7 +332,8 @@ async def _tidy_up(operator: KeyClient) -> list[str]:
 
 
 def _secrets(region: TortureRegion, history: History) -> dict[str, bytes]:
-    """Secrets that clients know and no node may write down: data keys, and the operator's secret."""
+    """Returns the secrets that clients know and that no node may store: data keys and the operator's secret access
+    key."""
     found = {"the operator's secret access key": region.credentials.secret_access_key.encode()}
     for call in history.calls:
         if call.operation == "GenerateDataKey" and call.is_ok and len(call.value["Plaintext"]) >= HALF_BYTES:

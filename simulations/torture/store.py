@@ -1,8 +1,8 @@
-"""The object store of a region under torture, which is out now and then.
+"""The object store of a region under torture, with occasional outages.
 
-Nodes deliver their audit records through a link to the folder of the region's trail. While the store is out, the link
-leads to a device, in which nobody can make a folder, not even root. The folder itself is never moved: a run may be
-killed at any moment, and the trail is its user's.
+Nodes deliver audit records through a symbolic link to the trail's directory. During an outage the link points to a
+device, under which not even root can create a directory. The directory itself is never moved, because a run may be
+killed at any moment and the trail belongs to the user.
 """
 
 import random
@@ -14,17 +14,17 @@ import trio
 
 WELL_S: Final = (2.0, 20.0)
 OUT_S: Final = (1.0, 15.0)
-"""How long it is well, and how long an outage lasts, from and to. Nodes of `dev` deliver every ten seconds."""
+"""The ranges of the time between outages and of their duration. Nodes of `dev` deliver every ten seconds."""
 NO_FOLDER: Final = Path("/dev/null")
 
 
 class LinkedStore:
-    """`link` is made, or put right if an earlier run has left it."""
+    """An object store behind the symbolic link `link`, which is created, or repaired if an earlier run left it."""
 
     def __init__(self, link: Path, objects: Path) -> None:
         self.link = link
         self._objects = objects
-        objects.mkdir(mode=0o700, parents=True, exist_ok=True)  # Nodes can't make a folder where a link leads.
+        objects.mkdir(mode=0o700, parents=True, exist_ok=True)  # Nodes can't create the target of a dangling link.
         self.come_back()
 
     def go_out(self) -> None:
@@ -34,14 +34,14 @@ class LinkedStore:
         self._lead_to(self._objects)
 
     def _lead_to(self, target: Path) -> None:
-        """At no moment there is no link."""
+        """Repoints the link atomically."""
         new = self.link.with_name(f"{self.link.name}.new")
         new.unlink(missing_ok=True)
         new.symlink_to(target)
         new.replace(self.link)
 
     async def have_outages(self, rng: random.Random, note: Callable[[str], None]) -> None:
-        """One now and then, until cancelled. `note` hears of each change."""
+        """Causes outages at random intervals until cancelled. `note` is called when each begins and ends."""
         try:
             while True:
                 await trio.sleep(rng.uniform(*WELL_S))

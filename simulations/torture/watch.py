@@ -1,5 +1,5 @@
-"""Asks the nodes a few times a second which one leads and which ones serve: for the nemesis, the time line and the
-end."""
+"""Polls the nodes a few times a second to see which one leads and which ones serve. The nemesis, the timeline and the
+final checks use the results."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -18,16 +18,16 @@ ANSWER_S_MAX: Final = 0.5
 
 
 class Watch:
-    """The last status of each node. None if it didn't answer."""
+    """Tracks the latest status of each node, which is None if the node didn't respond."""
 
     def __init__(self, region: TortureRegion) -> None:
         self._region = region
         self.statuses: dict[str, NodeStatusResponse | None] = dict.fromkeys(region.nodes)
         self.version = trio.Event()
-        """Set, and replaced by a new event, whenever a status has changed."""
+        """An event that is set and replaced after each poll."""
 
     async def run(self) -> None:
-        """Runs until it is cancelled."""
+        """Polls all nodes until cancelled."""
         async with trio.open_nursery() as nursery:
             for name in self._region.nodes:
                 nursery.start_soon(self._watch, name)
@@ -61,18 +61,18 @@ class Watch:
         self.version = trio.Event()
 
     def leader(self) -> str | None:
-        """The node that says it leads, in the highest term."""
+        """Returns the node that claims to be leader in the highest term, if any."""
         terms = {name: _leads(status) for name, status in self.statuses.items()}
         leading = {name: term for name, term in terms.items() if term}
         return max(leading, key=lambda name: leading[name]) if leading else None
 
     def serves(self, name: str) -> bool:
-        """Whether the node served in its role when it last answered."""
+        """Whether the node was a serving member at its last poll."""
         status = self.statuses[name]
         return _serves(status) and status is not None and status.role is not None
 
     def voters(self) -> list[str]:
-        """The voters by the last answer of any node. All nodes if none ever answered."""
+        """Returns the voters according to any node's latest status, or all nodes if none responded."""
         for status in self.statuses.values():
             if status is not None:
                 voters = [member.node_id for member in status.members if member.role == "voter"]
@@ -80,7 +80,7 @@ class Watch:
         return list(self.statuses)
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Returns when the condition holds. It is checked whenever a node has been asked."""
+        """Waits until the condition holds. It is checked after each poll."""
         while not condition():
             await self.version.wait()
 
