@@ -1,2 +1,2 @@
-"""The time line of a run, for people: `model` makes spans and moments of a trace's records, `text` draws them for a
-terminal, `page` for a browser; `draw` writes both."""
+"""Human-readable timelines of runs. `model` turns a trace's records into spans and moments, `text` renders them for a
+terminal, `page` renders them for a browser, and `draw` writes both files."""

@@ -1,4 +1,4 @@
-"""Writes a run's time line: `STEM.txt` and `STEM.html`."""
+"""Writes a run's timeline to `STEM.txt` and `STEM.html`."""
 
 from collections.abc import Sequence
 from pathlib import Path

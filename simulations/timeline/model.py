@@ -1,7 +1,7 @@
-"""A run as lanes of spans and moments, made from the records of its trace.
+"""Models a run as lanes of spans and moments, built from the records of its trace.
 
-A *span* is a state that lasted (a node leads, is down; a call was open), a *moment* is what a record says and no span
-does. Spans that are open at the end of the run end there.
+A *span* is a state with a duration: a node leads or is down, or a call is in flight. A *moment* is a record that
+belongs to no span. Spans that are still open at the end of the run are closed there.
 """
 
 import re
@@ -18,7 +18,7 @@ _CALLS_NAMED = re.compile(r"\bcalls? #?(\d+)((?:(?:,| and|, and) #?\d+)*)", re.I
 
 
 class LaneKind(StrEnum):
-    """In the order in which lanes are drawn."""
+    """The kinds of lane, in drawing order."""
 
     NEMESIS = "nemesis"
     NETWORK = "network"
@@ -42,12 +42,12 @@ class Span:
     kind: SpanKind
     start_ns: int
     end_ns: int | None
-    """None: still open."""
+    """None while the span is open."""
     text: str
     number: int | None = None
-    """A leader's term, a call's number."""
+    """The term for a leadership span, and the call number for a call."""
     outcome: str = ""
-    """For a call: `ok`, `refused`, `failed`, `unknown`, or empty if it never returned."""
+    """A call's outcome: `ok`, `refused`, `failed`, `unknown`, or empty if it never returned."""
     offends: bool = False
 
 
@@ -95,12 +95,12 @@ def duration(ns: int) -> str:
 
 
 def in_words(detail: Iterable[Detail]) -> str:
-    """A record's detail as text. Bytes are shown by their beginning, since they are hashes, ids or ciphertexts."""
+    """Formats a record's detail. Bytes are truncated, since they are hashes, ids or ciphertexts."""
     return " ".join(part[:BYTES_SHOWN].hex() if isinstance(part, bytes) else str(part) for part in detail)
 
 
 def make_timeline(report: SeedReport, records: Sequence[Record]) -> Timeline:
-    """Makes all lanes in which something happened, and the offences: those recorded, and others from the report."""
+    """Builds the timeline: all non-empty lanes, and the findings from the trace and the report."""
     ends_ns = max(report.simulated_ns, records[-1].at_ns if records else 0, 1)
     offences = _offences(report, records, ends_ns)
     drawing = _Drawing(frozenset(number for offence in offences for number in offence.calls))
@@ -137,14 +137,14 @@ def _recorded(record: Record) -> Offence:
 
 
 def _calls_in(message: str) -> tuple[int, ...]:
-    """Numbers that a message names as calls: `call 17`, `calls 3, 5 and 8`, `#4`."""
+    """Returns the call numbers in a message: `call 17`, `calls 3, 5 and 8`, `#4`."""
     texts = ["".join(match.groups()) for match in _CALLS_NAMED.finditer(message)]
     texts += re.findall(r"#\d+", message)
     return tuple(dict.fromkeys(int(number) for text in texts for number in re.findall(r"\d+", text)))
 
 
 class _Drawing:
-    """Takes a trace's records one by one."""
+    """Builds lanes from a trace's records, one record at a time."""
 
     def __init__(self, offending: frozenset[int]) -> None:
         self.lanes: dict[str, Lane] = {}
@@ -190,7 +190,8 @@ class _Drawing:
             span.end_ns = at_ns
 
     def _live(self, lane: Lane, record: Record) -> None:
-        """Takes starts, ends and pauses of the process. A pause leaves its other spans open; the others end them."""
+        """Handles a start, exit, pause or resumption of a process. Starts and exits close the node's other spans;
+        pauses don't."""
         at_ns, what = record.at_ns, record.what
         self._close(lane, SpanKind.PAUSED, at_ns)
         if what == What.PAUSES:
@@ -217,7 +218,7 @@ class _Drawing:
         self._close(lane, SpanKind.SERVES, record.at_ns)
 
     def _offends(self, lane: Lane, record: Record) -> None:
-        """Marks the lane. The findings themselves are listed apart from it."""
+        """Marks the lane as involved in a finding. The findings are listed separately."""
         lane.offends = True
 
     def _cut(self, lane: Lane, record: Record) -> None:
@@ -226,7 +227,7 @@ class _Drawing:
         self._cuts.setdefault(span.text, []).append(span)
 
     def _heal(self, lane: Lane, record: Record) -> None:
-        """Ends the cuts that the record names, or all if it names none that is open."""
+        """Ends the cuts that the record names, or all cuts if it names no open one."""
         text = in_words(record.detail)
         healed = [text] if text in self._cuts else list(self._cuts)
         for name in healed:
@@ -234,7 +235,7 @@ class _Drawing:
                 span.end_ns = record.at_ns
 
     def _fault(self, lane: Lane, record: Record) -> None:
-        """The record's last detail is the fault's duration, if it is a number."""
+        """Adds a fault's span. If the record's last detail is a number, it is the fault's duration."""
         *words, last = record.detail or ("",)
         if not isinstance(last, int) or isinstance(last, bool):
             words, last = [*words, last], 0
@@ -276,4 +277,4 @@ _DRAWN_BY: dict[str, Callable[[_Drawing, Lane, Record], None]] = {
     What.RETURNS: _Drawing._return,
     What.OFFENCE: _Drawing._offends,
 }
-"""Records of any other kind are moments in their lane."""
+"""The handler for each kind of record. Other kinds become moments in their lane."""

@@ -1,8 +1,8 @@
-"""A run as one HTML file that needs nothing else: lanes of spans over time, to be zoomed, with details under the mouse.
+"""Renders a run as a self-contained HTML page: zoomable lanes of spans, with details on hover.
 
-Places are percentages of the run's time, so zooming only makes the drawing wider; it is whole without JavaScript too.
-A long run has far more spans than a screen has points: those of one kind that would be closer together than a point are
-drawn as one and counted, at a resolution that keeps the file small. What a checker names is never merged.
+Positions are percentages of the run's duration, so zooming only widens the drawing, and the page is complete without
+JavaScript. A long run has far more spans than a screen has pixels. Spans of one kind that are less than a point apart
+are merged and counted, at a resolution that keeps the file small. Spans that a checker names are never merged.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -15,16 +15,16 @@ from keycluster.simulations.timeline.model import Lane, LaneKind, Span, SpanKind
 from keycluster.simulations.timeline.page_parts import BODY_END, BODY_START, SCRIPT, STYLE
 
 ELEMENTS_MAX = 8_000
-POINTS = 16_000  # The resolution of the time axis at first: sixteen screens.
+POINTS = 16_000  # The initial resolution of the time axis: sixteen screen widths.
 POINTS_MIN = 250
-NEAR_PART = 60  # The part of the run's time, before and after a finding, in which
-NEAR_FINER = 64  # the resolution is this many times finer.
+NEAR_PART = 60  # The area around a finding extends 1/60 of the run's duration in each direction.
+NEAR_FINER = 64  # The resolution in that area is this many times finer.
 NEAR_FINDINGS = 3
-LETTER_PART = 220  # How many letters fit side by side on a screen's width.
+LETTER_PART = 220  # The number of letters that fit across a screen.
 CLIENT_LANES_MAX = 24  # Further clients share one lane.
 SUB_ROWS_MAX = {LaneKind.NEMESIS: 10, LaneKind.NETWORK: 10, LaneKind.CLIENT: 4}
 CUTTING = {FaultKind.PARTITION, FaultKind.ONE_WAY, FaultKind.PARTIAL, FaultKind.CLOG, FaultKind.AZ_LOSS}
-TITLES_MAX = 8  # How many merged spans are listed in the details.
+TITLES_MAX = 8  # The most merged spans that are listed in the details.
 TERM_COLOURS = 8
 TICKS = 12
 
@@ -46,14 +46,14 @@ class _Mark:
     title: str
     label: str = ""
     stays: bool = False
-    """Never merged with others."""
+    """Whether this mark is never merged with others."""
     count: int = 1
     titles: list[str] = field(default_factory=list)
 
 
 @dataclass(slots=True)
 class _Band:
-    """A lane, as it is drawn."""
+    """A lane with its position and marks on the page."""
 
     name: str
     css: str
@@ -63,7 +63,7 @@ class _Band:
 
 
 def draw_page(timeline: Timeline) -> str:
-    """The whole file."""
+    """Returns the complete HTML page."""
     bands, height = _bands(timeline)
     points = POINTS
     near = _near(timeline)
@@ -121,7 +121,8 @@ def _bands(timeline: Timeline) -> tuple[list[_Band], int]:
 
 
 def _with_few_clients(lanes: Sequence[Lane]) -> Iterator[Lane]:
-    """Clients with offending calls come first. Those beyond the limit share a lane."""
+    """Limits the number of client lanes. Clients involved in findings keep their own lanes first, and the rest share
+    one."""
     clients = sorted((lane for lane in lanes if lane.kind is LaneKind.CLIENT), key=lambda lane: not lane.offends)
     yield from (lane for lane in lanes if lane.kind is not LaneKind.CLIENT)
     if len(clients) <= CLIENT_LANES_MAX:
@@ -152,7 +153,8 @@ def _mark(lane: Lane, span: Span, css: str, *, top: int, height: int, label: str
 
 
 def _node_marks(lane: Lane, top: int) -> tuple[list[_Mark], int]:
-    """The node's state as a background, leading and serving as two strips, everything else as ticks below."""
+    """Lays out a node's lane: its state as the background, leading and serving as two strips, and other events as ticks
+    below."""
     places: dict[SpanKind, tuple[int, int]] = {
         SpanKind.UP: (0, NODE_HEIGHT),
         SpanKind.DOWN: (0, NODE_HEIGHT),
@@ -173,7 +175,7 @@ def _node_marks(lane: Lane, top: int) -> tuple[list[_Mark], int]:
 
 
 def _packed_marks(lane: Lane, top: int) -> tuple[list[_Mark], int]:
-    """Overlapping spans lie below each other as long as there is room."""
+    """Lays out a lane by stacking overlapping spans in rows, up to a limit."""
     ends = [-1] * SUB_ROWS_MAX[lane.kind]
     marks, rows = [], 1
     for span in lane.spans:
@@ -187,7 +189,7 @@ def _packed_marks(lane: Lane, top: int) -> tuple[list[_Mark], int]:
 
 
 def _word(outcome: str) -> str:
-    """A safe name for a class: outcomes come from a trace, which may hold any text."""
+    """Returns a safe CSS class name. Outcomes come from a trace, which may contain any text."""
     return outcome if outcome in ("ok", "refused", "failed", "unknown") else ""
 
 
@@ -199,7 +201,7 @@ def _moment_marks(lane: Lane, top: int, height: int) -> list[_Mark]:
 
 
 def _near(timeline: Timeline) -> list[tuple[int, int]]:
-    """Time around the first finding, and around the calls that it names."""
+    """Returns the time ranges around the first few findings and the calls that they name."""
     reach = timeline.ends_ns // NEAR_PART
     found = timeline.offences[:NEAR_FINDINGS]
     times = [offence.at_ns for offence in found]
@@ -273,7 +275,7 @@ def _svg(timeline: Timeline, bands: Sequence[_Band], thinned: Sequence[Sequence[
 
 
 def _shades(timeline: Timeline, bands: Sequence[_Band], percent: Callable[[int], str]) -> Iterator[str]:
-    """Cut links darken all nodes' lanes while they last."""
+    """Shades all node lanes while links are cut."""
     nodes = [band for band in bands if band.css.startswith(LaneKind.NODE.value)]
     if not nodes:
         return

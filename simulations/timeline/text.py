@@ -1,9 +1,7 @@
-"""A run's time line for a terminal: time runs down, with the nemesis in the first column, one column for each node, and
-the calls last.
+"""Renders a run's timeline for a terminal. Time runs downwards, with columns for the nemesis, each node, and the calls.
 
-Only events that change who leads or serves get rows. Calls are counted, except for those that a checker names. Other
-kinds of records are shown if there are few of them. A long run is cut to its beginning and to what happened around the
-first finding.
+Only events that change which nodes lead or serve get rows. Calls are only counted, unless a checker names them. Other
+kinds of record are shown if they are rare. A long run is cut down to its start and the events around the first finding.
 """
 
 import textwrap
@@ -16,16 +14,16 @@ from keycluster.simulations.timeline.model import Lane, LaneKind, Span, SpanKind
 from keycluster.simulations.trace import What
 
 WIDTH = 132
-SIDE_WIDTH = 26  # The width of the nemesis's column, and of the clients'.
+SIDE_WIDTH = 26  # The width of the faults column and of the calls column.
 CELL_MAX = 60  # The longest text of one record.
 NODE_WIDTH_MIN, NODE_WIDTH_MAX = 12, 16
 ROWS_MAX = 400
 ROWS_AT_START = 60
-ROWS_BEFORE, ROWS_AFTER = 260, 60  # How many rows are kept before and after the first finding.
-FEW = 30  # Up to this many records of one kind get rows of their own,
-QUIET = {What.APPLIES, What.SETTLED, "info"}  # but never these, which only say that all is well.
+ROWS_BEFORE, ROWS_AFTER = 260, 60  # The rows kept before and after the first finding.
+FEW = 30  # A kind of record gets rows if it occurs at most this often.
+QUIET = {What.APPLIES, What.SETTLED, "info"}  # These never get rows, since they only show normal progress.
 
-OUTCOMES = ("ok", "refused", "failed", "unknown")  # In the order in which they are told.
+OUTCOMES = ("ok", "refused", "failed", "unknown")  # In display order.
 
 LEGEND = "█ leads and serves   ▓ leads   ┃ serves   │ up   ‖ paused   · down"
 _GLYPHS = {
@@ -58,7 +56,7 @@ class _Row:
 
 
 def draw_text(timeline: Timeline) -> str:
-    """Draws the whole time line."""
+    """Returns the complete timeline as text."""
     nodes = timeline.of_kind(LaneKind.NODE)
     room = (WIDTH - 12 - 2 * SIDE_WIDTH) // max(1, len(nodes))
     width = max(NODE_WIDTH_MIN, min(NODE_WIDTH_MAX, room))
@@ -99,7 +97,7 @@ def _events(timeline: Timeline, nodes: list[Lane]) -> list[_Event]:
         for span in lane.spans:
             events += _of_span(lane, column, span)
             if span.kind in _ENDS and span.end_ns in turns:
-                events[-1].text = ""  # The end of the process already says this.
+                events[-1].text = ""  # The process's exit already implies this.
         for moment in lane.moments:
             if kinds[moment.what] <= FEW and moment.what not in QUIET:
                 events.append(_Event(moment.at_ns, column, _cut(f"{moment.what} {moment.text}".strip()), lane))
@@ -128,12 +126,12 @@ def _of_span(lane: Lane, column: str, span: Span) -> Iterator[_Event]:
 
 
 def _cut(text: str) -> str:
-    """Shortens the text to a narrow cell. The HTML page has all of it."""
+    """Truncates text to fit a cell. The HTML page has the full text."""
     return text if len(text) <= CELL_MAX else f"{text[: CELL_MAX - 1]}…"
 
 
 def _rows(timeline: Timeline, nodes: list[Lane]) -> list[_Row]:
-    """Groups events of one moment into a row if their columns are free."""
+    """Groups simultaneous events into rows."""
     rows: list[_Row] = []
     states: dict[str, set[SpanKind]] = {lane.name: set() for lane in nodes}
     calls: Counter[str] = Counter()
@@ -164,7 +162,7 @@ def _rows(timeline: Timeline, nodes: list[Lane]) -> list[_Row]:
 
 
 def _counted(calls: Counter[str]) -> str:
-    """The calls since the row before. Begins a new count."""
+    """Formats the counts of calls since the previous row, and resets them."""
     outcomes = [outcome for outcome in OUTCOMES if calls[outcome]] + sorted(calls.keys() - set(OUTCOMES))
     text = ", ".join(f"{calls[outcome]} {outcome}" for outcome in outcomes)
     calls.clear()
