@@ -1,7 +1,7 @@
-"""Looks for planted bugs and prints for each: name, seeds needed, seconds, and the checker that found it.
+"""Searches for planted bugs, and prints each one's name, the seeds and seconds needed, and the checker that found it.
 
-Exit status: 1 if a bug isn't found within its bound, or by a checker that its patch doesn't name; 2 if the search can't
-be done.
+The exit status is 1 if a bug isn't found within its seed limit, or is found by a checker that its patch doesn't name.
+It is 2 if the search can't be run.
 """
 
 import argparse
@@ -50,7 +50,7 @@ def _choose(names: Sequence[str] | None, simulator: str | None) -> list[PlantedB
 
 
 def _hunt_all(bugs: Sequence[PlantedBug], *, seeds_max: int | None, jobs: int) -> Iterator[Found | Exception]:
-    """A search that can't be done gives its error, and the others go on."""
+    """Yields each bug's result. A search that can't be run yields its exception, and the others continue."""
     with package_copy() as original, ThreadPoolExecutor(jobs) as threads:
         controls = Controls(original)
         hunts = [threads.submit(hunt, bug, controls, seeds_max=seeds_max) for bug in bugs]

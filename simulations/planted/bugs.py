@@ -1,19 +1,19 @@
-"""The patches, and what the head of each says.
+"""Parses the patches of planted bugs and their headers.
 
-A patch begins with lines `Name: value`, as in a letter, up to an empty line; the difference follows. `git apply` skips
-the head.
+A patch starts with `Name: value` lines, as in an email, followed by an empty line and the diff. `git apply` skips the
+header.
 
-    What:       the mistake, in a sentence
-    Rule:       what it breaks: a rule of docs/design.md, a section of the Raft dissertation, a document of ours
-    In:         a file and a definition that the patch changes; once for each
+    What:       the mistake, in one sentence
+    Rule:       the rule that it breaks, from docs/design.md, the Raft dissertation or another of our documents
+    In:         a file and a definition that the patch changes; one line for each
     Simulator:  core or region
-    Checkers:   who should find it, any of these
-    Seeds:      it must be found within so many, from seed 1 on
-    Kinds:      draw only these kinds of faults; without it the bug is found by the simulator's usual runs
-    Nodes, Time, Operations: as `RunSpec` has them, where they aren't the usual ones. All regions get 20 operations a
-                second: more cost time, and few bugs need them
-    Before:     unpatched: upgrades begin at the code without the patch
-    Note:       what else is to be known
+    Checkers:   the checkers expected to find it; any one is enough
+    Seeds:      the most seeds needed to find it, starting from seed 1
+    Kinds:      the only kinds of fault to draw; by default the simulator's usual runs are used
+    Nodes, Time, Operations: as in `RunSpec`, if they differ from the usual values. Regions default to 20
+                operations per second, since more are slow and few bugs need them
+    Before:     `unpatched` makes upgrades start from the code without the patch
+    Note:       any further information
 """
 
 from collections.abc import Sequence
@@ -33,7 +33,7 @@ _NEEDED = ("What", "Rule", "Simulator", "Checkers", "Seeds")
 
 
 class PatchMalformed(ValueError):
-    """A patch's head lacks a line or has an unknown one."""
+    """A patch's header has a missing, unknown or invalid line."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,10 +60,10 @@ class PlantedBug:
     is_in_newer_release: bool
     note: str
     patch: str = field(repr=False)
-    """The whole file."""
+    """The content of the patch file."""
 
     def spec(self, seed: int, original: Path) -> RunSpec:
-        """`original` is a copy without the bug."""
+        """Returns the spec of one seed's run. `original` is a copy of the package without the bug."""
         return RunSpec(
             self.simulator,
             seed,
@@ -81,7 +81,7 @@ def all_bugs() -> tuple[PlantedBug, ...]:
 
 
 def read_bug(path: Path) -> PlantedBug:
-    """Raises `PatchMalformed`."""
+    """Parses a patch file. Raises `PatchMalformed`."""
     text = path.read_text()
     head, places = _parse_head(path.stem, text)
     try:

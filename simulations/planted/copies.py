@@ -1,7 +1,7 @@
-"""Copies of this package that can be imported, with or without a patch.
+"""Importable copies of this package, with or without a patch.
 
-The original is never changed. All copies of one hunt are made from one first copy, so that edits in the original
-meanwhile have no effect.
+The original is never modified. All copies in one search derive from a single first copy, so editing the original during
+the search has no effect.
 """
 
 import os
@@ -20,38 +20,38 @@ _FOLDERS = ("cli", "client", "cluster", "node", "simulations")
 
 
 class PatchFails(Exception):
-    """A patch doesn't apply to the present code. The text is git's."""
+    """A patch doesn't apply to the current code. The message includes git's output."""
 
 
 @contextmanager
 def package_copy(of: Path | None = None) -> Iterator[Path]:
-    """A temporary folder for PYTHONPATH, with a copy of the running package or of another copy."""
+    """Yields a temporary directory for PYTHONPATH, with a copy of the running package or of the copy `of`."""
     source = Path(keycluster.__file__).parent if of is None else of / PACKAGE
     with tempfile.TemporaryDirectory(prefix="keycluster-planted-") as folder:
         target = Path(folder) / PACKAGE
         target.mkdir()
         for file in sorted(source.glob("*.py")):
             shutil.copy2(file, target / file.name)
-        for name in _FOLDERS:  # These are links in a checkout. Copies what they point to.
-            # With times, so that bytecode stays good. Without machine code, which a patch wouldn't reach.
+        for name in _FOLDERS:  # These are symbolic links in a checkout, so their targets are copied.
+            # Keep timestamps, so that bytecode stays valid. Omit compiled modules, which a patch wouldn't affect.
             shutil.copytree(source / name, target / name, ignore=shutil.ignore_patterns("*.so"))
         yield Path(folder)
 
 
 @contextmanager
 def patched_copy(bug: PlantedBug, *, of: Path | None = None) -> Iterator[Path]:
-    """Like `package_copy`, with the bug in it. Raises `PatchFails`."""
+    """Like `package_copy`, but with the bug's patch applied. Raises `PatchFails`."""
     with package_copy(of) as folder:
         apply_patch(bug.name, bug.patch, folder)
         yield folder
 
 
 def apply_patch(name: str, patch: str, folder: Path) -> None:
-    """Applies the patch to the copy in `folder`. Raises `PatchFails`, also if there is no git."""
+    """Applies the patch to the copy in `folder`. Raises `PatchFails`, also if git isn't installed."""
     command = ["git", "apply", "--whitespace=nowarn", f"--directory={PACKAGE}", "-"]
-    environment = {**os.environ, "GIT_CEILING_DIRECTORIES": str(folder.parent)}  # Ignores a repository around it.
+    environment = {**os.environ, "GIT_CEILING_DIRECTORIES": str(folder.parent)}  # Ignore any enclosing repository.
     try:
-        done = subprocess.run(  # noqa: S603 (our own words)
+        done = subprocess.run(  # noqa: S603  # Runs our own command.
             command, cwd=folder, env=environment, input=patch, capture_output=True, text=True, check=False
         )
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Looks for a planted bug: seeds one after the other, in a process that imports the patched copy."""
+"""Searches for a planted bug by running consecutive seeds in a process that imports the patched copy."""
 
 import json
 import os
@@ -15,34 +15,34 @@ from keycluster.simulations.planted.bugs import PlantedBug
 from keycluster.simulations.planted.copies import patched_copy
 from keycluster.simulations.runs import RunSpec
 
-SEED_WALL_S_MAX = 300.0  # A patched copy may loop for ever.
+SEED_WALL_S_MAX = 300.0  # A patched copy may never terminate.
 NO_VERDICTS = ("simulator", "linearizability-undecided")
-"""Failures that say nothing about the product: a fault of the simulator itself, or a checker that gave up."""
+"""Failures that reveal nothing about the product: an error in the simulator itself, or a checker that gave up."""
 
 
 class HuntFails(Exception):
-    """The copy doesn't run, so the bug is neither found nor not found."""
+    """The copy doesn't run, so the search has no result."""
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """The result of a hunt. Without `seed`, nothing was found."""
+    """The result of a search. If `seed` is None, the bug wasn't found."""
 
     bug: PlantedBug
     seeds: int
-    """The seeds that were run, including the last one."""
+    """The number of seeds that were run, including the last one."""
     wall_s: float
     seed: int | None = None
     checker: str = ""
     """The first checker that found something."""
     message: str = ""
     also_without: tuple[int, ...] = ()
-    """Seeds that find something without the patch too. They don't count."""
+    """Seeds that also fail without the patch. They don't count."""
 
     @property
     def as_expected(self) -> bool:
-        """Whether a checker found it that the patch names. A finding of another one may be an unforeseen
-        consequence."""
+        """Whether a checker named in the patch found the bug. Another checker's finding may be an unintended side
+        effect."""
         return self.seed is not None and self.checker in self.bug.checkers
 
     def to_json(self) -> dict[str, Any]:
@@ -61,7 +61,7 @@ class Found:
 
 
 class Controls:
-    """Runs of the copy without a bug, each done once: many bugs are found by the same few seeds."""
+    """Control runs on the unpatched copy. Results are cached, since the same few seeds find many bugs."""
 
     def __init__(self, original: Path) -> None:
         self.original = original
@@ -69,7 +69,7 @@ class Controls:
         self._runs: dict[str, Future[bool]] = {}
 
     def finds(self, name: str, spec: RunSpec) -> bool:
-        """Whether the run finds something without the bug too. Raises `HuntFails`. Safe from any thread."""
+        """Whether the run also fails without the bug. Thread-safe. Raises `HuntFails`."""
         key = spec.to_json()
         with self._guard:
             run, is_first = self._runs.get(key), key not in self._runs
@@ -86,7 +86,7 @@ class Controls:
 
 
 def hunt(bug: PlantedBug, controls: Controls, *, seeds_max: int | None = None) -> Found:
-    """Raises `HuntFails`, `PatchFails`."""
+    """Runs seeds on a patched copy until one finds the bug. Raises `HuntFails` or `PatchFails`."""
     original = controls.original
     begun = time.monotonic()
     most = bug.seeds_max if seeds_max is None else seeds_max
@@ -108,12 +108,14 @@ def hunt(bug: PlantedBug, controls: Controls, *, seeds_max: int | None = None) -
 
 
 def run_seeds(name: str, first: RunSpec, folder: Path, *, count: int) -> list[dict[str, Any]]:
-    """Runs `count` seeds from `first` on, with the package in `folder`. Returns their reports, up to the first one that
-    finds something. Raises `HuntFails`."""
+    """Runs up to `count` seeds from `first` on, with the package in `folder`, and returns their reports.
+
+    Stops after the first seed that fails. Raises `HuntFails`.
+    """
     command = [sys.executable, "-m", "keycluster.simulations.planted.seeds", str(folder), str(count)]
     environment = {**os.environ, "PYTHONPATH": str(folder)}
     try:
-        done = subprocess.run(  # noqa: S603 (our own words)
+        done = subprocess.run(  # noqa: S603  # Runs our own command.
             command,
             cwd=folder,
             env=environment,

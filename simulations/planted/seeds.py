@@ -1,7 +1,8 @@
-"""Runs within a copy: `python -m keycluster.simulations.planted.seeds FOLDER COUNT`, one JSON line a seed.
+"""Runs seeds within a copy of the package: `python -m keycluster.simulations.planted.seeds FOLDER COUNT`.
 
-The first run's specification comes on stdin; the seeds after it differ in nothing else. Ends after the first seed that
-finds something. FOLDER is where the package must come from: it would be of no use to look for a bug in the original.
+It reads the first run's spec from stdin; later runs differ only in their seed. It prints one JSON line per seed and
+stops after the first failure. The package must be imported from FOLDER, since searching the original for the bug would
+be pointless.
 """
 
 import json
@@ -26,7 +27,7 @@ def main() -> int:
     parent = os.getppid()
     for seed in range(first.seed, first.seed + count):
         if os.getppid() != parent:
-            return 1  # The parent has ended.
+            return 1  # The parent has exited.
         report = run(replace(first, seed=seed))
         print(json.dumps(report.to_json()), flush=True)
         if report.failures:
