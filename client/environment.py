@@ -6,7 +6,6 @@ whatever they need. Not meant for applications. Deadlines are on the event loop'
 
 import os
 import random
-import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
@@ -14,6 +13,7 @@ from typing import Protocol
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from keycluster.client import system
 from keycluster.client.transport import SecureStream, client_context
 from keycluster.cluster.wire.frames import REQUEST_ID_BYTES
 
@@ -75,16 +75,11 @@ def _connect_by(ca_file: str) -> Connect:
     return partial(SecureStream.connect, context=client_context(ca_file))
 
 
-def _machine_seconds() -> float:
-    """Linux's CLOCK_MONOTONIC doesn't count sleep and its CLOCK_BOOTTIME does, as CLOCK_MONOTONIC does on macOS."""
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-
-
 REAL = ClientEnvironment(
     connect_by=_connect_by,
     random_bytes=os.urandom,
     new_request_id=partial(os.urandom, REQUEST_ID_BYTES),
     new_jitter=random.Random,
     new_signing_key=partial(ec.generate_private_key, ec.SECP384R1()),
-    machine_seconds=_machine_seconds,
+    machine_seconds=system.machine_seconds,
 )

@@ -240,7 +240,7 @@ def _record_or_warn(head: "BackupHead", options: argparse.Namespace) -> None:
 
 def _verify(name: str, options: argparse.Namespace, output: Output) -> None:
     if options.open:
-        hardened()
+        _protect_secrets()
     from keycluster.cli.backup_places import local_copy
 
     with local_copy(_address(name), output) as path:
@@ -425,7 +425,7 @@ def _recovery_key_status(options: argparse.Namespace, output: Output) -> None:
 
 
 def _create_recovery_key(options: argparse.Namespace, output: Output) -> None:
-    hardened()
+    _protect_secrets()
     from keycluster.cli.recovery_shares import can_hand_out, new_recovery_key
     from keycluster.cli.secret_delivery import uninterrupted
     from keycluster.node.identity.recovery_key import recovery_key_id
@@ -466,3 +466,13 @@ def _set_recovery_key(key: "RecoveryKey", options: argparse.Namespace) -> None:
             else "keep these shares: the region may have got the key. See `keycluster recovery-key status`"
         )
         raise
+
+
+def _protect_secrets() -> None:
+    """Hardens this process before it handles the recovery key, as far as the operating system allows."""
+    from keycluster.client import system
+
+    if system.PLATFORM == "linux":
+        hardened()
+    else:
+        system.disable_core_dumps()

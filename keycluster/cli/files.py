@@ -9,7 +9,6 @@ A regular file appears, or is replaced, only once it is whole. Until then it has
 every signal that can be caught. Anything else, such as a device, a pipe or /dev/stdout, is written to as it is.
 """
 
-import errno
 import io
 import itertools
 import os
@@ -23,21 +22,11 @@ from typing import Any, BinaryIO, Final
 
 from keycluster.cli.file_kinds import IRREPLACEABLE, KEY_FILE_BYTES, Kind, kind_of, kind_of_content
 from keycluster.cli.output import CommandFailed, reason
+from keycluster.client import system
 
 FILE_MODE: Final = 0o600
 LINKS_MAX: Final = 40  # As many as the kernel follows.
-_DESCRIPTOR: Final = re.compile(r"/proc/(\d+)(?:/task/\d+)?/fd/(\d+)")
-_UNNAMED_UNKNOWN: Final = {errno.EOPNOTSUPP, errno.EISDIR, errno.EINVAL}
-_HARMLESS: Final = {
-    signal.SIGCHLD, signal.SIGCONT, signal.SIGURG, signal.SIGWINCH,
-    signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU,
-}  # fmt: skip
-"""Signals that by default don't end a process."""
-_UNCAUGHT: Final = {
-    signal.SIGKILL, signal.SIGSTOP, signal.SIGINT,
-    signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT,
-}  # fmt: skip
-"""Signals that can't be caught, that Python raises as an exception, or after which nothing in this process is sure."""
+_DESCRIPTOR: Final = re.compile(r"(?:/proc/(\d+)(?:/task/\d+)?|/dev)/fd/(\d+)")  # Linux, macOS.
 
 Check = Callable[[Path], None]
 """Raises CommandFailed if the file that is there must not be replaced."""
@@ -112,16 +101,16 @@ def written(
             with Target(os.dup(descriptor), path) as file:
                 yield file
         elif target.exists() and not target.is_file():
-            with Target(os.open(target, os.O_WRONLY | os.O_CLOEXEC), path) as file:
+            with Target(system.open_binary(target, os.O_WRONLY), path) as file:
                 yield file
         else:
             if target.exists():
                 check_replaceable(target, replaces)
             with _replaced(target, path, check_again) as file:
                 if is_public:
-                    _follow_umask(file)
+                    system.apply_umask(file.fileno())
                 if reserve:
-                    _allocate(file, reserve)
+                    system.allocate(file.fileno(), reserve)
                 yield file
                 if reserve:
                     file.truncate()
@@ -149,11 +138,7 @@ def write_new_files(directory: Path, files: Mapping[str, bytes]) -> None:
         for name, content in files.items():
             write_file(directory / name, content, replaces=Kind.EMPTY)
             done.append(directory / name)
-        parent = os.open(directory.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(parent)
-        finally:
-            os.close(parent)
+        system.sync_directory(directory.parent)
     except BaseException:
         with suppress(OSError):
             for path in done:
@@ -191,21 +176,6 @@ def _kind_by_content(file: Target, target: Path) -> Kind:
         return kind_of_content(new)
 
 
-def _allocate(file: Target, size: int) -> None:
-    try:
-        os.posix_fallocate(file.fileno(), 0, size)
-    except OSError as error:
-        if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):  # The file system can't reserve space.
-            raise
-
-
-def _follow_umask(file: Target) -> None:
-    umask = os.umask(0o077)  # It can't be read without setting it.
-    os.umask(umask)
-    with suppress(OSError):  # Some file systems have no modes.
-        os.fchmod(file.fileno(), 0o666 & ~umask)
-
-
 def _resolved(path: Path) -> tuple[Path, int | None]:
     """The file behind all links, and the descriptor of this process that the path names, if it names one.
 
@@ -215,7 +185,7 @@ def _resolved(path: Path) -> tuple[Path, int | None]:
     for _ in range(LINKS_MAX):
         here = os.path.join(os.path.realpath(os.path.dirname(here)), os.path.basename(here))
         opened = _DESCRIPTOR.fullmatch(here)
-        if opened is not None and int(opened[1]) == os.getpid():
+        if opened is not None and opened[1] in (None, str(os.getpid())):
             return path, int(opened[2])
         if not os.path.islink(here):
             break
@@ -225,53 +195,29 @@ def _resolved(path: Path) -> tuple[Path, int | None]:
 
 @contextmanager
 def _replaced(target: Path, shown: Path, check: Check) -> Iterator[Target]:
-    folder = os.open(target.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        unnamed = _open_unnamed(target.parent)
-        if unnamed is None:
-            with _named(target, shown, folder, check) as file:
-                yield file
-            return
+    system.check_directory(target.parent)
+    unnamed = system.open_unnamed(target.parent, FILE_MODE)
+    if unnamed is None:
+        with _named(target, shown, check) as file:
+            yield file
+    else:
         with Target(unnamed, shown) as file:
             yield file
             os.fsync(file.fileno())
-            _give_name(f"/proc/self/fd/{file.fileno()}", target, folder, check)
-    finally:
-        os.close(folder)
+            _give_name(unnamed, target, check)
+    system.sync_directory(target.parent)
 
 
-def _open_unnamed(folder: Path) -> int | None:
-    """A file in `folder` that has no name yet; None if the file system has no such files, or there is no /proc."""
+def _give_name(unnamed: int, target: Path, check: Check) -> None:
     try:
-        descriptor = os.open(folder, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, FILE_MODE)
-    except OSError as error:
-        if error.errno in _UNNAMED_UNKNOWN:
-            return None
-        raise
-    if os.path.exists(f"/proc/self/fd/{descriptor}"):  # Through it the file gets its name.
-        return descriptor
-    os.close(descriptor)
-    return None
-
-
-def _give_name(unnamed: str, target: Path, folder: int, check: Check) -> None:
-    def link(name: str) -> None:
-        # With a folder's descriptor Python calls linkat, which follows /proc's link to the file.
-        os.link(unnamed, name, src_dir_fd=folder, dst_dir_fd=folder, follow_symlinks=True)
-
-    try:
-        link(target.name)
+        system.link_unnamed(unnamed, target)
     except FileExistsError:
-        check(target)  # Again: it may have been made in the meantime.
+        check(target)  # Again: it may have been created in the meantime.
         # No system call replaces a file by one without a name. It has a second name for a moment.
-        blocked = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        try:
-            hidden = _hidden_name(target.parent)
-            link(hidden)
-            os.replace(hidden, target.name, src_dir_fd=folder, dst_dir_fd=folder)
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
-    os.fsync(folder)
+        with system.signals_blocked():
+            hidden = target.parent / _hidden_name(target.parent)
+            system.link_unnamed(unnamed, hidden)
+            os.replace(hidden, target)
 
 
 def _hidden_name(folder: Path) -> str:
@@ -281,25 +227,22 @@ def _hidden_name(folder: Path) -> str:
 
 
 @contextmanager
-def _named(target: Path, shown: Path, folder: int, check: Check) -> Iterator[Target]:
-    hidden = _hidden_name(target.parent)
-    flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+def _named(target: Path, shown: Path, check: Check) -> Iterator[Target]:
+    hidden = target.parent / _hidden_name(target.parent)
     with (
-        _removed_at_signals(target.parent / hidden),
-        Target(os.open(hidden, flags, FILE_MODE, dir_fd=folder), shown) as file,
+        _removed_at_signals(hidden),
+        Target(system.open_binary(hidden, os.O_RDWR | os.O_CREAT | os.O_EXCL, FILE_MODE), shown) as file,
     ):
         try:
-            yield file
-            os.fsync(file.fileno())
-            if target.exists():
-                check(target)  # Again: it may have been made in the meantime.
-            os.replace(hidden, target.name, src_dir_fd=folder, dst_dir_fd=folder)
+            with file:  # Windows neither renames nor removes an open file.
+                yield file
+                os.fsync(file.fileno())
+                if target.exists():
+                    check(target)  # Again: it may have been created in the meantime.
+            os.replace(hidden, target)
         except BaseException:
-            os.unlink(hidden, dir_fd=folder)
+            hidden.unlink(missing_ok=True)
             raise
-        finally:
-            file.close()
-    os.fsync(folder)
 
 
 @contextmanager
@@ -307,12 +250,12 @@ def _removed_at_signals(path: Path) -> Iterator[None]:
     """Removes the file before a signal ends this process."""
 
     def end(number: int, frame: FrameType | None) -> None:
-        path.unlink(missing_ok=True)
+        with suppress(OSError):  # Windows doesn't remove an open file.
+            path.unlink()
         signal.signal(number, signal.SIG_DFL)
-        os.kill(os.getpid(), number)
+        signal.raise_signal(number)
 
-    ending = signal.valid_signals() - _HARMLESS - _UNCAUGHT
-    caught = [number for number in ending if signal.getsignal(number) is signal.SIG_DFL]
+    caught = [number for number in system.fatal_signals() if signal.getsignal(number) is signal.SIG_DFL]
     for number in caught:
         signal.signal(number, end)
     try:

@@ -38,6 +38,7 @@ from keycluster.cli import (
     torture_command,
     usage_command,
 )
+from keycluster.cli.linux_only import check_system, mark_server_commands
 from keycluster.cli.output import CommandFailed, Output, reason
 
 DESCRIPTION: Final = "A key management service on machines you own. To try it: `keycluster dev --dir DIR`."
@@ -113,6 +114,7 @@ def build_parser() -> argparse.ArgumentParser:
         for module in modules:
             module.add_to(commands)
         parser.groups.append((title, commands._choices_actions[known:]))
+    mark_server_commands(parser)
     return parser
 
 
@@ -134,6 +136,7 @@ def main(arguments: Sequence[str] | None = None, *, catch_interrupts: bool = Fal
         _Parser.asks_for_json = "--json" in words
         options = build_parser().parse_args(words)
         failed, output = int(options.failed), Output(json=options.json)
+        check_system(options)
         status: int | None = options.run(options, output)
         if sys.stdout is not None:
             sys.stdout.flush()

@@ -69,11 +69,10 @@ def _open_buckets(buckets: "Sequence[Bucket]") -> "Iterator[list[Source]]":
     from keycluster.cluster.environment import ObjectStoreUnfit
     from keycluster.node.audit.reading.buckets import BucketSource, event_loop
     from keycluster.node.audit.reading.sources import ROOT
-    from keycluster.node.system.environment import real_environment
+    from keycluster.node.system.environment import read_bucket
 
-    environment = real_environment()
     try:
-        readers = [environment.read_bucket(bucket) for bucket in buckets]
+        readers = [read_bucket(bucket) for bucket in buckets]
     except ObjectStoreUnfit as error:
         raise CommandFailed(str(error), status=MISTAKEN) from None
     with event_loop() as loop:

@@ -7,7 +7,6 @@ exceptions: `config.py` reads the configuration, `seal_source.py` reads a passph
 """
 
 import errno
-import fcntl
 import os
 import random
 import shutil
@@ -45,7 +44,6 @@ from keycluster.cluster.environment import (
 from keycluster.cluster.types import Instant, WallTime
 from keycluster.node.system.helpers import RealHelpers
 from keycluster.node.system.kernel_sync import open_kernel_sync
-from keycluster.node.system.network import RealNetwork
 
 T = TypeVar("T")
 
@@ -349,6 +347,8 @@ class RealDisk:
             return []
 
     def lock(self, path: Path) -> Callable[[], None]:
+        import fcntl  # noqa: PLC0415  # Windows has none, and `keycluster backup` imports this module there.
+
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -367,6 +367,9 @@ class RealDisk:
 
 def real_environment() -> Environment:
     """Creates the production environment. Call it once per node or command."""
+    # Needs Linux, unlike the commands that only read files or buckets through this module.
+    from keycluster.node.system.network import RealNetwork  # noqa: PLC0415
+
     return Environment(
         clock=RealClock(),
         entropy=RealEntropy(),
@@ -376,7 +379,7 @@ def real_environment() -> Environment:
         audit_disk=RealDisk(),
         objects_disk=RealDisk(abandons=True),
         open_bucket=_open_bucket,
-        read_bucket=_read_bucket,
+        read_bucket=read_bucket,
     )
 
 
@@ -389,7 +392,7 @@ def _open_bucket(bucket: Bucket) -> ObjectStore:
     return S3Bucket(bucket, os.environ)
 
 
-def _read_bucket(bucket: Bucket) -> ObjectReader:
+def read_bucket(bucket: Bucket) -> ObjectReader:
     try:
         from keycluster.node.system.bucket_reader import S3Reader  # noqa: PLC0415
     except ImportError:

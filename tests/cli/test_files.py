@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cli import files
 from keycluster.cli.files import written
 from keycluster.cli.output import CommandFailed
 
@@ -19,7 +18,7 @@ from keycluster.cli.output import CommandFailed
 def either(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """With O_TMPFILE, and as on a file system without it."""
     if request.param == "named":
-        monkeypatch.setattr(files, "_open_unnamed", lambda folder: None)
+        monkeypatch.delattr(os, "O_TMPFILE")
     return str(request.param)
 
 
@@ -101,7 +100,7 @@ def test_a_signal_leaves_nothing_behind(number: signal.Signals, unnamed: bool, t
     """What was written so far is cleartext. The process ends by the signal, as its parent expects."""
     program = (
         "import sys, time; from pathlib import Path; from keycluster.cli import files\n"
-        "if sys.argv[2] == 'False': files._open_unnamed = lambda folder: None\n"
+        "if sys.argv[2] == 'False': del files.os.O_TMPFILE\n"
         "with files.written(Path(sys.argv[1])) as file:\n"
         "    file.write(b'secret'); print('ready', flush=True)\n"
         "    for _ in range(600): time.sleep(0.1)"  # A signal just before a sleep is handled only after it.
@@ -119,7 +118,7 @@ def test_a_signal_leaves_nothing_behind(number: signal.Signals, unnamed: bool, t
 
 def test_an_ignored_signal_stays_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As `nohup` wants it."""
-    monkeypatch.setattr(files, "_open_unnamed", lambda folder: None)
+    monkeypatch.delattr(os, "O_TMPFILE")
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         with written(tmp_path / "x") as file:

@@ -1,0 +1,145 @@
+"""The system calls of the client and of the CLI's client commands that differ between Linux, macOS and Windows.
+
+Each function checks whether Python has the call, not which system it runs on. tests/other_systems.py relies on that.
+"""
+
+import errno
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+PLATFORM: str = sys.platform
+"""For messages, and for rejecting server commands. Tests replace it."""
+
+_NO_UNNAMED_FILES = {errno.EOPNOTSUPP, errno.EISDIR, errno.EINVAL}
+_FATAL_SIGNALS = (
+    "SIGHUP", "SIGQUIT", "SIGTERM", "SIGBREAK", "SIGUSR1", "SIGUSR2", "SIGALRM", "SIGVTALRM", "SIGPROF", "SIGPIPE",
+    "SIGXCPU", "SIGXFSZ", "SIGPOLL", "SIGPWR", "SIGSTKFLT", "SIGSYS", "SIGTRAP",
+)  # fmt: skip
+
+
+def machine_seconds() -> float:
+    """Reads a monotonic clock that keeps counting while the machine is suspended."""
+    if hasattr(time, "clock_gettime"):  # On macOS, CLOCK_MONOTONIC counts suspend; on Linux only CLOCK_BOOTTIME does.
+        return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+    return time.monotonic()  # On Windows it counts suspend.
+
+
+def after_fork(callback: Callable[[], None]) -> None:
+    """Calls `callback` in the child process after every fork. Windows has no fork."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=callback)
+
+
+def disable_core_dumps() -> None:
+    """Keeps this process's memory out of core dumps. Windows has no such limit."""
+    with suppress(ImportError):
+        import resource  # noqa: PLC0415
+
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+
+
+# Files.
+
+
+def open_binary(path: Path, flags: int, mode: int = 0o777) -> int:
+    """Opens a file descriptor without the newline translation that Windows applies by default."""
+    return os.open(path, flags | getattr(os, "O_BINARY", 0), mode)
+
+
+def open_unnamed(directory: Path, mode: int) -> int | None:
+    """Creates a file without a name in `directory`. Returns None if the system or the file system can't."""
+    if not hasattr(os, "O_TMPFILE"):
+        return None
+    try:
+        descriptor = os.open(directory, os.O_TMPFILE | os.O_RDWR, mode)
+    except OSError as error:
+        if error.errno in _NO_UNNAMED_FILES:
+            return None
+        raise
+    if os.path.exists(f"/proc/self/fd/{descriptor}"):  # `link_unnamed` needs it.
+        return descriptor
+    os.close(descriptor)
+    return None
+
+
+def link_unnamed(descriptor: int, path: Path) -> None:
+    """Gives a name to a file from `open_unnamed`. Raises FileExistsError if the name is taken."""
+    with _opened_directory(path.parent) as directory:
+        # With a directory descriptor Python calls linkat, which follows the link in /proc to the file.
+        os.link(f"/proc/self/fd/{descriptor}", path.name, dst_dir_fd=directory, follow_symlinks=True)
+
+
+def sync_directory(path: Path) -> None:
+    """Makes the directory's entries durable. Does nothing on Windows, where a directory can't be opened."""
+    if hasattr(os, "O_DIRECTORY"):
+        with _opened_directory(path) as directory:
+            os.fsync(directory)
+
+
+def check_directory(path: Path) -> None:
+    """Raises OSError if `sync_directory` couldn't open the directory."""
+    if hasattr(os, "O_DIRECTORY"):
+        with _opened_directory(path):
+            pass
+
+
+@contextmanager
+def _opened_directory(path: Path) -> Iterator[int]:
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def allocate(descriptor: int, size: int) -> None:
+    """Reserves disk space for a file, if the system and the file system can."""
+    if not hasattr(os, "posix_fallocate"):
+        return
+    try:
+        os.posix_fallocate(descriptor, 0, size)
+    except OSError as error:
+        if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
+            raise
+
+
+def apply_umask(descriptor: int) -> None:
+    """Gives a file the default mode for new files, if the system and the file system have modes."""
+    if hasattr(os, "fchmod"):
+        umask = os.umask(0o077)  # It can't be read without setting it.
+        os.umask(umask)
+        with suppress(OSError):
+            os.fchmod(descriptor, 0o666 & ~umask)
+
+
+# Signals.
+
+
+def stop_signals() -> set[int]:
+    """The signals with which users stop a command: Ctrl-C, `kill`, a closed terminal, and Ctrl-Break on Windows."""
+    return _signals("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK")
+
+
+def fatal_signals() -> set[int]:
+    """The signals that terminate the process by default, except SIGINT (an exception in Python) and crashes."""
+    real_time = range(getattr(signal, "SIGRTMIN", 1), getattr(signal, "SIGRTMAX", 0) + 1)
+    return _signals(*_FATAL_SIGNALS) | set(real_time)
+
+
+def _signals(*names: str) -> set[int]:
+    return {getattr(signal, name) for name in names if hasattr(signal, name)}
+
+
+@contextmanager
+def signals_blocked() -> Iterator[None]:
+    """Postpones all signals until the block ends. Only needed with `open_unnamed`, so only on Linux."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)

@@ -1,0 +1,33 @@
+"""Rejects server commands on macOS and Windows. All other commands work there."""
+
+import argparse
+from typing import Final
+
+from keycluster.cli.output import CommandFailed
+from keycluster.client import system
+
+SERVER_COMMANDS: Final = (
+    "dev", "node", "init", "join", "recover", "restore", "config", "seal", "access-key recover",
+    "hsm", "bench", "simulate", "torture",
+)  # fmt: skip
+"""Commands that run a node, open its data directory, or use its network stack. Subcommands are included."""
+
+_SYSTEM_NAMES: Final = {"darwin": "macOS", "win32": "Windows"}
+
+
+def mark_server_commands(root: argparse.ArgumentParser) -> None:
+    """Marks the server commands of the complete parser for `check_system`."""
+    for command in SERVER_COMMANDS:
+        parser = root
+        for word in command.split():
+            [commands] = [action for action in parser._actions if isinstance(action, argparse._SubParsersAction)]
+            parser = commands.choices[word]
+        parser.set_defaults(needs_linux=command)
+
+
+def check_system(options: argparse.Namespace) -> None:
+    """Raises CommandFailed if the chosen command can't run on this operating system."""
+    command = getattr(options, "needs_linux", None)
+    if command is not None and system.PLATFORM != "linux":
+        name = _SYSTEM_NAMES.get(system.PLATFORM, system.PLATFORM)
+        raise CommandFailed(f"`keycluster {command}` needs Linux; on {name} only the client commands work")

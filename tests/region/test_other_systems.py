@@ -1,0 +1,115 @@
+"""The client and the CLI's client commands need no system call that macOS or Windows lacks."""
+
+import json
+import os
+import subprocess
+
+import pytest
+
+from keycluster.cli.linux_only import SERVER_COMMANDS
+from tests.other_systems import PLATFORMS, command
+from tests.region.dev_region import dev_region
+
+RUN_LINES = """
+import contextlib, io, json, shlex, sys
+from keycluster.__main__ import main
+results = []
+for line in sys.argv[1:]:
+    sys.argv[1:] = shlex.split(line)
+    with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()) as errors:
+        try:
+            status = main()
+        except SystemExit as wrong_line:
+            status = wrong_line.code
+    results.append([line, status, errors.getvalue()])
+print(json.dumps(results))
+"""
+CLIENT_LINES = (
+    "status",
+    "key create --alias alias/{0}",
+    "key list",
+    "key describe alias/{0}",
+    "encrypt --key alias/{0} --in plain",
+    "encrypt-file --key alias/{0} plain sealed",
+    "encrypt-file --key alias/{0} plain sealed",  # Replaces the first.
+    "decrypt-file sealed opened",
+    "decrypt-file sealed /dev/null",
+    "key create --alias alias/{0}-signing --spec ECC_NIST_P256 --usage SIGN_VERIFY",
+    "sign --key alias/{0}-signing --in plain --out signature",
+    "verify --key alias/{0}-signing --in plain --signature signature",
+    "public-key --key alias/{0}-signing --out public.pem",
+    "key create --alias alias/{0}-imported --origin EXTERNAL",
+    "key import alias/{0}-imported material --encoding hex --wrapping-key-spec RSA_2048",
+    "iam user create {0}",
+    "iam access-key create --user {0} --save user.json",
+    "iam whoami --endpoints user.json",
+    "access-key create --account 123456789012 --save-env account.env",
+    "service create {1} --save service.json",
+    "grant list alias/{0}",
+    "key-store list",
+    "token",
+    "endpoints update --endpoints user.json",
+    "recovery-key create --replace --shares-to shares",
+    "backup region.backup",
+    "backup verify region.backup --open --shares-file shares/share-1.txt --shares-file shares/share-2.txt "
+    "--shares-file shares/share-3.txt",
+    "audit query {2}",
+    "audit verify {2}",
+    "usage {2}",
+    "completion zsh",
+)
+SERVER_LINES = (
+    "dev --dir region", "node --config c", "init --config c --endpoints e", "join --config c --token-file t",
+    "recover --config c", "restore b --config c --endpoints e", "config check c", "seal change --config c --key-file k",
+    "access-key recover --config c --save s", "hsm status --tenant t", "bench", "simulate --core", "torture --dir d",
+)  # fmt: skip
+USE_CLIENTS = """
+import asyncio, sys
+import keycluster
+cache = keycluster.DataKeyCacheLimits(seconds_max=60)
+async def main():
+    async with keycluster.KeyClient.from_endpoints(sys.argv[1], data_key_cache=cache) as client:
+        key = (await client.create_key()).key_metadata.key_id
+        return await client.encrypt_text(b"hello", key_id=key)
+text = asyncio.run(main())
+print("hello")
+"""
+
+pytestmark = pytest.mark.parametrize("system", PLATFORMS)
+
+
+@pytest.fixture(scope="module")
+def region(tmp_path_factory):
+    with dev_region(tmp_path_factory.mktemp("region") / "region", "--nodes", "1") as running:
+        yield running
+
+
+def run(system, code, *arguments, **options):
+    done = subprocess.run(command(system, code, *arguments), capture_output=True, text=True, check=False, **options)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_client_commands_work(system, region, tmp_path):
+    content = b"one\r\ntwo\n\x1a"
+    (tmp_path / "plain").write_bytes(content)
+    (tmp_path / "material").write_text("ab" * 32)
+    lines = [line.format(system, system.lower(), region.folder) for line in CLIENT_LINES]
+    variables = os.environ | {"KEYCLUSTER_ENDPOINTS": str(region.endpoints_file)}
+    results = json.loads(run(system, RUN_LINES, *lines, cwd=tmp_path, env=variables))
+    assert not "".join(f"{line}: {errors}" for line, status, errors in results if status != 0)
+    assert (tmp_path / "opened").read_bytes() == content
+    assert not list(tmp_path.glob(".keycluster-*"))
+
+
+def test_server_commands_say_that_they_need_linux(system, tmp_path):
+    results = json.loads(run(system, RUN_LINES, *SERVER_LINES, cwd=tmp_path))
+    for name, (_, status, errors) in zip(SERVER_COMMANDS, results, strict=True):
+        assert status in (1, 2)
+        assert f"`keycluster {name}` needs Linux; on {system}" in errors
+        assert errors.count("\n") == 1
+    assert not list(tmp_path.iterdir())
+
+
+def test_both_clients_work(system, region):
+    assert run(system, USE_CLIENTS, region.endpoints_file) == "hello\n"
