@@ -5,6 +5,7 @@ to know is in pyproject.toml.
 """
 
 import os
+from pathlib import Path
 from typing import Final
 
 from setuptools import Extension, setup
@@ -41,5 +42,18 @@ def compiled() -> list[Extension]:
     )
 
 
+def check_links() -> None:
+    """Stops the build if Git has checked out the links as plain files: the wheel would lack most of the package."""
+    package = Path(__file__).parent / "keycluster"
+    broken = [name for name in ("client", "cluster", "node", "simulations") if not (package / name).is_dir()]
+    if broken:
+        raise SystemExit(
+            f"error: keycluster/{broken[0]} must be a symbolic link to a directory, but this checkout has no links. "
+            "Clone with `git clone --config core.symlinks=true` (on Windows, turn on Developer Mode first), "
+            "or install a wheel or source distribution that was built elsewhere."
+        )
+
+
 if __name__ == "__main__":
+    check_links()
     setup(ext_modules=compiled() if os.environ.get("KEYCLUSTER_COMPILE") == "1" else [])

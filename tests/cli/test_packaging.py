@@ -67,6 +67,20 @@ def test_the_source_distribution_is_whole(built: Path) -> None:
     assert {"pyproject.toml", "setup.py", "README.md"} <= inside
 
 
+def test_a_checkout_without_links_refuses_to_build(tmp_path: Path) -> None:
+    """With core.symlinks=false, Git writes a link's target into a plain file."""
+    for name in ("setup.py", "pyproject.toml", "README.md"):
+        shutil.copy(ROOT / name, tmp_path)
+    (tmp_path / "keycluster").mkdir()
+    for layer in LAYERS - {"cli"}:
+        (tmp_path / "keycluster" / layer).write_text(f"../{layer}")
+    build = [sys.executable, "-c", "from setuptools import build_meta as b; b.build_wheel('.')"]
+    done = subprocess.run(build, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert "core.symlinks=true" in done.stderr
+    assert not list(tmp_path.glob("*.whl"))
+
+
 @pytest.mark.skipif(not FULL, reason="collects all packages: KEYCLUSTER_TESTS=full")
 @pytest.mark.timeout(1_200)
 def test_collected_packages_install_without_a_network(built: Path, tmp_path: Path) -> None:
