@@ -101,6 +101,10 @@ class ClientClosed(KeyClientError):
     """The client is used before `async with` was entered, or after it was left."""
 
 
+class WrongEventLoop(KeyClientError, RuntimeError):
+    """A `KeyClient` was used from another event loop than the one that opened it. Nothing was sent."""
+
+
 class EnvelopeError(KeyClientError):
     """The message isn't of this format, isn't whole, or doesn't verify. Discard any plaintext written so far."""
 
@@ -169,4 +173,5 @@ __all__ = [
     "UnrecognizedClientException",
     "UnsupportedOperationException",
     "ValidationException",
+    "WrongEventLoop",
 ]

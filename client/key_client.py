@@ -3,7 +3,6 @@
 import math
 import os
 from collections.abc import Awaitable, Mapping
-from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Self
 
@@ -71,25 +70,39 @@ class KeyClient(RegionOperations):
         timeout: float = TIMEOUT_SECONDS,
         in_flight_max: int = IN_FLIGHT_MAX,
         data_key_cache: DataKeyCacheLimits | None = None,
+        discover_nodes: bool = True,
+        environment: ClientEnvironment = REAL,
         follows: bool = True,
         surroundings: ClientEnvironment = REAL,
     ) -> None:
-        """`az`: the caller's own AZ, whose nodes are preferred. `timeout`: seconds for a call, and for connecting.
-        `data_key_cache`: lets envelope encryption use data keys again. `DataKeyCacheLimits` says what that costs.
-        `follows`: whether to learn from the region who its nodes are now. Otherwise only those in `endpoints` are used.
-        `surroundings`: for simulations and tests only (client/environment.py).
+        """Checks the arguments and reads the CA certificate. Opens no connection.
+
+        - `az`: the caller's availability zone. Nodes there are preferred.
+        - `timeout`: the default time limit for a call, and the limit for connecting, in seconds (10).
+        - `in_flight_max`: the most requests in flight on one connection (1,024). Further calls wait in a queue.
+        - `data_key_cache`: lets envelope encryption reuse data keys. `DataKeyCacheLimits` explains the trade-off.
+        - `discover_nodes`: whether to ask the region for its current nodes. If False, only `endpoints` is used.
+        - `environment`: replaces the network, randomness and clock, for simulations and tests.
+        - `follows`, `surroundings`: aliases of `discover_nodes` and `environment`.
 
         Raises OSError or ssl.SSLError if `ca_file` can't be read, ValueError if there are no nodes or `timeout` is NaN.
         """
         if not endpoints.nodes:
             raise ValueError(f"no nodes of {endpoints.region} are given")
-        region = Region(endpoints, az=az, in_flight_max=in_flight_max, environment=surroundings, follows=follows)
+        if environment is REAL:
+            environment = surroundings
+        region = Region(
+            endpoints,
+            az=az,
+            in_flight_max=in_flight_max,
+            environment=environment,
+            discover_nodes=discover_nodes and follows,
+        )
         super().__init__(region, timeout=timeout)
-        self._environment = surroundings
+        self._environment = environment
         self._data_keys: DataKeyCache | None = None
         if data_key_cache is not None:
-            self._data_keys = DataKeyCache(data_key_cache, now=surroundings.machine_seconds)
-        self._running: AbstractAsyncContextManager[None] | None = None
+            self._data_keys = DataKeyCache(data_key_cache, now=environment.machine_seconds)
 
     @classmethod
     def from_endpoints(
@@ -101,6 +114,7 @@ class KeyClient(RegionOperations):
         timeout: float = TIMEOUT_SECONDS,
         in_flight_max: int = IN_FLIGHT_MAX,
         data_key_cache: DataKeyCacheLimits | None = None,
+        discover_nodes: bool = True,
     ) -> Self:
         """A client for a region in an endpoints file, as `keycluster dev` and `keycluster init` write it.
 
@@ -113,25 +127,45 @@ class KeyClient(RegionOperations):
             timeout=timeout,
             in_flight_max=in_flight_max,
             data_key_cache=data_key_cache,
+            discover_nodes=discover_nodes,
         )
 
-    async def __aenter__(self) -> Self:
-        running = self._region.running(self._timeout)
-        await running.__aenter__()
-        self._running = running
+    async def open(self) -> None:
+        """Connects to the region. Use `open` and `aclose` where `async with` doesn't fit, as in startup hooks."""
+        await self._open(connect=True)
+
+    async def _open(self, *, connect: bool) -> None:
+        await self._region.open(self._timeout if connect else None)
         if self._data_keys is not None:
             self._region.start_soon(self._data_keys.drop_expired)
+
+    async def _connect(self) -> None:
+        await self._region.connect(self._timeout)
+
+    async def aclose(self) -> None:
+        """Closes all connections. Any task on the client's event loop may call it. Idempotent."""
+        self._region.check_event_loop()
+        try:
+            await self._region.aclose()
+        finally:
+            self._forget_data_keys()
+
+    def _forget_data_keys(self) -> None:
+        if self._data_keys is not None:
+            self._data_keys.clear()
+
+    def _cache(self) -> DataKeyCache | None:
+        self._region.check_event_loop()  # A cache hit makes no call that would check it.
+        return self._data_keys
+
+    async def __aenter__(self) -> Self:
+        await self.open()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> bool | None:
-        running, self._running = self._running, None
-        try:
-            return None if running is None else await running.__aexit__(kind, error, traceback)
-        finally:
-            if self._data_keys is not None:
-                self._data_keys.clear()
+    ) -> None:
+        await self.aclose()
 
     def at(self, node: str) -> RegionOperations:
         """The same operations, sent to this node only: to find out what this very node answers.
@@ -175,7 +209,7 @@ class KeyClient(RegionOperations):
             frame_bytes=frame_bytes,
             plaintext_bytes=plaintext_bytes,
             progress=progress,
-            cache=self._data_keys,
+            cache=self._cache(),
             environment=self._environment,
         )
 
@@ -204,7 +238,7 @@ class KeyClient(RegionOperations):
             encryption_context=encryption_context,
             frame_bytes_max=frame_bytes_max,
             progress=progress,
-            cache=self._data_keys,
+            cache=self._cache(),
         )
 
     async def encrypt_text(
@@ -222,7 +256,7 @@ class KeyClient(RegionOperations):
             key_id=key_id,
             encryption_context=encryption_context,
             suite=suite,
-            cache=self._data_keys,
+            cache=self._cache(),
             environment=self._environment,
         )
 
@@ -231,5 +265,5 @@ class KeyClient(RegionOperations):
     ) -> bytes:
         """Decrypts a text that `encrypt_text` made. Arguments and errors as for `decrypt_stream`."""
         return await streams.decrypt_text(
-            self, text, key_id=key_id, encryption_context=encryption_context, cache=self._data_keys
+            self, text, key_id=key_id, encryption_context=encryption_context, cache=self._cache()
         )

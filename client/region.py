@@ -13,9 +13,8 @@ The endpoints file may be old. So the region is asked now and then who its nodes
 """
 
 import math
-from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager, suppress
-from typing import Any, NoReturn
+from contextlib import suppress
+from typing import NoReturn
 
 import anyio
 import msgspec
@@ -34,10 +33,11 @@ from keycluster.client.errors import (
     NodeNotTrusted,
     NodesUnreachable,
     RequestTooLarge,
+    WrongEventLoop,
 )
 from keycluster.client.login import RefusedAtLogIn, log_in
 from keycluster.client.nodes import KnownNode, NodeStatistics, by_preference, decorrelated, follow_region
-from keycluster.client.runtime import Event, Runtime, current_runtime
+from keycluster.client.runtime import BackgroundTasks, Event, Runtime, TaskFunction, current_runtime
 from keycluster.client.transport import StreamBroken
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError, ThrottlingException, error_of
@@ -63,6 +63,7 @@ NODES_ASKED_AGAIN_SECONDS = 5.0
 """The time between two questions, however many nodes are lost."""
 NODES_ANSWER_SECONDS = 10.0
 
+_NOT_OPEN = "the client is not open: use it inside `async with`, or call `open` first"
 _LIST_NODES = reading("ListNodes", ListNodesResponse)
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -103,7 +104,7 @@ class _Tries:
 
 
 class Region:
-    """The nodes of one region and the connections to them. Calls are possible only inside `running`."""
+    """The nodes of one region and the connections to them. Calls are possible only between `open` and `aclose`."""
 
     def __init__(
         self,
@@ -112,12 +113,12 @@ class Region:
         az: str | None,
         in_flight_max: int,
         environment: ClientEnvironment,
-        follows: bool = True,
+        discover_nodes: bool = True,
     ) -> None:
-        """`follows`: whether to use other nodes than those in `endpoints` as the region names them."""
+        """`discover_nodes`: whether to use other nodes than those in `endpoints` as the region names them."""
         self._endpoints = endpoints
         self._az = az
-        self._follows = follows
+        self._discover_nodes = discover_nodes
         self._environment = environment
         self._connect_to: Connect = environment.connect_by(endpoints.ca_file)
         self._in_flight_max = in_flight_max
@@ -128,38 +129,69 @@ class Region:
         """Those that the region has removed are still there, for callers that ask them by name."""
         self._lost: Event | None = None
         """Set when a node is lost: maybe the region has others now. None while nobody waits for it."""
-        self._group: TaskGroup | None = None
-        self._runtime: Runtime | None = None  # None outside of `running`.
+        self._background: BackgroundTasks | None = None
+        self._runtime: Runtime | None = None  # None while the client is closed.
 
-    @asynccontextmanager
-    async def running(self, timeout: float) -> AsyncIterator[None]:
-        """Connects to a node within `timeout` seconds. On exit, closes all connections and ends all tasks."""
+    async def open(self, timeout: float | None) -> None:
+        """Starts the background tasks, and connects to a node within `timeout` seconds unless that is None."""
+        if self._runtime is not None and not self._runtime.is_current():
+            await self.aclose()  # Succeeds only if that event loop has shut down.
         if self._runtime is not None:
             raise ClientClosed("the client is open already")
-        self._runtime = current_runtime()
-        error_of_body: Exception | None = None
+        runtime = self._runtime = current_runtime()
+        background = self._background = BackgroundTasks(runtime)
         try:
-            async with anyio.create_task_group() as self._group:
-                try:
-                    await self._connect_first(_Tries(self._nodes, self._runtime.now(), timeout))
-                    if self._follows:
-                        self._group.start_soon(self._follow, self._runtime)
-                    yield
-                except Exception as error:  # noqa: BLE001  # Raised below: the task group would wrap it into a group.
-                    error_of_body = error
-                finally:
-                    self._runtime = None
-                self._group.cancel_scope.cancel()
-        finally:
-            self._runtime = self._group = self._lost = None
-        if error_of_body is not None:
-            raise error_of_body
+            await background.wait_started()
+            if timeout is not None:
+                await self.connect(timeout)
+            if self._discover_nodes:
+                self._task_group().start_soon(self._follow, runtime)
+        except BaseException:
+            await self.aclose()
+            raise
 
-    def start_soon(self, task: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Runs a task until the client closes. It must not fail: that would end all calls."""
-        if self._group is None:
-            raise ClientClosed("the client is not open: use it inside `async with`")
-        self._group.start_soon(task)
+    async def connect(self, timeout: float) -> None:
+        """Waits until one node is connected, so that a wrong address, secret or certificate is reported early."""
+        tries = _Tries(self._nodes, self._clock(), timeout)
+        while True:
+            node = self._choose(tries)
+            if await self._connected(node, tries) is not None:
+                return
+            tries.failed_at.append(node)
+            await self._before_next(tries, None)
+
+    async def aclose(self) -> None:
+        """Closes all connections and stops all tasks. Raises the exception of a background task that has failed."""
+        self.check_event_loop()
+        runtime, background = self._runtime, self._background
+        self._runtime = self._background = self._lost = None
+        if runtime is not None and background is not None:
+            if runtime.is_current():
+                await background.stop()
+            if background.failure is not None:
+                raise background.failure
+
+    def check_event_loop(self) -> None:
+        """Raises `WrongEventLoop` if the client is open on another event loop than the caller's."""
+        if self._runtime is None or self._runtime.is_current():
+            return
+        if self._background is not None and self._background.group is not None:
+            raise WrongEventLoop(
+                "this KeyClient was opened on another event loop, thread or process: "
+                "open one KeyClient per event loop, or share a SyncKeyClient"
+            )
+
+    def _task_group(self) -> TaskGroup:
+        if self._background is None:
+            raise ClientClosed(_NOT_OPEN)
+        if self._background.group is None:
+            message = "the client has stopped: the event loop that opened it has shut down, or one of its tasks failed"
+            raise ClientClosed(message) from self._background.failure
+        return self._background.group
+
+    def start_soon(self, task: TaskFunction) -> None:
+        """Runs a task until the client closes. If it raises, the client stops."""
+        self._task_group().start_soon(task)
 
     def find(self, node: NodeId) -> list[KnownNode]:
         """That node, as a list for `call`'s `only_at`. Raises ValueError if the region has no such node."""
@@ -178,6 +210,8 @@ class Region:
 
         Raises the region's refusal, a `KmsError`, or a `KeyClientError`.
         """
+        self.check_event_loop()
+        self._task_group()  # Raises if the client isn't running.
         tries = _Tries(only_at or self._nodes, self._clock(), timeout)
         body = Raw(_encode(request))
         request_id = None
@@ -219,7 +253,7 @@ class Region:
 
     def _clock(self) -> float:
         if self._runtime is None:
-            raise ClientClosed("the client is not open: use it inside `async with`")
+            raise ClientClosed(_NOT_OPEN)
         return self._runtime.now()
 
     def _choose(self, tries: _Tries) -> KnownNode:
@@ -303,27 +337,19 @@ class Region:
 
     # Connecting.
 
-    async def _connect_first(self, tries: _Tries) -> None:
-        """Returns once one node is connected. So a wrong address, secret or certificate shows when the client opens."""
-        while True:
-            node = self._choose(tries)
-            if await self._connected(node, tries) is not None:
-                return
-            tries.failed_at.append(node)
-            await self._before_next(tries, None)
-
     async def _connected(self, node: KnownNode, tries: _Tries) -> Connection | None:
         """The node's connection, made if there is none. None if that fails or takes longer than a call should wait.
 
         Raises the node's refusal of the log-in if another attempt would get the same answer.
         """
-        if self._runtime is None or self._group is None:
-            raise ClientClosed("the client is not open: use it inside `async with`")
+        if self._runtime is None:
+            raise ClientClosed(_NOT_OPEN)
+        group = self._task_group()
         tries.check_log_in(node)  # It may have been refused while this call was at another node.
         if not node.is_kept:
             node.is_kept = True
             node.attempt = self._runtime.new_event()
-            self._group.start_soon(self._keep, node, self._runtime)
+            group.start_soon(self._keep, node, self._runtime)
         if node.attempt is not None:
             patience = tries.deadline - self._runtime.now()
             if len(tries.nodes) > 1:

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from keycluster.client.envelope.streams import EnvelopeResult
     from keycluster.client.key_client import KeyClient, RegionOperations
     from keycluster.client.nodes import NodeStatistics
+    from keycluster.client.sync_client import SyncKeyClient, SyncRegionOperations
     from keycluster.cluster.wire.access import ConditionKeyValues
     from keycluster.cluster.wire.hsm_clusters import Hsm
     from keycluster.cluster.wire.operations import GrantConstraints, Tag
@@ -34,6 +35,8 @@ __all__ = [
     "NodeStatistics",
     "RegionOperations",
     "Suite",
+    "SyncKeyClient",
+    "SyncRegionOperations",
     "Tag",
     "errors",
     "read_endpoints",
@@ -52,6 +55,8 @@ _HOMES = {
     "NodeStatistics": "client.nodes",
     "RegionOperations": "client.key_client",
     "Suite": "client.envelope.format",
+    "SyncKeyClient": "client.sync_client",
+    "SyncRegionOperations": "client.sync_client",
     "Tag": "cluster.wire.operations",
     "read_endpoints": "client.endpoints",
 }

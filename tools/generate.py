@@ -13,9 +13,11 @@ from typing import Final
 from keycluster.cluster.schema.operations import OPERATIONS, Service
 from tools.api import TITLES, api_file, read_api
 from tools.client_methods import write_client_methods, write_service_methods
+from tools.client_reference import HANDWRITTEN, write_client_reference
 from tools.docs_page import write_docs_page
 from tools.metrics_table import with_metrics
 from tools.settings_page import write_settings_page
+from tools.sync_methods import write_sync_methods
 from tools.wire_types import write_wire_types
 
 ROOT: Final = Path(__file__).parent.parent
@@ -41,7 +43,10 @@ def generate() -> dict[str, str]:
     for service in (Service.IAM, Service.STS):
         files[f"cluster/wire/{service}.py"] = write_wire_types(apis[service], names[service], service)
         files[f"client/{service}.py"] = write_service_methods(apis[service], operations[service], service)
+    sources = files | {path: (ROOT / path).read_text() for path in HANDWRITTEN}
+    files["client/sync_operations.py"] = write_sync_methods(sources)
     return {path: _formatted(source) for path, source in files.items()} | {
+        "docs/client-reference.md": write_client_reference(sources),
         "docs/api.md": write_docs_page(kms, list(OPERATIONS.values())),
         "docs/configuration.md": write_settings_page(),
         "docs/monitoring.md": with_metrics((ROOT / "docs/monitoring.md").read_text()),

@@ -298,7 +298,7 @@ class FakeRegion:
     ) -> KeyClient:
         """One that asks nothing by itself but for signs of life."""
         endpoints = self.endpoints(credentials=credentials, ca_file=ca_file)
-        return KeyClient(endpoints, az=az, timeout=timeout, in_flight_max=in_flight_max, follows=False)
+        return KeyClient(endpoints, az=az, timeout=timeout, in_flight_max=in_flight_max, discover_nodes=False)
 
 
 RegionOf = Callable[[int], FakeRegion]

@@ -118,7 +118,7 @@ def seeded(node: MemoryNode, seed: int, asked: list[tuple[str, int]]) -> ClientE
 def client_of(environment: ClientEnvironment) -> KeyClient:
     address = NodeAddress(NodeId("n1"), "a", "far.example", 7002)
     endpoints = Endpoints("us-east-1", (address,), Credentials("TESTACCESSKEY0000001", SECRET), "no such file")
-    return KeyClient(endpoints, follows=False, surroundings=environment)
+    return KeyClient(endpoints, discover_nodes=False, environment=environment)
 
 
 def test_bytes_are_the_same_with_the_same_environment(run: Run) -> None:
@@ -158,7 +158,7 @@ def test_request_id_is_asked_for_once_a_change(run: Run, region_of: RegionOf) ->
     async def body() -> None:
         given = [bytes([number]) * 16 for number in range(1, 3)]
         environment = dataclasses.replace(REAL, new_request_id=iter(given).__next__)
-        async with region_of(1) as region, KeyClient(region.endpoints(), surroundings=environment) as client:
+        async with region_of(1) as region, KeyClient(region.endpoints(), environment=environment) as client:
             await client.create_key()
             await client.describe_key(key_id="k")
             await client.create_key()

@@ -368,7 +368,9 @@ def test_change_is_not_repeated_after_its_machine_slept(
                 drop(request)
 
             environment = replace(REAL, machine_seconds=lambda: slept)
-            async with KeyClient(region.endpoints(), az="az-1", surroundings=environment, follows=False) as client:
+            async with KeyClient(
+                region.endpoints(), az="az-1", environment=environment, discover_nodes=False
+            ) as client:
                 region.nodes[0].handler = drop
                 await client.create_key()
                 assert [len(node.requests) for node in region.nodes] == [1, 1]
@@ -395,7 +397,7 @@ def test_change_that_was_refused_is_tried_for_as_long_as_its_caller_likes(run: R
                 return errors.ThrottlingException("slow down") if passed < 500 else answer(request)
 
             environment = replace(REAL, machine_seconds=lambda: passed)
-            async with KeyClient(region.endpoints(), follows=False, surroundings=environment) as client:
+            async with KeyClient(region.endpoints(), discover_nodes=False, environment=environment) as client:
                 region.nodes[0].handler = refuse
                 await client.create_key(timeout=3600)
                 assert len(region.nodes[0].requests) == 5

@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+import time
 
 import pytest
 
@@ -47,7 +48,7 @@ CLIENT_LINES = (
     "service create {1} --save service.json",
     "grant list alias/{0}",
     "key-store list",
-    "token",
+    "token --az us-east-1a",
     "endpoints update --endpoints user.json",
     "recovery-key create --replace --shares-to shares",
     "backup region.backup",
@@ -55,7 +56,7 @@ CLIENT_LINES = (
     "--shares-file shares/share-3.txt",
     "audit query {2}",
     "audit verify {2}",
-    "usage {2}",
+    "usage {2} --account 123456789012 --month {3}",
     "completion zsh",
 )
 SERVER_LINES = (
@@ -72,7 +73,9 @@ async def main():
         key = (await client.create_key()).key_metadata.key_id
         return await client.encrypt_text(b"hello", key_id=key)
 text = asyncio.run(main())
-print("hello")
+with keycluster.SyncKeyClient.from_endpoints(sys.argv[1]) as client:
+    client.create_key()
+    print(client.decrypt_text(text).decode())
 """
 
 pytestmark = pytest.mark.parametrize("system", PLATFORMS)
@@ -94,10 +97,13 @@ def test_client_commands_work(system, region, tmp_path):
     content = b"one\r\ntwo\n\x1a"
     (tmp_path / "plain").write_bytes(content)
     (tmp_path / "material").write_text("ab" * 32)
-    lines = [line.format(system, system.lower(), region.folder) for line in CLIENT_LINES]
+    lines = [
+        line.format(system, system.lower(), region.folder / "objects", time.strftime("%Y-%m")) for line in CLIENT_LINES
+    ]
     variables = os.environ | {"KEYCLUSTER_ENDPOINTS": str(region.endpoints_file)}
     results = json.loads(run(system, RUN_LINES, *lines, cwd=tmp_path, env=variables))
-    assert not "".join(f"{line}: {errors}" for line, status, errors in results if status != 0)
+    if failures := [f"{line}: {errors}" for line, status, errors in results if status != 0]:
+        pytest.fail("".join(failures))
     assert (tmp_path / "opened").read_bytes() == content
     assert not list(tmp_path.glob(".keycluster-*"))
 

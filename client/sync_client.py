@@ -1,0 +1,125 @@
+"""`SyncKeyClient`, the blocking client for Django, Flask and scripts."""
+
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Self
+
+from keycluster.client.blocking import BlockingRunner
+from keycluster.client.endpoints import Endpoints, read_endpoints
+from keycluster.client.envelope.data_keys import DataKeyCacheLimits
+from keycluster.client.environment import REAL, ClientEnvironment
+from keycluster.client.key_client import IN_FLIGHT_MAX, TIMEOUT_SECONDS, KeyClient, RegionOperations
+from keycluster.client.nodes import NodeStatistics
+from keycluster.client.sync_operations import (
+    SyncEnvelopeMethods,
+    SyncIamOperations,
+    SyncOperations,
+    SyncStsOperations,
+)
+
+
+class SyncRegionOperations(SyncOperations):
+    """All operations as blocking methods, sent to the preferred node or to one fixed node."""
+
+    def __init__(self, runner: BlockingRunner, select: Callable[[KeyClient], RegionOperations]) -> None:
+        super().__init__(runner, select)
+        self.iam = SyncIamOperations(runner, lambda client: select(client).iam)
+        """IAM operations: users, roles and their policies."""
+        self.sts = SyncStsOperations(runner, lambda client: select(client).sts)
+        """STS operations: the caller's identity and temporary credentials."""
+
+
+class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
+    """A blocking client for one region, with the methods, arguments and errors of `KeyClient`.
+
+    Create one and share it between all threads. It connects at its first call, or when its `with` block is entered.
+    After a fork, the child process opens its own connections and starts with an empty data key cache. Ctrl-C cancels
+    the current call and leaves the client usable; an interrupted write may still take effect.
+    """
+
+    def __init__(
+        self,
+        endpoints: Endpoints,
+        *,
+        az: str | None = None,
+        timeout: float = TIMEOUT_SECONDS,
+        in_flight_max: int = IN_FLIGHT_MAX,
+        data_key_cache: DataKeyCacheLimits | None = None,
+        discover_nodes: bool = True,
+        environment: ClientEnvironment = REAL,
+    ) -> None:
+        """Takes the arguments of `KeyClient` and raises the same errors. Opens no connection and starts no thread."""
+        # Read once: a forked worker may have changed its user or its working directory.
+        connect = environment.connect_by(endpoints.ca_file)
+        new_client = partial(
+            KeyClient,
+            endpoints,
+            az=az,
+            timeout=timeout,
+            in_flight_max=in_flight_max,
+            data_key_cache=data_key_cache,
+            discover_nodes=discover_nodes,
+            environment=replace(environment, connect_by=lambda _: connect),
+        )
+        new_client()  # Checks the arguments.
+        super().__init__(BlockingRunner(new_client), lambda client: client)
+
+    @classmethod
+    def from_endpoints(
+        cls,
+        path: str | os.PathLike[str],
+        *,
+        region: str | None = None,
+        az: str | None = None,
+        timeout: float = TIMEOUT_SECONDS,
+        in_flight_max: int = IN_FLIGHT_MAX,
+        data_key_cache: DataKeyCacheLimits | None = None,
+        discover_nodes: bool = True,
+    ) -> Self:
+        """Creates a client from an endpoints file, like `KeyClient.from_endpoints`."""
+        return cls(
+            read_endpoints(path, region),
+            az=az,
+            timeout=timeout,
+            in_flight_max=in_flight_max,
+            data_key_cache=data_key_cache,
+            discover_nodes=discover_nodes,
+        )
+
+    def __enter__(self) -> Self:
+        try:
+            self.connect()
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def connect(self) -> None:
+        """Connects now, so that a wrong address, access key or certificate is reported at startup. Optional."""
+        self._runner.run(lambda client: client._connect())
+
+    def close(self) -> None:
+        """Closes this process's connections. Calls in flight and later calls raise `ClientClosed`. Idempotent."""
+        self._runner.close()
+
+    def at(self, node: str) -> SyncRegionOperations:
+        """Returns the same operations, sent only to this node. Raises ValueError if the region has no such node."""
+
+        async def check(client: KeyClient) -> None:
+            client.at(node)
+
+        self._runner.run(check)
+        return SyncRegionOperations(self._runner, lambda client: client.at(node))
+
+    def statistics(self) -> tuple[NodeStatistics, ...]:
+        """Returns the state of each node as this process sees it, preferred nodes first."""
+
+        async def read(client: KeyClient) -> tuple[NodeStatistics, ...]:
+            return client.statistics()
+
+        return self._runner.run(read)

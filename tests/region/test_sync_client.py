@@ -1,0 +1,187 @@
+"""SyncKeyClient against a real node: threads, fork, Ctrl-C, and Flask."""
+
+import gc
+import inspect
+import io
+import os
+import signal
+import subprocess
+import sys
+import threading
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import pytest
+
+from keycluster import Credentials, KeyClient, SyncKeyClient, errors, read_endpoints
+from tests.region.dev_region import dev_region
+
+FORKING = """
+import gc, os, sys, threading
+from keycluster import DataKeyCacheLimits, SyncKeyClient
+client = SyncKeyClient.from_endpoints(sys.argv[1], data_key_cache=DataKeyCacheLimits(seconds_max=60))
+key = client.create_key().key_metadata.key_id
+text = client.encrypt_text(b"parent", key_id=key)
+done = threading.Event()
+def keep_calling():
+    while not done.is_set():
+        client.generate_random(number_of_bytes=8)
+thread = threading.Thread(target=keep_calling, daemon=True)
+thread.start()
+for number in range(6):
+    if (child := os.fork()) == 0:
+        gc.collect()
+        if number % 3:
+            assert client.decrypt_text(text) == b"parent"
+        if number % 2:
+            client.close()
+        sys.exit(0)  # With finalizers, unlike os._exit.
+    assert os.waitpid(child, 0)[1] == 0
+    assert client.statistics()[0].is_connected
+done.set()
+thread.join()
+print(client.decrypt_text(text).decode())
+"""
+FLASK_APP = """
+import sys, flask, werkzeug.serving
+from keycluster import SyncKeyClient
+client = SyncKeyClient.from_endpoints(sys.argv[1])
+key = client.create_key().key_metadata.key_id
+app = flask.Flask("app")
+@app.post("/")
+def round_trip():
+    return client.decrypt_text(client.encrypt_text(flask.request.get_data(), key_id=key))
+options = {"threaded": True} if sys.argv[2] == "threads" else {"processes": 4}
+server = werkzeug.serving.make_server("127.0.0.1", 0, app, **options)
+print(server.port, flush=True)
+server.serve_forever()
+"""
+
+
+@pytest.fixture(scope="module")
+def region(tmp_path_factory):
+    with dev_region(tmp_path_factory.mktemp("region") / "region", "--nodes", "1") as running:
+        yield running
+
+
+@pytest.fixture
+def client(region):
+    with SyncKeyClient.from_endpoints(region.endpoints_file) as client:
+        yield client
+
+
+@pytest.fixture
+def key(client):
+    return client.create_key().key_metadata.key_id
+
+
+def test_it_has_the_methods_of_the_async_client(region, client):
+    other = KeyClient.from_endpoints(region.endpoints_file)
+    for blocking, original in ((client, other), (client.iam, other.iam), (client.sts, other.sts)):
+        for name, method in inspect.getmembers(original, inspect.ismethod):
+            if not name.startswith("_") and name not in ("open", "aclose"):
+                mirrored = getattr(blocking, name)
+                assert not inspect.iscoroutinefunction(mirrored)
+                assert list(inspect.signature(mirrored).parameters) == list(inspect.signature(method).parameters)
+
+
+def test_services_single_nodes_and_errors(client):
+    assert client.iam.create_user(user_name="alice").user.user_name == "alice"
+    [node] = client.statistics()
+    assert client.at(node.node).sts.get_caller_identity() == client.sts.get_caller_identity()
+    with pytest.raises(ValueError, match="nowhere"):
+        client.at("nowhere")
+    with pytest.raises(errors.NotFoundException):
+        client.describe_key(key_id="alias/missing")
+
+
+def test_wrong_secret_is_reported_on_entry_or_by_the_first_call(region):
+    endpoints = read_endpoints(region.endpoints_file)
+    endpoints = replace(endpoints, credentials=Credentials(endpoints.credentials.access_key_id, "wrong"))
+    with pytest.raises(errors.KmsError), SyncKeyClient(endpoints):
+        pass
+    with pytest.raises(errors.KmsError):
+        SyncKeyClient(endpoints).list_keys()
+
+
+def test_threads_get_their_own_responses(client, key):
+    def round_trip(content):
+        return client.decrypt(ciphertext_blob=client.encrypt(key_id=key, plaintext=content).ciphertext_blob).plaintext
+
+    contents = [b"%d" % number for number in range(200)]
+    with ThreadPoolExecutor(16) as pool:
+        assert list(pool.map(round_trip, contents)) == contents
+
+
+def test_files_and_progress_are_used_in_the_calling_thread(client, key):
+    threads = set()
+
+    class File(io.BytesIO):
+        def read(self, count):
+            threads.add(threading.current_thread())
+            return super().read(count)
+
+    content, message, plaintext, counts = os.urandom(2_500_000), io.BytesIO(), io.BytesIO(), []
+    client.encrypt_stream(File(content), message, key_id=key, progress=counts.append)
+    client.decrypt_stream(
+        File(message.getvalue()), plaintext, progress=lambda _: threads.add(threading.current_thread())
+    )
+    assert plaintext.getvalue() == content
+    assert counts[-1] == len(content)
+    assert threads == {threading.current_thread()}
+
+
+def test_ctrl_c_interrupts_a_call_and_leaves_the_client_usable(region, client, key):
+    [node] = region.nodes()
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    node.signal(signal.SIGSTOP)
+    try:
+        threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGINT)).start()
+        with pytest.raises(KeyboardInterrupt):
+            client.describe_key(key_id=key, timeout=60)
+    finally:
+        node.signal(signal.SIGCONT)
+        signal.signal(signal.SIGINT, before)
+    assert client.describe_key(key_id=key).key_metadata.key_id == key
+
+
+def test_closing_ends_calls_in_flight_and_later_ones(client, key):
+    class ClosingFile:
+        def read(self, count):
+            client.close()
+            return b"x"
+
+    with pytest.raises(errors.ClientClosed, match="during the call"):
+        client.encrypt_stream(ClosingFile(), io.BytesIO(), key_id=key)
+    with pytest.raises(errors.ClientClosed):
+        client.list_keys()
+
+
+def test_thread_ends_when_the_client_is_collected(region):
+    before = set(threading.enumerate())
+    SyncKeyClient.from_endpoints(region.endpoints_file).sts.get_caller_identity()
+    gc.collect()
+    for thread in set(threading.enumerate()) - before:
+        thread.join(30)
+        assert not thread.is_alive()
+
+
+def test_forked_children_leave_the_parents_connection_alone(region):
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKING, region.endpoints_file]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=90, check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "parent\n", "")
+
+
+@pytest.mark.parametrize("workers", ["threads", "processes"])
+def test_flask(region, workers):
+    command = [sys.executable, "-c", FLASK_APP, region.endpoints_file, workers]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            url = f"http://127.0.0.1:{int(server.stdout.readline())}/"
+            opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+            contents = [b"%d" % number for number in range(16)]
+            with ThreadPoolExecutor(4) as pool:
+                assert list(pool.map(lambda content: opener.open(url, content, 60).read(), contents)) == contents
+        finally:
+            server.kill()
