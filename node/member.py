@@ -291,6 +291,13 @@ class Member:
                 await self.consensus.retire()
             await trio.sleep(self._lease_left_s() + LAST_ANSWERS_S)
 
+    def stay_member(self) -> None:
+        """Asks for leases again after `retire`, without serving.
+
+        Those requests carry this node's clock. Without a majority's clocks the leader can't stamp any command.
+        """
+        self._stops = False
+
     def resume(self) -> None:
         """Undoes `retire`."""
         self._stops = False

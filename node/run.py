@@ -129,6 +129,8 @@ class Node:
                 if await drain.until_requested(stop):
                     log.info("this node is being removed: it stops serving and drains its audit spool")
                 await self._stop_serving(listeners)
+                if not stop.is_set():
+                    self.member.stay_member()
                 await drain.drain(stop)
                 if not await drain.until_released(stop):
                     break

@@ -131,7 +131,7 @@ async def test_drained_node_serves_again_while_its_removal_waits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without it the other two would have no majority. It drains a second time once it can leave."""
-    monkeypatch.setattr(departures, "BLOCKED_S", 1.0)
+    monkeypatch.setattr(departures, "BLOCKED_S", 3.0)  # By then the leader has no clock of the dead node.
     async with region_in_process(tmp_path) as region:
         await start_three(region)
         leader = await region.leader()
