@@ -73,14 +73,14 @@ async def test_planned_removals_lose_no_record(tmp_path: Path) -> None:
     """Neither that of the running leader, nor that of a node that was stopped first."""
     async with region_in_process(tmp_path) as region:
         await start_three(region)
+        await region.join("n3", az="a")
+        await region.all_serve(voters=4)
         leader = await region.leader()
-        stopped, staying = sorted(set(region.running) - {leader})
+        stopped, staying, _ = sorted(set(region.running) - {leader})
         await answer(region, leader, 25)
         await remove(region, leader, at=staying)
         await region.failure_of(leader)
         assert delivered_by(region, leader) == 25
-        await region.join("n3", az="a")
-        await region.all_serve(voters=3)
         await answer(region, stopped, 7)
         await region.stop(stopped)
         await remove(region, stopped, at=staying)
