@@ -1,1 +1,1 @@
-"""The device that holds an HSM node's keys: `interface.py` says what is asked of it."""
+"""Tokens: the devices that hold an HSM node's keys. `interface.py` defines their interface."""

@@ -1,17 +1,17 @@
-"""What an HSM node asks of its token, the device that holds its keys (security.md, 15).
+"""The interface between an HSM node and its token, the device that holds its keys (security.md, 15).
 
-There are two kinds: any PKCS #11 module (`pkcs11/`), and the software token (`software.py`) for simulations and for
-machines without a module. The tokens of one cluster are of one kind.
+There are two kinds of token: any PKCS #11 module (`pkcs11/`), and the software token (`software.py`) for simulations
+and for machines without a module. All tokens of a cluster are of the same kind.
 
-Three kinds of keys are in a token:
+A token holds three kinds of key:
 
-- The *masking key* wraps tenant keys for other members. It exists in the cluster's tokens alone, and never touches
-  data. It leaves a token only under a new member's transport key.
-- A *transport key* receives the masking key, once. The pair is destroyed afterwards, whatever came of it.
-- *Tenant keys*, AES-256. Each is made as a temporary object, wrapped, destroyed, and taken from its wrapped form by
-  every member, this one too: so nobody can wrap or read it any more.
+- The *masking key* wraps tenant keys for other members. It exists only in the cluster's tokens and never encrypts data.
+  It leaves a token only wrapped under a new member's transport key.
+- A *transport key* pair receives the masking key, once. It is then destroyed, whether or not the import succeeded.
+- *Tenant keys* are AES-256 keys. Each is generated as a temporary object, wrapped and destroyed. Every member,
+  including the one that generated it, then imports it as a key that can't be wrapped or read.
 
-Names of tenant keys are 16 bytes. Whoever calls checks the user's rights; a token only keeps what it promises of keys.
+Tenant key names are 16 bytes long. The token only protects the keys; the caller checks the user's permissions.
 """
 
 from collections.abc import Sequence
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from msgspec import Struct
 
-if TYPE_CHECKING:  # The processes of PKCS #11 tokens import this module, and start sooner without trio.
+if TYPE_CHECKING:  # PKCS #11 worker processes import this module, and start faster without trio.
     import trio
 
 KEY_NAME_BYTES: Final = 16
@@ -31,45 +31,45 @@ RANDOM_BYTES_MAX: Final = 4_096
 
 
 class TokenKind(StrEnum):
-    """Fixed when the token is made."""
+    """The kind of a token, fixed when the token is created."""
 
     PKCS11 = "pkcs11"
     SOFTWARE = "software"
 
 
 class TokenError(Exception):
-    """The token didn't do what it was asked for. The text is one line for the officer, without secrets."""
+    """A token operation failed. The message is one line for the officer and contains no secrets."""
 
 
 class TokenFailed(TokenError):
-    """It can't at the moment: its module crashed, hangs or reports a fault. Another member's token may do it."""
+    """The token is unavailable: its module crashed, hangs or reports a fault. Another member's token may succeed."""
 
 
 class TokenFull(TokenError):
-    """It has no room for another key."""
+    """The token has no capacity for another key."""
 
 
 class KeyMissing(TokenError):
-    """It has no such key."""
+    """The token has no key with the requested name."""
 
 
 class KeyNotAccepted(TokenError):
-    """A wrapped key doesn't open, or came out with other attributes than it must have. Nothing of it was kept."""
+    """A wrapped key can't be unwrapped, or was unwrapped with the wrong attributes. Nothing was stored."""
 
 
 class CiphertextRefused(TokenError):
-    """The ciphertext, its nonce or its additional data isn't what the key made."""
+    """Decryption failed: the ciphertext, nonce or additional data doesn't authenticate under the key."""
 
 
 class Use(Struct, frozen=True, array_like=True):
-    """One encryption or decryption with a tenant key, by AES-256-GCM."""
+    """One AES-256-GCM encryption or decryption with a tenant key."""
 
     key: bytes
     encrypts: bool
     content: bytes
-    """The plaintext, or nonce 12 ‖ ciphertext ‖ tag 16.
+    """The plaintext to encrypt, or nonce 12 ‖ ciphertext ‖ tag 16 to decrypt.
 
-    The token draws the nonce: many modules in FIPS mode take none from outside.
+    The token generates the nonce, because many modules in FIPS mode don't accept one from the caller.
     """
     aad: bytes
 
@@ -79,16 +79,16 @@ class Use(Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class TokenStatus:
-    """What the officer sees of a token."""
+    """A token's status, as reported to the officer."""
 
     kind: TokenKind
     label: str
     model: str
-    """The maker and model that the module reports."""
+    """The manufacturer and model that the module reports."""
     serial: str
     keys: int
     trouble: str = ""
-    """Why it doesn't work at the moment, in one line."""
+    """A one-line reason why the token is failing, or "" if it works."""
 
 
 def check_random_count(count: int) -> None:
@@ -97,24 +97,24 @@ def check_random_count(count: int) -> None:
 
 
 class Token(Protocol):
-    """One token, opened by its node. `run` comes before every other call. Each call ends within a deadline of its own.
+    """A token opened by its node. Start `run` before calling any other method.
 
-    Any number of tasks may call. All methods may raise `TokenFailed`.
+    Any number of tasks may call concurrently. Every call has its own deadline and may raise `TokenFailed`.
     """
 
     async def run(self, task_status: "trio.TaskStatus[None]" = ...) -> None:
-        """Opens the token, reports that it has started, and keeps it working until cancelled.
+        """Opens the token, signals `task_status`, and keeps the token working until cancelled.
 
-        Raises `TokenFailed` if it can't be opened. What fails later passes, or shows in `status`.
+        Raises `TokenFailed` if the token can't be opened. Later failures are either transient or reported by `status`.
         """
         ...
 
     async def status(self) -> TokenStatus:
-        """Never raises: a token that doesn't work says why."""
+        """Returns the token's status. Never raises: failures are reported in `trouble`."""
         ...
 
     async def random_bytes(self, count: int) -> bytes:
-        """1 to `RANDOM_BYTES_MAX`, from the token's own generator."""
+        """Returns 1 to `RANDOM_BYTES_MAX` bytes from the token's random number generator."""
         ...
 
     # The masking key.
@@ -122,56 +122,59 @@ class Token(Protocol):
     async def has_masking_key(self) -> bool: ...
 
     async def make_masking_key(self) -> None:
-        """Makes the cluster's masking key. Only for its first member; does nothing if the token has one."""
+        """Generates the cluster's masking key, on its first member only. Does nothing if the token already has one."""
         ...
 
     async def make_transport_key(self) -> bytes:
-        """Makes a transport pair and returns its public half. An older pair that wasn't used is destroyed.
+        """Generates a transport key pair and returns its public key. Destroys any earlier, unused pair.
 
-        The pair is kept in memory alone, so it is gone as soon as the token's process ends. Then make another one.
+        The pair exists only in memory. If the token's process exits, generate a new one.
         """
         ...
 
     async def wrap_masking_key(self, transport_key: bytes) -> bytes:
-        """Wraps the masking key for the token that has the other half of `transport_key`.
+        """Wraps the masking key for the token that holds the private key of `transport_key`.
 
-        The caller has checked that this half belongs to a new member. Raises `KeyNotAccepted`.
+        The caller must have verified that `transport_key` belongs to a new member. Raises `KeyNotAccepted`.
         """
         ...
 
     async def take_masking_key(self, wrapped: bytes) -> None:
-        """Takes the masking key, and destroys the transport pair whatever comes.
+        """Imports the wrapped masking key. Destroys the transport key pair, even on failure.
 
-        Raises `KeyNotAccepted`, also if the token has another masking key.
+        Raises `KeyNotAccepted` if the key can't be unwrapped or the token has a different masking key.
         """
         ...
 
     # Tenant keys.
 
     async def make_key(self) -> bytes:
-        """Makes a tenant key and returns it wrapped under the masking key. The token itself keeps nothing."""
+        """Generates a tenant key and returns it wrapped under the masking key. The token doesn't store it."""
         ...
 
     async def take_key(self, name: bytes, wrapped: bytes) -> None:
-        """Takes a wrapped tenant key under this name. Does nothing if there is one of this name.
+        """Imports a wrapped tenant key as `name`. Does nothing if a key with this name exists.
 
         Raises `KeyNotAccepted` or `TokenFull`.
         """
         ...
 
     async def delete_key(self, name: bytes) -> None:
-        """Does nothing if there is no such key."""
+        """Deletes a tenant key. Does nothing if the key doesn't exist."""
         ...
 
     async def keys(self) -> Sequence[bytes]:
-        """The names of all tenant keys, sorted."""
+        """Returns the names of all tenant keys, sorted."""
         ...
 
     async def use(self, uses: Sequence[Use]) -> Sequence[bytes | TokenError]:
-        """Carries out many uses at once. Each has its own answer, in their order: nonce 12 ‖ ciphertext ‖ tag 16, the
-        plaintext, or a `KeyMissing`, a `CiphertextRefused` or a `TokenFailed`."""
+        """Performs a batch of encryptions and decryptions, and returns one result for each, in order.
+
+        A result is nonce 12 ‖ ciphertext ‖ tag 16, the plaintext, or a `KeyMissing`, `CiphertextRefused` or
+        `TokenFailed`.
+        """
         ...
 
     async def zeroise(self) -> None:
-        """Destroys every key in the token, for ever."""
+        """Permanently destroys every key in the token."""
         ...

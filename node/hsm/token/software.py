@@ -1,13 +1,13 @@
 """The software token: keys in files, each sealed under the token's secret.
 
-It is for simulations and for machines without a PKCS #11 module. It keeps the rules of `interface.py` only as long as
-the process is trusted: whoever is root on the machine has its keys.
+It is meant for simulations and for machines without a PKCS #11 module. The guarantees of `interface.py` hold only while
+the process is trusted: root on the machine can read the keys.
 
     token.sealed     the masking key
     keys/<name>      a tenant key
 
-All are sealed files as in `identity/sealing.py`, which replace each other whole. Each names itself inside, so that no
-file can stand in for another. A tenant key is wrapped by AES key wrap (RFC 3394), the masking key by HPKE.
+All files are sealed as in `identity/sealing.py` and replaced atomically. A key file contains its own name, so one file
+can't be substituted for another. Tenant keys are wrapped with AES key wrap (RFC 3394), the masking key with HPKE.
 """
 
 from collections import OrderedDict
@@ -40,7 +40,7 @@ from keycluster.node.hsm.token.interface import (
 from keycluster.node.identity.sealing import Seal, SealError, SealTag, open_bytes, seal_bytes
 
 SECRET_BYTES: Final = 32
-"""Of the token's secret, which stands in the place of a PIN."""
+"""Length of the token's secret, which takes the place of a PIN."""
 KEY_BYTES: Final = 32
 KEYS_MAX: Final = 100_000
 CACHED_KEYS_MAX: Final = 4_096
@@ -48,18 +48,18 @@ TRANSPORT_INFO: Final = b"keycluster/hsm/masking-key/1"
 
 T = TypeVar("T")
 
-_TOKEN: Final = "token.sealed"  # noqa: S105  # A file's name.
+_TOKEN: Final = "token.sealed"  # noqa: S105  # A file name, not a secret.
 _KEYS: Final = "keys"
 
 
 class _Content(Struct, frozen=True, array_like=True):
-    """What `token.sealed` holds."""
+    """The contents of `token.sealed`."""
 
     masking_key: bytes = b""
 
 
 class _Named(Struct, frozen=True, array_like=True):
-    """What a key's file holds."""
+    """The contents of a key file."""
 
     name: bytes
     key: bytes
@@ -70,7 +70,7 @@ _named: msgspec.msgpack.Decoder[_Named] = msgspec.msgpack.Decoder(_Named)
 
 
 class SoftwareToken:
-    """See `Token` for the methods. Files are changed by one call at a time."""
+    """A token that keeps its keys in sealed files. `Token` documents the methods. File writes are serialised."""
 
     def __init__(
         self,
@@ -82,7 +82,7 @@ class SoftwareToken:
         label: str = "",
         keys_max: int = KEYS_MAX,
     ) -> None:
-        """`secret`: 32 bytes, which open the folder. A folder without a token gets one."""
+        """`secret` is the 32-byte key that seals the files. If the directory has no token yet, one is created."""
         self._folder = folder
         self._seal = Seal(SealTag.KEY_FILE, secret)
         self._disk = disk
@@ -174,7 +174,7 @@ class SoftwareToken:
         ciphers = await self._off_the_loop(partial(self._load, missing)) if missing else {}
         answers = [self._use(use, ciphers) for use in uses]
         for name, cipher in ciphers.items():
-            if name in self._names:  # It may have been deleted meanwhile.
+            if name in self._names:  # The key may have been deleted during the load.
                 self._cached[name] = cipher
         while len(self._cached) > CACHED_KEYS_MAX:
             self._cached.popitem(last=False)
@@ -188,7 +188,7 @@ class SoftwareToken:
             await self._keep(_Content())
             await self._off_the_loop(self._remove_keys)
 
-    # Uses.
+    # Encryption and decryption.
 
     def _use(self, use: Use, loaded: Mapping[bytes, AESGCM]) -> bytes | TokenError:
         cipher = self._cached.get(use.key)
@@ -203,14 +203,14 @@ class SoftwareToken:
             return nonce + cipher.encrypt(nonce, use.content, use.aad)
         try:
             return cipher.decrypt(use.content[:NONCE_BYTES], use.content[NONCE_BYTES:], use.aad)
-        except (InvalidTag, ValueError):  # ValueError: too short to have a nonce.
+        except (InvalidTag, ValueError):  # ValueError: too short to contain a nonce.
             return CiphertextRefused("the ciphertext doesn't verify")
 
     def _load(self, names: Iterable[bytes]) -> dict[bytes, AESGCM]:
         ciphers = {}
         for name in names:
             content = self._read(self._path(name))
-            if content is None:  # Deleted just now.
+            if content is None:  # Deleted concurrently.
                 continue
             named = _named.decode(content)
             if named.name != name:

@@ -1,4 +1,4 @@
-"""The numbers of PKCS #11 that a token needs, by their names in the standard (OASIS PKCS #11 2.40, `pkcs11t.h`)."""
+"""The PKCS #11 constants that this package needs, with their standard names (OASIS PKCS #11 2.40, `pkcs11t.h`)."""
 
 from typing import Final
 
@@ -119,4 +119,4 @@ FUNCTIONS: Final = (
     "C_SignEncryptUpdate", "C_DecryptVerifyUpdate", "C_GenerateKey", "C_GenerateKeyPair", "C_WrapKey", "C_UnwrapKey",
     "C_DeriveKey", "C_SeedRandom", "C_GenerateRandom", "C_GetFunctionStatus", "C_CancelFunction", "C_WaitForSlotEvent",
 )  # fmt: skip
-"""The members of CK_FUNCTION_LIST, in their order (`pkcs11f.h`)."""
+"""The fields of CK_FUNCTION_LIST, in order (`pkcs11f.h`)."""

@@ -1,7 +1,7 @@
-"""Makes and takes keys, and does the security officer's work. A token has one such process.
+"""Key administration: generates and imports keys, and performs the security officer's operations.
 
-What is secret for a moment only, new keys and transport pairs, are session objects: no other process sees them, and
-they are gone with this one.
+Each token has one worker process for this. Short-lived secrets (new keys and transport key pairs) are session objects,
+so no other process can see them and they disappear when this process exits.
 """
 
 import hmac
@@ -52,17 +52,20 @@ from keycluster.node.hsm.token.pkcs11.templates import (
 
 MASKING_KEY_LABEL: Final = "masking key"
 WRAPPED_KEY_BYTES: Final = KEY_BYTES + 8 + PROOF_BYTES
-"""AES key wrap (RFC 3394) adds 8 bytes. The proof of `objects.py` follows."""
+"""Size of a wrapped tenant key: AES key wrap (RFC 3394) adds 8 bytes, and the proof (`objects.py`) is appended."""
 
 
 class Keeper:
-    """Each method carries out one call of `messages.py`. Raises `TokenError`; `Pkcs11Error` if the token fails."""
+    """Handles the key administration calls of `messages.py`, one method for each.
+
+    Methods raise `TokenError`, or `Pkcs11Error` if the token fails.
+    """
 
     def __init__(self, token: OpenToken) -> None:
         self._token = token
         self._module = token.module
         self._transport_pair: tuple[int, int] | None = None
-        """The public and the private half."""
+        """Handles of the transport pair's public and private key."""
         self._masking_key, self._witness = self._find_masking_key()
 
     # The masking key.
@@ -71,7 +74,7 @@ class Keeper:
         return [b""] if self._masking_key else []
 
     def make_masking_key(self, _call: MakeMaskingKey) -> Answer:
-        """The first member takes the new key like every later one, so that it gets the same attributes."""
+        """Generates the masking key and imports it as later members do, so that it gets the same attributes."""
         if not self._masking_key:
             new = self._module.generate_key(self._token.session, NEW_MASKING_KEY)
             carrier = self._module.generate_key(self._token.session, CARRIER_KEY)
@@ -99,7 +102,7 @@ class Keeper:
         with self._token.officer():
             trusted = self._module.create_object(self._token.session, (*TRUSTED_PUBLIC_KEY, *numbers))
         try:
-            # Logging out has made the old handle invalid.
+            # Logging out invalidated the old handle.
             self._masking_key, self._witness = self._find_masking_key()
             return [
                 self._module.wrap_key(
@@ -120,7 +123,11 @@ class Keeper:
         return []
 
     def _take_masking_key(self, unwrap: Callable[[Template], int]) -> None:
-        """Unwraps the key twice: first as a session object, which makes the witness that the lasting one carries."""
+        """Imports the masking key by unwrapping it twice.
+
+        The first copy is a session object. It generates the witness (a wrapped test key), which is stored in the ID of
+        the second, persistent copy.
+        """
         try:
             temporary = unwrap(_temporary(MASKING_KEY))
         except Pkcs11Error as error:
@@ -147,8 +154,10 @@ class Keeper:
         self._masking_key, self._witness = key, witness
 
     def _betrays(self, key: int, witness: bytes) -> bool:
-        """Whether the token does what the masking key's attributes forbid: unwraps a tenant key readable, or wraps the
-        masking key under one that isn't trusted."""
+        """Whether the token ignores the masking key's attributes.
+
+        Tests whether it can unwrap a tenant key as readable, or wrap the masking key under an untrusted key.
+        """
         readable = tuple(
             (type_, {CKA_SENSITIVE: False, CKA_EXTRACTABLE: True}.get(type_, value)) for type_, value in TENANT_KEY
         )
@@ -161,7 +170,7 @@ class Keeper:
         return True
 
     def _find_masking_key(self) -> tuple[int | None, bytes]:
-        """The node's own masking key and its witness, a wrapped key that only it opens."""
+        """Returns the node's own masking key and its witness: a wrapped test key that only this masking key unwraps."""
         for key in self._token.found(MASKING_KEY_LABEL, anew=True):
             witness, mark = key.id_[:WRAPPED_KEY_BYTES], key.id_[WRAPPED_KEY_BYTES:]
             expected = self._token.mark(MASKING_KEY_LABEL.encode(), witness)
@@ -202,8 +211,11 @@ class Keeper:
             self._destroy(key)
 
     def take_key(self, call: TakeKey) -> Answer:
-        """Doesn't look for one of this name: in SoftHSM that takes longer with each key. If an earlier process was
-        killed here, the new key may stand beside what it left, which is the same one or half of it."""
+        """Imports a tenant key without checking for duplicates, because SoftHSM's searches slow down with every key.
+
+        If an earlier process was killed during the import, the new object may coexist with a complete or partial copy
+        of the same key.
+        """
         masking_key = self._require_masking_key()
         if len(call.wrapped) != WRAPPED_KEY_BYTES:
             raise KeyNotAccepted("this is no wrapped AES-256 key")
@@ -219,7 +231,10 @@ class Keeper:
         return []
 
     def _why_not_taken(self, error: Pkcs11Error, wrapped: bytes) -> Exception:
-        """SoftHSM has one error for a wrong key, a full disk and a broken token. So this tries what still works."""
+        """Diagnoses a failed import by testing which operations still work.
+
+        SoftHSM returns the same error for a wrong key, a full disk and a broken token.
+        """
         masking_key = self._require_masking_key()
         if error.code == CKR_DEVICE_MEMORY or self._opens(wrapped, under=masking_key):
             return TokenFull(f"the token can't store another key ({error})")
@@ -248,7 +263,7 @@ class Keeper:
         return []
 
     def _opens(self, wrapped: bytes, *, under: int, template: Template = TENANT_KEY) -> bool:
-        """Whether this wrapped tenant key opens with these attributes. Keeps nothing of it."""
+        """Whether this wrapped tenant key can be unwrapped with these attributes. Stores nothing."""
         try:
             key = self._unwrap(
                 wrapped[:-PROOF_BYTES], _temporary(template), under=under, mechanism=Mechanisms.AES_KEY_WRAP

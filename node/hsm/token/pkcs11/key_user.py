@@ -1,4 +1,4 @@
-"""Uses tenant keys in a process of its own, of which a node has some."""
+"""Encrypts and decrypts with tenant keys, in a worker process. A node runs several of these."""
 
 import os
 from collections.abc import Iterable
@@ -11,7 +11,7 @@ from keycluster.node.hsm.token.pkcs11.objects import OpenToken, TenantKey
 
 
 class KeyUser:
-    """Remembers the keys that were used, and so proved to be the node's."""
+    """Performs encryptions and decryptions, and caches the handles of keys that it has verified as the node's own."""
 
     def __init__(self, token: OpenToken) -> None:
         self._token = token
@@ -23,7 +23,7 @@ class KeyUser:
             self._token.forget(name.hex())
 
     def use_all(self, call: UseKeys) -> Answer:
-        """One answer for each use. Raises `Pkcs11Error` if the token fails."""
+        """Returns one result for each use. Raises `Pkcs11Error` if the token fails."""
         return [self._answer(use) for use in call.uses]
 
     def _answer(self, use: Use) -> bytes | Refusal:
@@ -33,7 +33,7 @@ class KeyUser:
             except Pkcs11Error as error:
                 if error.code not in (CKR_KEY_HANDLE_INVALID, CKR_OBJECT_HANDLE_INVALID):
                     raise
-                self.forget([use.key])  # Somebody has deleted it. There may be another one.
+                self.forget([use.key])  # The object was deleted, but another one may have the same name.
                 return self._use(use)
         except TokenError as error:
             return Refusal(type(error).__name__, str(error))

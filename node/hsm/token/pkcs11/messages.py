@@ -1,7 +1,7 @@
-"""What a node asks of the processes in which a PKCS #11 module runs, and what they answer.
+"""Messages between a node and the worker processes that load a PKCS #11 module.
 
-Both go through pipes, in frames as on the network: a `Batch` of calls, then the answers in their order. An answer is a
-list of bytes or refusals. If a call was refused as a whole, that is the list's only member.
+They travel through pipes, framed as on the network: a `Batch` of calls, then the responses in the same order. A
+response is a list of byte strings or errors. If the whole call failed, the list contains only that error.
 """
 
 from collections.abc import Sequence
@@ -21,15 +21,15 @@ from keycluster.node.hsm.token.interface import (
 )
 
 FRAME_BYTES_MAX: Final = 16 << 20
-"""The names of 100,000 keys take 2 MB, a batch of uses 1 MB."""
+"""Maximum frame size. The names of 100,000 keys take 2 MB, and a batch of uses takes 1 MB."""
 
 
 class PinRefused(TokenFailed):
-    """The PIN is wrong or locked. Nobody tries it again: tokens lock, and some erase themselves, after a few tries."""
+    """The PIN is wrong or locked. Never retry: tokens lock, and some erase themselves, after a few attempts."""
 
 
 class Refusal(Struct, frozen=True, array_like=True):
-    """A `TokenError` on its way through a pipe."""
+    """A `TokenError`, serialised for the pipe."""
 
     kind: str
     text: str
@@ -46,7 +46,7 @@ Answer: TypeAlias = Sequence[bytes | Refusal]
 
 
 def values(answer: Sequence[bytes | Refusal]) -> Sequence[bytes]:
-    """An answer in which nothing was refused. Raises the first refusal as a `TokenError`."""
+    """Returns the values of a response, or raises its first error as a `TokenError`."""
     for member in answer:
         if isinstance(member, Refusal):
             raise member.error()
@@ -54,14 +54,14 @@ def values(answer: Sequence[bytes | Refusal]) -> Sequence[bytes]:
 
 
 class Call(Struct, frozen=True, array_like=True, tag=True):
-    """The base class of calls."""
+    """Base class of requests to a worker process."""
 
     seconds: ClassVar[float] = 10.0
-    """If it takes longer, the module hangs, and its process is ended."""
+    """Timeout of the call. After it, the module is assumed to hang and its process is killed."""
 
 
 class MakeToken(Call, frozen=True):
-    """Initialises the module's first free token. Does nothing if there is one of this label with this officer's PIN."""
+    """Initialises the module's first free token, unless a token with this label and officer PIN already exists."""
 
     seconds: ClassVar[float] = 120.0
 
@@ -74,7 +74,7 @@ class MakeToken(Call, frozen=True):
 
 
 class FindToken(Call, frozen=True):
-    """Responds with nothing if the module has no token of this label. Logs nobody in."""
+    """Checks for a token with this label, without logging in. The response is empty if there is none."""
 
     seconds: ClassVar[float] = 120.0
 
@@ -97,9 +97,9 @@ class CheckPins(Call, frozen=True):
 
 
 class Open(Call, frozen=True):
-    """The first call of a process that works with a token. Answers the token's maker and model, and its serial.
+    """Opens the token; a worker's first call. Returns the token's manufacturer and model, and its serial number.
 
-    Reads the labels of all keys, so it takes longer with each.
+    Reads the label of every key, so its duration grows with the number of keys.
     """
 
     seconds: ClassVar[float] = 300.0
@@ -108,16 +108,16 @@ class Open(Call, frozen=True):
     label: str
     user_pin: bytes
     mark_key: bytes
-    """Authenticates the node's own objects in the token (`objects.py`)."""
+    """HMAC key that authenticates the node's own objects in the token (`objects.py`)."""
     officer_pin: bytes = b""
-    """For the keeper alone."""
+    """The security officer's PIN. Only the key administration process receives it."""
 
     def __repr__(self) -> str:
         return f"Open({self.label!r})"
 
 
 class UseKeys(Call, frozen=True):
-    """Has an answer for each use."""
+    """Encrypts and decrypts. The response has one result for each use."""
 
     uses: tuple[Use, ...]
 
@@ -127,7 +127,7 @@ class RandomBytes(Call, frozen=True):
 
 
 class HasMaskingKey(Call, frozen=True):
-    """Answers nothing if there is none."""
+    """Checks for the masking key. The response is empty if there is none."""
 
 
 class MakeMaskingKey(Call, frozen=True):
@@ -135,13 +135,16 @@ class MakeMaskingKey(Call, frozen=True):
 
 
 class MakeTransportKey(Call, frozen=True):
-    """Answers the modulus. Slow hardware takes half a minute for it."""
+    """Generates a transport key pair and returns its RSA modulus. Takes half a minute on slow hardware."""
 
     seconds: ClassVar[float] = 120.0
 
 
 class WrapMaskingKey(Call, frozen=True):
-    """Logs in as the officer and as the user again, who must read the labels of all keys anew."""
+    """Wraps the masking key for a new member.
+
+    Slow, because it logs in as the officer and then as the user again, which rereads the label of every key.
+    """
 
     seconds: ClassVar[float] = 300.0
 
@@ -166,13 +169,13 @@ class DeleteKey(Call, frozen=True):
 
 
 class ListKeys(Call, frozen=True):
-    """Tries each key, since a process that was killed while it made one may have left half of it."""
+    """Lists the tenant keys. Tests each one, because a process killed during an import may have left a partial key."""
 
     seconds: ClassVar[float] = 300.0
 
 
 class Wipe(Call, frozen=True):
-    """Initialises the token again, with the same label and PINs."""
+    """Reinitialises the token with the same label and PINs."""
 
     seconds: ClassVar[float] = 120.0
 
@@ -205,13 +208,13 @@ AnyCall: TypeAlias = (
 
 
 class Batch(Struct, frozen=True, array_like=True):
-    """One frame to a process."""
+    """The calls sent to a worker process in one frame."""
 
     calls: list[AnyCall]
     seconds: float
-    """The process ends itself after so long. The node does it too, but may be gone by then."""
+    """The worker kills itself if the batch takes longer. The node enforces a timeout too, but may have exited."""
     forget: list[bytes] = []
-    """Keys that were deleted or made since the last batch: handles to older ones of these names don't count."""
+    """Names of keys deleted or created since the last batch. The worker must drop its cached handles for them."""
 
 
 _encoder: Final = msgspec.msgpack.Encoder()

@@ -1,7 +1,7 @@
-"""A PKCS #11 module, called through ctypes (OASIS PKCS #11 2.40).
+"""ctypes bindings for a PKCS #11 module (OASIS PKCS #11 2.40).
 
-Each method is one function of the standard, or the two or three that it takes. Templates are tuples of attributes and
-values, and keep their order. Only one thread of a process may call: not all modules stand more.
+Each method wraps one function of the standard, or a sequence of two or three. Templates are ordered tuples of
+attributes and values. Call from only one thread in each process: not all modules are thread-safe.
 """
 
 import ctypes
@@ -27,19 +27,19 @@ from keycluster.node.hsm.token.pkcs11.structures import (
 SLOTS_MAX: Final = 1_024
 FOUND_AT_ONCE: Final = 1_024
 WRAPPED_BYTES_MAX: Final = 1_024
-"""The longest wrapped key: of an RSA key pair with 8,192 bits."""
+"""Maximum size of a wrapped key: the result of wrapping under an 8,192-bit RSA key."""
 VALUE_BYTES: Final = 512
-"""Room for each attribute when some are read at once."""
+"""Buffer size for each attribute when several are read in one call."""
 NOT_THERE: Final = c_ulong(-1).value
-"""The length of an attribute that an object doesn't have or doesn't show."""
+"""The length reported for an attribute that is missing or sensitive."""
 
 
 class ModuleUnfit(Exception):
-    """This file is no PKCS #11 module, or lacks functions. The text says which."""
+    """The file is not a PKCS #11 module, or lacks required functions. The message says which."""
 
 
 class Pkcs11Error(Exception):
-    """A function of the module refused."""
+    """A function of the module returned an error code."""
 
     def __init__(self, function: str, code: int) -> None:
         super().__init__(f"{function} answered {ERROR_NAMES.get(code, hex(code))}")
@@ -85,10 +85,10 @@ _ARGUMENTS: Final[dict[str, tuple[Any, ...]]] = {
 
 
 class Module:
-    """A module loaded into this process, and ready."""
+    """A PKCS #11 module that is loaded into this process and initialised."""
 
     def __init__(self, path: str) -> None:
-        """Raises `ModuleUnfit`."""
+        """Loads the module at `path`. Raises `ModuleUnfit`."""
         try:
             self._library = ctypes.CDLL(path)
             get_functions = self._library.C_GetFunctionList
@@ -104,7 +104,7 @@ class Module:
         self._call["C_Initialize"](None)
 
     def function(self, name: str, *arguments: Any) -> Callable[..., None]:
-        """The function of this name. It raises `Pkcs11Error` unless the module answers CKR_OK."""
+        """Returns a wrapper for the named function, which raises `Pkcs11Error` unless the module returns CKR_OK."""
         address = getattr(self._functions, name)
         if not address:
             raise ModuleUnfit(f"the module has no {name}")
@@ -120,9 +120,9 @@ class Module:
     # Tokens.
 
     def slots(self) -> Sequence[int]:
-        """The slots that have a token, also one that isn't initialised."""
+        """Returns the slots that contain a token, initialised or not."""
         count = c_ulong()
-        self._call["C_GetSlotList"](True, None, byref(count))  # Without room for an answer, new tokens are looked for.
+        self._call["C_GetSlotList"](True, None, byref(count))  # A call without a buffer rescans for new tokens.
         count = c_ulong(SLOTS_MAX)
         slots = (c_ulong * SLOTS_MAX)()
         self._call["C_GetSlotList"](True, slots, byref(count))
@@ -137,12 +137,12 @@ class Module:
         return TokenInfo(label, maker, model, serial, info.flags)
 
     def init_token(self, slot: int, *, officer_pin: bytes, label: str) -> None:
-        """Destroys all that is in the token."""
+        """Initialises the token, which destroys all its objects."""
         padded = label.encode().ljust(LABEL_BYTES)
         self._call["C_InitToken"](slot, officer_pin, len(officer_pin), padded)
 
     def init_pin(self, session: int, pin: bytes) -> None:
-        """Sets the user's PIN. The officer is logged in."""
+        """Sets the user's PIN. The officer must be logged in."""
         self._call["C_InitPIN"](session, pin, len(pin))
 
     def open_session(self, slot: int) -> int:
@@ -187,7 +187,7 @@ class Module:
         return found
 
     def attributes(self, session: int, object_: int, types: Iterable[int]) -> Sequence[bytes | None]:
-        """The values as the module keeps them. None: the object doesn't have the attribute, or doesn't show it."""
+        """Returns the attributes' raw values, with None for each attribute that is missing or sensitive."""
         types = tuple(types)
         room = ctypes.create_string_buffer(len(types) * VALUE_BYTES)
         places = range(ctypes.addressof(room), ctypes.addressof(room) + len(room), VALUE_BYTES)
@@ -195,7 +195,7 @@ class Module:
         array = (Attribute * len(types))(*attributes)
         try:
             self._call["C_GetAttributeValue"](session, object_, array, len(array))
-        except Pkcs11Error:  # One is longer, or isn't there.
+        except Pkcs11Error:  # An attribute is too long for its buffer, or is missing.
             return [self._attribute(session, object_, type_) for type_ in types]
         return [ctypes.string_at(attribute.value, attribute.length) for attribute in array]
 
@@ -248,7 +248,7 @@ class Module:
     # AES-256-GCM.
 
     def encrypt(self, session: int, key: int, nonce: bytes, plaintext: bytes, aad: bytes) -> tuple[bytes, bytes]:
-        """The nonce, and the ciphertext with its tag. Modules in FIPS mode take a nonce of their own, not ours."""
+        """Returns the nonce and the ciphertext with its tag. Modules in FIPS mode replace `nonce` with their own."""
         gcm = self._gcm
         self._call["C_EncryptInit"](session, gcm.mechanism(nonce, aad), key)
         output, length = gcm.output(len(plaintext) + TAG_BYTES)
@@ -256,10 +256,10 @@ class Module:
         return gcm.nonce.raw, ctypes.string_at(output, length.value)
 
     def decrypt(self, session: int, key: int, nonce: bytes, ciphertext: bytes, aad: bytes) -> bytes:
-        """`ciphertext` ends with its tag."""
+        """Decrypts `ciphertext`, which ends with its tag."""
         gcm = self._gcm
         self._call["C_DecryptInit"](session, gcm.mechanism(nonce, aad), key)
-        # Some modules want as much room as there is ciphertext, though the plaintext is shorter.
+        # Some modules require a buffer as large as the ciphertext, although the plaintext is shorter.
         output, length = gcm.output(len(ciphertext))
         self._call["C_Decrypt"](session, ciphertext, len(ciphertext), output, byref(length))
         return ctypes.string_at(output, length.value)

@@ -1,14 +1,14 @@
-"""An open token, and how a node knows its own keys in it.
+"""An open token, and authentication of the node's own keys in it.
 
-Whoever has the user's PIN can put objects into the token, and could pass off a key that he knows as the masking key or
-as a tenant key. So each key of the node carries two things in its ID:
+Anyone with the user PIN can add objects to the token, and could pass off a key that they know as the masking key or a
+tenant key. So the ID of each of the node's keys has two parts:
 
-    proof 28   a nonce and the tag of an empty message, made with the key: they verify under no other that can be found
-    mark 16    an HMAC over name and proof, by a key that only the node has
+    proof 28   a nonce and the GCM tag of an empty message under the key; no other key can be found that verifies them
+    mark 16    an HMAC of the name and the proof, under a key that only the node has
 
-An object without both is none of ours. That also sorts out what a process leaves that is killed while it makes a key:
-SoftHSM stores the object first and its value afterwards. And the proof is a known answer, which tells a changed
-ciphertext from a broken token: SoftHSM has the same error for both.
+Objects without both are ignored. This also excludes partial keys left by a process that was killed during an import:
+SoftHSM stores the object first and its value afterwards. The proof doubles as a known-answer test that distinguishes a
+modified ciphertext from a broken token, for which SoftHSM returns the same error.
 """
 
 import hmac
@@ -48,7 +48,7 @@ MARK_BYTES: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class FoundKey:
-    """A secret key in the token, whoever put it there."""
+    """A secret key in the token, not yet verified as the node's own."""
 
     handle: int
     id_: bytes
@@ -56,17 +56,17 @@ class FoundKey:
 
 @dataclass(frozen=True, slots=True)
 class TenantKey:
-    """A tenant key in this token, known to be the node's own."""
+    """A tenant key in the token, verified as the node's own."""
 
     handle: int
     proof: bytes
 
 
 class OpenToken:
-    """A token whose user is logged in. `session` and all handles end with `officer` and `wipe`."""
+    """A token with the user logged in. `officer` invalidates all handles; `wipe` also replaces `session`."""
 
     def __init__(self, module: Module, opening: Open, files: TokenFiles) -> None:
-        """Raises `TokenFailed`; `PinRefused` if the token refuses the PIN."""
+        """Logs in as the user. Raises `TokenFailed`, or `PinRefused` if the token rejects the PIN."""
         self.module = module
         self._files = files
         self._opening = opening
@@ -74,9 +74,9 @@ class OpenToken:
         self.info = module.token_info(self.slot)
         self.session = self._log_in()
         self._handles: set[int] = set()
-        """Of all secret keys that were read."""
+        """Handles of all secret keys that have been read."""
         self._found: dict[str, list[FoundKey]] = {}
-        """The same by their labels."""
+        """The secret keys that have been read, by label."""
 
     def _log_in(self) -> int:
         opening, session = self._opening, self.module.open_session(self.slot)
@@ -92,18 +92,18 @@ class OpenToken:
 
     @contextmanager
     def officer(self) -> Iterator[None]:
-        """Has the security officer logged in instead of the user, whose session objects are gone then."""
+        """Logs in as the security officer for the block. Logging the user out destroys their session objects."""
         self._forget_all()
         self.module.logout(self.session)
         with self._files.turn():
             _log_in(self.module, self.slot, self.session, CKU_SO, self._opening.officer_pin)
-        yield  # After an error the process ends, so nobody logs the user in again.
+        yield  # After an error the process exits, so the user needn't be logged in again.
         self.module.logout(self.session)
         with self._files.turn():
             _log_in(self.module, self.slot, self.session, CKU_USER, self._opening.user_pin)
 
     def wipe(self) -> None:
-        """Destroys all that is in the token."""
+        """Destroys all objects in the token."""
         self._forget_all()
         self.module.close_all_sessions(self.slot)
         with self._files.turn():
@@ -123,7 +123,7 @@ class OpenToken:
         return nonce + tag
 
     def is_proved(self, key: int, proof: bytes) -> bool:
-        """Whether this key made the proof. Also false if the token fails."""
+        """Whether this key generated the proof. Also false if the token fails."""
         try:
             self.module.decrypt(self.session, key, proof[:NONCE_BYTES], proof[NONCE_BYTES:], PROOF_AAD)
         except Pkcs11Error:
@@ -131,33 +131,36 @@ class OpenToken:
         return True
 
     def try_out(self) -> None:
-        """Makes and uses a key. Raises `Pkcs11Error` if the token can't. Then no key of the node's is missing."""
+        """Self-test: generates and uses a key, and raises `Pkcs11Error` if that fails.
+
+        This prevents a broken token from being mistaken for a missing key.
+        """
         key = self.module.generate_key(self.session, NEW_TENANT_KEY)
         self.prove(key)
         self.module.destroy_object(self.session, key)
 
     def mark(self, name: bytes, proof: bytes) -> bytes:
-        """What follows the proof in the ID of the node's own objects."""
+        """Returns the HMAC that follows the proof in the ID of the node's own objects."""
         return hmac.digest(self._opening.mark_key, name + proof, "sha256")[:MARK_BYTES]
 
     # Objects.
 
     def found(self, label: str, *, anew: bool = False) -> Sequence[FoundKey]:
-        """All secret keys with this label, also those that aren't the node's.
+        """Returns all secret keys with this label, including those that aren't the node's.
 
-        `anew`: looks for new ones also if some are known. That takes longer with every key that the token has.
+        With `anew`, rescans the token even if the label is cached. A scan takes longer the more keys the token has.
         """
         if anew or label not in self._found:
             self.look()
         return self._found.get(label, [])
 
     def forget(self, label: str) -> None:
-        """Somebody has deleted or made keys with this label. The module may give an old one's handle to a new one."""
+        """Drops the cached keys with this label after a deletion or import, because the module may reuse handles."""
         for key in self._found.pop(label, []):
             self._handles.discard(key.handle)
 
     def look(self) -> None:
-        """Reads the keys that are new. Searching for one label would read that of every key."""
+        """Caches the label and ID of each new key. A search by label would read the label of every key."""
         handles = set(self.module.find_objects(self.session, ((CKA_CLASS, CKO_SECRET_KEY), (CKA_TOKEN, True))))
         for handle in handles - self._handles:
             label, id_ = self.module.attributes(self.session, handle, (CKA_LABEL, CKA_ID))
@@ -166,7 +169,10 @@ class OpenToken:
         self._handles = handles
 
     def tenant_key(self, name: bytes) -> TenantKey:
-        """Raises `KeyMissing`; `TokenFailed` if what has this name isn't the key that the node put there."""
+        """Returns the named tenant key.
+
+        Raises `KeyMissing`, or `TokenFailed` if the object isn't the node's own key.
+        """
         found = self.found(name.hex())
         for candidate in found:
             if key := self._verified(candidate, name):
@@ -176,13 +182,13 @@ class OpenToken:
         raise KeyMissing(f"the token has no key {name.hex()}")
 
     def tenant_keys(self) -> set[bytes]:
-        """The names of all tenant keys that work."""
+        """Returns the names of all tenant keys that pass verification."""
         self.look()
         names = {name: found for label, found in self._found.items() if (name := _name(label))}
         return {name for name, found in names.items() if any(self._verified(key, name) for key in found)}
 
     def own_keys(self) -> list[int]:
-        """The handles of all secret keys that carry this node's mark, whether they work or not."""
+        """Returns the handles of all secret keys that carry this node's mark, whether or not they work."""
         self._forget_all()
         self.look()
         return [
@@ -204,7 +210,7 @@ class OpenToken:
         return TenantKey(key.handle, proof)
 
     def has_attributes(self, object_: int, template: Template) -> bool:
-        """Whether the module gave the object what was asked for. Templates in templates have to be tried out."""
+        """Whether the object has the template's attributes. Skips nested templates, which must be tested by use."""
         wanted = {
             type_: encoded_value(value)
             for type_, value in template
@@ -214,7 +220,10 @@ class OpenToken:
 
 
 def make_token(module: Module, call: MakeToken) -> None:
-    """See `MakeToken`. The user's PIN is set when the keeper opens the token: a process may end between the two."""
+    """Handles `MakeToken`.
+
+    The user PIN is set later, when the key administration process opens the token, so a crash in between is harmless.
+    """
     for slot in module.slots():
         if module.token_info(slot).label == call.label:
             _log_in(module, slot, module.open_session(slot), CKU_SO, call.officer_pin)
@@ -227,10 +236,10 @@ def make_token(module: Module, call: MakeToken) -> None:
 
 
 def check_pins(module: Module, call: CheckPins) -> None:
-    """Raises `PinRefused` at the first wrong PIN."""
+    """Handles `CheckPins`. Raises `PinRefused` at the first wrong PIN."""
     slot = _find_slot(module, call.label)
     session = module.open_session(slot)
-    if module.token_info(slot).flags & CKF_USER_PIN_INITIALIZED:  # The user first: the officer has fewer tries.
+    if module.token_info(slot).flags & CKF_USER_PIN_INITIALIZED:  # User first: the officer has fewer attempts.
         _log_in(module, slot, session, CKU_USER, call.user_pin)
         module.logout(session)
     _log_in(module, slot, session, CKU_SO, call.officer_pin)
@@ -249,7 +258,7 @@ def _find_slot(module: Module, label: str) -> int:
 
 
 def _log_in(module: Module, slot: int, session: int, user: int, pin: bytes) -> None:
-    """Raises `PinRefused`. Doesn't try a PIN if the token would lock or erase itself, were it wrong."""
+    """Logs in, or raises `PinRefused`. Doesn't try the PIN if one more failure would lock or erase the token."""
     who, final_try = ("officer", CKF_SO_PIN_FINAL_TRY) if user == CKU_SO else ("user", CKF_USER_PIN_FINAL_TRY)
     if module.token_info(slot).flags & final_try:
         raise PinRefused(f"the next wrong PIN locks the token's {who}, so none is tried: log in with another program")
@@ -263,7 +272,7 @@ def _log_in(module: Module, slot: int, session: int, user: int, pin: bytes) -> N
 
 
 def _name(label: str) -> bytes | None:
-    """The tenant key's name that the label stands for. None: this is another object."""
+    """Returns the tenant key name that the label encodes, or None if the label belongs to another object."""
     try:
         name = bytes.fromhex(label)
     except ValueError:

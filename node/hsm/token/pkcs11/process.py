@@ -1,4 +1,4 @@
-"""A node's end of one process in which a PKCS #11 module runs (`worker.py`)."""
+"""The node's handle on one worker process that loads a PKCS #11 module (`worker.py`)."""
 
 import os
 import subprocess
@@ -23,25 +23,25 @@ from keycluster.node.system.helpers import HELPER_VARIABLES
 PROGRAM: Final = "keycluster.node.hsm.token.pkcs11.worker"
 RECEIVE_BYTES: Final = 1 << 18
 KILLED_WITHIN_S: Final = 2.0
-"""A process that hangs in the kernel, in a driver, doesn't even end by SIGKILL. Nobody waits longer for it."""
+"""Time to wait for a killed process to exit. One that hangs in a kernel driver doesn't exit even on SIGKILL."""
 GRACE_S: Final = 5.0
-"""How much longer a process waits for its module than the node for the process, which then knows that it hangs."""
+"""Added to the worker's own timeout, so that the node times out first and reports a hang rather than a crash."""
 
 
 class ProcessEnded(Exception):
-    """The process ended before it answered. The text says how."""
+    """The worker process exited before it responded. The message says how."""
 
 
 class ProcessHangs(ProcessEnded):
-    """The process didn't answer in time, and was ended."""
+    """The worker process didn't respond in time, and was killed."""
 
 
 class WorkerProcess:
-    """Only one task asks."""
+    """Sends batches of calls to one worker process. Only one task may use it."""
 
     def __init__(self, process: trio.Process) -> None:
         self.is_open = False
-        """Whether it has the token open, and takes calls."""
+        """Whether the process has opened the token and accepts calls."""
         self._process = process
         self._frames = FrameSplitter(FRAME_BYTES_MAX)
         self._forget: set[bytes] = set()
@@ -56,11 +56,14 @@ class WorkerProcess:
         return self._is_lost or self._process.returncode is not None
 
     def forget(self, name: bytes) -> None:
-        """Has the process look for this key anew, from the next batch on."""
+        """Tells the process, with the next batch, to drop its cached handle for this key."""
         self._forget.add(name)
 
     async def ask(self, calls: Sequence[AnyCall]) -> Sequence[Answer]:
-        """The answers, in the order of the calls. Raises `ProcessEnded`, after which nobody asks again."""
+        """Returns the responses in the order of the calls.
+
+        Raises `ProcessEnded`, after which the process is unusable.
+        """
         seconds = max(call.seconds for call in calls)
         forget, self._forget = sorted(self._forget), set()
         with trio.move_on_after(seconds):
@@ -91,11 +94,14 @@ class WorkerProcess:
 
 @asynccontextmanager
 async def worker_process(variables: Mapping[str, str]) -> AsyncIterator[WorkerProcess]:
-    """Starts a process, and ends it with the block. `variables` are the module's own, such as SOFTHSM2_CONF."""
+    """Runs a worker process for the duration of the block.
+
+    `variables` are environment variables for the module, such as SOFTHSM2_CONF.
+    """
     inherited = {name: os.environ[name] for name in HELPER_VARIABLES if name in os.environ}
     try:
         process = await trio.lowlevel.open_process(
-            # -P: modules in the folder where the node was started must not be imported.
+            # -P prevents imports from the node's working directory.
             [sys.executable, "-P", "-m", PROGRAM],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

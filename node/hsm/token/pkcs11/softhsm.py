@@ -1,6 +1,6 @@
-"""Finds SoftHSM2, a PKCS #11 module in software, and writes its configuration. For tests, `dev` and trials.
+"""Locates and configures SoftHSM2, a software PKCS #11 module, for tests, `dev` and evaluation.
 
-`make softhsm` unpacks it into the virtual environment. Else the system's own is used.
+`make softhsm` unpacks it into the virtual environment. Otherwise the system's copy is used.
 """
 
 import sys
@@ -19,7 +19,7 @@ LIBRARIES: Final = (
 
 
 def library() -> Path | None:
-    """None: there is none. `make softhsm` may help."""
+    """Returns the path of the SoftHSM2 library, or None if it isn't installed (see `make softhsm`)."""
     return next((path for path in LIBRARIES if path.exists()), None)
 
 
@@ -28,7 +28,7 @@ def has_tokens(folder: Path) -> bool:
 
 
 def variables(folder: Path) -> Mapping[str, str]:
-    """Makes a place for tokens in this folder, and returns what the module has to find in its environment."""
+    """Creates a token directory and a configuration file in `folder`. Returns the module's environment variables."""
     tokens, configuration = folder / "tokens", folder / "softhsm2.conf"
     tokens.mkdir(mode=0o700, parents=True, exist_ok=True)
     configuration.write_text(f"directories.tokendir = {tokens}\nobjectstore.backend = file\nlog.level = ERROR\n")

@@ -1,4 +1,4 @@
-"""The structures of PKCS #11 as C has them in memory (OASIS PKCS #11 2.40, `pkcs11t.h`)."""
+"""ctypes definitions of the PKCS #11 C structures (OASIS PKCS #11 2.40, `pkcs11t.h`)."""
 
 import ctypes
 from ctypes import byref, c_char, c_char_p, c_ubyte, c_ulong, c_void_p
@@ -19,7 +19,7 @@ from keycluster.node.hsm.token.pkcs11.constants import (
 
 LABEL_BYTES: Final = 32
 OUTPUT_BYTES: Final = 16 << 10
-"""Room for the longest content of the HSM link. There is more for longer ones."""
+"""Initial size of the output buffer, enough for the HSM link's largest payload. The buffer grows on demand."""
 
 Value: TypeAlias = Union[bool, int, bytes, "Template"]
 Template: TypeAlias = tuple[tuple[int, Value], ...]
@@ -51,7 +51,7 @@ class Attribute(ctypes.Structure):
 
 
 class Mechanism(ctypes.Structure):
-    """How a key is made, wrapped or used, with its parameters."""
+    """CK_MECHANISM: an algorithm that generates, wraps or uses a key, with its parameters."""
 
     _fields_ = (("mechanism", c_ulong), ("parameter", c_void_p), ("length", c_ulong))
 
@@ -78,10 +78,10 @@ class _OaepParameters(ctypes.Structure):
 
 
 class Mechanisms:
-    """How keys are wrapped and made."""
+    """The mechanisms for wrapping and generating keys."""
 
     _oaep = _OaepParameters(CKM_SHA_1, CKG_MGF1_SHA1, CKZ_DATA_SPECIFIED, None, 0)
-    """SoftHSM knows OAEP only with SHA-1. Its collisions don't matter here: nobody chooses what is hashed."""
+    """SoftHSM supports OAEP only with SHA-1. Collisions don't matter here, because no attacker chooses the input."""
 
     AES_KEY_WRAP = Mechanism(CKM_AES_KEY_WRAP, None, 0)
     RSA_OAEP = Mechanism(CKM_RSA_PKCS_OAEP, ctypes.addressof(_oaep), ctypes.sizeof(_oaep))
@@ -90,7 +90,7 @@ class Mechanisms:
 
 
 class Gcm:
-    """What each encryption and decryption hands over. Made once: making it anew takes a fifth of the whole call."""
+    """Reusable AES-GCM parameters and buffers. Allocating them for each call would take a fifth of the call's time."""
 
     def __init__(self) -> None:
         self.nonce = ctypes.create_string_buffer(NONCE_BYTES)
@@ -112,7 +112,7 @@ class Gcm:
 
 
 def encoded_value(value: Value) -> bytes:
-    """A value as C keeps it: CK_BBOOL, CK_ULONG or bytes."""
+    """Returns a value's C representation: CK_BBOOL, CK_ULONG or bytes."""
     if isinstance(value, bool):
         return bytes([value])
     if isinstance(value, int):
@@ -123,7 +123,7 @@ def encoded_value(value: Value) -> bytes:
 
 
 def encoded(template: Template) -> tuple[Any, int]:
-    """The template as an array of CK_ATTRIBUTE, which keeps its values alive, and its length."""
+    """Returns the template as a CK_ATTRIBUTE array, which keeps its values alive, and the array's length."""
     array = (Attribute * len(template))()
     values = []
     for attribute, (type_, value) in zip(array, template, strict=True):
@@ -137,5 +137,5 @@ def encoded(template: Template) -> tuple[Any, int]:
             values.append(buffer)
             address, length = ctypes.addressof(buffer), len(content)
         attribute.type, attribute.value, attribute.length = type_, address, length
-    array.values = values  # type: ignore[attr-defined]  # Ours: the array holds only their addresses.
+    array.values = values  # type: ignore[attr-defined]  # Keeps the values alive: the array holds only addresses.
     return array, len(template)

@@ -1,14 +1,14 @@
-"""The attributes on which the secrecy of keys rests (security.md, 15).
+"""The PKCS #11 attributes that keep keys secret (security.md, 15).
 
-Whoever has the token's user PIN may call any function with any key that the user sees. With these attributes none of
-it yields a masking or tenant key in clear:
+Anyone with the token's user PIN can call any function with any key visible to the user. With these attributes, no such
+call reveals a masking key or tenant key in plaintext:
 
-- No key that unwraps keys also decrypts, or the wrapped keys would be ciphertexts like any other.
-- No attribute of a key can be changed, and no copy can have others.
-- What is unwrapped gets the attributes in the unwrapping key's UNWRAP_TEMPLATE, or isn't unwrapped at all.
-- A masking key is only wrapped under a key that the security officer has marked as TRUSTED.
+- A key that unwraps can't also decrypt; otherwise wrapped keys could be decrypted like any other ciphertext.
+- A key's attributes can't be modified, and the key can't be copied with different ones.
+- An unwrapped key gets the attributes in the unwrapping key's UNWRAP_TEMPLATE, or the unwrap fails.
+- A masking key can be wrapped only under a key that the security officer has marked TRUSTED.
 
-MODIFIABLE stands last: SoftHSM refuses all that follows it.
+MODIFIABLE comes last, because SoftHSM rejects any attribute after it.
 """
 
 from typing import Final
@@ -66,7 +66,7 @@ TENANT_KEY: Final[Template] = (
     *_NO_SIGNATURES,
     *_FIXED,
 )
-"""A tenant key that has come from its wrapped form."""
+"""Attributes of an imported (unwrapped) tenant key."""
 
 NEW_TENANT_KEY: Final[Template] = (
     *_AES,
@@ -82,7 +82,7 @@ NEW_TENANT_KEY: Final[Template] = (
     *_NO_SIGNATURES,
     *_FIXED,
 )
-"""A tenant key before it is wrapped. As a session object it is seen by the keeper alone, and gone with it."""
+"""Attributes of a newly generated tenant key. It is a session object, private to the process that wraps it."""
 
 _MASKING_KEY: Final[Template] = (
     *_AES,
@@ -98,7 +98,7 @@ _MASKING_KEY: Final[Template] = (
 )
 
 MASKING_KEY: Final[Template] = (*_MASKING_KEY, (CKA_UNWRAP_TEMPLATE, TENANT_KEY), *_FIXED)
-"""Extractable, or no dead member could ever be replaced."""
+"""Attributes of the masking key. It must be extractable, or a lost member could never be replaced."""
 
 NEW_MASKING_KEY: Final[Template] = (
     *_AES,
@@ -114,7 +114,7 @@ NEW_MASKING_KEY: Final[Template] = (
     *_NO_SIGNATURES,
     *_FIXED,
 )
-"""The cluster's masking key before its first member takes it, in the way in which all others will."""
+"""Attributes of the newly generated masking key, before the first member imports it as all later members do."""
 
 CARRIER_KEY: Final[Template] = (
     *_AES,
@@ -131,7 +131,7 @@ CARRIER_KEY: Final[Template] = (
     (CKA_UNWRAP_TEMPLATE, (*_MASKING_KEY, *_FIXED)),
     *_FIXED,
 )
-"""Wraps the new masking key in its first token, in the place of a transport key."""
+"""Attributes of the temporary key that wraps the new masking key on the first member, instead of a transport key."""
 
 TRANSPORT_PRIVATE_KEY: Final[Template] = (
     (CKA_CLASS, CKO_PRIVATE_KEY),
@@ -148,7 +148,7 @@ TRANSPORT_PRIVATE_KEY: Final[Template] = (
     (CKA_UNWRAP_TEMPLATE, (*_MASKING_KEY, *_FIXED)),
     *_FIXED,
 )
-"""A session object too: no other process of the token's user ever sees it."""
+"""Attributes of the private transport key. It is a session object, so the user's other processes never see it."""
 
 TRANSPORT_PUBLIC_KEY: Final[Template] = (
     (CKA_CLASS, CKO_PUBLIC_KEY),
@@ -168,4 +168,4 @@ NEW_TRANSPORT_PUBLIC_KEY: Final[Template] = (
 )
 
 TRUSTED_PUBLIC_KEY: Final[Template] = (*TRANSPORT_PUBLIC_KEY, (CKA_TRUSTED, True))
-"""A new member's public half, made by the security officer."""
+"""Attributes of a new member's public transport key, which the security officer imports as trusted."""

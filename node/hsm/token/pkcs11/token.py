@@ -1,8 +1,8 @@
-"""The token behind a PKCS #11 module, as an HSM node opens it.
+"""The `Token` implementation for PKCS #11 modules.
 
-The node calls the module only in processes of their own: the *keeper* makes keys and does the security officer's work,
-the others use keys. The token itself holds all state. What is kept here, the names of its keys, is read from it at the
-start.
+The node calls the module only in worker processes. One of them, the *keeper*, generates keys and performs the security
+officer's operations; the others encrypt and decrypt. All state lives in the token. This module only caches the key
+names, which it reads at startup.
 """
 
 import hmac
@@ -51,35 +51,38 @@ from keycluster.node.hsm.token.pkcs11.workers import Workers
 
 SECRET_BYTES: Final = 32
 KEYS_MAX: Final = 20_000
-"""SoftHSM needs 0.03 ms for each key that it has to find a new one: with so many, 0.6 s."""
+"""Maximum keys in a token. SoftHSM takes 0.03 ms per stored key to find a new one, which is 0.6 s at this limit."""
 KEY_USERS: Final = 2
-"""Processes that use keys. One keeps up with SoftHSM; the second serves while the first is restarted."""
+"""Worker processes that encrypt and decrypt. One keeps up with SoftHSM; the second serves while the first restarts."""
 USES_AT_ONCE: Final = 64
-"""Of one call. More are shared out."""
+"""Maximum uses in one call to a worker. Larger batches are split across workers."""
 
 
 @dataclass(frozen=True, slots=True)
 class ModuleSettings:
-    """Which token of which module."""
+    """Identifies a PKCS #11 module and one of its tokens."""
 
     path: str
     label: str
     variables: Mapping[str, str] = field(default_factory=dict)
-    """What the module reads from its environment, such as SOFTHSM2_CONF. It gets nothing else of the node's."""
+    """Environment variables for the module, such as SOFTHSM2_CONF. It doesn't inherit the node's environment."""
 
 
 @dataclass(frozen=True, slots=True)
 class TokenSecrets:
-    """What opens the token. None of it leaves the node."""
+    """The credentials for a token. They never leave the node."""
 
     officer_pin: bytes
     user_pin: bytes
     mark_key: bytes
-    """Authenticates the node's own objects in the token."""
+    """HMAC key that authenticates the node's own objects in the token."""
 
     @classmethod
     def derive(cls, secret: bytes) -> "TokenSecrets":
-        """From 32 random bytes that the node keeps. PINs are 32 characters, which hold 128 bits."""
+        """Derives the credentials from the node's 32-byte secret.
+
+        Each PIN has 32 characters and 128 bits of entropy.
+        """
 
         def part(name: bytes) -> bytes:
             return hmac.digest(secret, b"keycluster/hsm/" + name, "sha256")
@@ -91,17 +94,17 @@ class TokenSecrets:
 
 
 async def make_token(module: ModuleSettings, secrets: TokenSecrets) -> None:
-    """Initialises the module's first free token. May be repeated with the same secrets. Raises `TokenFailed`."""
+    """Initialises the module's first free token. Idempotent for the same secrets. Raises `TokenFailed`."""
     await _ask_once(module, MakeToken(module.path, module.label, secrets.officer_pin))
 
 
 async def has_token(module: ModuleSettings) -> bool:
-    """Whether the module has a token of this label. Logs nobody in. Raises `TokenFailed`."""
+    """Whether the module has a token with this label. Doesn't log in. Raises `TokenFailed`."""
     return bool(await _ask_once(module, FindToken(module.path, module.label)))
 
 
 async def check_pins(module: ModuleSettings, secrets: TokenSecrets) -> None:
-    """Tries each PIN once at the token of this label. Raises `TokenFailed`."""
+    """Tries each PIN once on the token with this label. Raises `TokenFailed`."""
     await _ask_once(module, CheckPins(module.path, module.label, secrets.officer_pin, secrets.user_pin))
 
 
@@ -115,7 +118,7 @@ async def _ask_once(module: ModuleSettings, call: AnyCall) -> Sequence[bytes]:
 
 
 class Pkcs11Token:
-    """See `Token` for the methods."""
+    """A token behind a PKCS #11 module. `Token` documents the methods."""
 
     def __init__(
         self,
@@ -126,9 +129,10 @@ class Pkcs11Token:
         keys_max: int = KEYS_MAX,
         is_borrowed: bool = False,
     ) -> None:
-        """The token was made by `make_token`, or by its vendor's tools.
+        """The token must already be initialised, by `make_token` or by the vendor's tools.
 
-        `is_borrowed`: the tenant has initialised the token and may keep other objects in it, which `zeroise` leaves.
+        `is_borrowed` means that the tenant initialised the token and may keep other objects in it, which `zeroise`
+        preserves.
         """
         self._is_borrowed = is_borrowed
         self._label = module.label
@@ -143,7 +147,7 @@ class Pkcs11Token:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         try:
             async with trio.open_nursery() as nursery:
-                await nursery.start(self.keeper.run)  # First, so that a wrong PIN is tried once.
+                await nursery.start(self.keeper.run)  # Starts first, so that a wrong PIN is tried only once.
                 self._names = set(await self.keeper.ask(ListKeys()))
                 await nursery.start(self.key_users.run)
                 self._is_open = True
@@ -204,10 +208,10 @@ class Pkcs11Token:
         self._names.add(name)
 
     async def delete_key(self, name: bytes) -> None:
-        self._names.discard(name)  # From here on nobody uses it.
+        self._names.discard(name)  # Stop new uses of the key immediately.
         self.key_users.forget(name)
         await self.keeper.ask(DeleteKey(name))
-        self._names.discard(name)  # The keeper may have taken it just before.
+        self._names.discard(name)  # A concurrent `take_key` may have added it again.
 
     async def keys(self) -> Sequence[bytes]:
         return sorted(self._names)
@@ -219,12 +223,12 @@ class Pkcs11Token:
         answers: dict[int, bytes | Refusal] = {}
         for part, ask in zip(parts, asked, strict=True):
             answer = await ask.wait()
-            # A call that was refused as a whole has one answer.
+            # If the whole call failed, the response is a single error.
             answers.update(zip(part, answer if len(answer) == len(part) else [answer[0]] * len(part), strict=True))
         return [self._answer(use, answers.get(index)) for index, use in enumerate(uses)]
 
     def _answer(self, use: Use, answer: bytes | Refusal | None) -> bytes | TokenError:
-        if answer is None or use.key not in self._names:  # It may have been deleted meanwhile.
+        if answer is None or use.key not in self._names:  # The key may have been deleted during the call.
             return KeyMissing(f"the token has no key {use.key.hex()}")
         return answer.error() if isinstance(answer, Refusal) else answer
 

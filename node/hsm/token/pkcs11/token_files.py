@@ -1,8 +1,8 @@
-"""Keeps SoftHSM2's tokens whole when a process is killed.
+"""Protects SoftHSM2's token files from corruption when a process is killed.
 
-SoftHSM writes a token's file anew at each log-in, in place. A process that is killed just then leaves it empty, and the
-token with all its keys is gone. Another process that looks just then finds no token. So processes take turns with
-log-ins, and before each there is a copy of the file. Whoever finds the file empty puts the copy back.
+SoftHSM rewrites a token's file in place at every login. A process killed at that moment leaves the file empty, which
+loses the token and all its keys; a process that reads it at that moment finds no token. So logins are serialised by a
+file lock, and the file is backed up before each one. A process that finds the file empty restores the backup.
 """
 
 import fcntl
@@ -15,26 +15,28 @@ from typing import Final
 from keycluster.node.hsm.token.pkcs11.structures import LABEL_BYTES
 
 CONFIGURATION: Final = "SOFTHSM2_CONF"
-"""The variable by which SoftHSM finds its configuration. Without it, SoftHSM isn't the module, or somebody else's."""
+"""The environment variable that locates SoftHSM's configuration. If unset, the module isn't a SoftHSM that we manage.
+"""
 FOLDER_SETTING: Final = "directories.tokendir"
 TOKEN_FILE: Final = "token.object"  # noqa: S105
 COPY: Final = "token.copy"
-"""SoftHSM ignores files that don't end with `.object`."""
+"""File name of the backup. SoftHSM ignores files that don't end in `.object`."""
 LOCK: Final = "log-in.lock"
 FILE_MODE: Final = 0o600
 
 
 class TokenFiles:
-    """The files of the token with this label. Does nothing for other modules."""
+    """Locks and backs up the files of the SoftHSM token with this label. Does nothing for other modules."""
 
     def __init__(self, label: str, variables: Mapping[str, str] = os.environ) -> None:
-        self._label = label.encode().ljust(LABEL_BYTES)  # As in the file, so that no other token's label has it in it.
+        # Padded as in the file, so that it doesn't match a longer label.
+        self._label = label.encode().ljust(LABEL_BYTES)
         self._folder = _token_folder(variables)
         self._depth = 0
 
     @contextmanager
     def turn(self) -> Iterator[None]:
-        """No other process logs in during the block, and the file is whole at its beginning. May be nested."""
+        """Holds the login lock for the block, after backing up or restoring the token file. Reentrant."""
         if self._folder is None:
             yield
             return
@@ -42,7 +44,7 @@ class TokenFiles:
         self._depth += 1
         try:
             if self._depth == 1:
-                fcntl.flock(lock, fcntl.LOCK_EX)  # The kernel gives it back if this process is killed.
+                fcntl.flock(lock, fcntl.LOCK_EX)  # The kernel releases the lock if this process is killed.
             for token in self._folder.glob(f"*/{TOKEN_FILE}"):
                 self._keep_whole(token)
             yield
@@ -51,7 +53,7 @@ class TokenFiles:
             os.close(lock)
 
     def forget(self) -> None:
-        """Deletes the copies. To be called before the token is erased: no copy may bring it back."""
+        """Deletes the backups. Call this before erasing the token, so that it can't be restored."""
         for copy in [] if self._folder is None else self._folder.glob(f"*/{COPY}"):
             if self._label in copy.read_bytes():
                 copy.unlink()

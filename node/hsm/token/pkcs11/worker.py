@@ -1,8 +1,8 @@
-"""The process in which a PKCS #11 module runs: `python -m keycluster.node.hsm.token.pkcs11.worker`.
+"""The worker process that loads a PKCS #11 module: `python -m keycluster.node.hsm.token.pkcs11.worker`.
 
-It has one thread, reads calls from its standard input, and writes answers to its standard output (`messages.py`). It
-ends when its input does, when a call takes too long, and after every failure of the module: the next process begins
-with a fresh one.
+It is single-threaded, reads calls from standard input and writes responses to standard output (`messages.py`). It exits
+at the end of its input, when a call times out, and after any failure of the module, so that its replacement starts with
+a freshly loaded module.
 """
 
 import os
@@ -64,11 +64,11 @@ KEEPER_CALLS: Final[Mapping[type[Call], Callable[..., Answer]]] = {
 
 
 class Worker:
-    """Carries out calls. All but `MakeToken`, `FindToken` and `CheckPins` need an `Open` first."""
+    """Executes calls. All except `MakeToken`, `FindToken` and `CheckPins` require an `Open` first."""
 
     def __init__(self) -> None:
         self.has_failed = False
-        """The module isn't to be trusted any more."""
+        """Whether the module has failed, so that the process must exit."""
         self._token: OpenToken | None = None
         self._keeper: Keeper | None = None
         self._key_user: KeyUser | None = None
@@ -107,9 +107,9 @@ class Worker:
 
     def _open(self, call: Open) -> Answer:
         files = TokenFiles(call.label)
-        with files.turn():  # The module looks for tokens as soon as it is loaded.
+        with files.turn():  # The module scans for tokens as soon as it is loaded.
             self._token = OpenToken(Module(call.module), call, files)
-        self._token.look()  # Now, because opening may take longer than a use.
+        self._token.look()  # Fill the cache now: `Open` has a longer timeout than a use.
         self._key_user = KeyUser(self._token)
         if call.officer_pin:
             self._keeper = Keeper(self._token)
@@ -131,7 +131,7 @@ def serve(questions: BinaryIO, answers: BinaryIO) -> None:
     worker = Worker()
     while not worker.has_failed and (length := questions.read(LENGTH_BYTES)):
         batch = decode_batch(questions.read(int.from_bytes(length, "big")))
-        # The kernel ends the process, whatever the module does: the node may be gone, and can't end it then.
+        # SIGALRM kills this process even if the module hangs and the node has already exited.
         signal.setitimer(signal.ITIMER_REAL, batch.seconds)
         worker.forget(batch.forget)
         answer = encode([worker.answer(call) for call in batch.calls])
@@ -142,12 +142,12 @@ def serve(questions: BinaryIO, answers: BinaryIO) -> None:
 
 def main() -> None:
     harden()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # From a terminal it reaches the node too, which ends this process.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C also reaches the node, which then stops this process.
     answers = os.dup(sys.stdout.fileno())
-    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # Modules print what they like.
-    with suppress(BrokenPipeError):  # The node has ended.
+    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # Some modules print to standard output.
+    with suppress(BrokenPipeError):  # The node has exited.
         serve(sys.stdin.buffer, os.fdopen(answers, "wb"))
-    os._exit(0)  # Without the module's own clean-up, which crashes in some.
+    os._exit(0)  # Skips the module's exit handlers, which crash in some modules.
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
-"""Keeps processes with a PKCS #11 module running, and shares out calls among them.
+"""A supervised pool of worker processes that load a PKCS #11 module.
 
-One queue serves all of them. Whoever is free takes what waits there, up to a batch, so a pipe is crossed once for many
-calls under load and at once without. A process that dies or hangs takes only its own batch with it: if it died, the
-batch goes to another one; all calls may be repeated. If none can be started, callers hear why at once.
+The workers share one queue. An idle worker takes all waiting calls, up to the batch limit, so calls are batched under
+load and sent immediately otherwise. A worker that dies or hangs affects only its own batch. If it died, another worker
+retries the batch, which is safe because all calls are repeatable. If no worker can start, calls fail immediately with
+the reason.
 """
 
 from collections import deque
@@ -25,23 +26,24 @@ from keycluster.node.hsm.token.pkcs11.process import (
 )
 
 BATCH_BYTES_MAX: Final = 256 << 10
-"""What a batch takes after its first call. Larger ones keep the other processes idle."""
+"""Size limit of a batch with more than one call. Larger batches would leave the other workers idle."""
 USE_BYTES_MIN: Final = 1 << 10
-"""What a use counts for at least. So a batch has 256 at most, which slow hardware does in a second."""
+"""Minimum size charged for a use. It limits a batch to 256 uses, which slow hardware completes in a second."""
 WAITING_MAX: Final = 4_096
-"""Calls in the queue. A token that is that far behind can't answer in time."""
+"""Maximum queue length. A token that is this far behind can't respond in time."""
 WAITING_SECONDS: Final = 5.0
-"""How long a call waits for its turn, beside what it may take itself."""
+"""Time allowed for waiting in the queue, in addition to the call's own timeout."""
 TRIES: Final = 3
-"""A call that ended so many processes may be the reason. Two may die at once for another one."""
+"""Attempts per call. A call that sees this many workers die may be the cause; two can die together for another reason.
+"""
 OPENING_TRIES: Final = 5
-"""For a process's first opening. SoftHSM doesn't see its token while another program logs in to it."""
+"""Attempts to open the token at startup. SoftHSM doesn't see its token while another program is logging in."""
 
 log = structlog.get_logger(__name__)
 
 
 class Asked:
-    """A call on its way."""
+    """A call that is queued or in flight."""
 
     def __init__(self, call: AnyCall) -> None:
         self.call = call
@@ -60,7 +62,7 @@ class Asked:
         self.answer([Refusal(TokenFailed.__name__, why)])
 
     async def wait(self) -> Answer:
-        """Ends in any case."""
+        """Waits for the response. Always returns: after a timeout, the response is an error."""
         try:
             with trio.move_on_after(self.call.seconds + WAITING_SECONDS):
                 await self._answered.wait()
@@ -72,10 +74,10 @@ class Asked:
 
 
 class Workers:
-    """`count` processes that are opened alike."""
+    """A pool of `count` identical worker processes."""
 
     def __init__(self, opening: Open, *, variables: Mapping[str, str], count: int, batches: bool) -> None:
-        """`batches`: whether a process takes many calls at once. The keeper's are long, and have deadlines each."""
+        """`batches` lets a worker take several calls together. Key administration calls are slow and run singly."""
         self._opening = opening
         self._variables = variables
         self._count = count
@@ -86,11 +88,11 @@ class Workers:
         self._may_run = trio.Event()
         self._may_run.set()
         self.trouble = ""
-        """Why no process can be started at the moment."""
+        """The reason why no worker can start, or ""."""
         self.model = self.serial = ""
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Reports that it has started once all processes are open. Raises `TokenFailed` if one can't be."""
+        """Runs the pool. Signals `task_status` once every worker has opened the token, or raises `TokenFailed`."""
         async with trio.open_nursery() as nursery:
             async with trio.open_nursery() as starting:
                 for _ in range(self._count):
@@ -98,11 +100,11 @@ class Workers:
             task_status.started()
 
     async def ask(self, call: AnyCall) -> Sequence[bytes]:
-        """The answer's values. Raises `TokenError`."""
+        """Executes the call and returns the response's values. Raises `TokenError`."""
         return values(await self.put(call).wait())
 
     def put(self, call: AnyCall) -> Asked:
-        """Puts the call into the queue. It is answered in any case."""
+        """Queues the call. It always gets a response, which may be an error."""
         asked = Asked(call)
         if self.trouble and not self._has_open():
             asked.fail(self.trouble)
@@ -114,7 +116,7 @@ class Workers:
         return asked
 
     def forget(self, name: bytes) -> None:
-        """Has all processes look for this key anew."""
+        """Tells all workers to drop their cached handles for this key."""
         for process in self._processes:
             process.forget(name)
 
@@ -123,7 +125,7 @@ class Workers:
 
     @asynccontextmanager
     async def stopped(self) -> AsyncIterator[None]:
-        """No process runs during the block."""
+        """Stops all workers for the duration of the block."""
         self._may_run = trio.Event()
         try:
             for process in tuple(self._processes):
@@ -135,7 +137,7 @@ class Workers:
             self._may_run.set()
 
     async def _keep_one(self, nursery: trio.Nursery, task_status: trio.TaskStatus[None]) -> None:
-        """Keeps one process running. Restarts it with back-off."""
+        """Keeps one worker running, and restarts it with exponential backoff."""
         pause, is_first, tries = RESTART_FIRST_S, True, OPENING_TRIES
         while True:
             await self._may_run.wait()
@@ -159,7 +161,7 @@ class Workers:
             pause = min(pause * 2, RESTART_LONGEST_S)
 
     async def _wake_at_end(self, process: WorkerProcess) -> None:
-        """An idle process's task must hear that the process has died."""
+        """Wakes the idle tasks when the process exits, so that its own task notices."""
         await process.wait()
         self._idle.unpark_all()
 
@@ -187,7 +189,7 @@ class Workers:
         return any(process.is_open for process in self._processes)
 
     async def _serve(self, process: WorkerProcess) -> bool:
-        """Has the process carry out calls until it ends. Returns whether it answered any."""
+        """Sends calls to the worker until it exits. Returns whether it responded to any."""
         has_answered = False
         try:
             while not process.has_ended:
@@ -197,7 +199,7 @@ class Workers:
                     await self._idle.park()
         finally:
             self._processes.discard(process)
-            self._idle.unpark()  # This task may have been woken for a call.
+            self._idle.unpark()  # Pass on a wake-up that this task may have consumed.
         if self._may_run.is_set():
             log.warning("a PKCS #11 process has ended, and another is started", pid=process.pid)
         return has_answered
@@ -213,7 +215,7 @@ class Workers:
         return batch
 
     async def _carry_out(self, batch: Sequence[Asked], process: WorkerProcess) -> bool:
-        """Returns whether the process answered."""
+        """Executes the batch. Returns whether the worker responded."""
         try:
             answers = await process.ask([asked.call for asked in batch])
         except ProcessHangs as error:
