@@ -1,17 +1,17 @@
-"""KMIP 1.0 to 1.4 on HSM nodes: the tenant's databases, hypervisors and storage systems keep their keys here.
+"""The KMIP 1.0 to 1.4 server of an HSM node, where the tenant's databases, hypervisors and storage systems keep keys.
 
-`Get` hands out what is stored. So KMIP's objects are never keys of a custom key store: they are data of the tenant,
-encrypted under a key that only the cluster's tokens have.
+`Get` exports stored objects, so KMIP objects are never keys of a custom key store. They are tenant data, encrypted
+under a key that exists only in the cluster's tokens.
 
     ttlv        the encoding
     spec        tags and enumerations
-    messages    requests and their answers
-    attributes  what an attribute may be, and who may change it
-    objects     managed objects and their life
+    messages    requests and responses
+    attributes  attribute types, and rules for changing them
+    objects     managed objects and their states
     ciphers     Encrypt and Decrypt
-    operations  what each operation does
-    keeper      objects, encrypted and found again; on `shared_objects`, those that members share
-    host        the token and the log of the HSM node
-    clients     who a certificate speaks for
+    operations  dispatches and logs operations
+    keeper      encrypts, stores and searches objects; `shared_objects` replicates them
+    host        access to the HSM node's token and log
+    clients     maps a certificate to a client identity
     server      connections
 """

@@ -1,7 +1,8 @@
-"""Attributes of managed objects (KMIP 1.4, 3): what each may be, and who may change it when.
+"""Attributes of managed objects (KMIP 1.4, 3): their types, and when a client may change them.
 
-An attribute that isn't in `RULES` is the client's own: it is kept and given back as it came. vSphere, NetApp and other
-clients recognise their keys by such ones (`x-…`), and old clients use some that newer versions have dropped.
+An attribute that isn't in `RULES` is a custom attribute, which is stored and returned unchanged. vSphere, NetApp and
+other clients identify their keys by custom attributes (`x-…`), and old clients use attributes that newer KMIP versions
+have dropped.
 """
 
 from collections.abc import Iterable, Sequence
@@ -16,22 +17,22 @@ from keycluster.node.hsm.kmip.spec import ResultReason, State, Tag
 from keycluster.node.hsm.kmip.ttlv import Item, Kind, decode, encode, integer, structure, text
 
 ATTRIBUTES_MAX: Final = 128
-"""Of one object. NetApp gives its keys 16 of its own."""
+"""Maximum attributes per object. NetApp sets 16 custom attributes on its keys."""
 ATTRIBUTE_BYTES_MAX: Final = 4_096
 NAME_CHARS_MAX: Final = 256
 
 
 class Client(Enum):
-    """What a client may do with an attribute."""
+    """The access that a client has to an attribute."""
 
     CHANGES = auto()
-    """Adds, modifies and deletes it at any time."""
+    """The client may add, modify and delete it at any time."""
     GIVES = auto()
-    """Gives it when the object is made, and never again."""
+    """The client may set it only when the object is created."""
     SCHEDULES = auto()
-    """Gives and modifies it, while the object is in one of the states of `SCHEDULED_IN`."""
+    """The client may set and modify it while the object is in one of the states in `SCHEDULED_IN`."""
     TIGHTENS = auto()
-    """Gives it, and modifies it only to the stricter value."""
+    """The client may set it at creation, and later change it only to the stricter value."""
     READS = auto()
 
 
@@ -40,13 +41,13 @@ class Rule:
     kind: Kind
     client: Client
     many: bool = False
-    """Whether an object may have several."""
+    """Whether an object may have several instances of the attribute."""
     since: int = 0
-    """The minor version that brought it. Older clients don't get it."""
+    """The minor KMIP version that introduced the attribute. It isn't sent to older clients."""
 
 
 class Name:
-    """Attributes that mean something to this node."""
+    """Names of the attributes that the server interprets."""
 
     UNIQUE_IDENTIFIER = "Unique Identifier"
     NAME = "Name"
@@ -91,7 +92,7 @@ RULES: Final[dict[str, Rule]] = {
     Name.LENGTH: Rule(Kind.INTEGER, Client.GIVES),
     Name.PARAMETERS: Rule(Kind.STRUCTURE, Client.CHANGES, many=True),
     Name.DIGEST: Rule(Kind.STRUCTURE, Client.READS),
-    # A client may give these with a certificate, but the values that follow from the certificate outrank them.
+    # A client may supply these with a certificate, but values derived from the certificate take precedence.
     Name.CERTIFICATE_TYPE: Rule(Kind.ENUMERATION, Client.GIVES),
     Name.CERTIFICATE_LENGTH: Rule(Kind.INTEGER, Client.GIVES, since=1),
     Name.SIGNATURE_ALGORITHM: Rule(Kind.ENUMERATION, Client.GIVES, many=True, since=1),
@@ -102,7 +103,7 @@ RULES: Final[dict[str, Rule]] = {
     Name.CERTIFICATE_SUBJECT: Rule(Kind.STRUCTURE, Client.GIVES),
     Name.CERTIFICATE_ISSUER: Rule(Kind.STRUCTURE, Client.GIVES),
     "Cryptographic Domain Parameters": Rule(Kind.STRUCTURE, Client.GIVES),
-    "Operation Policy Name": Rule(Kind.TEXT, Client.CHANGES),  # VAST adds it, Synology gives it. It has no effect.
+    "Operation Policy Name": Rule(Kind.TEXT, Client.CHANGES),  # VAST and Synology set it. It has no effect.
     Name.USAGE_MASK: Rule(Kind.INTEGER, Client.GIVES),
     Name.STATE: Rule(Kind.ENUMERATION, Client.READS),
     Name.INITIAL_DATE: Rule(Kind.DATE, Client.READS),
@@ -127,14 +128,14 @@ RULES: Final[dict[str, Rule]] = {
     Name.ALWAYS_SENSITIVE: Rule(Kind.BOOLEAN, Client.READS, since=4),
     Name.EXTRACTABLE: Rule(Kind.BOOLEAN, Client.TIGHTENS, since=4),
     Name.NEVER_EXTRACTABLE: Rule(Kind.BOOLEAN, Client.READS, since=4),
-    # Promises that nobody here would keep. A client must not believe that they are kept.
+    # The server doesn't enforce these, so clients must not be able to set them and rely on them.
     "Usage Limits": Rule(Kind.STRUCTURE, Client.READS),
     "Lease Time": Rule(Kind.INTERVAL, Client.READS),
     "Archive Date": Rule(Kind.DATE, Client.READS),
 }
 
 OWN: Final = Rule(Kind.STRUCTURE, Client.CHANGES, many=True)
-"""For attributes that aren't in `RULES`. They may be of any kind."""
+"""The rule for custom attributes (those not in `RULES`). They may have any type."""
 
 SCHEDULED_IN: Final = {
     Name.ACTIVATION_DATE: {State.PRE_ACTIVE},
@@ -147,12 +148,12 @@ STRICTER: Final = {Name.SENSITIVE: True, Name.EXTRACTABLE: False}
 
 
 class Attribute(Struct, frozen=True, array_like=True):
-    """One instance of an attribute, as it is stored."""
+    """One instance of an attribute, in its stored form."""
 
     name: str
     index: int
     content: bytes
-    """Its Attribute Value, TTLV."""
+    """The TTLV-encoded Attribute Value."""
 
     @property
     def value(self) -> Item:
@@ -164,12 +165,12 @@ class Attribute(Struct, frozen=True, array_like=True):
 
 
 def attribute(name: str, value: Item, index: int = 0) -> Attribute:
-    """`value` may have any tag: in an attribute it is always Attribute Value."""
+    """Builds a stored attribute. The tag of `value` is replaced with Attribute Value."""
     return Attribute(name, index, encode(Item(Tag.ATTRIBUTE_VALUE, value.kind, value.value)))
 
 
 class Shown(Struct, frozen=True):
-    """One instance of an attribute, as clients see it."""
+    """One instance of an attribute, as returned to clients."""
 
     name: str
     index: int
@@ -178,7 +179,7 @@ class Shown(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Given:
-    """An attribute as a request has it."""
+    """An attribute as supplied in a request."""
 
     name: str
     index: int | None
@@ -186,7 +187,7 @@ class Given:
 
 
 def read_attribute(item: Item) -> Given:
-    """Raises `KmipRefusal` for one that could never be. Whether the client may set it is another question."""
+    """Parses an attribute, and raises `KmipRefusal` if it is invalid. Doesn't check that the client may set it."""
     fields = Fields(item)
     name = needed(fields.text(Tag.ATTRIBUTE_NAME), Tag.ATTRIBUTE_NAME)
     index = fields.integer(Tag.ATTRIBUTE_INDEX)
@@ -208,13 +209,13 @@ def write_attribute(shown: Attribute | Shown) -> Item:
     return structure(
         Tag.ATTRIBUTE,
         text(Tag.ATTRIBUTE_NAME, shown.name),
-        integer(Tag.ATTRIBUTE_INDEX, shown.index) if shown.index else None,  # Absent means 0, and not all expect it.
+        integer(Tag.ATTRIBUTE_INDEX, shown.index) if shown.index else None,  # Absent means 0; some clients expect that.
         shown.value,
     )
 
 
 def at_creation(template: Sequence[Item]) -> tuple[Attribute, ...]:
-    """The attributes that a client gives a new object."""
+    """Validates and returns the attributes that a client supplies for a new object."""
     attributes: tuple[Attribute, ...] = ()
     for item in template:
         given = read_attribute(item)
@@ -225,7 +226,7 @@ def at_creation(template: Sequence[Item]) -> tuple[Attribute, ...]:
 
 
 def added(attributes: tuple[Attribute, ...], given: Given, state: State) -> tuple[Attribute, ...]:
-    """For Add Attribute. The new one is the last."""
+    """Returns the attributes after Add Attribute, with the new one last."""
     _check_may_set(given, state, "added")
     if given.index:
         raise KmipRefusal(ResultReason.INVALID_FIELD, "the server chooses the index of a new attribute")
@@ -233,7 +234,7 @@ def added(attributes: tuple[Attribute, ...], given: Given, state: State) -> tupl
 
 
 def modified(attributes: tuple[Attribute, ...], given: Given, state: State) -> tuple[Attribute, ...]:
-    """For Modify Attribute. A date may be set in this way for the first time, too."""
+    """Returns the attributes after Modify Attribute, which may also set a date for the first time."""
     _check_may_set(given, state, "modified")
     old = find(attributes, given.name, given.index or 0)
     if old is None and RULES.get(given.name, OWN).client is Client.CHANGES:
@@ -244,7 +245,7 @@ def modified(attributes: tuple[Attribute, ...], given: Given, state: State) -> t
 
 
 def deleted(attributes: tuple[Attribute, ...], name: str, index: int | None) -> tuple[Attribute, ...]:
-    """For Delete Attribute."""
+    """Returns the attributes after Delete Attribute."""
     if RULES.get(name, OWN).client is not Client.CHANGES:
         raise KmipRefusal(ResultReason.PERMISSION_DENIED, f"{name} can't be deleted")
     old = find(attributes, name, index or 0)
@@ -258,7 +259,7 @@ def find(attributes: Iterable[Attribute], name: str, index: int = 0) -> Attribut
 
 
 def with_value(attributes: tuple[Attribute, ...], name: str, value: Item) -> tuple[Attribute, ...]:
-    """Sets an attribute of which there is one, on the server's own account."""
+    """Sets a single-instance attribute on the server's behalf, without checking the client's access."""
     return (*(each for each in attributes if each.name != name), attribute(name, value))
 
 

@@ -1,4 +1,4 @@
-"""One operation of one client, as the functions that carry it out see it."""
+"""The context that is passed to the handler of each KMIP operation."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -20,27 +20,27 @@ Payload = tuple[Item, ...]
 
 @dataclass(slots=True)
 class Call:
-    """Serves all operations of one request, one after the other."""
+    """The state of one request, shared by the operations of its batch, which run in sequence."""
 
     keeper: Keeper
     client: KmipClient
     version: Version
     now: WallTime
     placeholder: str = ""
-    """The ID Placeholder (KMIP 1.4, 4): the object that the operation before was about, for those that name none."""
+    """The ID Placeholder (KMIP 1.4, 4): the previous operation's object, used by operations that name none."""
     uid: str = ""
-    """The object that this operation is about, for the log."""
+    """Identifier of the current operation's object, for the log."""
 
     @property
     def now_s(self) -> int:
         return self.now // SECOND
 
     def about(self, fields: Fields) -> str:
-        """The object that the request names, or the one of the operation before it."""
+        """Returns the object identifier in the request, or the ID Placeholder if the request has none."""
         uid = fields.text(Tag.UNIQUE_IDENTIFIER)
         if uid is None and not self.placeholder:
             raise KmipRefusal(ResultReason.ITEM_NOT_FOUND, "no object is named, and none was found or made before")
-        if uid is not None and not (uid.isprintable() and 0 < len(uid) <= UID_CHARS_MAX):  # It goes into the log.
+        if uid is not None and not (uid.isprintable() and 0 < len(uid) <= UID_CHARS_MAX):  # It will be logged.
             raise KmipRefusal(ResultReason.ITEM_NOT_FOUND, "no object has such an identifier")
         self.uid = uid or self.placeholder
         return self.uid

@@ -1,4 +1,4 @@
-"""KMIP client certificates: issues them, and tells from a cluster's signed records which are revoked."""
+"""Issues KMIP client certificates, and checks them against the revocations in the cluster's signed records."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -24,13 +24,13 @@ from keycluster.node.hsm.tenant import Tenant, certified_name
 from keycluster.node.identity.pki import SERIAL_BYTES, CertificateRefused
 
 VALIDITY_S: Final = 3_650 * 86_400
-"""Must not change: a certificate's time of issue is its expiry minus this. Its start is the CA's."""
+"""Must not change: a certificate's issue time is computed as its expiry minus this, since its notBefore is the CA's."""
 RSA_BITS_MIN, RSA_BITS_MAX = 2_048, 8_192
 CURVES: Final = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
 RECORD_PREFIX: Final = b"certificate/"
-"""Before the serial number, in the name of the `OBJECT` record that holds a certificate as DER."""
+"""Prefix of the serial number in the name of the `OBJECT` record that holds a DER certificate."""
 SERIAL_PREFIX: Final = b"serial/"
-"""Before the serial number, in the name of the record that revokes one certificate."""
+"""Prefix of the serial number in the name of the record that revokes one certificate."""
 
 Lookup = Callable[[FactKind, bytes], Fact | None]
 
@@ -45,7 +45,7 @@ class ClientCertificate:
 
     @classmethod
     def read(cls, der: bytes) -> "ClientCertificate":
-        """Raises `ValueError`."""
+        """Parses a DER certificate. Raises `ValueError`."""
         loaded = x509.load_der_x509_certificate(der)
         return cls(certified_name(der), f"{loaded.serial_number:x}", int(loaded.not_valid_after_utc.timestamp()), der)
 
@@ -59,7 +59,7 @@ class ClientCertificate:
 
 
 def recorded_certificate(fact: Fact) -> ClientCertificate | None:
-    """The certificate in a record, or None if the record holds something else."""
+    """Returns the certificate in a record, or None if the record holds something else."""
     if fact.kind is not FactKind.OBJECT or not fact.name.startswith(RECORD_PREFIX):
         return None
     try:
@@ -69,7 +69,7 @@ def recorded_certificate(fact: Fact) -> ClientCertificate | None:
 
 
 def revocation_of(name: str, lookup: Lookup) -> RevocationFact:
-    """The revocation of a client's older certificates. Its fields are 0 if there is none."""
+    """Returns the revocation of a client's older certificates. Its fields are 0 if there is none."""
     fact = lookup(FactKind.REVOCATION, name.encode())
     return RevocationFact(0) if fact is None else content_of(fact, RevocationFact)
 
@@ -81,9 +81,9 @@ def is_revoked(certificate: ClientCertificate, lookup: Lookup) -> bool:
 
 
 def requested_key(request: bytes) -> bytes:
-    """The public key (SubjectPublicKeyInfo, DER) of a PKCS #10 request in DER or PEM. Raises `CertificateRefused`.
+    """Returns the public key (SubjectPublicKeyInfo, DER) of a PKCS #10 request in DER or PEM.
 
-    The request's subject and extensions are ignored: the officer names the client.
+    The request's subject and extensions are ignored, because the officer names the client. Raises `CertificateRefused`.
     """
     load = x509.load_pem_x509_csr if b"-----BEGIN" in request else x509.load_der_x509_csr
     try:

@@ -1,7 +1,7 @@
 """Encrypt and Decrypt with AES keys (KMIP 1.4, 4.29 and 4.30).
 
-The key leaves storage for the length of one call, as it does for `Get`. What a client asks for is done, ECB too: the
-key is its own, and the specification's basic profile wants that.
+The key is decrypted for the duration of one call, as for `Get`. The client chooses the mode, even ECB: the key is its
+own, and the specification's basic profile requires it.
 """
 
 from dataclasses import dataclass
@@ -35,14 +35,14 @@ IV_BYTES: Final = {
     CipherMode.CTR: range(16, 17),
     CipherMode.GCM: range(8, 129),
 }
-"""Lengths that a client may choose. Those of `NEW_IV_BYTES` are made here."""
+"""IV lengths that a client may supply. IVs that the server generates have the lengths in `NEW_IV_BYTES`."""
 NEW_IV_BYTES: Final = {CipherMode.CBC: 16, CipherMode.ECB: 0, CipherMode.CTR: 16, CipherMode.GCM: 12}
 TAG_BYTES: Final = range(12, 17)
-"""Shorter ones are forged too easily (NIST SP 800-38D, 5.2.1.2)."""
+"""Allowed GCM tag lengths. Shorter tags are too easy to forge (NIST SP 800-38D, 5.2.1.2)."""
 GCM_SINCE: Final = (1, 4)
-"""Older versions have no fields for a tag and for additional data."""
+"""The first KMIP version with fields for a GCM tag and additional data."""
 READING_STATES: Final = (State.ACTIVE, State.DEACTIVATED, State.COMPROMISED)
-"""What was encrypted in time can always be read (KMIP 1.4, 3.22)."""
+"""States in which a key may decrypt. Data stays readable after its key is deactivated (KMIP 1.4, 3.22)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,12 +86,12 @@ async def decrypt(call: Call, fields: Fields) -> Payload:
     key = await _aes_key(call, kept)
     try:
         plain = _decrypted(key, parameters, iv=_checked(iv or b"", parameters.mode), data=data, aad=aad or b"", tag=tag)
-    except (InvalidTag, ValueError):  # One text, whatever was wrong.
+    except (InvalidTag, ValueError):  # The same message for every cause, to avoid an oracle.
         raise KmipRefusal(ResultReason.CRYPTOGRAPHIC_FAILURE, "the data can't be decrypted") from None
     return call.identifier(), octets(Tag.DATA, plain)
 
 
-# What is asked.
+# Request validation.
 
 
 def _check_may_use(call: Call, kept: ManagedObject, *, encrypts: bool) -> None:
@@ -107,7 +107,7 @@ def _check_may_use(call: Call, kept: ManagedObject, *, encrypts: bool) -> None:
 
 
 def _parameters(call: Call, kept: ManagedObject, fields: Fields) -> Parameters:
-    """From the request, or else from the object's first Cryptographic Parameters."""
+    """Returns the request's Cryptographic Parameters, or else the first ones stored with the object."""
     item = fields.one(Tag.CRYPTOGRAPHIC_PARAMETERS) or kept.value(Name.PARAMETERS)
     chosen = Fields(needed(item, Tag.CRYPTOGRAPHIC_PARAMETERS))
     mode = needed(chosen.enumeration(Tag.BLOCK_CIPHER_MODE, CipherMode), Tag.BLOCK_CIPHER_MODE)
@@ -123,7 +123,7 @@ def _parameters(call: Call, kept: ManagedObject, fields: Fields) -> Parameters:
 
 
 def _check_is_whole(fields: Fields) -> None:
-    """Data that comes in parts isn't taken. One part that is the first and the last is a whole."""
+    """Rejects multi-part (streaming) operations. A single part that is marked both first and last is accepted."""
     is_first, is_last = fields.boolean(Tag.INIT_INDICATOR), fields.boolean(Tag.FINAL_INDICATOR)
     if is_first is not is_last or fields.octets(Tag.CORRELATION_VALUE) is not None:
         raise KmipRefusal(ResultReason.FEATURE_NOT_SUPPORTED, "data is encrypted and decrypted as a whole here")
@@ -144,7 +144,7 @@ def _checked(iv: bytes, mode: CipherMode) -> bytes:
 
 
 async def _aes_key(call: Call, kept: ManagedObject) -> bytes:
-    """A client may have registered anything as an AES key."""
+    """Returns the key material after checking its length, since a client can register any bytes as an AES key."""
     key = key_material(await call.keeper.open(kept))
     if len(key) not in KEY_BYTES:
         raise KmipRefusal(ResultReason.CRYPTOGRAPHIC_FAILURE, f"AES has no keys of {len(key)} bytes")
@@ -152,7 +152,7 @@ async def _aes_key(call: Call, kept: ManagedObject) -> bytes:
 
 
 def _encrypted(key: bytes, parameters: Parameters, *, iv: bytes, data: bytes, aad: bytes) -> tuple[bytes, bytes]:
-    """The ciphertext, and with GCM its tag."""
+    """Returns the ciphertext and the GCM tag, which is empty in other modes."""
     if parameters.pads:
         padder = PKCS7(BLOCK_BYTES * 8).padder()
         data = padder.update(data) + padder.finalize()
@@ -169,7 +169,7 @@ def _encrypted(key: bytes, parameters: Parameters, *, iv: bytes, data: bytes, aa
 
 
 def _decrypted(key: bytes, parameters: Parameters, *, iv: bytes, data: bytes, aad: bytes, tag: bytes | None) -> bytes:
-    """Raises `InvalidTag` or `ValueError`."""
+    """Returns the plaintext. Raises `InvalidTag` or `ValueError`."""
     if parameters.mode is CipherMode.GCM:
         opening = Cipher(algorithms.AES(key), modes.GCM(iv, tag, min_tag_length=TAG_BYTES[0])).decryptor()
         opening.authenticate_additional_data(aad)
@@ -184,5 +184,5 @@ def _decrypted(key: bytes, parameters: Parameters, *, iv: bytes, data: bytes, aa
 
 def _mode(mode: CipherMode, iv: bytes) -> modes.CBC | modes.CTR | modes.ECB:
     if mode is CipherMode.ECB:
-        return modes.ECB()  # noqa: S305  # See the top.
+        return modes.ECB()  # noqa: S305  # See the module's docstring.
     return modes.CBC(iv) if mode is CipherMode.CBC else modes.CTR(iv)

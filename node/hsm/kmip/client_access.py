@@ -1,8 +1,9 @@
-"""Decides at a member which KMIP clients have access, and carries out the officer's commands about them.
+"""Access control for KMIP clients, and the officer's commands that block clients and revoke certificates.
 
-Deleting a client's name shuts it out and revokes all its certificates so far, so restoring the name admits only newer
-ones. Members of link version 1 enforce the shut-out but know no revocations. So none is written while the cluster has
-such a member, and the name can't be restored until the revocation has been written.
+Deleting a client's name blocks the client (it is "shut out") and revokes all its existing certificates, so restoring
+the name admits only newer ones. Members with link version 1 enforce the block but don't understand revocations. So no
+revocation is written while the cluster has such a member, and the name can't be restored until the revocation has been
+written.
 """
 
 from contextlib import suppress
@@ -29,7 +30,7 @@ from keycluster.node.hsm.users import Users
 
 
 class ClientAccess:
-    """All methods may raise `HsmRefusal`."""
+    """Checks and manages the access of KMIP clients. All methods may raise `HsmRefusal`."""
 
     def __init__(self, sharing: Sharing, others: Others, users: Users, *, clock: Clock) -> None:
         self._sharing = sharing
@@ -39,11 +40,14 @@ class ClientAccess:
         self._clock = clock
 
     async def check(self, client: KmipClient) -> None:
-        """Refuses a client that is shut out or whose certificate is revoked. Records a certificate at its first use,
-        so that the officer can list those that were issued without a connection to the cluster."""
+        """Rejects a client that is blocked or whose certificate is revoked.
+
+        Records each certificate at its first use, so that the officer can also list certificates that were issued
+        offline.
+        """
         certificate = client.certificate
         if certificate is not None and not self._sharing.is_removed:
-            with suppress(HsmRefusal):  # A full disk must not keep clients from their keys.
+            with suppress(HsmRefusal):  # A full disk must not lock clients out of their keys.
                 await self._record(certificate)
         if self._users.is_shut_out(client.name):
             raise HsmRefusal(HsmCode.NOT_ALLOWED, "the officer has shut this client out")
@@ -71,7 +75,7 @@ class ClientAccess:
         return await self._others.spread(fact)
 
     async def delete_user(self, name: str) -> Spread:
-        """Deletes a user, or shuts a KMIP client out and revokes its certificates."""
+        """Deletes a user, or blocks a KMIP client and revokes its certificates."""
         missing = set((await self._users.delete(name)).missing)
         if name.startswith(KMIP_CLIENT) and not await self._outdated():
             missing.update((await self._revoke_all(name, until_s=self._newest_issue(name))).missing)
@@ -87,11 +91,11 @@ class ClientAccess:
                 raise HsmRefusal(HsmCode.INVALID, text)
             await self._revoke_all(name, until_s=self._newest_issue(name))
         elif (revocation := self._store.get(FactKind.REVOCATION, name.encode())) is not None:
-            await self._others.tell([revocation])  # A member that has missed it must not restore the name first.
+            await self._others.tell([revocation])  # Every member must have the revocation before it restores the name.
         return await self._users.set_password(name, password)
 
     def _awaits_revocation(self, name: str) -> bool:
-        """Whether the client was shut out while the cluster couldn't revoke certificates."""
+        """Whether the client was blocked while the cluster couldn't yet revoke certificates."""
         if not name.startswith(KMIP_CLIENT) or not self._users.is_shut_out(name):
             return False
         return revocation_of(name, self._store.get).user_version < self._user_version(name)
@@ -101,7 +105,8 @@ class ClientAccess:
         return 0 if fact is None else fact.version
 
     def _newest_issue(self, name: str) -> int:
-        """A time that covers all of the client's certificates, even if the officer's clock is ahead."""
+        """Returns a time at or after the issue of all the client's certificates, even if the officer's clock is
+        ahead."""
         recorded = filter(None, map(recorded_certificate, self._store.of(FactKind.OBJECT)))
         return max([self._clock.wall() // SECOND, *(each.issued_s for each in recorded if each.name == name)])
 
@@ -109,7 +114,7 @@ class ClientAccess:
         known = self._store.get(FactKind.REVOCATION, name.encode())
         until_s = max(until_s, revocation_of(name, self._store.get).until_s)
         content = msgspec.msgpack.encode(RevocationFact(until_s, self._user_version(name)))
-        # The version follows the time, so of two concurrent revocations the wider one wins.
+        # The version tracks the time, so the wider of two concurrent revocations wins.
         leap = max(1, until_s - (0 if known is None else known.version))
         return await self._others.spread(
             await self._sharing.say(FactKind.REVOCATION, name.encode(), content, leap=leap)
@@ -120,7 +125,7 @@ class ClientAccess:
         return known or await self._sharing.say(FactKind.OBJECT, certificate.record_name, certificate.der)
 
     async def _outdated(self) -> list[NodeId]:
-        """Lists the members that might ignore a revocation. After the first revocation they get no records."""
+        """Lists the members that might ignore a revocation. Once a revocation exists, such members get no records."""
         if self._store.has_revocations:
             return []
         return await members_older_than(REVOCATIONS_SINCE, self._sharing, self._others)

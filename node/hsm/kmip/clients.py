@@ -1,8 +1,8 @@
-"""Who a KMIP client is: its certificate says so.
+"""Identifies a KMIP client by its certificate.
 
-The officer certifies KMIP's clients by names that begin with `kmip/`. No other certificate of the tenant's CA is
-accepted here, so a region's key or a member's can't be used for KMIP. The next part of the name says whose objects the
-client sees:
+The officer issues KMIP client certificates with names that begin with `kmip/`. Other certificates from the tenant's CA
+are rejected, so a region's or a member's key can't be used for KMIP. The next component of the name is the *owner*,
+which determines the objects that the client sees:
 
     kmip/vcenter           its own
     kmip/payments/db1      those of all clients under kmip/payments
@@ -20,29 +20,30 @@ _NAME: Final = re.compile(KMIP_CLIENT + r"([A-Za-z0-9._-]+)(/[A-Za-z0-9._-]+)?")
 
 
 class NoKmipClient(Exception):
-    """The certificate is another party's, or has expired."""
+    """The certificate doesn't belong to a KMIP client, or has expired."""
 
 
 @dataclass(frozen=True, slots=True)
 class KmipClient:
-    """A client, as its certificate names it."""
+    """An authenticated KMIP client."""
 
     name: str
-    """For the log."""
+    """The name in the certificate, for the log."""
     owner: str
-    """Whose objects it sees."""
+    """The client or group whose objects this client sees."""
     address: str = ""
     activates: bool = False
-    """Its new keys are active at once."""
+    """Whether the client's new keys are activated immediately."""
     certificate: ClientCertificate | None = None
 
 
 def client_of(
     certificate: bytes, *, now_s: int, address: str = "", activating: frozenset[str] = frozenset()
 ) -> KmipClient:
-    """Raises `NoKmipClient`. `activating`: owners whose new keys are active at once.
+    """Returns the client that a certificate identifies, or raises `NoKmipClient`.
 
-    Asked for each message: connections last long, and TLS 1.2 resumes sessions without a look at the dates.
+    `activating` lists the owners whose new keys are activated immediately. Called for every message, because
+    connections are long-lived and TLS 1.2 resumes sessions without checking the certificate's expiry.
     """
     shown = ClientCertificate.read(certificate)
     if shown.expires_s < now_s:
@@ -52,7 +53,7 @@ def client_of(
 
 
 def owner_of(name: str) -> str:
-    """Whose objects a client of this name sees. Raises `NoKmipClient`."""
+    """Returns the owner (client or group) for a client name. Raises `NoKmipClient`."""
     match = _NAME.fullmatch(name)
     if match is None:
         raise NoKmipClient(f"{name!r} is no name of a KMIP client")

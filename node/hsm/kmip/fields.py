@@ -1,7 +1,7 @@
-"""Reads structures of a request, field by field, and refuses what nobody asked for.
+"""Parses the structures of a request field by field, and rejects unexpected fields.
 
-An unknown field could change what a request means: a `Get` that wants the key wrapped must not hand it out bare. So
-`end` refuses every field that wasn't taken, as KMIP 1.4 (11.1) says.
+An unknown field could change a request's meaning: a `Get` that asks for a wrapped key must not return it unwrapped. So
+`Fields.end` rejects every field that wasn't consumed, as KMIP 1.4 (11.1) requires.
 """
 
 from collections import defaultdict
@@ -17,7 +17,7 @@ V = TypeVar("V", int, str, bytes)
 
 
 class KmipRefusal(Exception):
-    """An operation or a message is refused. The client gets the reason and the text, the node's log the outcome."""
+    """A rejected operation or message. The client receives `reason` and `message`; the node logs `outcome`."""
 
     def __init__(self, reason: ResultReason, message: str, *, outcome: str = "") -> None:
         super().__init__(message)
@@ -27,12 +27,12 @@ class KmipRefusal(Exception):
 
 
 def words_of(value: IntEnum) -> str:
-    """A name as the specification writes it."""
+    """Returns an enumeration value's name as the specification spells it."""
     return value.name.replace("_", " ").title()
 
 
 def named(tag: int) -> str:
-    """A tag for people."""
+    """Returns a tag's name for error messages."""
     try:
         return words_of(Tag(tag))
     except ValueError:
@@ -46,7 +46,7 @@ def needed(value: T | None, tag: Tag) -> T:
 
 
 class Fields:
-    """The fields of one structure."""
+    """A reader for the fields of one structure. Reading a field consumes it."""
 
     def __init__(self, item: Item) -> None:
         if not isinstance(item.value, tuple):
@@ -60,7 +60,7 @@ class Fields:
         return self._fields.pop(tag, [])
 
     def one(self, tag: Tag) -> Item | None:
-        """The field of this tag, which may be there once."""
+        """Returns the field with this tag, or None. Raises `KmipRefusal` if it is repeated."""
         fields = self.all(tag)
         if len(fields) > 1:
             raise KmipRefusal(ResultReason.INVALID_MESSAGE, f"{named(tag)} occurs twice")
@@ -79,7 +79,7 @@ class Fields:
         return self._value(tag, Kind.DATE, int)
 
     def boolean(self, tag: Tag) -> bool:
-        """False if it isn't there."""
+        """Returns a boolean field's value, or False if it is absent."""
         return bool(self._value(tag, Kind.BOOLEAN, int))
 
     def enumeration(self, tag: Tag, values: type[E]) -> E | None:
@@ -92,12 +92,12 @@ class Fields:
             raise KmipRefusal(ResultReason.INVALID_FIELD, f"{named(tag)} {value} isn't supported") from None
 
     def ignore(self, *tags: Tag) -> None:
-        """Takes fields that change nothing."""
+        """Consumes fields that have no effect."""
         for tag in tags:
             self.all(tag)
 
     def end(self) -> None:
-        """Refuses fields that weren't taken."""
+        """Raises `KmipRefusal` if any field wasn't consumed."""
         for tag in self._fields:
             raise KmipRefusal(ResultReason.INVALID_FIELD, f"{self._name} can't have {named(tag)} here")
 

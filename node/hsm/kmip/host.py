@@ -1,4 +1,4 @@
-"""What KMIP uses of the HSM node around it: the token, the log, and whether the node serves at all."""
+"""The KMIP server's access to its HSM node: the token, the log and the node's readiness."""
 
 from keycluster.cluster.environment import Clock
 from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, HsmCode, HsmRefusal, MakeKey
@@ -13,7 +13,7 @@ from keycluster.node.hsm.token.interface import Token, TokenError
 
 
 class KmipHost:
-    """All methods may raise `HsmRefusal`."""
+    """The HSM node's services for KMIP operations. All methods may raise `HsmRefusal`."""
 
     def __init__(
         self,
@@ -35,24 +35,24 @@ class KmipHost:
         self._clock = clock
 
     async def check(self, client: KmipClient) -> None:
-        """Refuses clients that the officer has shut out or revoked, and everybody while the node isn't ready."""
+        """Rejects blocked and revoked clients, and all clients while the node isn't ready."""
         await self._access.check(client)
         trouble = self._members.trouble() or self._log.trouble
         if trouble:
             raise HsmRefusal(HsmCode.NOT_READY, trouble)
 
     async def random_bytes(self, count: int) -> bytes:
-        """From the token."""
+        """Returns random bytes from the token's generator."""
         try:
             return await self._token.random_bytes(count)
         except TokenError as error:
             raise refusal_of(error) from None
 
     async def encrypt(self, content: bytes, aad: bytes) -> bytes:
-        """Under a key that all tokens of the cluster have, and that no user of the link may use.
+        """Encrypts under the KMIP key, which all the cluster's tokens hold and no user of the HSM link may use.
 
-        If its encryptions are used up, or were lost with other members, this member adds material of its own to that
-        key: unlike a region's caller, a KMIP client can't switch to another key.
+        If the key's encryption budget is exhausted, or was lost with other members, this member adds new material to
+        the key. Unlike a region's caller, a KMIP client can't switch to another key.
         """
         try:
             return await self._use(Encrypt(KMIP_KEY, content, aad))
@@ -67,7 +67,7 @@ class KmipHost:
         return await self._use(Encrypt(KMIP_KEY, content, aad))
 
     async def decrypt(self, content: bytes, aad: bytes) -> bytes:
-        """What `encrypt` made, at any member."""
+        """Decrypts the output of `encrypt`, from any member."""
         return await self._use(Decrypt(KMIP_KEY, content, aad))
 
     async def _use(self, request: Encrypt | Decrypt) -> bytes:
@@ -79,7 +79,7 @@ class KmipHost:
         return answer.content if isinstance(answer, Content) else b""
 
     async def record(self, client: KmipClient, operation: str, uid: str, outcome: str) -> None:
-        """Returns once this is in the node's log, on disk. `outcome` is empty if the operation succeeded."""
+        """Logs an operation and waits until the entry is on disk. `outcome` is empty if the operation succeeded."""
         self._log.put(LogEntry(self._clock.wall(), client.name, client.address, "", operation, uid, "", outcome))
         try:
             await self._log.kept()

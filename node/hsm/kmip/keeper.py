@@ -1,7 +1,7 @@
-"""Keeps managed objects: encrypted, shared with the other members, and found again.
+"""Encrypts, stores and searches managed objects.
 
-Each object has a data key of its own, which is encrypted in the token. So the token gets 32 bytes whatever the object's
-size, which any module takes. A data key encrypts once.
+Objects use envelope encryption: each has its own data key, which the token encrypts. The token therefore handles only
+32 bytes, which every module accepts, regardless of the object's size. Each data key encrypts only once.
 """
 
 from collections.abc import AsyncIterator, Iterable
@@ -23,28 +23,28 @@ from keycluster.node.hsm.kmip.spec import ResultReason
 from keycluster.node.hsm.kmip.ttlv import Item, decode, encode
 
 OBJECTS_MAX: Final = 50_000
-"""Of one owner, destroyed ones included. A vCenter has up to 45,000 machines, each with a key."""
+"""Maximum objects per owner, including destroyed ones. A vCenter has up to 45,000 machines, each with a key."""
 OBJECT_BYTES_MAX: Final = 32 * 1024
-"""Of the item that a client stores. The longest keys, those of post-quantum signatures, have 5 KB."""
+"""Maximum size of a stored item. The largest keys, for post-quantum signatures, are 5 KB."""
 DATA_KEY_BYTES: Final = 32
 READ_AT_ONCE: Final = 64
-"""Objects between two turns of other tasks."""
+"""Number of objects that a search reads before it yields to other tasks."""
 
 _NONCE: Final = bytes(12)
 
 
 class _Sealed(Struct, frozen=True, array_like=True):
     data_key: bytes
-    """Encrypted in the token."""
+    """The data key, encrypted by the token."""
     content: bytes
-    """Encrypted under the data key."""
+    """The object, encrypted under the data key."""
 
 
 _sealed: msgspec.msgpack.Decoder[_Sealed] = msgspec.msgpack.Decoder(_Sealed)
 
 
 class Keeper:
-    """All methods may raise `HsmRefusal`."""
+    """The store of managed objects. All methods may raise `HsmRefusal`."""
 
     def __init__(self, host: KmipHost, shared: SharedObjects, entropy: Entropy) -> None:
         self.host = host
@@ -53,31 +53,31 @@ class Keeper:
         self._changing: dict[str, trio.Lock] = {}
 
     def changes(self, owner: str) -> trio.Lock:
-        """Held while an owner's object is read, changed and stored: one after the other."""
+        """Returns the lock that serialises read-modify-write operations on an owner's objects."""
         return self._changing.setdefault(owner, trio.Lock())
 
     def load(self, owner: str, uid: str) -> ManagedObject:
-        """Raises `KmipRefusal`: the same one for objects of others and for those that never were."""
+        """Returns an object. Raises the same `KmipRefusal` whether it belongs to another owner or doesn't exist."""
         found = self._shared.get(uid)
         if found is None or found.owner != owner:
             raise KmipRefusal(ResultReason.ITEM_NOT_FOUND, "there is no such object")
         return found
 
     async def store(self, kept: ManagedObject, weight: Weight = Weight.CHANGE) -> None:
-        """Returns once the object is on disk in two AZs."""
+        """Stores the object, and returns once it is on disk in two AZs."""
         await self._shared.put(kept, weight)
 
     def is_unacknowledged(self, kept: ManagedObject) -> bool:
         return self._shared.is_unacknowledged(kept)
 
     async def finish_creation(self, kept: ManagedObject) -> None:
-        """Returns once an object whose creation failed is on disk in two AZs."""
+        """Completes a failed creation, and returns once the object is on disk in two AZs."""
         await self._shared.finish_creation(kept.uid)
 
     async def search(
         self, owner: str, wanted: Iterable[Attribute] = (), *, even_withheld: bool = False
     ) -> AsyncIterator[ManagedObject]:
-        """All objects of the owner that could have these attributes, and perhaps others."""
+        """Yields the owner's objects that may have these attributes. The caller must filter out false positives."""
         uids = await self._shared.find(all_marks(owner, marks(wanted)[:1])[-1])
         for count, uid in enumerate(uids, 1):
             found = self._shared.get(uid, even_withheld=even_withheld)
@@ -87,7 +87,7 @@ class Keeper:
                 await trio.lowlevel.checkpoint()
 
     async def make_room(self, owner: str) -> None:
-        """If the owner has too many objects, what is left of a destroyed one goes. Raises `KmipRefusal`."""
+        """If the owner is at the object limit, drops a destroyed object's metadata, or raises `KmipRefusal`."""
         if len(await self._shared.find(owner)) < OBJECTS_MAX:
             return
         async for kept in self.search(owner):
@@ -96,7 +96,7 @@ class Keeper:
                 return
         raise KmipRefusal(ResultReason.GENERAL_FAILURE, f"the client has {OBJECTS_MAX:,} objects already")
 
-    # What is in an object.
+    # Object contents.
 
     def new_identifier(self) -> bytes:
         return self._entropy.random_bytes(16)

@@ -1,4 +1,4 @@
-"""Makes, activates, revokes and destroys objects (KMIP 1.4, 4.1, 4.3, 4.19 to 4.21)."""
+"""Lifecycle operations: Create, Register, Activate, Revoke and Destroy (KMIP 1.4, 4.1, 4.3, 4.19 to 4.21)."""
 
 import uuid
 from typing import Final
@@ -61,7 +61,7 @@ def _template(fields: Fields) -> tuple[Attribute, ...]:
         return ()
     template = Fields(item)
     attributes = at_creation(template.all(Tag.ATTRIBUTE))
-    template.end()  # Only names of templates could be left, and there are none here.
+    template.end()  # Only template names can remain, and templates aren't supported.
     return attributes
 
 
@@ -75,7 +75,7 @@ def _number(attributes: tuple[Attribute, ...], name: str) -> int:
 async def _keep(
     call: Call, kind: ObjectType, item: Item, attributes: tuple[Attribute, ...], *, is_generated: bool
 ) -> None:
-    """Stores a new object under a new identifier, which later operations of the batch may leave out."""
+    """Stores a new object under a new identifier, and sets the ID Placeholder for the rest of the batch."""
     if call.client.activates and find(attributes, Name.ACTIVATION_DATE) is None:
         attributes = with_value(attributes, Name.ACTIVATION_DATE, date(Tag.ATTRIBUTE_VALUE, call.now_s))
     if find(attributes, Name.ORIGINAL_CREATION_DATE) is None:
@@ -97,9 +97,9 @@ async def _keep(
 
 
 async def _failed_attempt(call: Call, kind: ObjectType, attributes: tuple[Attribute, ...]) -> ManagedObject | None:
-    """Finds the object that a failed request with the same name and attributes has left.
+    """Finds the object left by an earlier failed request with the same name and attributes.
 
-    The retry takes it over. Deleting it would be unsafe: another member may have got it and handed it out.
+    The retry adopts it. Deleting it would be unsafe, because another member may have received it and served it.
     """
 
     def given(of: tuple[Attribute, ...]) -> set[Attribute]:
@@ -112,7 +112,7 @@ async def _failed_attempt(call: Call, kind: ObjectType, attributes: tuple[Attrib
 
 
 async def check_names(call: Call, attributes: tuple[Attribute, ...], if_taken: ResultReason) -> None:
-    """Raises `KmipRefusal` if another living object of the owner has one of these names."""
+    """Raises `KmipRefusal` if another of the owner's objects has one of these names and isn't destroyed."""
     if await _namesakes(call, attributes):
         raise KmipRefusal(if_taken, "another object has this name")
 
@@ -164,7 +164,7 @@ async def revoke(call: Call, fields: Fields) -> Payload:
 
 
 async def destroy(call: Call, fields: Fields) -> Payload:
-    """The material goes for ever, what is known about it stays."""
+    """Permanently deletes the key material, and keeps the object's metadata."""
     uid = call.about(fields)
     fields.end()
     async with call.keeper.changes(call.client.owner):

@@ -1,4 +1,4 @@
-"""Finds objects, hands them out, and reads and changes their attributes (KMIP 1.4, 4.9, 4.11 to 4.16)."""
+"""Locate, Get and the operations on attributes (KMIP 1.4, 4.9, 4.11 to 4.16)."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -26,13 +26,13 @@ from keycluster.node.hsm.kmip.spec import ResultReason, StorageStatus, Tag
 from keycluster.node.hsm.kmip.ttlv import Item, Kind, enumeration, integer, text
 
 LOCATED_MAX: Final = 10_000
-"""In one answer. Clients of KMIP 1.3 and newer get the rest by Offset Items."""
+"""Maximum results in one Locate response. Clients of KMIP 1.3 and later can page with Offset Items."""
 
 
 async def locate(call: Call, fields: Fields) -> Payload:
     items = fields.all(Tag.ATTRIBUTE)
     template = fields.one(Tag.TEMPLATE_ATTRIBUTE)
-    if template is not None:  # FortiGate sends its attributes so.
+    if template is not None:  # FortiGate sends its attributes in a template.
         items += Fields(template).all(Tag.ATTRIBUTE)
     count_max, offset = fields.integer(Tag.MAXIMUM_ITEMS), fields.integer(Tag.OFFSET_ITEMS)
     status = fields.integer(Tag.STORAGE_STATUS_MASK)
@@ -60,7 +60,7 @@ def _wanted(given: Given) -> Attribute:
 
 
 def _fits(call: Call, kept: ManagedObject, wanted: Sequence[Attribute]) -> bool:
-    """Whether the object has all of these. A date that is wanted twice is a range."""
+    """Whether the object matches all the wanted attributes. A date that is given twice specifies a range."""
     for name in {each.name for each in wanted}:
         values = [each.value for each in wanted if each.name == name]
         own = kept.values(name, call.now_s)
@@ -74,7 +74,7 @@ def _fits(call: Call, kept: ManagedObject, wanted: Sequence[Attribute]) -> bool:
 
 
 def _covers(wanted: Item, value: Item, name: str) -> bool:
-    """Whether a value is the wanted one. Of a structure, only the given fields count; of a mask, only the set bits."""
+    """Whether a value matches. A structure must contain the wanted fields, and a mask the wanted bits."""
     if isinstance(wanted.value, tuple) and isinstance(value.value, tuple):
         return all(any(_covers(each, own, "") for own in value.value) for each in wanted.value)
     if name == Name.USAGE_MASK and isinstance(wanted.value, int) and isinstance(value.value, int):

@@ -1,4 +1,4 @@
-"""Requests and their answers: a header, and a batch of operations (KMIP 1.4, 6 and 7)."""
+"""KMIP requests and responses: a header followed by a batch of operations (KMIP 1.4, 6 and 7)."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -9,7 +9,7 @@ from keycluster.node.hsm.kmip.spec import VERSIONS, ErrorContinuation, Operation
 from keycluster.node.hsm.kmip.ttlv import Item, Kind, date, encode, enumeration, integer, octets, structure, text
 
 BATCH_ITEMS_MAX: Final = 64
-"""vSphere and storage arrays send up to four."""
+"""Maximum operations per request. vSphere and storage arrays send up to four."""
 CORRELATION_CHARS_MAX: Final = 256
 
 Version = tuple[int, int]
@@ -22,7 +22,7 @@ class RequestItem:
     operation: int
     payload: Item
     batch_id: bytes | None = None
-    """Comes back with the answer."""
+    """The Unique Batch Item ID, echoed in the response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,16 +36,16 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What became of one operation."""
+    """The result of one operation."""
 
     payload: tuple[Item, ...] = ()
     refusal: KmipRefusal | None = None
     item: RequestItem | None = None
-    """None if the request couldn't be read."""
+    """The operation that this responds to, or None if the request couldn't be parsed."""
 
 
 def requested_version(message: Item) -> Version:
-    """The version to answer in: the request's, or the best one if that isn't known."""
+    """Returns the protocol version for the response: the request's if it is supported, otherwise the newest."""
     try:
         header = Fields(needed(Fields(message).one(Tag.REQUEST_HEADER), Tag.REQUEST_HEADER))
         version = read_version(needed(header.one(Tag.PROTOCOL_VERSION), Tag.PROTOCOL_VERSION))
@@ -69,7 +69,7 @@ def write_version(version: Version) -> Item:
 
 
 def read_request(message: Item) -> Request:
-    """Raises `KmipRefusal` for what concerns the whole message."""
+    """Parses a request. Raises `KmipRefusal` for errors that affect the whole message."""
     if message.tag != Tag.REQUEST_MESSAGE:
         raise KmipRefusal(ResultReason.INVALID_MESSAGE, "this is no request")
     fields = Fields(message)
@@ -82,11 +82,12 @@ def read_request(message: Item) -> Request:
         raise KmipRefusal(ResultReason.INVALID_MESSAGE, "Batch Count isn't the number of operations")
     if len(items) > BATCH_ITEMS_MAX:
         raise KmipRefusal(ResultReason.INVALID_MESSAGE, f"a request has at most {BATCH_ITEMS_MAX} operations")
-    header.boolean(Tag.ASYNCHRONOUS_INDICATOR)  # It permits an asynchronous response, and requires none (6.7).
+    header.boolean(Tag.ASYNCHRONOUS_INDICATOR)  # Permits an asynchronous response, but doesn't require one (6.7).
     continuation = header.enumeration(Tag.BATCH_ERROR_CONTINUATION_OPTION, ErrorContinuation)
     if continuation is ErrorContinuation.UNDO and len(items) > 1:
         raise KmipRefusal(ResultReason.FEATURE_NOT_SUPPORTED, "operations can't be undone")
-    # The rest of the header is credentials (the certificate alone counts), attestation, and what can't be refused.
+    # Other header fields are ignored: credentials (only the certificate counts), attestation and fields that can't be
+    # rejected.
     return Request(
         version,
         items,
@@ -110,13 +111,13 @@ def _read_item(item: Item) -> RequestItem:
 
 
 def _check_version(version: Version, items: Sequence[RequestItem]) -> None:
-    """A client of another version may still ask which ones there are."""
+    """Rejects unsupported versions, except in Discover Versions requests."""
     if version not in VERSIONS and any(item.operation != Operation.DISCOVER_VERSIONS for item in items):
         major, minor = version
         raise KmipRefusal(ResultReason.INVALID_MESSAGE, f"KMIP {major}.{minor} isn't supported, but 1.0 to 1.4")
 
 
-# Answers.
+# Responses.
 
 
 def write_answers(
@@ -127,7 +128,7 @@ def write_answers(
     bytes_max: int | None = None,
     correlation: str | None = None,
 ) -> bytes:
-    """One message. If it is longer than the client takes, it says only that."""
+    """Encodes a response message. If it exceeds `bytes_max`, returns a Response Too Large error instead."""
     header = structure(
         Tag.RESPONSE_HEADER,
         write_version(version),

@@ -1,7 +1,7 @@
-"""Managed objects: what is kept of one, the states of its life (KMIP 1.4, 3.22), and the material in it.
+"""Managed objects: their stored form, their lifecycle states (KMIP 1.4, 3.22) and their key material.
 
-What a client stored is kept as it came, in `sealed`: encrypted under the key that only tokens have. Everything else of
-an object is in the clear, so that it can be found.
+The client's item is stored unchanged in `sealed`, encrypted under a key that only the tokens hold. The rest of an
+object is in plaintext, so that it can be searched.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -35,24 +35,24 @@ TAGS: Final = {
     ObjectType.SECRET_DATA: Tag.SECRET_DATA,
     ObjectType.OPAQUE_OBJECT: Tag.OPAQUE_OBJECT,
 }
-"""What an object of each type is in, in requests and answers."""
+"""The tag of the structure that holds each object type in requests and responses."""
 
 
 class ManagedObject(Struct, frozen=True, array_like=True):
-    """All that members of the cluster share of an object."""
+    """A KMIP object, as replicated between the cluster's members."""
 
     uid: str
     owner: str
-    """The client, or group of clients, that sees it."""
+    """The client, or group of clients, that can see the object."""
     kind: ObjectType
     initial_at: int
-    """Nanoseconds since 1970, so that objects of one batch have an order."""
+    """Creation time, in nanoseconds since the epoch so that the objects of one batch are ordered."""
     changed_s: int
     sealed: bytes
-    """The object itself, encrypted. Empty once it is destroyed."""
+    """The encrypted object. Empty once it is destroyed."""
     attributes: tuple[Attribute, ...]
     version: int = 0
-    """Of the fact that it was read from. 0: it is new."""
+    """Version of the signed record that this was read from, or 0 for a new object."""
 
     def __repr__(self) -> str:
         return f"ManagedObject({self.uid}, {self.kind.name})"
@@ -62,22 +62,22 @@ class ManagedObject(Struct, frozen=True, array_like=True):
         return self.initial_at // SECOND
 
     def value(self, name: str) -> Item | None:
-        """An attribute's value, of the first one if there are several."""
+        """Returns the value of an attribute's first instance, or None."""
         found = find(self.attributes, name)
         return None if found is None else found.value
 
     def number(self, name: str) -> int | None:
-        """The value of an attribute that is a number or a date."""
+        """Returns the value of a numeric or date attribute, or None."""
         item = self.value(name)
         return item.value if item is not None and isinstance(item.value, int) else None
 
     def passed(self, name: str, now_s: int) -> bool:
-        """Whether the date of this attribute is set and has come."""
+        """Whether this date attribute is set and has been reached."""
         moment = self.number(name)
         return moment is not None and moment <= now_s
 
     def state(self, now_s: int) -> State:
-        """Follows from its dates, so it changes by itself when one of them comes."""
+        """Returns the state at `now_s`. It is derived from the dates, so it changes without a write."""
         compromised = self.passed(Name.COMPROMISE_DATE, now_s)
         if self.value(Name.DESTROY_DATE) is not None:
             return State.DESTROYED_COMPROMISED if compromised else State.DESTROYED
@@ -88,13 +88,13 @@ class ManagedObject(Struct, frozen=True, array_like=True):
         return State.ACTIVE if self.passed(Name.ACTIVATION_DATE, now_s) else State.PRE_ACTIVE
 
     def values(self, name: str, now_s: int) -> list[Item]:
-        """All values of an attribute, whether it is stored or follows from something else."""
+        """Returns all values of a stored or derived attribute."""
         if name in _FOLLOWING:
             return [_FOLLOWING[name](self, now_s)]
         return [each.value for each in self.attributes if each.name == name]
 
     def described(self, now_s: int, *, minor: int) -> list[Shown]:
-        """All its attributes that a client of KMIP 1.`minor` knows."""
+        """Returns all the object's attributes that exist in KMIP 1.`minor`."""
         following = (Shown(name, 0, value(self, now_s)) for name, value in _FOLLOWING.items())
         stored = (Shown(each.name, each.index, each.value) for each in self.attributes if _is_known(each.name, minor))
         return [*following, *stored]
@@ -107,7 +107,7 @@ _FOLLOWING: Final[Mapping[str, Callable[[ManagedObject, int], Item]]] = {
     Name.INITIAL_DATE: lambda kept, _: date(Tag.ATTRIBUTE_VALUE, kept.initial_s),
     Name.LAST_CHANGE_DATE: lambda kept, _: date(Tag.ATTRIBUTE_VALUE, kept.changed_s),
 }
-"""Attributes that aren't stored as such."""
+"""Attributes that are derived rather than stored."""
 
 
 def _is_known(name: str, minor: int) -> bool:
@@ -115,7 +115,7 @@ def _is_known(name: str, minor: int) -> bool:
 
 
 def marks(attributes: Iterable[Attribute]) -> list[str]:
-    """What an object can be looked up by without reading all: its names and other texts."""
+    """Returns an object's index terms ("marks"): `attribute=value` for its names and other string attributes."""
     return sorted({f"{each.name}={_text(each)}" for each in attributes if each.name == Name.NAME or each.is_text})
 
 
@@ -124,11 +124,11 @@ def _text(given: Attribute) -> str | None:
     return value.value if isinstance(value.value, str) else Fields(value).text(Tag.NAME_VALUE)
 
 
-# What is in an object.
+# Object contents.
 
 
 def new_key(algorithm: int, material: bytes) -> Item:
-    """A symmetric key as `Get` returns it."""
+    """Builds a symmetric key structure, as `Get` returns it."""
     return structure(
         Tag.SYMMETRIC_KEY,
         structure(
@@ -142,7 +142,7 @@ def new_key(algorithm: int, material: bytes) -> Item:
 
 
 def implied_attributes(kind: ObjectType, item: Item) -> tuple[Attribute, ...]:
-    """Checks a registered object, and returns the attributes that follow from it."""
+    """Validates an object for Register, and returns the attributes that its content implies."""
     fields = Fields(item)
     if kind is ObjectType.CERTIFICATE:
         needed(fields.one(Tag.CERTIFICATE_TYPE), Tag.CERTIFICATE_TYPE)
@@ -167,7 +167,7 @@ def implied_attributes(kind: ObjectType, item: Item) -> tuple[Attribute, ...]:
 
 
 def with_inherent(kind: ObjectType, item: Item, attributes: tuple[Attribute, ...]) -> tuple[Attribute, ...]:
-    """Adds what every object has, whatever the client gave it."""
+    """Adds the attributes that every object has, whether or not the client supplied them."""
     for name, default, unchanged in (
         (Name.SENSITIVE, False, Name.ALWAYS_SENSITIVE),
         (Name.EXTRACTABLE, True, Name.NEVER_EXTRACTABLE),
@@ -180,7 +180,7 @@ def with_inherent(kind: ObjectType, item: Item, attributes: tuple[Attribute, ...
 
 
 GUESSABLE: Final = frozenset({ObjectType.SECRET_DATA, ObjectType.OPAQUE_OBJECT})
-"""Their digest isn't stored, because it would confirm a guessed password."""
+"""Object types whose digest isn't stored, because it would confirm a guessed password."""
 
 
 def digest(kind: ObjectType, item: Item) -> Item:
@@ -200,7 +200,7 @@ def digest(kind: ObjectType, item: Item) -> Item:
 
 
 def key_material(item: Item) -> bytes:
-    """The bytes of a symmetric key, in whatever format it is. Raises `KmipRefusal` if they aren't there."""
+    """Returns the bytes of a symmetric key in any format. Raises `KmipRefusal` if it is wrapped or has none."""
     block = Fields(needed(Fields(item).one(Tag.KEY_BLOCK), Tag.KEY_BLOCK))
     value = needed(block.one(Tag.KEY_VALUE), Tag.KEY_VALUE)
     if value.kind is not Kind.STRUCTURE or block.one(Tag.KEY_WRAPPING_DATA) is not None:
@@ -214,7 +214,7 @@ def key_material(item: Item) -> bytes:
 
 
 def in_format(kind: ObjectType, item: Item, wanted: int) -> Item:
-    """The object with its key in this format. Only symmetric keys and secret data have more than one."""
+    """Converts the object to the wanted key format. Only symmetric keys and secret data can be converted."""
     block = Fields(item).one(Tag.KEY_BLOCK)
     present = None if block is None else Fields(block).one(Tag.KEY_FORMAT_TYPE)
     if present is not None and present.value == wanted:
@@ -235,7 +235,7 @@ _FORMATS: Final = {
 
 
 def _with_field(item: Item, outer: Tag, inner: Tag, new: Item) -> Item:
-    """The item with another field in one of its structures."""
+    """Returns the item with the field `inner` of its structure `outer` replaced by `new`."""
 
     def replaced(field: Item) -> Item:
         if field.tag == inner:

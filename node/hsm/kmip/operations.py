@@ -1,4 +1,4 @@
-"""Carries out requests: each operation of a batch in order, and each with its line in the node's log."""
+"""Executes KMIP requests: runs the operations of a batch in order, and records each in the node's log."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -24,14 +24,14 @@ from keycluster.node.hsm.kmip.ttlv import Item, Kind, enumeration, text
 
 VENDOR: Final = "Keycluster"
 FAULT: Final = "Fault"
-"""The outcome in the node's log of what can only be a bug."""
+"""The outcome that is logged for an internal error."""
 NODE_STOPS_ON: Final = (StoreError, InvariantBroken)
 
 log = structlog.get_logger(__name__)
 
 
 async def query(_call: Call, fields: Fields) -> Payload:
-    """Says what there is. Functions that this node has nothing to say about are answered by nothing."""
+    """Lists the server's capabilities. Unsupported query functions are ignored."""
     asked = {value_of(item, Kind.ENUMERATION, int) for item in fields.all(Tag.QUERY_FUNCTION)}
     fields.end()
     answer: list[Item] = []
@@ -45,7 +45,7 @@ async def query(_call: Call, fields: Fields) -> Payload:
 
 
 async def discover_versions(_call: Call, fields: Fields) -> Payload:
-    """Those versions that both sides speak, the best first; all, if the client names none."""
+    """Returns the versions that both sides support, newest first, or all of ours if the client lists none."""
     asked = [read_version(item) for item in fields.all(Tag.PROTOCOL_VERSION)]
     fields.end()
     return tuple(write_version(version) for version in VERSIONS if not asked or version in asked)
@@ -71,11 +71,11 @@ HANDLERS: Final[Mapping[Operation, Handler]] = {
 }
 
 UNRECORDED: Final = frozenset({Operation.DISCOVER_VERSIONS, Operation.QUERY})
-"""They are about no object."""
+"""Operations that aren't logged, because they don't involve an object."""
 
 
 class KmipOperations:
-    """KMIP's operations on one HSM node."""
+    """Executes KMIP operations on an HSM node."""
 
     def __init__(self, host: KmipHost, shared: SharedObjects, *, clock: Clock, entropy: Entropy) -> None:
         self._keeper = Keeper(host, shared, entropy)
@@ -85,7 +85,7 @@ class KmipOperations:
         return self._clock.wall() // SECOND
 
     async def carry_out(self, client: KmipClient, request: Request) -> list[Answer]:
-        """What became of each operation, as far as the batch was carried out."""
+        """Returns the result of each operation that ran. The batch may stop at the first error."""
         call = Call(self._keeper, client, request.version, self._clock.wall())
         answers = []
         for item in request.items:
@@ -96,7 +96,7 @@ class KmipOperations:
         return answers
 
     async def _carry_out(self, call: Call, item: RequestItem) -> Answer:
-        """No answer leaves before the operation is in the log, a refusal neither."""
+        """Runs one operation, and logs it before returning the result, even if that is an error."""
         call.uid, call.now = "", self._clock.wall()
         payload, refusal = await _attempt(call, item)
         if item.operation not in UNRECORDED:
@@ -122,14 +122,14 @@ async def _attempt(call: Call, item: RequestItem) -> tuple[Payload, KmipRefusal 
         return (), _translated(failure)
     except NODE_STOPS_ON:
         raise
-    except Exception as error:  # noqa: BLE001  # A fault of ours is answered too: it must not take the node down.
+    except Exception as error:  # noqa: BLE001  # A bug must produce an error response, not stop the node.
         fault = _place_of(error)
         log.error("a KMIP operation has met a fault", operation=item.operation, fault=fault)  # noqa: TRY400
         return (), KmipRefusal(ResultReason.GENERAL_FAILURE, "the HSM node has met a fault", outcome=FAULT)
 
 
 def _place_of(error: Exception) -> str:
-    """Without the error's text, which may hold what was being worked on."""
+    """Returns an exception's type and location. Omits its message, which may contain secrets."""
     place = error.__traceback__
     while place is not None and place.tb_next is not None:
         place = place.tb_next
@@ -138,7 +138,11 @@ def _place_of(error: Exception) -> str:
 
 
 def _translated(failure: HsmRefusal) -> KmipRefusal:
-    """KMIP has no reason for a node that can't at the moment. The code says it, and another member may do better."""
+    """Converts an HSM error to a KMIP error.
+
+    KMIP has no result reason for temporary unavailability, so the message includes the HSM code. Another member may
+    succeed.
+    """
     if failure.code is HsmCode.NOT_ALLOWED:
         return KmipRefusal(ResultReason.PERMISSION_DENIED, failure.message)
     text = f"the HSM node can't do this now ({failure.code})"

@@ -42,9 +42,9 @@ _MALFORMED: Final = (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVe
 
 
 async def completed(keeper: Keeper, kept: ManagedObject, names: Collection[str] | None = None) -> ManagedObject:
-    """The object with all required attributes, or at least those among `names`. The result is never stored.
+    """Returns the object with all required attributes, or at least those in `names`. The result is never stored.
 
-    Decrypts the object only if one of them needs that. Raises `HsmRefusal` or `KmipRefusal`.
+    Decrypts the object only if one of them needs its content. Raises `HsmRefusal` or `KmipRefusal`.
     """
     derived: dict[str, Item] = {}
     if kept.kind is not ObjectType.OPAQUE_OBJECT and kept.value(Name.USAGE_MASK) is None:
@@ -60,14 +60,14 @@ async def completed(keeper: Keeper, kept: ManagedObject, names: Collection[str] 
 
 
 def _lacking(kept: ManagedObject) -> set[str]:
-    if kept.kind in GUESSABLE:  # A client that may not get the secret may not test guesses of it either.
+    if kept.kind in GUESSABLE:  # A client that may not read the secret must not be able to test guesses either.
         return set() if kept.number(Name.SENSITIVE) or kept.number(Name.EXTRACTABLE) == 0 else {Name.DIGEST}
     lacking = {name for name in OF_KEYS if find(kept.attributes, name) is None}
     return lacking | OF_CERTIFICATES if kept.kind is ObjectType.CERTIFICATE else lacking
 
 
 def _from_content(kind: ObjectType, item: Item) -> dict[str, Item]:
-    """Leaves out what can't be read: the content may be wrapped, or in a format that only its client knows."""
+    """Derives attributes from the content. Skips content that is wrapped or in a client-specific format."""
     found: dict[str, Item] = {}
     with suppress(*_MALFORMED):
         if kind in GUESSABLE:
@@ -98,7 +98,7 @@ def _of_key(key: object) -> dict[str, Item]:
     elif isinstance(key, ec.EllipticCurvePublicKey | ec.EllipticCurvePrivateKey):
         algorithm, bits = EC, key.key_size
     else:
-        return {}  # KMIP 1.4 has no number for it.
+        return {}  # KMIP 1.4 has no identifier for this algorithm.
     return {Name.ALGORITHM: enumeration(VALUE, algorithm), Name.LENGTH: integer(VALUE, bits)}
 
 

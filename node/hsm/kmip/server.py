@@ -1,7 +1,6 @@
-"""Serves KMIP: one task reads a connection, and answers one message after the other.
+"""The KMIP connection handler: one task per connection, which responds to its messages in sequence.
 
-Whatever is wrong with a message is answered in KMIP's own form. If nobody can know where the next one begins, the
-connection is closed afterwards.
+Invalid messages get a KMIP error response. If the error loses the message framing, the connection is then closed.
 """
 
 from typing import Final
@@ -17,24 +16,25 @@ from keycluster.node.hsm.kmip.spec import VERSIONS, ResultReason, Tag
 from keycluster.node.hsm.kmip.ttlv import HEADER_BYTES, CutOff, TtlvError, decode, item_bytes
 
 IDLE_S_MAX: Final = 600.0
-"""Databases keep a connection open between uses of keys."""
+"""Idle timeout. It is long because databases keep their connection open between key uses."""
 MESSAGE_S_MAX: Final = 10.0
-"""From a message's first byte to its last."""
+"""Timeout for receiving a message, from its first byte to its last."""
 SEND_S_MAX: Final = 10.0
 
 _START: Final = Tag.REQUEST_MESSAGE.to_bytes(3, "big") + b"\x01"
 
 
 class KmipServer:
-    """The network calls `serve` for each connection."""
+    """Serves KMIP connections. The listener calls `serve` for each one."""
 
     def __init__(self, operations: KmipOperations, *, activating: frozenset[str] = frozenset()) -> None:
-        """`activating`: clients or groups whose new keys are active at once. vSphere never activates its own."""
+        """`activating` lists the clients or groups whose new keys start active. vSphere never activates its keys."""
         self._operations = operations
         self._activating = activating
 
     async def serve(self, stream: ByteStream) -> None:
-        """Serves one connection until its client closes it, is silent for too long, or sends what isn't KMIP."""
+        """Serves one connection until the client closes it, is idle for too long, or sends something other than
+        KMIP."""
         try:
             while content := await _next_message(stream):
                 await _send(stream, await self._answer(stream, content))
@@ -73,7 +73,7 @@ class KmipServer:
 
 
 async def _next_message(stream: ByteStream) -> bytes:
-    """Empty at the end of the stream. Raises `TtlvError` if a request neither begins nor ends as it should."""
+    """Reads one message, or returns b"" on EOF or idle timeout. Raises `TtlvError` if the framing is invalid."""
     start = b""
     with trio.move_on_after(IDLE_S_MAX):
         start = await stream.receive_some(HEADER_BYTES)
@@ -88,7 +88,7 @@ async def _next_message(stream: ByteStream) -> bytes:
 
 
 async def _exactly(stream: ByteStream, count: int) -> bytes:
-    """Never reads further, so nothing of the next message is held."""
+    """Reads exactly `count` bytes, so that no part of the next message is buffered."""
     content = bytearray()
     while len(content) < count:
         received = await stream.receive_some(count - len(content))

@@ -1,11 +1,11 @@
-"""KMIP's objects among the facts that the cluster's members share (`node/hsm/sharing.py`), and an index of them.
+"""Stores and indexes KMIP objects as signed records that the cluster replicates (`node/hsm/sharing.py`).
 
-The newest fact about an object counts, whichever member said it. Revocations and destructions raise its version by far
-more than other changes do. So they outlast what another member may say of the object at the same time.
+The record with the highest version wins, whichever member wrote it. Revocation and destruction raise the version by far
+more than other updates do, so they win over concurrent updates on other members.
 
 A write takes two round trips. The first stores an unrelated record in another AZ, so that a member that is down, hung
-or out of space fails the request before anything has changed. If the second one fails, a new object stays withheld,
-and appears only if another AZ gets it later.
+or out of space fails the request before anything has changed. If the second fails, a new object stays withheld (hidden
+from clients), and appears only if another AZ receives it later.
 """
 
 from collections.abc import Iterable
@@ -30,11 +30,11 @@ from keycluster.node.hsm.token.interface import TokenError
 
 OVERTAKEN_TEXT: Final = "another member has just changed the object: try again"
 INDEXED_AT_ONCE: Final = 64
-"""Facts between two turns of other tasks: a few milliseconds."""
+"""Number of records to index before yielding to other tasks. Takes a few milliseconds."""
 
 
 class Weight(IntEnum):
-    """By how much a change raises the version."""
+    """The amount by which each kind of update raises an object's version."""
 
     CHANGE = 1
     REVOCATION = 1 << 24
@@ -42,36 +42,36 @@ class Weight(IntEnum):
 
 
 class SharedObjects:
-    """Used on the event loop alone."""
+    """The replicated KMIP objects and their search index. Use it only on the event loop."""
 
     def __init__(self, sharing: Sharing, others: Others) -> None:
         self._sharing = sharing
         self._others = others
         self._place = 0
-        """All facts up to here are in the index."""
+        """The record store position up to which records are indexed."""
         self._uids: dict[str, dict[str, None]] = {}
-        """Objects by their marks."""
+        """Object identifiers by index term."""
         self._marks: dict[str, list[str]] = {}
         self._unacknowledged: set[str] = set()
-        """Objects that were stored here since the start, although their Create or Register failed."""
+        """Objects that this process has stored although their Create or Register failed."""
 
     def get(self, uid: str, *, even_withheld: bool = False) -> ManagedObject | None:
-        """The object's current state. None if it doesn't exist, or only one AZ is known to have it."""
+        """Returns the object's current state, or None if it doesn't exist or is known to be in only one AZ."""
         store = self._sharing.store
         fact = store.get(FactKind.OBJECT, _name(uid))
         return None if fact is None or (store.is_withheld(fact) and not even_withheld) else _read(fact)
 
     def is_unacknowledged(self, kept: ManagedObject) -> bool:
-        """Whether the request that created the object failed at this member, and nobody has changed it since."""
+        """Whether the request that created the object failed on this member, and the object is unmodified since."""
         return kept.version == 1 and (
             kept.uid in self._unacknowledged or _name(kept.uid) in self._sharing.store.withheld
         )
 
     async def put(self, kept: ManagedObject, weight: Weight = Weight.CHANGE) -> None:
-        """Returns once this is on disk in two AZs, and at all members that are reached.
+        """Writes the object, and returns once it is on disk in two AZs and on all reachable members.
 
-        Raises `KmipRefusal` if the object was changed since it was read, or is too long. Raises `HsmRefusal` if there
-        is no second AZ. If that AZ was lost during the write, the change may still take effect.
+        Raises `KmipRefusal` if the object was modified since it was read, or is too large. Raises `HsmRefusal` if no
+        second AZ is available. If that AZ was lost during the write, the write may still take effect.
         """
         content = msgspec.msgpack.encode(msgspec.structs.replace(kept, version=0))
         if len(content) > FACT_BYTES_MAX:
@@ -96,12 +96,12 @@ class SharedObjects:
         self._unacknowledged.discard(uid)
 
     async def forget(self, kept: ManagedObject) -> None:
-        """Leaves nothing of the object but its name."""
+        """Replaces the object with a tombstone that has only its identifier."""
         await self._say(kept.uid, kept.version, b"", Weight.CHANGE)
 
     async def _say(self, uid: str, version: int, content: bytes, weight: Weight) -> None:
         name, sharing = _name(uid), self._sharing
-        if weight is not Weight.REVOCATION:  # A compromised key is better revoked at one member than at none.
+        if weight is not Weight.REVOCATION:  # Revoking a compromised key on one member is better than on none.
             await self._probe()
         known = sharing.store.get(FactKind.OBJECT, name)
         if (0 if known is None else known.version) != version:
@@ -122,7 +122,10 @@ class SharedObjects:
             raise _too_few_copies()
 
     async def _tell(self, fact: Fact, only: set[NodeId] | None = None) -> set[NodeId]:
-        """Sends the key that encrypts objects too: a member that lags may lack it, and its copy would be useless."""
+        """Sends a record to other members, and returns those that stored it.
+
+        Includes the key that encrypts objects: a lagging member may lack it, which would make its copy useless.
+        """
         return await self._others.tell([*self._sharing.keys.get(KMIP_KEY, {}).values(), fact], only=only)
 
     def _in_other_azs(self) -> set[NodeId]:
@@ -131,12 +134,12 @@ class SharedObjects:
     # The index.
 
     async def find(self, mark: str) -> list[str]:
-        """The identifiers of all objects that have this mark."""
+        """Returns the identifiers of all objects with this index term."""
         await self._catch_up()
         return list(self._uids.get(mark, ()))
 
     async def _catch_up(self) -> None:
-        """Takes in what came since the last time: after a start, everything."""
+        """Indexes the records that were added since the last call; after startup, all records."""
         while True:
             for count, (place, fact) in enumerate(self._sharing.store.after(self._place)):
                 if count == INDEXED_AT_ONCE:
@@ -160,7 +163,7 @@ class SharedObjects:
 
 
 def all_marks(owner: str, texts: Iterable[str] = ()) -> list[str]:
-    """The first one is that of all the owner's objects."""
+    """Returns the index terms scoped to an owner. The first matches all of the owner's objects."""
     return [owner, *(f"{owner}/{text}" for text in texts)]
 
 
@@ -173,7 +176,7 @@ def _too_few_copies() -> HsmRefusal:
 
 
 def _read(fact: Fact) -> ManagedObject | None:
-    """None also for an object of a newer release, if this one can't know what it is."""
+    """Decodes an object. Returns None for a tombstone, or for an object from a newer release that can't be decoded."""
     try:
         return msgspec.structs.replace(_objects.decode(fact.content), version=fact.version)
     except msgspec.MsgspecError:

@@ -1,10 +1,10 @@
-"""Tags and enumerations of KMIP 1.4 (9.1.3), as far as this node uses them. Numbers never change between versions."""
+"""The KMIP 1.4 tags and enumerations (9.1.3) that the server uses. Their values are the same in all versions."""
 
 from enum import IntEnum, IntFlag
 from typing import Final
 
 VERSIONS: Final = ((1, 4), (1, 3), (1, 2), (1, 1), (1, 0))
-"""All that are spoken, the best first."""
+"""Supported protocol versions, newest first."""
 
 
 class Tag(IntEnum):
@@ -160,7 +160,7 @@ class ResultReason(IntEnum):
 
 
 class ErrorContinuation(IntEnum):
-    """What a failed item means for those behind it in its batch."""
+    """The effect of a failed operation on the rest of its batch."""
 
     CONTINUE = 1
     STOP = 2
@@ -174,7 +174,7 @@ class KeyFormat(IntEnum):
 
 
 class Algorithm(IntEnum):
-    """Cryptographic algorithms of keys that are made here."""
+    """Algorithms for which the server can generate keys."""
 
     AES = 3
     HMAC_SHA256 = 9
@@ -190,7 +190,7 @@ class CipherMode(IntEnum):
 
 
 SHA_256: Final = 6
-"""As a hashing algorithm."""
+"""The Hashing Algorithm value for SHA-256."""
 
 
 class Padding(IntEnum):
@@ -199,7 +199,7 @@ class Padding(IntEnum):
 
 
 class UsageMask(IntFlag):
-    """What a key may be used for."""
+    """The operations that a key permits (Cryptographic Usage Mask)."""
 
     ENCRYPT = 4
     DECRYPT = 8

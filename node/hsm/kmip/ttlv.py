@@ -1,15 +1,15 @@
-"""TTLV, the encoding of KMIP's messages (KMIP 1.4, 9.1): tag, type, length, value, padded to eight bytes.
+"""TTLV, the encoding of KMIP messages (KMIP 1.4, 9.1): tag, type, length and value, padded to eight bytes.
 
-There is one encoding for each value, and `decode` accepts no other: `encode(decode(content)) == content`. What was
-checked is what gets stored, and nothing hides in padding.
+`decode` accepts only the canonical encoding, so `encode(decode(content)) == content`. The stored bytes are therefore
+exactly those that were validated, and padding can't hide data.
 
-    TtlvError            whatever isn't TTLV
-    ├── CutOff           the content ends within an item
-    ├── TrailingBytes    something follows the one item
-    ├── Overlapping      an item doesn't end within its structure
+    TtlvError            any invalid TTLV
+    ├── CutOff           the input ends inside an item
+    ├── TrailingBytes    bytes follow the top-level item
+    ├── Overlapping      an item extends beyond its structure
     ├── TypeUnknown
-    ├── LengthWrong      a length that its type can't have
-    ├── ValueMalformed   a text that isn't UTF-8, a truth value that is neither, padding with content
+    ├── LengthWrong      the length is invalid for the type
+    ├── ValueMalformed   a string that isn't UTF-8, a boolean other than 0 or 1, or non-zero padding
     ├── TooLong
     ├── TooDeep
     └── TooMany
@@ -24,15 +24,15 @@ from msgspec import Struct
 
 HEADER_BYTES: Final = 8
 MESSAGE_BYTES_MAX: Final = 256 * 1024
-"""A hundred times the longest message of MongoDB, MySQL, vSphere or Synology. Each connection may hold one."""
+"""100 times the largest message from MongoDB, MySQL, vSphere or Synology. Each connection may buffer one message."""
 DEPTH_MAX: Final = 16
-"""The specification's deepest message, an answer with a wrapped key, has 9 levels."""
+"""Maximum nesting. The specification's deepest message, a response with a wrapped key, has 9 levels."""
 ITEMS_MAX: Final = 8_192
-"""An item takes eight bytes of a message, but some 150 of memory."""
+"""Maximum items per message. An item can be as small as 8 bytes on the wire, but takes about 150 in memory."""
 
 
 class TtlvError(Exception):
-    """The text says what is wrong and where, and never has content."""
+    """Invalid TTLV. The message describes the error and its location, and never includes values."""
 
 
 class CutOff(TtlvError): ...
@@ -81,22 +81,22 @@ Value = int | str | bytes | tuple["Item", ...]
 
 
 class Item(Struct, frozen=True):
-    """One value with its tag. `value` is what `kind` says: a tuple of items, a number, a bool, a str or bytes."""
+    """A tagged value. Depending on `kind`, `value` is a tuple of items, a number, a bool, a str or bytes."""
 
     tag: int
     kind: Kind
     value: Value
 
     def __repr__(self) -> str:
-        """Without the value: it may be a key."""
+        """Omits the value, which may be a key."""
         return f"Item({self.tag:06X}, {self.kind.name})"
 
 
-# Items of each kind, for whoever writes messages.
+# Constructors for each item type.
 
 
 def structure(tag: int, *items: Item | None) -> Item:
-    """A structure of those items that aren't None."""
+    """Builds a structure, skipping items that are None."""
     return Item(tag, Kind.STRUCTURE, tuple(item for item in items if item is not None))
 
 
@@ -121,7 +121,7 @@ def octets(tag: int, value: bytes) -> Item:
 
 
 def date(tag: int, seconds: int) -> Item:
-    """`seconds`: since 1970."""
+    """Builds a date from seconds since the epoch."""
     return Item(tag, Kind.DATE, seconds)
 
 
@@ -129,7 +129,7 @@ def date(tag: int, seconds: int) -> Item:
 
 
 def encode(item: Item) -> bytes:
-    """Raises `struct.error` or `OverflowError` for a number that its kind can't have."""
+    """Encodes an item. Raises `struct.error` or `OverflowError` if a number is out of range for its type."""
     content = bytearray()
     _write(content, item)
     return bytes(content)
@@ -161,7 +161,7 @@ def _value_bytes(kind: Kind, value: int | str | bytes) -> bytes:
 
 
 def _big_integer_bytes(value: int) -> int:
-    """The shortest length: a multiple of eight with room for the sign."""
+    """Returns the shortest encoded length: a multiple of eight bytes that includes the sign bit."""
     bits = (value if value >= 0 else ~value).bit_length() + 1
     return -(-bits // 64) * 8
 
@@ -174,14 +174,14 @@ _NUMBERS: Final = {
     Kind.DATE: struct.Struct(">q"),
     Kind.INTERVAL: struct.Struct(">I"),
 }
-"""Kinds of a fixed length."""
+"""Layouts of the fixed-length types."""
 
 
 # Decoding.
 
 
 def item_bytes(header: bytes) -> int:
-    """The length of the whole item that begins with these eight bytes. Raises `TooLong`."""
+    """Returns the total length of the item with this eight-byte header. Raises `TooLong`."""
     length = HEADER_BYTES + int.from_bytes(header[4:8], "big")
     if length > MESSAGE_BYTES_MAX:
         raise TooLong(f"a message has at most {MESSAGE_BYTES_MAX} bytes")
@@ -189,7 +189,7 @@ def item_bytes(header: bytes) -> int:
 
 
 def decode(content: bytes) -> Item:
-    """Decodes the one item that `content` is."""
+    """Decodes `content`, which must be exactly one item."""
     if len(content) > MESSAGE_BYTES_MAX:
         raise TooLong(f"a message has at most {MESSAGE_BYTES_MAX} bytes")
     decoder = _Decoder(content)
@@ -207,7 +207,7 @@ class _Decoder:
         self._items = 0
 
     def item(self, at: int, end: int, *, depth: int) -> tuple[Item, int]:
-        """The item at `at`, which must end before `end`, and where the next one begins."""
+        """Decodes the item at offset `at`, which must not extend beyond `end`. Returns it and the next offset."""
         self._items += 1
         if self._items > ITEMS_MAX:
             raise TooMany(f"a message has at most {ITEMS_MAX} items")
