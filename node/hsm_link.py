@@ -1,7 +1,7 @@
-"""The client's end of the link to an HSM node (`cluster/wire/hsm.py`).
+"""The client side of the HSM link protocol (`cluster/wire/hsm.py`).
 
-KMS nodes, the officer's command line and other members all use it. One connection carries any number of requests at
-once. It has no pool and no second attempts: whoever calls knows the other members.
+KMS nodes, the officer's CLI and other HSM members all use it. One connection multiplexes any number of concurrent
+requests. There is no pooling or retry here: failover to other members is up to the caller.
 """
 
 import itertools
@@ -33,10 +33,10 @@ from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
 READ_BYTES: Final = 256 * 1024
 NUMBERS_MAX: Final = 2**32 - 1
 ANSWER_S_MAX: Final = 10.0
-"""For requests without a deadline of their own."""
+"""Timeout for requests that have no deadline of their own."""
 
 LOG_IN_S_MAX: Final = 30.0
-"""The HSM node hashes one password after the other, which takes up to seconds each on a busy machine."""
+"""Login timeout. An HSM node hashes passwords one at a time, and each can take seconds on a busy machine."""
 
 SEND_S_MAX: Final = 5.0
 
@@ -44,12 +44,12 @@ M = TypeVar("M", bound=HsmMessage)
 
 
 class LinkLost(Exception):
-    """The connection ended, or an answer didn't come in time. Nobody knows what became of the requests."""
+    """The connection closed or a response timed out. The outcome of the requests in flight is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class HsmMember:
-    """Where an HSM node is, and by which key it is known."""
+    """An HSM node's address and identity key."""
 
     node: NodeId
     az: str
@@ -60,7 +60,7 @@ class HsmMember:
 
 @dataclass(slots=True)
 class _Asked:
-    """Requests that were sent together, and their answers so far."""
+    """A batch of requests in flight, and the responses received so far."""
 
     kinds: dict[int, type[HsmRequest]]
     answers: dict[int, HsmMessage | HsmRefusal]
@@ -68,7 +68,7 @@ class _Asked:
 
 
 class HsmLink:
-    """One connection. Made by `connected`."""
+    """A connection to an HSM node. Open one with `connected`."""
 
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream
@@ -78,10 +78,10 @@ class HsmLink:
         self._is_sending = False
         self._lost = ""
         self.lost = trio.Event()
-        """Set once the connection is of no more use."""
+        """Set when the connection becomes unusable."""
 
     async def ask(self, request: HsmRequest, answer: type[M], *, deadline: float | None = None) -> M:
-        """Asks one thing. Raises `HsmRefusal` or `LinkLost`."""
+        """Sends one request and returns its response. Raises `HsmRefusal` or `LinkLost`."""
         [given] = await self.ask_all([request], deadline=deadline)
         if isinstance(given, HsmRefusal):
             raise given
@@ -90,15 +90,15 @@ class HsmLink:
         return given
 
     async def log_in(self, user: str, password: str) -> Session:
-        """Raises `HsmRefusal` or `LinkLost`."""
+        """Logs in as `user`. Raises `HsmRefusal` or `LinkLost`."""
         return await self.ask(LogIn(user, password), Session, deadline=trio.current_time() + LOG_IN_S_MAX)
 
     async def ask_all(
         self, requests: Sequence[HsmRequest], *, request_ids: Sequence[bytes] = (), deadline: float | None = None
     ) -> list[HsmMessage | HsmRefusal]:
-        """Sends the requests in one frame and returns their answers in the same order.
+        """Sends the requests in one frame and returns their responses in the same order. Raises `LinkLost`.
 
-        `request_ids`: of the KMS requests that they are for. `deadline`: on trio's clock. Raises `LinkLost`.
+        `request_ids` are the ids of the KMS requests that they serve. `deadline` is on trio's clock.
         """
         until = trio.current_time() + ANSWER_S_MAX if deadline is None else deadline
         left_ms = min(max(int((until - trio.current_time()) * 1_000), 1), DEADLINE_MS_MAX)
@@ -122,7 +122,7 @@ class HsmLink:
         return [asked.answers[number] for number in asked.kinds]
 
     async def _send(self, frame: bytes) -> None:
-        """Sends a frame, or leaves it to the task that is sending already."""
+        """Sends a frame, or queues it for the task that is already sending."""
         if self._lost:
             raise LinkLost(self._lost)
         self._unsent.append(frame)
@@ -132,7 +132,7 @@ class HsmLink:
         try:
             while self._unsent:
                 content, self._unsent = b"".join(self._unsent), []
-                # Shielded, because half a frame would end the connection for all.
+                # Shielded, because a partial frame would break the connection for all requests.
                 with trio.move_on_after(SEND_S_MAX, shield=True) as scope:
                     await self._stream.send_all(content)
                 if scope.cancelled_caught:
@@ -145,7 +145,7 @@ class HsmLink:
             self._is_sending = False
 
     async def read(self) -> None:
-        """Takes in answers until the connection ends."""
+        """Receives and dispatches responses until the connection closes."""
         splitter = FrameSplitter(FRAME_BYTES_MAX)
         try:
             while content := await self._stream.receive_some(READ_BYTES):
@@ -160,14 +160,14 @@ class HsmLink:
         if reply.id == 0:
             raise FrameMalformed(decode_failure(reply.body).message)
         asked = self._asked.get(reply.id)
-        if asked is None:  # Its caller has given up.
+        if asked is None:  # The caller has timed out or was cancelled.
             return
         asked.answers[reply.id] = _answer(reply, asked.kinds[reply.id])
         if len(asked.answers) == len(asked.kinds):
             asked.done.set()
 
     def lose(self, reason: str) -> None:
-        """Ends all waiting requests. The connection is of no more use."""
+        """Marks the connection unusable, and fails all requests in flight."""
         self._lost = self._lost or reason
         self.lost.set()
         for asked in self._asked.values():
@@ -180,7 +180,7 @@ def _answer(reply: Reply[Raw], asked: type[HsmRequest]) -> HsmMessage | HsmRefus
     failure = decode_failure(reply.body)
     try:
         return HsmRefusal(HsmCode(failure.code), failure.message)
-    except ValueError:  # Of a newer release.
+    except ValueError:  # An error code from a newer release.
         return HsmRefusal(HsmCode.TOKEN_FAILED, failure.message)
 
 
@@ -188,7 +188,7 @@ def _answer(reply: Reply[Raw], asked: type[HsmRequest]) -> HsmMessage | HsmRefus
 async def connected(
     member: HsmMember, *, network: Network, identity: TlsIdentity, tenant_ca: bytes
 ) -> AsyncIterator[HsmLink]:
-    """A connection to this member, closed at the end of the block. Raises `LinkLost`."""
+    """Connects to a member for the duration of the block. Raises `LinkLost`."""
     try:
         stream = await network.dial_peer(
             member.address, identity=identity, peer_ca=tenant_ca, expected_public_key=member.identity_key
@@ -201,7 +201,8 @@ async def connected(
             nursery.start_soon(link.read)
             try:
                 yield link
-            except Exception as error:  # noqa: BLE001  # Raised below: the nursery would wrap it into a group.
+            # Re-raised below, outside the nursery, which would wrap it in a group.
+            except Exception as error:  # noqa: BLE001
                 error_of_body = error
             nursery.cancel_scope.cancel()
     finally:

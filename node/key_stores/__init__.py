@@ -1,1 +1,1 @@
-"""A KMS node's side of custom key stores: connecting them, and asking their HSMs."""
+"""The KMS node's side of custom key stores: connecting them, and sending requests to their HSMs."""

@@ -1,4 +1,4 @@
-"""What a node needs to reach a custom key store's HSMs, opened from the region's state."""
+"""Loads the addresses and credentials for a custom key store's HSMs from the region's state, and decrypts them."""
 
 from dataclasses import dataclass
 
@@ -11,12 +11,12 @@ from keycluster.node.hsm_link import HsmMember
 
 
 class NoAccess(Exception):
-    """The store's HSMs can't be asked from here. The text says why, without secrets."""
+    """This node can't get the credentials for the store's HSMs. The message says why, and contains no secrets."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoreAccess:
-    """The HSMs of a store, and all by which they know the region."""
+    """A store's HSMs, and the credentials with which the region authenticates to them."""
 
     cluster_id: str
     members: tuple[HsmMember, ...]
@@ -24,14 +24,14 @@ class StoreAccess:
     tenant_ca: bytes
     """X.509, DER."""
     passwords: tuple[str, ...]
-    """Of `kmsuser`. There are two only while the store is connecting: then either may be the one, the first rather."""
+    """The passwords of `kmsuser`. While the store is connecting there can be two; the first is the more likely."""
 
     def __repr__(self) -> str:
         return f"StoreAccess({self.cluster_id}, members={[member.node for member in self.members]})"
 
 
 def open_access(view: StateReader, keyring: Keyring, store: KeyStoreRecord) -> StoreAccess:
-    """Raises `NoAccess` if the cluster isn't registered any more, or a secret doesn't open here."""
+    """Loads a store's credentials. Raises `NoAccess` if its cluster isn't registered or a secret can't be decrypted."""
     cluster = load_hsm_cluster(view, store.account, store.cluster_id)
     if cluster is None:
         raise NoAccess(f"{store.cluster_id} isn't registered")

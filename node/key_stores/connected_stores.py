@@ -1,4 +1,4 @@
-"""Which custom key stores are connected, and the way into each of their HSMs, as the applied state says."""
+"""Reads the custom key stores, and the credentials for each of their HSMs, from the applied state."""
 
 from collections.abc import Mapping
 
@@ -15,7 +15,7 @@ log = structlog.get_logger(__name__)
 
 
 def all_stores(state: StateReader) -> list[str]:
-    """The ids of the region's custom key stores, connected or not."""
+    """Returns the ids of all the region's custom key stores, connected or not."""
     found: list[str] = []
     after: bytes | None = None
     while True:
@@ -27,7 +27,7 @@ def all_stores(state: StateReader) -> list[str]:
 
 
 def accesses(state: StateReader, keyring: Keyring, store_id: str) -> Mapping[NodeId, HsmAccess]:
-    """The way into each HSM of a store. Empty unless it is connected."""
+    """Returns the address and credentials for each of a store's HSMs. Empty unless the store is connected."""
     store = load_key_store(state, store_id)
     if store is None or store.state is not ConnectionState.CONNECTED:
         return {}

@@ -1,12 +1,12 @@
-"""Connects custom key stores, at the leader: Connect itself only asks for it, and returns at once.
+"""Connects custom key stores, on the leader. ConnectCustomKeyStore only requests this and returns immediately.
 
 The leader logs in to an HSM as `kmsuser` and changes its password to one that only the region knows. The new password
-is in the log, sealed, before any HSM hears of it. So whatever crashes, the region knows two passwords of which one is
-right, and the next leader goes on with them.
+is committed to the Raft log, encrypted, before any HSM receives it. So after any crash the region has two passwords,
+one of which is correct, and the next leader continues with them.
 
-What it says in the end counts only if this attempt is still the newest (`EndConnecting`). If the store is disconnected
-meanwhile, the work on it ends in the step that makes this visible (rule L5). Each question to an HSM is asked under the
-lease (rule L3).
+An attempt's result (`EndConnecting`) counts only if it is still the latest attempt. If the store is disconnected
+meanwhile, the attempt is cancelled in the same step that makes the disconnection visible (rule L5). Every request to an
+HSM is sent under the serving lease (rule L3).
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -39,14 +39,14 @@ from keycluster.node.key_stores.access import NoAccess, StoreAccess, open_access
 from keycluster.node.key_stores.connected_stores import all_stores
 
 LOOK_EVERY_S: Final = 1.0
-"""A new leader finds what the last one left within this."""
+"""Polling interval. A new leader resumes its predecessor's attempts within this time."""
 PROPOSAL_S: Final = 10.0
 HSM_S_MAX: Final = 30.0
-"""For one HSM: TCP, TLS, log-in and new password. It hashes passwords for that, and asks the other HSMs."""
+"""Timeout per HSM for TCP, TLS, login and the password change, which hashes passwords and contacts the other HSMs."""
 MISSING_S_MAX: Final = 10.0
-"""For HSMs that the others couldn't reach: mostly nobody can."""
+"""Timeout for updating the HSMs that their peers couldn't reach. Usually the region can't reach them either."""
 PASSWORD_BYTES: Final = 16
-"""Written as 32 hexadecimal digits, the longest password that CloudHSM allows."""
+"""Random bytes per password. They give 32 hexadecimal digits, the longest password that CloudHSM allows."""
 
 log = structlog.get_logger(__name__)
 
@@ -56,7 +56,7 @@ LOGIN_ERRORS: Final = {
     HsmCode.USER_LOCKED: ConnectionErrorCode.USER_LOCKED_OUT,
     HsmCode.USER_LOGGED_IN: ConnectionErrorCode.USER_LOGGED_IN,
 }
-"""Refusals that hold for the whole cluster. To try another HSM could only lock the user."""
+"""Errors that apply to the whole cluster. Trying another HSM could only lock the user out."""
 
 
 class Failed(Exception):
@@ -68,19 +68,19 @@ class Failed(Exception):
 
 
 class Over(Exception):
-    """This node has no business with the attempt any more."""
+    """This node must abandon the attempt: it was superseded, or the node can no longer act as the leader."""
 
 
 @dataclass(slots=True)
 class _Attempt:
-    """One attempt at this node."""
+    """A connection attempt that is running on this node."""
 
     number: int
     scope: trio.CancelScope
 
 
 class KeyStoreConnector:
-    """Runs at every node, acts at the leader. Restarting it loses nothing."""
+    """The actor that connects stores. It runs on every node, acts only on the leader, and is safe to restart."""
 
     def __init__(
         self, *, node: NodeId, consensus: Consensus, keyring: Keyring, entropy: Entropy, network: Network
@@ -92,13 +92,13 @@ class KeyStoreConnector:
         self._network = network
         self._caller = region_caller(node)
         self._connecting: set[str] = set()
-        """Stores in this state, by what was applied here."""
+        """Ids of the stores that are CONNECTING in the applied state."""
         self._attempts: dict[str, _Attempt] = {}
         self._wakes = trio.Event()
         self.clear()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Looks when a store changes, and now and then while one is being connected, until cancelled."""
+        """Starts attempts when a store changes, and polls while any store is connecting. Runs until cancelled."""
         self._attempts.clear()
         async with trio.open_nursery() as nursery:
             task_status.started()
@@ -115,7 +115,7 @@ class KeyStoreConnector:
                 attempt = self._attempts[store_id] = _Attempt(store.attempt, trio.CancelScope())
                 nursery.start_soon(self._run_attempt, store_id, attempt)
 
-    # As a `StateCache`.
+    # The `StateCache` interface.
 
     def invalidate(self, touched: Iterable[tuple[int, bytes]]) -> None:
         for table, row in touched:
@@ -127,7 +127,7 @@ class KeyStoreConnector:
             self._follow(store_id)
 
     def _follow(self, store_id: str) -> None:
-        """Ends the work on an attempt that is over, in the step that makes this visible."""
+        """Tracks a store's state, and cancels an obsolete attempt in the same step that makes the update visible."""
         store = load_key_store(self._consensus.view, store_id)
         is_connecting = store is not None and store.state is ConnectionState.CONNECTING
         attempt = self._attempts.get(store_id)
@@ -161,7 +161,7 @@ class KeyStoreConnector:
                 await self._propose(ChooseKeyStorePassword(store_id, number, self._new_password(store_id)))
                 store = self._current(store_id, number)
             access = open_access(self._consensus.view, self._keyring, store)
-            # No HSM has heard of a password that was chosen just now.
+            # No HSM has received a password that was only just chosen, so don't try it.
             tried = access.passwords[-known:]
             await self._change_password(access, tried, lambda: self._current(store_id, number))
         except NoAccess as reason:
@@ -173,7 +173,8 @@ class KeyStoreConnector:
         await self._propose(EndConnecting(store_id, number, error))
 
     def _current(self, store_id: str, number: int) -> KeyStoreRecord:
-        """The store as it is now. Raises `Over` if its HSMs may not be asked by this node in this attempt."""
+        """Returns the store's current record. Raises `Over` if this node may no longer contact its HSMs in this
+        attempt."""
         store = load_key_store(self._consensus.view, store_id)
         if store is None or store.state is not ConnectionState.CONNECTING or store.attempt != number:
             raise Over("the attempt is over")
@@ -182,7 +183,7 @@ class KeyStoreConnector:
         return store
 
     def _new_password(self, store_id: str) -> bytes:
-        """Sealed. Raises `NoAccess`."""
+        """Generates a password and returns it encrypted. Raises `NoAccess`."""
         password = self._entropy.random_bytes(PASSWORD_BYTES).hex().encode()
         nonce, region = self._entropy.random_bytes(NONCE_BYTES), load_region(self._consensus.view)
         generation, owner = 0 if region is None else region.generation, key_store_row(store_id)
@@ -194,7 +195,7 @@ class KeyStoreConnector:
             raise NoAccess(str(unknown)) from None
 
     async def _propose(self, body: CommandBody) -> None:
-        """Raises `Over` if the region doesn't take it. Whoever leads looks again."""
+        """Proposes a command. Raises `Over` if it fails or times out; the current leader then retries the attempt."""
         with trio.move_on_after(PROPOSAL_S):
             try:
                 refusal = (await self._consensus.propose(encode_command(body, self._caller))).error()
@@ -210,9 +211,10 @@ class KeyStoreConnector:
     async def _change_password(
         self, access: StoreAccess, tried: Sequence[str], check: Callable[[], KeyStoreRecord]
     ) -> None:
-        """Gives `kmsuser` the next password at one HSM, which tells the others. Raises `Failed`.
+        """Sets the new password of `kmsuser` on one HSM, which replicates it to the others. Raises `Failed`.
 
-        `tried`: the passwords that may be right now. `check` is called before each question, and raises `Over`.
+        `tried` lists the passwords that may currently be valid. `check` is called before each request, and may raise
+        `Over`.
         """
         troubles: dict[NodeId, str] = {}
         are_silent = True
@@ -221,7 +223,7 @@ class KeyStoreConnector:
                 spread = await self._change_at(member, access, tried, check)
             except LinkLost as lost:
                 troubles[member.node] = str(lost)
-                tried = access.passwords  # It may have changed the password before it was lost.
+                tried = access.passwords  # It may have changed the password before the link was lost.
             except HsmRefusal as refusal:
                 _raise_if_final(refusal)
                 troubles[member.node] = str(refusal)
@@ -235,20 +237,21 @@ class KeyStoreConnector:
     async def _change_at(
         self, member: HsmMember, access: StoreAccess, tried: Sequence[str], check: Callable[[], KeyStoreRecord]
     ) -> Spread:
-        """Raises `HsmRefusal`, `LinkLost` or `Failed`."""
+        """Logs in to one HSM and changes the password. Raises `HsmRefusal`, `LinkLost` or `Failed`."""
         with trio.move_on_after(HSM_S_MAX):
             check()
             async with connected(
                 member, network=self._network, identity=access.identity, tenant_ca=access.tenant_ca
             ) as link:
                 await _log_in(link, access, tried, check)
-                check()  # An earlier attempt may have come as far. Then this tells HSMs that were away.
+                # If an earlier attempt already changed it, repeating the change updates the HSMs that were down.
+                check()
                 deadline = trio.current_time() + HSM_S_MAX
                 return await link.ask(ChangePassword(access.passwords[0]), Spread, deadline=deadline)
         raise LinkLost("the HSM doesn't answer in time")
 
     async def _tell_missing(self, spread: Spread, access: StoreAccess, check: Callable[[], KeyStoreRecord]) -> None:
-        """Changes the password where the other HSMs couldn't: one may be cut off from them, but not from the region."""
+        """Changes the password directly on the HSMs that are cut off from their peers but reachable from the region."""
 
         async def tell(member: HsmMember) -> None:
             try:
@@ -266,7 +269,7 @@ class KeyStoreConnector:
 async def _log_in(
     link: HsmLink, access: StoreAccess, tried: Sequence[str], check: Callable[[], KeyStoreRecord]
 ) -> None:
-    """With the first password that is right. Raises `HsmRefusal`, `LinkLost` or `Failed`."""
+    """Logs in with the first password that works. Raises `HsmRefusal`, `LinkLost` or `Failed`."""
     for password in tried:
         check()
         try:
@@ -282,7 +285,7 @@ async def _log_in(
 
 
 def _raise_if_final(refusal: HsmRefusal) -> None:
-    """Raises `Failed` unless another HSM may do what this one refuses."""
+    """Raises `Failed` unless the request may succeed on another HSM."""
     if refusal.code in LOGIN_ERRORS:
         raise Failed(LOGIN_ERRORS[refusal.code], str(refusal)) from None
     if not refusal.retryable:

@@ -1,8 +1,8 @@
-"""Has HSMs delete the material of KMS keys that are gone, as maintenance of the leader.
+"""The leader's background task that deletes the HSM key material of deleted KMS keys.
 
-The state lists what is still to delete (`Table.HSM_DELETIONS`). A key leaves the list once all HSMs of its store have
-deleted it, those too that were away: until then the leader asks again. While a store is disconnected its keys stay.
-Once a store is deleted nobody can be asked any more, so its keys are left to the tenant's officer.
+`Table.HSM_DELETIONS` lists the pending deletions. The leader retries each until all of the store's HSMs have confirmed
+it, including those that were down. Deletions wait while a store is disconnected. Once a store is deleted the region
+can't reach its HSMs, so the remaining keys are left to the tenant's officer.
 """
 
 from collections import defaultdict
@@ -23,20 +23,20 @@ from keycluster.node.key_stores.sessions import KeyStoreSessions, NobodyReady, N
 
 LOOK_EVERY_S: Final = 5.0
 AGAIN_AFTER_S: Final = 60.0
-"""How long a store is left alone that has an HSM away, or none that answers."""
+"""Retry delay for a store of which some or all HSMs didn't respond."""
 SCANNED: Final = 1_000
 AT_ONCE: Final = 32
-"""Keys of one store that its HSMs are asked for together."""
+"""Maximum keys in one batch of deletions for a store."""
 DELETED_S_MAX: Final = 10.0
 PROPOSAL_S: Final = 10.0
 NO_REQUEST: Final = bytes(16)
-"""For the HSMs' log: no request of a caller's is behind it."""
+"""The request id that the HSMs log for work that no caller requested."""
 
 log = structlog.get_logger(__name__)
 
 
 class HsmDeletions:
-    """Runs at every node, acts at the leader. Restarting it loses nothing."""
+    """The actor that deletes HSM keys. It runs on every node, acts only on the leader, and is safe to restart."""
 
     def __init__(self, *, node: NodeId, consensus: Consensus, sessions: KeyStoreSessions) -> None:
         self._node = node
@@ -44,17 +44,17 @@ class HsmDeletions:
         self._sessions = sessions
         self._caller = region_caller(node)
         self._left_alone: dict[str, float] = {}
-        """Until when, by store."""
+        """Earliest time of the next attempt, by store id."""
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Looks now and then, until cancelled."""
+        """Processes pending deletions periodically until cancelled."""
         task_status.started()
         while True:
             await trio.sleep(LOOK_EVERY_S)
             await self.look()
 
     async def look(self) -> None:
-        """Goes once through the list. Does nothing on a follower."""
+        """Makes one pass over the pending deletions. Does nothing on a follower."""
         after: bytes | None = None
         while self._consensus.leader == self._node:
             rows = self._consensus.view.scan(Table.HSM_DELETIONS, after=after, limit=SCANNED)
@@ -62,7 +62,7 @@ class HsmDeletions:
             for row, _ in rows:
                 store_id, name = parse_hsm_deletion_row(row)
                 names[store_id].append(name)
-            async with trio.open_nursery() as nursery:  # One store's HSMs may hang.
+            async with trio.open_nursery() as nursery:  # Concurrently, because one store's HSMs may hang.
                 for store_id, listed in names.items():
                     nursery.start_soon(self._delete_all, store_id, listed)
             if len(rows) < SCANNED:
@@ -84,7 +84,7 @@ class HsmDeletions:
                 return
 
     async def _delete(self, store_id: str, names: list[bytes]) -> list[bytes] | None:
-        """Those that no HSM has any more, or that nobody can ask for. None if no HSM has answered."""
+        """Returns the keys that all HSMs have deleted (all keys if the store is gone), or None if no HSM responded."""
         store = load_key_store(self._consensus.view, store_id)
         if store is None:
             return names
@@ -104,7 +104,7 @@ class HsmDeletions:
         return [name for name, answer in found if isinstance(answer, Spread) and not answer.missing]
 
     async def _forget(self, store_id: str, names: list[bytes]) -> bool:
-        """Returns whether the region has crossed them off."""
+        """Removes the keys from the pending deletions. Returns whether that was committed."""
         command = encode_command(ForgetHsmKeys(store_id, tuple(names)), self._caller)
         with trio.move_on_after(PROPOSAL_S):
             try:

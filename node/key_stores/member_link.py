@@ -1,12 +1,13 @@
-"""Keeps this node logged in at one HSM.
+"""Maintains this node's logged-in connection to one HSM.
 
     CONNECTING → READY ⇄ DOUBTED
           ↘       ↓        ↓
-             AWAY (with ever longer pauses) → READY
+             AWAY (reconnects with exponential backoff) → READY
 
-A member that has left requests unanswered, and has been silent since, is *doubted*: it gets no more requests, and is
-asked for a random byte. If that comes, the member was only slow. Otherwise it hangs, and is away. Requests wait for a
-member that is connecting or doubted, because it may be ready in a moment. Nobody waits for one that is away.
+A member that has missed a request's deadline and been silent since is *doubted*: it gets no more requests, and is
+probed with a request for one random byte. If it responds, it was only slow. Otherwise it is considered hung, and is
+*away*. Requests wait for a member that is connecting or doubted, because it may soon be ready, but not for one that is
+away.
 """
 
 import random
@@ -31,16 +32,15 @@ from keycluster.cluster.wire.hsm import (
 from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost, connected
 
 CONNECT_S_MAX: Final = 5.0
-"""For TCP and TLS. The log-in has the link's own limit, since the HSM node has to hash a password for it. That takes
-seconds on a busy machine."""
+"""Timeout for TCP and TLS. Login has its own timeout, because password hashing takes seconds on a busy HSM node."""
 SILENCE_S_MAX: Final = 0.25
-"""How long a member that was asked may say nothing at all. Requests may have shorter deadlines, so none of them alone
-shows that it hangs."""
+"""Time without any response after which a member is doubted. Request deadlines may be shorter, so one timeout alone
+doesn't show that it hangs."""
 PROBE_S_MAX: Final = 1.0
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 10.0
 STEADY_S: Final = 5.0
-"""A connection that lasted so long is made again at once when it ends."""
+"""A connection that lasted this long is re-established without backoff."""
 
 log = structlog.get_logger(__name__)
 
@@ -53,23 +53,23 @@ class LinkState(StrEnum):
 
 
 HOPEFUL: Final = frozenset({LinkState.CONNECTING, LinkState.DOUBTED})
-"""States that end within seconds."""
+"""Transient states, which resolve within seconds and are worth waiting for."""
 
 
 @dataclass(frozen=True, slots=True)
 class HsmAccess:
-    """One HSM of a connected store, and what it takes to get in. If any of it changes, a new link begins."""
+    """The address and credentials for one HSM of a connected store. If any of them changes, the link is replaced."""
 
     member: HsmMember
     tenant_ca: bytes
     """X.509, DER."""
     identity: TlsIdentity
-    """The region's, certified by the tenant's CA."""
+    """The region's client certificate and key, issued by the tenant's CA."""
     password: str = field(repr=False)
 
 
 class MemberLink:
-    """One HSM's. `run` keeps the link until cancelled."""
+    """The connection to one HSM, with health tracking. `run` keeps it connected until cancelled."""
 
     def __init__(
         self,
@@ -79,15 +79,15 @@ class MemberLink:
         jitter: random.Random,
         moved: Callable[[], None],
     ) -> None:
-        """`moved` is called after each change of state."""
+        """`moved` is called after each state change."""
         self.access = access
         self.state = LinkState.CONNECTING
         self.asked = 0
-        """Requests that wait for its answer."""
+        """Number of requests in flight."""
         self.trouble = ""
-        """Why it is away, in one line."""
+        """A one-line reason why the HSM is away."""
         self.refusal: HsmCode | None = None
-        """Why it refused the last login. None if it accepted it or didn't respond."""
+        """The error code of the last login, or None if the HSM accepted it or didn't respond."""
         self.scope = trio.CancelScope()
         self._network = network
         self._jitter = jitter
@@ -97,12 +97,12 @@ class MemberLink:
         self._pause_s = PAUSE_S_MIN
         self._was_steady = False
         self._silent_since: float | None = None
-        """When the member was first asked after its last answer."""
+        """Time of the first request since the member's last response."""
 
     async def ask_all(
         self, requests: Sequence[HsmRequest], *, request_ids: Sequence[bytes], deadline: float
     ) -> Sequence[HsmMessage | HsmRefusal]:
-        """Asks this HSM, which must be ready. Raises `LinkLost`."""
+        """Sends requests to this HSM, which must be ready, and returns the responses. Raises `LinkLost`."""
         link = self._link
         if link is None:
             raise LinkLost("the link has just ended")
@@ -119,7 +119,7 @@ class MemberLink:
             self.asked -= len(requests)
         self._silent_since = None
         if any(isinstance(answer, HsmRefusal) and answer.code is HsmCode.NOT_ALLOWED for answer in answers):
-            link.lose("the officer has ended the session")  # Only a new log-in shows whether that is for good.
+            link.lose("the officer has ended the session")  # A new login will show whether access is revoked.
         return answers
 
     @property
@@ -127,7 +127,7 @@ class MemberLink:
         return self._silent_since is not None and trio.current_time() - self._silent_since >= SILENCE_S_MAX
 
     def end(self) -> None:
-        """Ends the link at once, and all requests that wait for it."""
+        """Closes the link immediately, and fails all requests in flight."""
         if self._link is not None:
             self._link.lose("the custom key store was disconnected")
         self._link = None
@@ -144,7 +144,7 @@ class MemberLink:
                     self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
 
     async def _serve(self) -> str:
-        """Connects, and stays connected as long as possible. Returns what ended it."""
+        """Connects, logs in and serves until the connection is lost. Returns the reason."""
         access = self.access
         with trio.move_on_after(CONNECT_S_MAX) as scope:
             try:
@@ -159,15 +159,15 @@ class MemberLink:
                 self.refusal = None
                 return str(lost)
             except HsmRefusal as refusal:
-                # Also after a wrong password: the same one again locks nobody out, and this HSM may not have heard yet
-                # that the region has changed it.
+                # Retry even after a wrong password. Repeating the same one doesn't lock the user, and this HSM may not
+                # have received the region's password change yet.
                 self.refusal = refusal.code
                 return f"log-in refused: {refusal.code}"
         self.refusal = None
         return "no connection in time"
 
     async def _stay(self, link: HsmLink) -> str:
-        """Uses the link until it ends, and says what ended it."""
+        """Offers the link for requests until it is lost. Returns the reason."""
         began = trio.current_time()
         async with trio.open_nursery() as self._nursery:
             self._link, self._silent_since, self._pause_s = link, None, PAUSE_S_MIN
@@ -175,7 +175,7 @@ class MemberLink:
             try:
                 await link.lost.wait()
             finally:
-                self._link = None  # Before the nursery closes: from now on nobody may start a probe.
+                self._link = None  # Before the nursery closes, so that no new probe can start.
             self._nursery.cancel_scope.cancel()
         trouble = "it doesn't answer" if self.state is LinkState.DOUBTED else "the connection ended"
         self._was_steady = self.state is LinkState.READY and trio.current_time() - began > STEADY_S
@@ -194,7 +194,7 @@ class MemberLink:
         try:
             await link.ask(GenerateRandom(1), Content, deadline=trio.current_time() + PROBE_S_MAX)
         except HsmRefusal:
-            pass  # It answers.
+            pass  # An error response also shows that it is alive.
         except LinkLost:
             link.lose("it doesn't answer")
             return

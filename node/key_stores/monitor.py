@@ -1,7 +1,7 @@
-"""Keeps the region's view of connected custom key stores current: their members, and whether any can be used.
+"""Keeps the region's view of connected custom key stores current: their members, and whether any is usable.
 
-The leader polls one HSM of each store at a time for the officer's member records. It accepts only records that the
-cluster's trust anchor has signed, so an HSM can withhold a change, but can't invent one.
+The leader polls one HSM of each store at a time for the officer's member records. It accepts only records signed by the
+cluster's trust anchor, so an HSM can withhold a membership change but can't forge one.
 """
 
 from collections import defaultdict
@@ -39,30 +39,33 @@ from keycluster.node.key_stores.member_link import LinkState
 from keycluster.node.key_stores.sessions import HsmStatistics, KeyStoreSessions, NobodyReady, NotAnswered
 
 POLL_EVERY_S: Final = 2.0
-"""Also limits the commands that one tenant's HSMs can cause: one per store and poll."""
+"""Polling interval. It also limits the commands that a tenant's HSMs can cause, to one per store and poll."""
 RESPONSE_S_MAX: Final = 2.0
 OUTAGE_AFTER_S: Final = 10.0
-"""A restart of the HSMs or a new password isn't reported as an outage."""
+"""Delay before an outage is reported, so that an HSM restart or a password change doesn't count as one."""
 PROPOSAL_S: Final = 10.0
 VERIFIED_MAX: Final = 8
-"""Signatures per store and poll, about a millisecond in all. Further changes follow at the next poll."""
+"""Maximum signatures verified per store and poll, about a millisecond in total. The rest wait for the next poll."""
 RECORD_BYTES_MAX: Final = 2_048
 NAMED_MAX: Final = 5
-"""Stores that the warning names."""
+"""Maximum number of stores named in the warning."""
 
 log = structlog.get_logger(__name__)
 
 
 @dataclass(slots=True)
 class _Watched:
-    """The leader's notes on one connection of a store."""
+    """The leader's polling state for one connection of a store."""
 
     usable_at: float
     polls: int = 0
 
 
 class KeyStoreMonitor:
-    """Runs at every node and acts at the leader, from region version 3 on. Restarting it loses nothing."""
+    """The actor that monitors connected stores, from region version 3 on.
+
+    It runs on every node, acts only on the leader, and is safe to restart.
+    """
 
     def __init__(
         self, *, node: NodeId, consensus: Consensus, sessions: KeyStoreSessions, outage_after_s: float = OUTAGE_AFTER_S
@@ -73,10 +76,11 @@ class KeyStoreMonitor:
         self._outage_after_s = outage_after_s
         self._caller = region_caller(node)
         self._watched: dict[tuple[str, int], _Watched] = {}
-        """By store id and connection attempt."""
+        """Polling state by store id and connection attempt."""
 
     def warning(self) -> str:
-        """Names the connected stores of which this node can use no HSM. Empty if there are none."""
+        """Returns a warning that names the connected stores with no HSM usable from this node, or "" if there are
+        none."""
         hsms = self._hsms()
         down = [
             store.store_id
@@ -103,7 +107,7 @@ class KeyStoreMonitor:
         if consensus.leader != self._node or region_version(consensus.view) < UpdateHsmMembers.since:
             return
         hsms = self._hsms()
-        async with trio.open_nursery() as nursery:  # One store's HSMs may hang.
+        async with trio.open_nursery() as nursery:  # Concurrently, because one store's HSMs may hang.
             for store in self._connected():
                 connection = store.store_id, store.attempt
                 watched = self._watched[connection] = before.get(connection) or _Watched(trio.current_time())
@@ -149,13 +153,13 @@ class KeyStoreMonitor:
             )
         except (NobodyReady, NotAnswered, KmsError):
             return
-        if isinstance(response, Members):  # An HSM of link version 1 refuses the request.
+        if isinstance(response, Members):  # An HSM with link version 1 rejects the request.
             members, removed = member_changes(cluster, response.records)
             if members or removed:
                 await self._propose(UpdateHsmMembers(store.store_id, members, removed))
 
     async def _propose(self, body: CommandBody) -> None:
-        """Gives up on a refusal or timeout: the next poll tries again."""
+        """Proposes a command. Gives up on a rejection or timeout, since the next poll retries."""
         with trio.move_on_after(PROPOSAL_S):
             try:
                 refusal = (await self._consensus.propose(encode_command(body, self._caller))).error()
@@ -168,7 +172,7 @@ class KeyStoreMonitor:
 def member_changes(
     cluster: HsmClusterRecord, records: Sequence[Fact]
 ) -> tuple[tuple[HsmRecord, ...], tuple[NodeId, ...]]:
-    """The members that joined or moved, and those that were removed, by the records that the officer has signed."""
+    """Returns the members that joined or moved and those that were removed, according to officer-signed records."""
     known = {member.node: member for member in cluster.members}
     changes: dict[NodeId, tuple[Fact, MemberFact]] = {}
     try:

@@ -1,6 +1,6 @@
-"""What callers are told if the HSMs of a custom key store don't do what they were asked for.
+"""Maps the failures of a custom key store's HSMs to the KMS errors that callers receive.
 
-Codes are those that AWS's model lists for each operation. The first text is AWS's.
+The error codes are those that AWS's API model lists for each operation. `UNREACHABLE_TEXT` is AWS's own message.
 """
 
 from collections.abc import Mapping
@@ -31,13 +31,13 @@ _CODES: Final[Mapping[str, type[KmsError]]] = {
     "CreateKey": CloudHsmClusterInvalidConfigurationException,
     "GenerateRandom": CustomKeyStoreInvalidStateException,
 }
-"""For the operations that don't have KMSInvalidStateException."""
+"""Error types for the operations whose model doesn't list KMSInvalidStateException."""
 
 
 def may_succeed_elsewhere(refusal: HsmRefusal) -> bool:
-    """Whether another HSM of the cluster may do what this one refuses.
+    """Whether a request that this HSM rejected may succeed on another.
 
-    It may have a key that this one lacks, and may not have ended our session.
+    Another HSM may have a key that this one lacks, or may not have closed our session.
     """
     return refusal.retryable or refusal.code in _ELSEWHERE
 
@@ -52,12 +52,12 @@ def error_of_refusal(operation: str, refusal: HsmRefusal) -> KmsError:
 
 
 def as_modelled(operation: Operation, refusal: KmsError) -> KmsError:
-    """The refusal to use a store, by the errors that AWS's model lists for the operation."""
+    """Converts the error for an unusable store to one that AWS's model lists for the operation."""
     if refusal.retryable:
         return operation.unavailable(refusal.message)
     return CustomKeyStoreInvalidStateException(refusal.message) if operation.name in _CODES else refusal
 
 
 def unreachable(operation: str, detail: str) -> KmsError:
-    """No HSM of the store answers."""
+    """Returns the error for a store whose HSMs all fail to respond."""
     return _CODES.get(operation, KMSInvalidStateException)(UNREACHABLE_TEXT, detail=detail)

@@ -1,11 +1,10 @@
 """This node's sessions with the HSMs of connected custom key stores.
 
-Each request goes to one HSM: to one in this node's AZ if it is ready, and there to the one with the least to do. Which
-other HSM is asked if that one fails is decided by the caller, who reads the state again before (`node/api/
-store_calls.py`).
+Each request goes to one ready HSM, preferring this node's AZ and then the fewest requests in flight. Failover to
+another HSM is up to the caller, which rereads the state first (`node/api/store_calls.py`).
 
-The sessions follow the applied state. They begin when a store is connected. When it is disconnected they end, and with
-them all requests that wait for its HSMs.
+Sessions follow the applied state. They open when a store is connected. When it is disconnected they close, which fails
+all its requests in flight.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -27,17 +26,17 @@ from keycluster.node.key_stores.member_link import HOPEFUL, HsmAccess, LinkState
 from keycluster.node.quota import THROTTLED_TEXT
 
 ASKED_MAX: Final = 4_096
-"""Requests of one store that wait for its HSMs at this node. One account may have 1,024 in flight at each API."""
+"""Maximum HSM requests in flight per store on this node. One account may have 1,024 in flight on each API."""
 
 _ROWS: Final = frozenset({Table.KEY_STORES, Table.HSM_CLUSTERS})
 
 
 class NobodyReady(Exception):
-    """No HSM of the store can be asked now. The text says what is wrong with each, for the log."""
+    """None of the store's HSMs is available. The message gives the reason for each, for the log."""
 
 
 class NotAnswered(Exception):
-    """An HSM was asked, and nobody knows what it did."""
+    """A request was sent to an HSM, but no response arrived, so its outcome is unknown."""
 
     def __init__(self, member: NodeId, reason: str) -> None:
         super().__init__(f"{member}: {reason}")
@@ -46,17 +45,17 @@ class NotAnswered(Exception):
 
 @dataclass(frozen=True, slots=True)
 class HsmStatistics:
-    """One HSM as this node sees it."""
+    """The status of this node's link to one HSM."""
 
     store: str
     member: NodeId
     az: str
     state: LinkState
     asked: int
-    """Requests that wait for its answer."""
+    """Number of requests in flight."""
     trouble: str
     refusal: HsmCode | None = None
-    """Why it refused the last login."""
+    """The error code of the last login, if the HSM rejected it."""
 
 
 class StoreSession:
@@ -69,7 +68,7 @@ class StoreSession:
         self._moved = trio.Event()
 
     def follow(self, wanted: Mapping[NodeId, HsmAccess]) -> None:
-        """Ends links that nobody wants any more, and begins new ones."""
+        """Closes the links that aren't in `wanted` or have changed, and opens the missing ones."""
         for member, link in list(self._links.items()):
             if wanted.get(member) != link.access:
                 del self._links[member]
@@ -80,12 +79,12 @@ class StoreSession:
         self.moved()
 
     def moved(self) -> None:
-        """Wakes whoever waits for an HSM."""
+        """Wakes the tasks that are waiting for an HSM."""
         self._moved.set()
         self._moved = trio.Event()
 
     def ready(self, avoided: Collection[NodeId] = ()) -> MemberLink | None:
-        """The HSM to ask next; None if none is ready."""
+        """Returns the best HSM for the next request, or None if none is ready."""
         ready = [
             link
             for member, link in self._links.items()
@@ -97,7 +96,7 @@ class StoreSession:
         return link.access.member.az != self._az, link.asked
 
     async def until_ready(self, avoided: Collection[NodeId], *, deadline: float) -> None:
-        """Returns when an HSM is ready, or at the deadline. Raises `NobodyReady` once it is clear that none will be."""
+        """Waits until an HSM is ready or the deadline passes. Raises `NobodyReady` if all of them are away."""
         with trio.move_on_at(deadline):
             while self.ready(avoided) is None:
                 links = [link for member, link in self._links.items() if member not in avoided]
@@ -117,7 +116,7 @@ class StoreSession:
 
 
 class KeyStoreSessions:
-    """One node's. `run` is an actor; a restart begins all sessions anew."""
+    """This node's sessions with all connected stores. `run` is an actor; restarting it reopens every session."""
 
     def __init__(
         self, *, az: str, consensus: ServerConsensus, keyring: Keyring, network: Network, entropy: Entropy
@@ -134,7 +133,7 @@ class KeyStoreSessions:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Follows the state until cancelled."""
+        """Keeps the sessions in step with the applied state until cancelled."""
         try:
             async with trio.open_nursery() as self._nursery:
                 self.clear()
@@ -171,12 +170,12 @@ class KeyStoreSessions:
             self._nursery.start_soon(link.run)
         return link
 
-    # What changes (`StateCache`).
+    # The `StateCache` interface.
 
     def invalidate(self, touched: Iterable[tuple[int, bytes]]) -> None:
         for table, row in touched:
             if table in _ROWS:
-                # Which stores use a cluster isn't known here, and they are few.
+                # Recheck every store if a cluster changed: we don't track which stores use it, and there are few.
                 self._changed |= {row.decode()} if table == Table.KEY_STORES else self._sessions.keys()
                 self._wakes.set()
 
@@ -184,22 +183,22 @@ class KeyStoreSessions:
         self._changed |= {*self._sessions, *all_stores(self._consensus.view)}
         self._wakes.set()
 
-    # For those who ask.
+    # Requests.
 
     def is_ready(self, store: str, avoided: Collection[NodeId] = ()) -> bool:
         session = self._sessions.get(store)
         return session is not None and session.ready(avoided) is not None
 
     async def until_ready(self, store: str, avoided: Collection[NodeId] = (), *, deadline: float) -> None:
-        """Returns when an HSM of the store is ready, or at the deadline. Raises `NobodyReady`.
+        """Waits until one of the store's HSMs is ready or the deadline passes. Raises `NobodyReady`.
 
-        `avoided`: HSMs that have failed the same request.
+        `avoided` lists the HSMs that have already failed this request.
         """
         session = self._sessions.get(store)
         if session is None:
             if store not in self._changed:
                 raise NobodyReady("this node has no session with its HSMs")
-            with trio.move_on_at(deadline):  # The session is about to begin.
+            with trio.move_on_at(deadline):  # The session is about to open.
                 await self._followed.wait()
             return
         await session.until_ready(avoided, deadline=deadline)
@@ -213,10 +212,10 @@ class KeyStoreSessions:
         deadline: float,
         avoided: Collection[NodeId] = (),
     ) -> tuple[NodeId, Sequence[HsmMessage | HsmRefusal]]:
-        """Asks one HSM, which must be ready, and returns its name and its answers.
+        """Sends the requests to one ready HSM, and returns its name and the responses.
 
-        The requests are on their way before any other task runs. So what the caller has just read of the state still
-        holds then. Raises `NotAnswered`, `NobodyReady`, or ThrottlingException if too many requests wait.
+        The requests are submitted before any other task runs, so the state that the caller has just read is still
+        current. Raises `NotAnswered`, `NobodyReady`, or ThrottlingException if too many requests are in flight.
         """
         session = self._sessions.get(store)
         link = None if session is None else session.ready(avoided)
