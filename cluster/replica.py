@@ -18,8 +18,8 @@ from typing import Final
 from keycluster.cluster.acknowledgements import Acknowledgements
 from keycluster.cluster.cluster_time import ClockReading, ClockVerdict, ClusterClock, NoClusterTime
 from keycluster.cluster.leases import LeaseHolder
-from keycluster.cluster.leases.followership import Followership
-from keycluster.cluster.leases.leadership import Leadership
+from keycluster.cluster.leases.followership import FollowerLeases
+from keycluster.cluster.leases.leadership import LeaderLeases
 from keycluster.cluster.leases.messages import (
     AppliedReport,
     LeaseAnswer,
@@ -108,9 +108,9 @@ class Replica:
         self._applied = applied
         self._digest = digest
         self._holder = LeaseHolder(lease_ns=config.lease_ns, drift_ppm=core.config.drift_ppm)
-        self._leadership: Leadership | None = None
+        self._leadership: LeaderLeases | None = None
         self._clock = ClusterClock(node=core.node, floor=time_floor, running_floor=running_floor)
-        self._followership = Followership(
+        self._followership = FollowerLeases(
             core,
             self._holder,
             nonces=nonces,
@@ -398,7 +398,7 @@ class Replica:
         self._settle(now)
 
     def _follow_core(self, now: Instant) -> None:
-        """Begins or ends `Leadership` when the core has gained or lost leadership."""
+        """Begins or ends `LeaderLeases` when the core has gained or lost leadership."""
         core = self._core
         leads = core.is_leader
         if self._leadership is not None and not (leads and self._leadership.term == core.term):
@@ -411,7 +411,7 @@ class Replica:
         """Drops this member's own leases (L4) and counts the others' (L6)."""
         self._holder.drop()
         self._followership.reset()
-        self._leadership = Leadership(self._core, lease_ns=self._config.lease_ns, now=now)
+        self._leadership = LeaderLeases(self._core, lease_ns=self._config.lease_ns, now=now)
         self._clock.lead(now)
         self._acknowledgements.lead()
 
@@ -487,7 +487,7 @@ class Replica:
     # Leases, as leader
 
     def _take_ask(self, sender: NodeId, ask: LeaseAsk, now: Instant) -> None:
-        """Notes a request for a lease. `Leadership.granted` checks L2's conditions after each input."""
+        """Notes a request for a lease. `LeaderLeases.granted` checks L2's conditions after each input."""
         if self._leads_in(ask.term) and self._leadership is not None and self._core.membership.is_member(sender):
             self._clock.observe(sender, ask.wall, now)
             self._leadership.ask(sender, ask, now)

@@ -69,7 +69,7 @@ class Mailbox(Generic[M]):
         return taken
 
 
-class Ask(Generic[M]):
+class PendingReply(Generic[M]):
     """The answer to one question: the actor sets it once, and the task that asked waits for it."""
 
     __slots__ = ("_answer", "_answered")

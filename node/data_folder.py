@@ -39,7 +39,7 @@ BACKUP_NAME = "backup.out"
 MARK = b"keycluster init or join did not finish here: run it again\n"
 
 
-class FolderTaken(Exception):
+class DirectoryTaken(Exception):
     """The data folder can't be used for a new node. The message is one line that says why."""
 
 
@@ -49,18 +49,18 @@ def new_data_folder(data: Path, disk: Disk, *, keep_pending: bool) -> Iterator[N
 
     The caller creates the node inside the `with` block. At its end the mark is removed, unless the block raised. With
     `keep_pending` the keys of an unfinished join are kept, because the join goes on with them. Blocking. Raises
-    `FolderTaken`.
+    `DirectoryTaken`.
     """
     disk.make_folder(data)
     try:
         unlock = lock_data(data, disk)
     except FolderInUse as error:
-        raise FolderTaken(str(error)) from None
+        raise DirectoryTaken(str(error)) from None
     try:
         remains = _remains(data, disk)
         if remains and not is_unfinished(data, disk):
             found = ", ".join(str(path.relative_to(data)) for path in remains)
-            raise FolderTaken(f"{data} holds a node already ({found}): choose another folder")
+            raise DirectoryTaken(f"{data} holds a node already ({found}): choose another folder")
         disk.replace(data / MARK_NAME, MARK)
         for path in remains:
             disk.remove(path)

@@ -15,16 +15,16 @@ from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.admin import DeliverAuditRecordsResponse, RequestServerStatus
 from keycluster.cluster.wire.errors import KMSInternalException
 from keycluster.node.actors import ActorSpec, OnFailure
-from keycluster.node.audit.changes import Changes
+from keycluster.node.audit.changes import WriteAuditor
 from keycluster.node.audit.delivery import Delivery
 from keycluster.node.audit.digests.newest import NewestDigest
 from keycluster.node.audit.digests.signer import TrailSigner
 from keycluster.node.audit.digests.signing_key import DigestKey
 from keycluster.node.audit.drain import SpoolDrain
-from keycluster.node.audit.guard import Guard
+from keycluster.node.audit.guard import SpoolMonitor
 from keycluster.node.audit.incidents import IncidentRecorder
 from keycluster.node.audit.stores import object_store, place_of
-from keycluster.node.backup.maker import BackupMaker
+from keycluster.node.backup.maker import BackupProducer
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.peer_link import lease_timing
@@ -41,8 +41,8 @@ DELIVER_S_MAX: Final = 4.0
 INCIDENT_S_MAX: Final = 3.0
 
 
-class Duties:
-    """One node's, wired: its `MemberDuties`. `actors` run them."""
+class NodeServices:
+    """One node's, wired: its `MemberServices`. `actors` run them."""
 
     def __init__(
         self,
@@ -104,9 +104,9 @@ class Duties:
         self._incidents = IncidentRecorder(
             node=config.node, consensus=consensus, trail=server.trail, delivery=self.delivery, signer=self.signer
         )
-        self._changes = Changes(node=config.node, consensus=consensus, trail=server.trail)
-        self._guard = Guard(node=config.node, consensus=consensus, room=server.room)
-        self._backups = BackupMaker(
+        self._changes = WriteAuditor(node=config.node, consensus=consensus, trail=server.trail)
+        self._guard = SpoolMonitor(node=config.node, consensus=consensus, room=server.room)
+        self._backups = BackupProducer(
             region=config.region,
             path=config.data / BACKUP_NAME,
             consensus=consensus,

@@ -59,7 +59,7 @@ class HsmMember:
 
 
 @dataclass(slots=True)
-class _Asked:
+class _PendingBatch:
     """A batch of requests in flight, and the responses received so far."""
 
     kinds: dict[int, type[HsmRequest]]
@@ -73,7 +73,7 @@ class HsmLink:
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream
         self._numbers = itertools.cycle(range(1, NUMBERS_MAX + 1))
-        self._asked: dict[int, _Asked] = {}
+        self._asked: dict[int, _PendingBatch] = {}
         self._unsent: list[bytes] = []
         self._is_sending = False
         self._lost = ""
@@ -102,7 +102,7 @@ class HsmLink:
         """
         until = trio.current_time() + ANSWER_S_MAX if deadline is None else deadline
         left_ms = min(max(int((until - trio.current_time()) * 1_000), 1), DEADLINE_MS_MAX)
-        asked = _Asked({next(self._numbers): type(request) for request in requests}, {}, trio.Event())
+        asked = _PendingBatch({next(self._numbers): type(request) for request in requests}, {}, trio.Event())
         frame = encode_requests(
             [
                 Request(number, type(request).__name__, left_ms, request_id, request)

@@ -37,21 +37,21 @@ from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId, Term
 from keycluster.node.actors import ActorSpec, OnFailure
 from keycluster.node.condition_log import ConditionLog
 from keycluster.node.config import NodeConfig
-from keycluster.node.consensus.interface import NoRoomForCopy
+from keycluster.node.consensus.interface import NoSpaceForCopy
 from keycluster.node.consensus.peer_link import lease_timing
 from keycluster.node.consensus.peers import Peer, Peers
 from keycluster.node.consensus.proposals import Proposals
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention, RaftDriver, newest_stamp
-from keycluster.node.consensus.region_room import RegionRoom
-from keycluster.node.consensus.state_work import Borrowers
-from keycluster.node.consensus.store_work import StoreWork
+from keycluster.node.consensus.region_room import DiskSpaceMonitor
+from keycluster.node.consensus.state_work import ServerProcesses
+from keycluster.node.consensus.store_work import StoreExecutor
 from keycluster.node.data_folder import Stores
 from keycluster.node.identity.sealing import SealedFile
 from keycluster.node.maintenance import Maintenance
 from keycluster.node.membership.actor import MembershipActor
 from keycluster.node.membership.address_updater import AddressUpdater
 from keycluster.node.membership.departures import Departures
-from keycluster.node.membership.directory import Directory
+from keycluster.node.membership.directory import PeerDirectory
 from keycluster.node.membership.forgotten import ForgottenMembers
 from keycluster.node.membership.key_registrar import KeyRegistrar
 from keycluster.node.membership.version_raiser import VersionRaiser
@@ -84,7 +84,7 @@ class Member:
         hardening: Hardening,
         release: Release = THIS_RELEASE,
         retention: LogRetention = DEFAULT_RETENTION,
-        borrowers: Borrowers | None = None,
+        borrowers: ServerProcesses | None = None,
     ) -> None:
         """`borrowers`: None if the node is one process."""
         self._config = config
@@ -96,12 +96,12 @@ class Member:
         self._asked_at: Instant | None = None  # When this node last asked for a lease.
         self.stores = stores
         view = stores.state.view
-        self._work = StoreWork(environment.disk, stores.folder)
+        self._work = StoreExecutor(environment.disk, stores.folder)
         self._certificates = CertificateKeeper(
             config, stores=stores, sealed_file=sealed_file, environment=environment, work=self._work
         )
         self.secrets = self._certificates.secrets
-        self.directory = Directory(
+        self.directory = PeerDirectory(
             node=config.node,
             view=view,
             introduced=[Peer(c.node, c.identity_key, c.peer_address) for c in sealed_file.secrets.contacts],
@@ -135,7 +135,7 @@ class Member:
             asked_at=self._callers_asked_at,
             borrowers=borrowers,
         )
-        self._room = RegionRoom(
+        self._room = DiskSpaceMonitor(
             node=config.node,
             work=self._work,
             membership=lambda: self.replica.core.membership,
@@ -264,12 +264,12 @@ class Member:
 
         def copy() -> SnapshotMeta:
             if not state.fits_copy(path.parent):
-                raise NoRoomForCopy
+                raise NoSpaceForCopy
             try:
                 meta = state.write_snapshot(path)
             except DiskFull:  # Something else has taken the room in the meantime.
                 disk.remove(path.with_name(path.name + ".unfinished"))
-                raise NoRoomForCopy from None
+                raise NoSpaceForCopy from None
             state.check_snapshot(path, meta)
             return meta
 

@@ -12,7 +12,7 @@ All processes of a node count towards the same limit (`tally.py`).
 from typing import Final
 
 from keycluster.cluster.wire.errors import ThrottlingException
-from keycluster.node.tally import ALONE, Tally
+from keycluster.node.tally import ALONE, SharedCounters
 
 ACCOUNT_PART: Final = 4
 """An account may hold a quarter of the limit, however many access keys it has. Three quarters are left for others."""
@@ -31,7 +31,7 @@ class AccountQuota:
 
     __slots__ = ("_held", "_limit", "_reserve", "_reserved", "_reserved_count", "_share", "_tally", "count")
 
-    def __init__(self, limit: int, tally: Tally = ALONE) -> None:
+    def __init__(self, limit: int, tally: SharedCounters = ALONE) -> None:
         self._tally = tally
         self._limit = limit
         self._share = max(1, limit // ACCOUNT_PART)

@@ -1,7 +1,7 @@
 """The half of a node that answers callers: listeners, dispatch, operations, caches and the gate.
 
 A node has one in the member's process, and may have more in processes of their own (`processes/`). Each knows the
-member through `ServerConsensus` and `MemberDuties` alone.
+member through `ServerConsensus` and `MemberServices` alone.
 """
 
 import hashlib
@@ -23,20 +23,20 @@ from keycluster.node.api.aws import AwsServer
 from keycluster.node.api.dispatch import SETTLES_SECONDS, Dispatch
 from keycluster.node.api.limits import port_limits, server_limits
 from keycluster.node.api.native import NativeServer
-from keycluster.node.api.withdrawals import Withdrawals
+from keycluster.node.api.withdrawals import RevokedConnectionCloser
 from keycluster.node.audit.gate import Gate
 from keycluster.node.audit.key_uses import KeyUses
-from keycluster.node.audit.room import SpoolRoom
+from keycluster.node.audit.room import SpoolCapacity
 from keycluster.node.audit.spool import Spool
-from keycluster.node.audit.trail import Trail
-from keycluster.node.audit.use_reports import UseReports
+from keycluster.node.audit.trail import AuditRecorder
+from keycluster.node.audit.use_reports import KeyUseReporter
 from keycluster.node.config import ListenerConfig, NodeConfig
 from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.operations.admin import OperatorCall
 from keycluster.node.operations.node_context import CACHE_BYTES_MAX, NodeContext
 from keycluster.node.system.suspension import WatchedClock
-from keycluster.node.tally import ALONE, Tally
+from keycluster.node.tally import ALONE, SharedCounters
 
 AUDIT_FOLDER = "audit"
 FIRST_SERVER = 1
@@ -86,7 +86,7 @@ class ServerConfig(Struct, frozen=True, array_like=True):
         return Path(os.fsdecode(self.data_path))
 
 
-class MemberDuties(Protocol):
+class MemberServices(Protocol):
     """What only the member's process can do for callers (`duties.py`)."""
 
     async def administer(self, operation: str, call: OperatorCall) -> Struct:
@@ -114,10 +114,10 @@ class RequestServer:
         identity: Callable[[], TlsIdentity],
         keyring: Keyring,
         consensus: ServerConsensus,
-        duties: Callable[[], MemberDuties],
+        duties: Callable[[], MemberServices],
         incarnation: str,
         number: int = FIRST_SERVER,
-        tally: Tally = ALONE,
+        tally: SharedCounters = ALONE,
     ) -> None:
         """`duties` isn't called before the server runs: the member's are built on its first request server."""
         self._config = config
@@ -143,7 +143,7 @@ class RequestServer:
             entropy=environment.entropy,
         )
         consensus.subscribe(self.key_stores)
-        self.room = room = SpoolRoom()
+        self.room = room = SpoolCapacity()
         self.spool = Spool(
             config.data / AUDIT_FOLDER,
             incarnation=incarnation,
@@ -152,11 +152,11 @@ class RequestServer:
             synced=config.syncs_records,
             is_first=number == FIRST_SERVER,
         )
-        self.use_reports = UseReports(
+        self.use_reports = KeyUseReporter(
             uses, node=config.node, consensus=consensus, spool=self.spool, period_s=config.digest_seconds
         )
         session_of = self.context.rights.session
-        self.trail = Trail(self.spool, cluster_time=consensus.cluster_time, uses=uses, session_of=session_of)
+        self.trail = AuditRecorder(self.spool, cluster_time=consensus.cluster_time, uses=uses, session_of=session_of)
         self.gate = Gate(self.trail, recorded=self._recorded, store_refusal=self.context.store_refusal, room=room)
         self.dispatch = Dispatch(
             self.context,
@@ -192,7 +192,7 @@ class RequestServer:
         )
         self.apis: dict[str, NativeServer | AwsServer] = {"native": self.native, "aws": self.aws}
         """By the names that configurations have for them."""
-        consensus.subscribe(Withdrawals(consensus, (self.native.connections, self.aws.connections)))
+        consensus.subscribe(RevokedConnectionCloser(consensus, (self.native.connections, self.aws.connections)))
 
     async def finish(self) -> None:
         """Lets the last answers leave, whose records are on their way to the disk."""

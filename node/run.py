@@ -23,12 +23,12 @@ from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention
 from keycluster.node.data_folder import Stores
-from keycluster.node.duties import Duties
+from keycluster.node.duties import NodeServices
 from keycluster.node.identity.sealing import NodeSecrets, Seal, SealedFile
 from keycluster.node.member import Member
 from keycluster.node.monitoring.listener import MonitoringListener
-from keycluster.node.monitoring.seen import Seen
-from keycluster.node.processes.asked import Host
+from keycluster.node.monitoring.seen import MetricsSnapshot
+from keycluster.node.processes.asked import RpcTargets
 from keycluster.node.processes.pool import ServerPool
 from keycluster.node.processes.supervised import ServerState
 from keycluster.node.release import THIS_RELEASE, Release
@@ -96,7 +96,7 @@ class Node:
             incarnation=environment.entropy.random_bytes(INCARNATION_BYTES).hex(),
             tally=ALONE if self.pool is None else self.pool.tally,
         )
-        self.duties: Duties = Duties(
+        self.duties: NodeServices = NodeServices(
             config,
             environment=environment,
             secrets=self._secrets,
@@ -161,7 +161,7 @@ class Node:
     def _actors(self) -> list[ActorSpec]:
         actors = [*self.member.actors(), *self.request_server.actors(), *self.duties.actors()]
         if self.pool is not None:
-            host = Host(self.member.consensus, self.duties, self.request_server)
+            host = RpcTargets(self.member.consensus, self.duties, self.request_server)
             run = partial(self.pool.run, host, self.member.driver.state.renew)
             actors.append(ActorSpec("request servers", run, OnFailure.STOP_NODE))
         return actors
@@ -187,8 +187,8 @@ class Node:
             return []
         release = version("keycluster")
 
-        def look() -> Seen:
-            return Seen(
+        def look() -> MetricsSnapshot:
+            return MetricsSnapshot(
                 self.config,
                 release=release,
                 member=self.member,

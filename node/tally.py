@@ -18,7 +18,7 @@ ROW_COUNTERS: Final = BANKS * BANK_COUNTERS
 HOLDERS_KEPT: Final = 4_096
 
 
-class Tally:
+class SharedCounters:
     """What the processes of a node hold of one resource, by holder."""
 
     __slots__ = ("_others", "_own", "_resource")
@@ -29,9 +29,9 @@ class Tally:
         self._others = others
         self._resource = resource
 
-    def of(self, resource: str) -> "Tally":
+    def of(self, resource: str) -> "SharedCounters":
         """The tally of another resource, in the same rows."""
-        return ALONE if self._own is None else Tally(self._own, self._others, f"{self._resource}/{resource}")
+        return ALONE if self._own is None else SharedCounters(self._own, self._others, f"{self._resource}/{resource}")
 
     def add(self, holder: str, amount: int) -> None:
         """In this process the holder has so much more, or less."""
@@ -48,7 +48,7 @@ class Tally:
         return sum(min(row[first], row[second], row[third]) for row in self._others)
 
 
-ALONE: Final = Tally()
+ALONE: Final = SharedCounters()
 
 
 @lru_cache(maxsize=HOLDERS_KEPT)

@@ -92,7 +92,7 @@ class Fault:
         return msgspec.convert(value, cls)
 
 
-class Effective:
+class EffectiveFaults:
     """The faults of a run that had an effect. Each counts once, when it first has one."""
 
     def __init__(self) -> None:
@@ -115,7 +115,7 @@ class DiskEffect(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Shape:
+class FaultShape:
     """The duration range and relative frequency of a kind of fault."""
 
     shortest_ns: int
@@ -123,11 +123,11 @@ class Shape:
     weight: float = 1.0
 
 
-_BRIEF = Shape(20 * MILLISECOND, 400 * MILLISECOND)
-_LEASE_LONG = Shape(20 * MILLISECOND, 2_200 * MILLISECOND)  # Some are shorter than a lease, some much longer.
-_LONG = Shape(300 * MILLISECOND, 4 * SECOND)
+_BRIEF = FaultShape(20 * MILLISECOND, 400 * MILLISECOND)
+_LEASE_LONG = FaultShape(20 * MILLISECOND, 2_200 * MILLISECOND)  # Some are shorter than a lease, some much longer.
+_LONG = FaultShape(300 * MILLISECOND, 4 * SECOND)
 
-SHAPES: dict[FaultKind, Shape] = {
+SHAPES: dict[FaultKind, FaultShape] = {
     FaultKind.LOSS: _LONG,
     FaultKind.DELAY: _LONG,
     FaultKind.DUPLICATE: _LONG,
@@ -137,36 +137,36 @@ SHAPES: dict[FaultKind, Shape] = {
     FaultKind.ONE_WAY: _LEASE_LONG,
     FaultKind.PARTIAL: _LEASE_LONG,
     FaultKind.CLOG: _LEASE_LONG,
-    FaultKind.LAG: Shape(200 * MILLISECOND, 2 * SECOND),
-    FaultKind.AZ_LOSS: Shape(300 * MILLISECOND, 4 * SECOND, 0.3),
-    FaultKind.CRASH: Shape(5 * MILLISECOND, 1_500 * MILLISECOND),
-    FaultKind.CRASH_AT_STEP: Shape(5 * MILLISECOND, 1_500 * MILLISECOND),
-    FaultKind.CRASH_AT_WRITE: Shape(5 * MILLISECOND, 1_500 * MILLISECOND),
-    FaultKind.CRASH_ALL: Shape(5 * MILLISECOND, 1_500 * MILLISECOND, 0.15),
-    FaultKind.RESTART: Shape(5 * MILLISECOND, 600 * MILLISECOND),
-    FaultKind.PAUSE: Shape(10 * MILLISECOND, 2_000 * MILLISECOND),
-    FaultKind.PAUSE_BEFORE_OUTPUT: Shape(10 * MILLISECOND, 1_600 * MILLISECOND),
-    FaultKind.CLIENT_CRASH: Shape(0, 0, 0.5),
-    FaultKind.CLIENT_PAUSE: Shape(10 * MILLISECOND, 4 * SECOND, 0.5),
-    FaultKind.DRIFT: Shape(1 * SECOND, 10 * SECOND, 0.5),
-    FaultKind.WALL_JUMP: Shape(500 * MILLISECOND, 8 * SECOND, 0.5),
-    FaultKind.WALL_LEAP: Shape(500 * MILLISECOND, 8 * SECOND),
+    FaultKind.LAG: FaultShape(200 * MILLISECOND, 2 * SECOND),
+    FaultKind.AZ_LOSS: FaultShape(300 * MILLISECOND, 4 * SECOND, 0.3),
+    FaultKind.CRASH: FaultShape(5 * MILLISECOND, 1_500 * MILLISECOND),
+    FaultKind.CRASH_AT_STEP: FaultShape(5 * MILLISECOND, 1_500 * MILLISECOND),
+    FaultKind.CRASH_AT_WRITE: FaultShape(5 * MILLISECOND, 1_500 * MILLISECOND),
+    FaultKind.CRASH_ALL: FaultShape(5 * MILLISECOND, 1_500 * MILLISECOND, 0.15),
+    FaultKind.RESTART: FaultShape(5 * MILLISECOND, 600 * MILLISECOND),
+    FaultKind.PAUSE: FaultShape(10 * MILLISECOND, 2_000 * MILLISECOND),
+    FaultKind.PAUSE_BEFORE_OUTPUT: FaultShape(10 * MILLISECOND, 1_600 * MILLISECOND),
+    FaultKind.CLIENT_CRASH: FaultShape(0, 0, 0.5),
+    FaultKind.CLIENT_PAUSE: FaultShape(10 * MILLISECOND, 4 * SECOND, 0.5),
+    FaultKind.DRIFT: FaultShape(1 * SECOND, 10 * SECOND, 0.5),
+    FaultKind.WALL_JUMP: FaultShape(500 * MILLISECOND, 8 * SECOND, 0.5),
+    FaultKind.WALL_LEAP: FaultShape(500 * MILLISECOND, 8 * SECOND),
     FaultKind.DISK_SLOW: _LONG,
     FaultKind.DISK_STALL: _LEASE_LONG,
-    FaultKind.APPLY_HANG: Shape(50 * MILLISECOND, 3 * SECOND),
-    FaultKind.BIT_ROT: Shape(5 * MILLISECOND, 1_500 * MILLISECOND, 0.2),
-    FaultKind.DISK_FULL: Shape(100 * MILLISECOND, 2 * SECOND, 0.3),
-    FaultKind.DISK_ERROR: Shape(20 * MILLISECOND, 2 * SECOND, 0.3),
-    FaultKind.ROLLED_BACK: Shape(5 * MILLISECOND, 1_500 * MILLISECOND, 0.15),
-    FaultKind.COMPACT: Shape(0, 0),
-    FaultKind.ADD_VOTER: Shape(0, 0, 0.5),
-    FaultKind.ADD_LEARNER: Shape(0, 0, 0.5),
-    FaultKind.CHANGE_ROLE: Shape(0, 0, 0.5),
-    FaultKind.REMOVE: Shape(0, 0, 0.5),
-    FaultKind.REPLACE: Shape(0, 0, 0.2),
-    FaultKind.TRANSFER: Shape(0, 0),
-    FaultKind.SEALED_RESTART: Shape(100 * MILLISECOND, 2 * SECOND, 0.3),
-    FaultKind.UPGRADE: Shape(100 * MILLISECOND, 1 * SECOND, 0.1),
+    FaultKind.APPLY_HANG: FaultShape(50 * MILLISECOND, 3 * SECOND),
+    FaultKind.BIT_ROT: FaultShape(5 * MILLISECOND, 1_500 * MILLISECOND, 0.2),
+    FaultKind.DISK_FULL: FaultShape(100 * MILLISECOND, 2 * SECOND, 0.3),
+    FaultKind.DISK_ERROR: FaultShape(20 * MILLISECOND, 2 * SECOND, 0.3),
+    FaultKind.ROLLED_BACK: FaultShape(5 * MILLISECOND, 1_500 * MILLISECOND, 0.15),
+    FaultKind.COMPACT: FaultShape(0, 0),
+    FaultKind.ADD_VOTER: FaultShape(0, 0, 0.5),
+    FaultKind.ADD_LEARNER: FaultShape(0, 0, 0.5),
+    FaultKind.CHANGE_ROLE: FaultShape(0, 0, 0.5),
+    FaultKind.REMOVE: FaultShape(0, 0, 0.5),
+    FaultKind.REPLACE: FaultShape(0, 0, 0.2),
+    FaultKind.TRANSFER: FaultShape(0, 0),
+    FaultKind.SEALED_RESTART: FaultShape(100 * MILLISECOND, 2 * SECOND, 0.3),
+    FaultKind.UPGRADE: FaultShape(100 * MILLISECOND, 1 * SECOND, 0.1),
 }
 
 GAP_MS_MEANS = (80, 200, 300, 400, 600, 1_200)
@@ -256,7 +256,7 @@ def _draw(
 
 
 @dataclass(frozen=True, slots=True)
-class Leap:
+class ClockJump:
     """The clock jump caused by a `WALL_LEAP` fault."""
 
     by_ns: int
@@ -265,9 +265,9 @@ class Leap:
     suspended."""
 
 
-def draw_leap(rng: random.Random, *, leapt_ns: int) -> Leap | None:
+def draw_leap(rng: random.Random, *, leapt_ns: int) -> ClockJump | None:
     """Draws a clock jump, or returns None if it would take the clocks too far from true time. `leapt_ns` is the sum of
     the jumps so far."""
     by_ns = rng.randint(*rng.choice(LEAPS_NS)) * (-1 if rng.random() < LEAP_BACK_CHANCE else 1)
-    leap = Leap(by_ns, rng.random() < TAKEN_BACK_CHANCE)
+    leap = ClockJump(by_ns, rng.random() < TAKEN_BACK_CHANCE)
     return leap if abs(leapt_ns + by_ns) <= LEAPT_NS_MAX else None

@@ -20,7 +20,7 @@ def _header_bytes(count: int) -> int:
     return 1 if count < 16 else 3
 
 
-class What:
+class EventKind:
     """Kinds of record that a timeline draws specially. Other kinds appear as text in their lane."""
 
     LEADS: Final = "leads"  # The node became leader. Detail: term.

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from keycluster.cluster.authorisation.grants import Wanted, allowing_grant, grantee_in, use
+from keycluster.cluster.authorisation.grants import GrantQuery, allowing_grant, grantee_in, use
 from keycluster.cluster.policies import Principal, root, session, user
 from keycluster.cluster.schema.grant_commands import CreateGrant
 from keycluster.cluster.schema.records import StateWriter
@@ -67,7 +67,7 @@ class GrantMachine(IdentityMachine):
         return user(arn, self.user(name).unique_id)
 
     def allows(
-        self, principal: Principal, action: str | Wanted, context: Mapping[str, str] | None = None, key: Any = None
+        self, principal: Principal, action: str | GrantQuery, context: Mapping[str, str] | None = None, key: Any = None
     ) -> str:
         """The id of a grant that allows it, or an empty text."""
         wanted = use(action, context) if isinstance(action, str) else action

@@ -14,11 +14,11 @@ import msgspec
 from keycluster.cluster.leases import holder
 from keycluster.cluster.leases.grantor import LeaseGrantor
 from keycluster.cluster.leases.holder import LeaseHolder
-from keycluster.cluster.leases.leadership import Leadership
+from keycluster.cluster.leases.leadership import LeaderLeases
 from keycluster.cluster.leases.messages import AppliedReport, LeaseAnswer, LeaseAsk
 from keycluster.cluster.leases.removal import leaving
 from keycluster.cluster.raft.core import RaftCore
-from keycluster.cluster.raft.member import Member
+from keycluster.cluster.raft.member import RaftState
 from keycluster.cluster.replica import Replica
 from keycluster.cluster.types import Instant, LogIndex, NodeId, Term
 
@@ -69,7 +69,7 @@ def _take_any_term() -> dict[tuple[type | object, str], object]:
 
 def _grant_with(*, committed: bool = True, lease: bool = True) -> Patches:
     def patches() -> dict[tuple[type | object, str], object]:
-        def granted(self: Leadership, now: Instant) -> list[tuple[NodeId, LeaseAsk]]:
+        def granted(self: LeaderLeases, now: Instant) -> list[tuple[NodeId, LeaseAsk]]:
             if (committed and not self._core.own_term_committed) or (lease and not self._quorum_lease_lives(now)):
                 return []
             asks = [(member, ask) for member, (ask, _) in sorted(self._asks.items()) if self._may_hold(member, now)]
@@ -78,16 +78,16 @@ def _grant_with(*, committed: bool = True, lease: bool = True) -> Patches:
                 self.book.note(member, commit=self._core.commit_index, now=now)
             return asks
 
-        return {(Leadership, "granted"): granted}
+        return {(LeaderLeases, "granted"): granted}
 
     return patches
 
 
 def _grant_to_the_uncommitted() -> dict[tuple[type | object, str], object]:
-    def may_hold(self: Leadership, member: NodeId, now: Instant) -> bool:
+    def may_hold(self: LeaderLeases, member: NodeId, now: Instant) -> bool:
         return member not in leaving(self._core.membership) and not self.book.lags_too_far(member, now)
 
-    return {(Leadership, "_may_hold"): may_hold}
+    return {(LeaderLeases, "_may_hold"): may_hold}
 
 
 def _grant_to_those_who_lag() -> dict[tuple[type | object, str], object]:
@@ -95,15 +95,15 @@ def _grant_to_those_who_lag() -> dict[tuple[type | object, str], object]:
 
 
 def _grant_after_timeout_now() -> dict[tuple[type | object, str], object]:
-    granted, lives = Leadership.granted, Leadership._quorum_lease_lives
+    granted, lives = LeaderLeases.granted, LeaderLeases._quorum_lease_lives
 
-    def grant(self: Leadership, now: Instant) -> list[tuple[NodeId, LeaseAsk]]:
+    def grant(self: LeaderLeases, now: Instant) -> list[tuple[NodeId, LeaseAsk]]:
         sent_at = self._core._replication.rounds.quorum_sent_at
         is_raw_alive = sent_at is not None and now < sent_at + self._core.config.lease_ns
-        with patch.object(Leadership, "_quorum_lease_lives", lambda self, now: is_raw_alive):
+        with patch.object(LeaderLeases, "_quorum_lease_lives", lambda self, now: is_raw_alive):
             return granted(self, now)
 
-    return {(Leadership, "granted"): grant, (Leadership, "_quorum_lease_lives"): lives}
+    return {(LeaderLeases, "granted"): grant, (LeaderLeases, "_quorum_lease_lives"): lives}
 
 
 def _note_nothing() -> dict[tuple[type | object, str], object]:
@@ -125,11 +125,11 @@ def _serve_before_applied() -> dict[tuple[type | object, str], object]:
 
 
 def _lead_without_quorum() -> dict[tuple[type | object, str], object]:
-    return {(Leadership, "may_serve"): lambda self, applied, now: applied >= (self._core.term_start or 0)}
+    return {(LeaderLeases, "may_serve"): lambda self, applied, now: applied >= (self._core.term_start or 0)}
 
 
 def _lead_before_applied() -> dict[tuple[type | object, str], object]:
-    return {(Leadership, "may_serve"): lambda self, applied, now: self._quorum_lease_lives(now)}
+    return {(LeaderLeases, "may_serve"): lambda self, applied, now: self._quorum_lease_lives(now)}
 
 
 def _keep_lease_as_leader() -> dict[tuple[type | object, str], object]:
@@ -146,16 +146,16 @@ def _count_nobody() -> dict[tuple[type | object, str], object]:
 
 
 def _lead_on() -> dict[tuple[type | object, str], object]:
-    return {(Leadership, "step_aside"): lambda self, applied, now: None}
+    return {(LeaderLeases, "step_aside"): lambda self, applied, now: None}
 
 
 def _assume(which: str) -> Patches:
     """A new leader assumes leases of some members only."""
 
     def patches() -> dict[tuple[type | object, str], object]:
-        begin = Leadership.__init__
+        begin = LeaderLeases.__init__
 
-        def init(self: Leadership, core: RaftCore, *, lease_ns: int, now: Instant) -> None:
+        def init(self: LeaderLeases, core: RaftCore, *, lease_ns: int, now: Instant) -> None:
             begin(self, core, lease_ns=lease_ns, now=now)
             membership = core.membership
             assumed = {
@@ -165,13 +165,13 @@ def _assume(which: str) -> Patches:
             }[which]
             self.book._counted = {m: c for m, c in self.book._counted.items() if m in assumed}
 
-        return {(Leadership, "__init__"): init}
+        return {(LeaderLeases, "__init__"): init}
 
     return patches
 
 
 def _forget_leaders() -> dict[tuple[type | object, str], object]:
-    return {(Member, "is_sticky"): property(lambda self: False)}
+    return {(RaftState, "is_sticky"): property(lambda self: False)}
 
 
 def _serve_after_timeout_now() -> dict[tuple[type | object, str], object]:
@@ -186,18 +186,18 @@ def _serve_after_timeout_now() -> dict[tuple[type | object, str], object]:
 
 
 def _leave_at_once() -> dict[tuple[type | object, str], object]:
-    return {(Leadership, "_hold_nothing"): lambda self, members, now: True}
+    return {(LeaderLeases, "_hold_nothing"): lambda self, members, now: True}
 
 
 def _grant_to_the_leaving() -> dict[tuple[type | object, str], object]:
-    def may_hold(self: Leadership, member: NodeId, now: Instant) -> bool:
+    def may_hold(self: LeaderLeases, member: NodeId, now: Instant) -> bool:
         return self._core.committed_membership.is_member(member) and not self.book.lags_too_far(member, now)
 
-    return {(Leadership, "_may_hold"): may_hold}
+    return {(LeaderLeases, "_may_hold"): may_hold}
 
 
 def _grant_to_the_removed() -> dict[tuple[type | object, str], object]:
-    def may_hold(self: Leadership, member: NodeId, now: Instant) -> bool:
+    def may_hold(self: LeaderLeases, member: NodeId, now: Instant) -> bool:
         return (
             self._core.committed_membership.is_member(member)
             and member not in leaving(self._core.membership)
@@ -205,7 +205,7 @@ def _grant_to_the_removed() -> dict[tuple[type | object, str], object]:
             and not self.book.lags_too_far(member, now)
         )
 
-    return {(Leadership, "_may_hold"): may_hold}
+    return {(LeaderLeases, "_may_hold"): may_hold}
 
 
 def _count_the_last_leader() -> dict[tuple[type | object, str], object]:

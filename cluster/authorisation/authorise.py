@@ -15,7 +15,7 @@ from typing import Final
 
 from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.scopes import check_scope
-from keycluster.cluster.policies import Context, Policy, Question, Verdict, decide, refusal
+from keycluster.cluster.policies import AccessRequest, Context, Decision, Policy, decide, refusal
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller, CreateKey
 from keycluster.cluster.schema.identities import still_stands
@@ -34,7 +34,7 @@ TAGGING_SINCE: Final = 3
 """The region version from which CreateKey with tags needs `kms:TagResource`."""
 
 
-class Unseen(AccessDeniedException):
+class HiddenKeyDenied(AccessDeniedException):
     """The refusal that doesn't say whether there is such a key. Not even the time that it takes may say so."""
 
 
@@ -52,12 +52,12 @@ def judge_on_key(
     policy: Policy,
     context: Context,
     grant: Callable[[], str],
-) -> tuple[Question, Verdict]:
+) -> tuple[AccessRequest, Decision]:
     """Whether policies or a grant allow `action` on `key`, whose policy is `policy`.
 
     `grant` finds a grant that allows it (`grants.py`).
     """
-    question = Question(subject.principal, action, arn, key.account, context, subject.steps_max)
+    question = AccessRequest(subject.principal, action, arn, key.account, context, subject.steps_max)
     return question, decide(question, resource_policy=policy, identity_policies=subject.policies, grant=grant)
 
 
@@ -70,10 +70,10 @@ def authorise_on_key(
     policy: Policy,
     context: Context,
     grant: Callable[[], str],
-) -> Verdict:
+) -> Decision:
     """Returns the verdict of `judge_on_key` if it allows the action.
 
-    Raises AccessDeniedException if it doesn't: for another account's key `Unseen`.
+    Raises AccessDeniedException if it doesn't: for another account's key `HiddenKeyDenied`.
     """
     question, verdict = judge_on_key(subject, action, key, arn=arn, policy=policy, context=context, grant=grant)
     if verdict.allowed:
@@ -83,10 +83,10 @@ def authorise_on_key(
     raise AccessDeniedException(refusal(question, verdict))
 
 
-def judge_on(subject: Subject, action: str, resource: str, context: Context) -> tuple[Question, Verdict]:
+def judge_on(subject: Subject, action: str, resource: str, context: Context) -> tuple[AccessRequest, Decision]:
     """Whether `action` is allowed on what the ARN `resource` names in the caller's own account. `*` stands for nothing
     in particular."""
-    question = Question(subject.principal, action, resource, subject.principal.account, context, subject.steps_max)
+    question = AccessRequest(subject.principal, action, resource, subject.principal.account, context, subject.steps_max)
     return question, decide(question, resource_policy=None, identity_policies=subject.policies)
 
 
@@ -107,9 +107,9 @@ def further_actions(body: Body | None, version: int) -> tuple[str, ...]:
     return ("kms:TagResource",) if needs_tagging else ()
 
 
-def unseen(principal: str, action: str) -> Unseen:
+def unseen(principal: str, action: str) -> HiddenKeyDenied:
     """The refusal for another account's key, with AWS's text. It is the same whether the key exists or not."""
-    return Unseen(
+    return HiddenKeyDenied(
         f"User: {principal} is not authorized to perform: {action} on this resource because the resource does "
         "not exist in this Region, no resource-based policies allow access, or a resource-based policy explicitly "
         "denies access"

@@ -4,7 +4,7 @@
     grant = partial(allowing_grant, partial(grantee_in, state), key_id, principal, wanted)
     verdict = decide(question, resource_policy=key_policy, identity_policies=policies, grant=grant)
 
-A node asks `CachedGrants` instead, which remembers.
+A node asks `GrantCache` instead, which remembers.
 
 For CreateGrant `given_by` takes the place of `use`: whoever may create grants by a grant alone may give on only what
 that grant allows, under a constraint that is at least as strict.
@@ -42,7 +42,7 @@ from keycluster.cluster.wire.errors import InvalidArnException
 _ACTIONS: Final = {f"kms:{name}": 1 << place for place, name in enumerate(OPERATIONS) if name != "CreateGrant"}
 
 
-class Wanted:
+class GrantQuery:
     """What a grant would have to allow."""
 
     __slots__ = ("_by_name", "context", "exact", "operations")
@@ -76,22 +76,22 @@ class Wanted:
         return tuple(values) if sum(map(len, values)) <= CONTEXT_CHARACTERS_MAX else None
 
 
-def use(action: str, encryption_context: Mapping[str, str] | None = None) -> Wanted:
+def use(action: str, encryption_context: Mapping[str, str] | None = None) -> GrantQuery:
     """What a request needs that uses or describes a key: `kms:Encrypt`.
 
     No grant allows an action like `kms:DisableKey`, nor `kms:CreateGrant` by this: see `give`.
     """
     operation = _ACTIONS.get(action, 0)
-    return Wanted(operation, (encryption_context or {}).items() if operation & IN_CONTEXT else None, exact=True)
+    return GrantQuery(operation, (encryption_context or {}).items() if operation & IN_CONTEXT else None, exact=True)
 
 
-def give(operations: int, context: Iterable[tuple[str, str]], *, exact: bool) -> Wanted:
+def give(operations: int, context: Iterable[tuple[str, str]], *, exact: bool) -> GrantQuery:
     """What a CreateGrant needs: the right to do so, and all that the new grant allows. The other arguments are the new
     grant's constraint (`GrantConstraints`)."""
-    return Wanted(operations | CREATE_GRANT, context, exact=exact)
+    return GrantQuery(operations | CREATE_GRANT, context, exact=exact)
 
 
-def given_by(body: CreateGrant) -> Wanted:
+def given_by(body: CreateGrant) -> GrantQuery:
     """The same for a command whose members were checked (`check_new_grant`)."""
     context = body.encryption_context_equals or body.encryption_context_subset or ()
     return give(operation_set(body.operations), context, exact=body.encryption_context_equals is not None)
@@ -111,7 +111,7 @@ class Grantee:
         self.has_constraints = any(map(_is_limited, record.forms))
         """Whether it can matter which encryption context a request has."""
 
-    def find(self, wanted: Wanted) -> str:
+    def find(self, wanted: GrantQuery) -> str:
         """The id of a grant that allows this, or an empty text."""
         for is_limited, form, digest in self._forms:
             if not wanted.operations or wanted.operations & ~form.operations:
@@ -148,7 +148,7 @@ def grantee_names(principal: Principal) -> tuple[str, ...]:
     return (*names, service_identity(principal.account, principal.service)) if principal.service else names
 
 
-def allowing_grant(grantees: Grantees, key_id: KeyId, principal: Principal, wanted: Wanted) -> str:
+def allowing_grant(grantees: Grantees, key_id: KeyId, principal: Principal, wanted: GrantQuery) -> str:
     """The id of a grant by which the principal may do this with the key. Empty if there is none.
 
     A role's grants are good for all its sessions. An account's are for its root.

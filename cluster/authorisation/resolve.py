@@ -109,7 +109,7 @@ def resolve(
     `own_key` gets a key of the caller's account by way of a cache, so that its row isn't read twice.
 
     Raises NotFoundException or InvalidArnException. For another account's key that isn't there, or that nobody can have
-    allowed the caller, raises `Unseen`.
+    allowed the caller, raises `HiddenKeyDenied`.
     """
     reference = parse_reference(text, caller, region, aliases=aliases)
     if reference.account != caller.account:

@@ -1,8 +1,8 @@
 """A request that nobody has sent: whether somebody may do something, and why.
 
 The functions that decide about real requests decide here too. What policies may ask of the request follows from who
-sends it, from its action and its resource. The asker may say more (`Asked`). All else is as in the plainest request of
-its kind, sent now, from the asker's own address and connection.
+sends it, from its action and its resource. The asker may say more (`SimulatedAction`). All else is as in the plainest
+request of its kind, sent now, from the asker's own address and connection.
 
 Whether the asker may know the answer is the caller's to check (`node/operations/simulated_access.py`).
 """
@@ -15,7 +15,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.authorise import Unseen, judge_on, judge_on_key
+from keycluster.cluster.authorisation.authorise import HiddenKeyDenied, judge_on, judge_on_key
 from keycluster.cluster.authorisation.grants import allowing_grant, given_by, grantee_in, use
 from keycluster.cluster.authorisation.policy import policy_of
 from keycluster.cluster.authorisation.principals import Subject, policies_of, principal_for, token_context
@@ -33,12 +33,12 @@ from keycluster.cluster.authorisation.simulated_conditions import Conditions
 from keycluster.cluster.authorisation.stored_policies import compiled
 from keycluster.cluster.policies import (
     KEYS,
+    AccessRequest,
     Context,
+    Decision,
     Policy,
     PolicyKind,
-    Question,
     Reason,
-    Verdict,
     decide,
     near_misses,
     root,
@@ -81,7 +81,7 @@ _PLAIN: Final[dict[str, Body]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Who:
+class SimulatedCaller:
     """Somebody who might send a request."""
 
     caller: Caller
@@ -91,7 +91,7 @@ class Who:
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class SimulatedAction:
     action: str
     resource: str | None
     encryption_context: Mapping[str, str]
@@ -99,11 +99,11 @@ class Asked:
 
 
 @dataclass(frozen=True, slots=True)
-class Simulated:
+class SimulationResult:
     """What came of it."""
 
-    question: Question
-    verdict: Verdict
+    question: AccessRequest
+    verdict: Decision
     policies: tuple[Policy, ...]
     """All that had a say."""
     key: str = ""
@@ -114,12 +114,14 @@ class Simulated:
     """Whether it is refused for another account's key. The refusal mustn't say why, nor whether there is the key."""
 
     @property
-    def near_misses(self) -> tuple[Verdict, ...]:
+    def near_misses(self) -> tuple[Decision, ...]:
         is_missing = self.verdict.reason in (Reason.NO_RESOURCE_POLICY, Reason.NO_IDENTITY_POLICY)
         return near_misses(self.question, self.policies) if is_missing else ()
 
 
-def find_principal(state: StateReader, region: RegionRecord, asker: Caller, text: str) -> tuple[str, Who | None]:
+def find_principal(
+    state: StateReader, region: RegionRecord, asker: Caller, text: str
+) -> tuple[str, SimulatedCaller | None]:
     """Whoever `text` names: by an ARN, or by its end in the asker's account, like `user/alice`.
 
     Returns the ARN by which identity policies name it, a session's role for a session. There is nobody with it if the
@@ -136,7 +138,9 @@ def find_principal(state: StateReader, region: RegionRecord, asker: Caller, text
         raise ValidationException(f"{text} names no user, role, role's session or account's root")
     if named.accounts:
         itself = replace(asker, principal=arn, identity="")
-        return arn, Who(itself, Subject(root(asker.account, partition))) if asker.account in named.accounts else None
+        return arn, SimulatedCaller(
+            itself, Subject(root(asker.account, partition))
+        ) if asker.account in named.accounts else None
     (identity,) = named.identities
     if identity.account != asker.account:
         return arn, None
@@ -147,32 +151,36 @@ def find_principal(state: StateReader, region: RegionRecord, asker: Caller, text
             return arn, None
         arn = user_arn(partition, user)
         caller = replace(asker, principal=arn, identity=user.unique_id)
-        return arn, Who(caller, Subject(principal_for(user, partition, arn), policies_of(user)))
+        return arn, SimulatedCaller(caller, Subject(principal_for(user, partition, arn), policies_of(user)))
     role = load_role(state, asker.account, identity.name)
     if role is None or identity.path not in (*paths, role.path):
         return f"arn:{partition}:iam::{asker.account}:role/{identity.name}", None
     session = session_arn(partition, role, identity.session or SESSION)
     caller = replace(asker, principal=session, identity=role.unique_id)
-    return role_arn(partition, role), Who(caller, Subject(principal_for(role, partition, session), policies_of(role)))
+    return role_arn(partition, role), SimulatedCaller(
+        caller, Subject(principal_for(role, partition, session), policies_of(role))
+    )
 
 
-def bearer(region: RegionRecord, asker: Caller, token: WebIdentity) -> Who:
+def bearer(region: RegionRecord, asker: Caller, token: WebIdentity) -> SimulatedCaller:
     """Whoever has an identity token that says this, and asks for a role of the asker's account."""
     caller = replace(web_identity_caller(asker.account, token, asker.source), secure=asker.secure)
-    return Who(caller, Subject(web_identity(issuer_arn(region.partition, asker.account, token.issuer))), token)
+    return SimulatedCaller(
+        caller, Subject(web_identity(issuer_arn(region.partition, asker.account, token.issuer))), token
+    )
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class SimulatedRequest:
     """The request, and the state that it would meet."""
 
     state: StateReader
     region: RegionRecord
     now: ClusterTime
-    who: Who
-    asked: Asked
+    who: SimulatedCaller
+    asked: SimulatedAction
 
-    def simulate(self) -> Simulated:
+    def simulate(self) -> SimulationResult:
         """Raises KmsError if there can be no such request: for an unknown action or key, or a condition key that it
         can't have."""
         action, resource = self.asked.action, self.asked.resource
@@ -204,14 +212,14 @@ class Request:
             raise ValidationException(f"{action} is about a user or role: name one")
         return find_principal(self.state, self.region, self.who.caller, resource)[0]
 
-    def _on(self, resource: str) -> Simulated:
+    def _on(self, resource: str) -> SimulationResult:
         """About something without a policy of its own."""
         subject, action = self.who.subject, self.asked.action
         of_request = {**values_of_command(_PLAIN.get(action)), **self.asked.conditions.values_for(action, NO_VALUES)}
         question, verdict = judge_on(subject, action, resource, self._context(of_request, NO_VALUES))
-        return Simulated(question, verdict, subject.policies)
+        return SimulationResult(question, verdict, subject.policies)
 
-    def _on_role(self, reference: str) -> Simulated:
+    def _on_role(self, reference: str) -> SimulationResult:
         """A role's trust policy has a say, and a user's or session's own policies."""
         subject, account = self.who.subject, self.who.caller.account
         arn, _ = find_principal(self.state, self.region, self.who.caller, reference)
@@ -223,17 +231,17 @@ class Request:
         context = self._context({("sts:RoleSessionName", ""): (SESSION,), **said}, NO_VALUES)
         if self.who.token is not None:
             context = token_context(self.who.token, context)
-        question = Question(subject.principal, self.asked.action, arn, account, context)
+        question = AccessRequest(subject.principal, self.asked.action, arn, account, context)
         if subject.principal.is_root:
-            return Simulated(question, Verdict(False, Reason.ROOT_TAKES_NO_ROLE), (), role=arn)
+            return SimulationResult(question, Decision(False, Reason.ROOT_TAKES_NO_ROLE), (), role=arn)
         verdict = decide(question, resource_policy=policy, identity_policies=subject.policies)
-        return Simulated(question, verdict, (policy, *subject.policies), role=arn)
+        return SimulationResult(question, verdict, (policy, *subject.policies), role=arn)
 
-    def _on_key(self, reference: str) -> Simulated:
+    def _on_key(self, reference: str) -> SimulationResult:
         subject, action, asked = self.who.subject, self.asked.action, self.asked
         try:
             key = resolve(self.state, reference, self.who.caller, self.region, action=action, aliases=True)
-        except Unseen:
+        except HiddenKeyDenied:
             return self._hidden(reference)
         of_key, policy = values_of_key(key), policy_of(key, self.region.partition)
         body = _new_grant(asked) if action == "kms:CreateGrant" else _PLAIN.get(action)
@@ -255,12 +263,12 @@ class Request:
         )
         if not verdict.allowed and key.account != self.who.caller.account:
             return self._hidden(reference)
-        return Simulated(question, verdict, (policy, *subject.policies), arn)
+        return SimulationResult(question, verdict, (policy, *subject.policies), arn)
 
-    def _hidden(self, reference: str) -> Simulated:
+    def _hidden(self, reference: str) -> SimulationResult:
         """The same whether there is the key or not."""
-        question = Question(self.who.subject.principal, self.asked.action, reference, "", _nothing)
-        return Simulated(question, Verdict(False, Reason.NO_RESOURCE_POLICY), (), is_hidden=True)
+        question = AccessRequest(self.who.subject.principal, self.asked.action, reference, "", _nothing)
+        return SimulationResult(question, Decision(False, Reason.NO_RESOURCE_POLICY), (), is_hidden=True)
 
     def _context(self, of_request: Values, of_key: Values) -> Context:
         now = self.asked.conditions.time or self.now
@@ -269,7 +277,7 @@ class Request:
         return context_of(lambda: sender, of_request=of_request, of_key=of_key)
 
 
-def _values_of_use(asked: Asked, reference: str) -> Values:
+def _values_of_use(asked: SimulatedAction, reference: str) -> Values:
     """What a request to use or describe a key says."""
     request = SimpleNamespace()
     for prefix in ("", "source_", "destination_"):  # ReEncrypt's members for its two keys.
@@ -283,7 +291,7 @@ def _values_of_use(asked: Asked, reference: str) -> Values:
     return values
 
 
-def _new_grant(asked: Asked) -> CreateGrant:
+def _new_grant(asked: SimulatedAction) -> CreateGrant:
     """The command as far as policies may ask for it."""
     pairs, said = tuple(sorted(asked.encryption_context.items())) or None, asked.conditions.first
     is_subset = said("kms:GrantConstraintType") == "EncryptionContextSubset"

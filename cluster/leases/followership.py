@@ -12,7 +12,7 @@ from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.types import Instant, LogIndex, NodeId, Term, WallTime
 
 
-class Followership:
+class FollowerLeases:
     """Decides when this member sends lease requests and reports to its leader. It lives as long as the process."""
 
     def __init__(

@@ -25,7 +25,7 @@ LAG_SAMPLES: Final = 64  # Samples of the leader's applied index per L, used to 
 RETURN_FRACTION: Final = 2  # A member without a lease gets one only if it lags by less than L/2 (`lags_too_far`).
 
 
-class Counted(msgspec.Struct, frozen=True, gc=False):
+class AssumedHolder(msgspec.Struct, frozen=True, gc=False):
     """A member that holds a lease, or must be assumed to."""
 
     until: Instant  # Expiry by the leader's clock. By the member's own clock the lease expires earlier.
@@ -64,7 +64,7 @@ class LeaseGrantor:
         self._lease_ns = lease_ns
         until = Instant(elected_at + lease_ns)
         left_out = set(excluded)
-        self._counted = {m: Counted(until, LogIndex(0)) for m in sorted(set(members)) if m not in left_out}
+        self._counted = {m: AssumedHolder(until, LogIndex(0)) for m in sorted(set(members)) if m not in left_out}
         self._counted_all_until: Instant | None = until  # The earliest lease expiry; None if there are no leases.
         self._applied: dict[NodeId, LogIndex] = {}
         self._held: _Hold | None = None
@@ -115,7 +115,7 @@ class LeaseGrantor:
         """
         floor = self._counted[member].floor if self.counts(member, now) else commit
         until = Instant(now + self._lease_ns)
-        self._counted[member] = Counted(until, floor)
+        self._counted[member] = AssumedHolder(until, floor)
         if self._counted_all_until is None or until < self._counted_all_until:
             self._counted_all_until = until
         self._held = None

@@ -24,7 +24,7 @@ def serve_ns(lease_ns: int, drift_ppm: int) -> int:
     return lease_ns * (PPM - drift_ppm) // (PPM + drift_ppm)
 
 
-class Ask(msgspec.Struct, frozen=True, gc=False):
+class PendingLease(msgspec.Struct, frozen=True, gc=False):
     """An outstanding lease request. `asked_at` (t0) is only kept in memory, so no response can change it."""
 
     leader: NodeId
@@ -43,7 +43,7 @@ class LeaseHolder:
     def __init__(self, *, lease_ns: int, drift_ppm: int) -> None:
         self._lease_ns = lease_ns
         self._serve_ns = serve_ns(lease_ns, drift_ppm)
-        self._asks: dict[bytes, Ask] = {}  # Outstanding requests by nonce, oldest first.
+        self._asks: dict[bytes, PendingLease] = {}  # Outstanding requests by nonce, oldest first.
         self._serve_until: Instant | None = None  # The latest expiry of a lease whose commit index is applied.
         self._waiting: list[HeldLease] = []  # Leases whose commit index this member hasn't applied yet.
 
@@ -52,7 +52,7 @@ class LeaseHolder:
         self._asks = {n: a for n, a in self._asks.items() if a.asked_at + self._serve_ns > now}
         while len(self._asks) >= ASKS_MAX:
             del self._asks[next(iter(self._asks))]
-        self._asks[nonce] = Ask(leader, term, now)
+        self._asks[nonce] = PendingLease(leader, term, now)
 
     def take(self, nonce: bytes, *, sender: NodeId, term: Term, current_term: Term, commit: LogIndex) -> bool:
         """Accepts the lease that a response grants.

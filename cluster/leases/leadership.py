@@ -1,6 +1,6 @@
 """The leader's side of the lease protocol: when it serves, grants leases and removes members (L2, L4, L8, L9).
 
-A `Leadership` lives from the election until the leader steps down. It reads the quorum lease and the configurations
+A `LeaderLeases` lives from the election until the leader steps down. It reads the quorum lease and the configurations
 from the Raft core.
 
 If a request can't be granted yet, the newest one of each member is kept and checked again after every input. Right
@@ -30,7 +30,7 @@ APPLY_STALL_NS: Final = 2 * SECOND
 """Timeout for the leader's apply. It equals the disk timeout (`RaftConfig.disk_stall_ns`) and is longer than L."""
 
 
-class Leadership:
+class LeaderLeases:
     """Decides what this leader may do at an instant: serve, grant a lease, remove a member."""
 
     def __init__(self, core: RaftCore, *, lease_ns: int, now: Instant) -> None:

@@ -36,8 +36,8 @@ from keycluster.cluster.policies.principals import (
     user,
     web_identity,
 )
-from keycluster.cluster.policies.question import Context, Question
-from keycluster.cluster.policies.verdict import Reason, Verdict
+from keycluster.cluster.policies.question import AccessRequest, Context
+from keycluster.cluster.policies.verdict import Decision, Reason
 
 __all__ = [
     "BETWEEN_ACCOUNTS",
@@ -46,17 +46,17 @@ __all__ = [
     "LINKED_PATH",
     "LOCKED_OUT",
     "NOT_FOR_ROOTS",
+    "AccessRequest",
     "ConditionKey",
     "Context",
+    "Decision",
     "Document",
     "NamedIdentity",
     "Policy",
     "PolicyKind",
     "Principal",
-    "Question",
     "Reason",
     "Source",
-    "Verdict",
     "as_service",
     "compile_policy",
     "decide",

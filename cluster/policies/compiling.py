@@ -14,8 +14,8 @@ from keycluster.cluster.policies.condition_keys import fold
 from keycluster.cluster.policies.conditions import Test
 from keycluster.cluster.policies.document import Document, Statement
 from keycluster.cluster.policies.principal_element import known_as
-from keycluster.cluster.policies.question import Question
-from keycluster.cluster.policies.verdict import Reason, Verdict
+from keycluster.cluster.policies.question import AccessRequest
+from keycluster.cluster.policies.verdict import Decision, Reason
 
 ACTIONS_MAX: Final = 128
 """How many actions a policy remembers. KMS, IAM and STS have fewer."""
@@ -30,12 +30,12 @@ class Rule(Struct, frozen=True, gc=False):
     """Whether it is about everybody else instead."""
     tests: tuple[Test, ...]
     """What must hold: the resource first."""
-    verdict: Verdict
+    verdict: Decision
     """What it gives where it decides."""
     steps: int
     """The most that the tests take for an ordinary request."""
 
-    def holds(self, question: Question, meter: Meter) -> bool:
+    def holds(self, question: AccessRequest, meter: Meter) -> bool:
         """Raises OverBudget."""
         for test in self.tests:  # noqa: SIM110  # A generator costs more than most tests.
             if not test.holds(question, meter):
@@ -116,7 +116,7 @@ def compile_policy(document: Document, unique_ids: Mapping[str, str], *, name: s
             known_as(statement.named, unique_ids),
             statement.is_exception,
             statement.tests,
-            Verdict(not statement.is_deny, reason, document.kind, name, place, statement.sid),
+            Decision(not statement.is_deny, reason, document.kind, name, place, statement.sid),
             statement.steps,
         )
         statements.append((statement, rule))

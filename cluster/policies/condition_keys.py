@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
-from keycluster.cluster.policies.question import Question
+from keycluster.cluster.policies.question import AccessRequest
 
 
 class ValueType(Enum):
@@ -53,13 +53,13 @@ class ConditionKey:
     """Whether a request can have several values. A condition then needs `ForAllValues` or `ForAnyValue`."""
     source: Source = Source.REQUEST
     fixed: tuple[str, ...] = ()
-    answer: Callable[[Question], str] | None = None
+    answer: Callable[[AccessRequest], str] | None = None
 
     @property
     def is_global(self) -> bool:
         return self.name.startswith("aws:")
 
-    def values(self, question: Question, part: str) -> tuple[str, ...]:
+    def values(self, question: AccessRequest, part: str) -> tuple[str, ...]:
         """What this request has. Empty if the key isn't in it."""
         if self.answer is not None:
             value = self.answer(question)
@@ -90,11 +90,11 @@ _TAGGING: Final = ("kms:CreateKey", "kms:TagResource")
 _IN_ROLE: Final = ("sts:AssumeRole", "sts:AssumeRoleWithWebIdentity")
 
 
-def _service(question: Question) -> str:
+def _service(question: AccessRequest) -> str:
     return question.principal.service
 
 
-def _via_service(question: Question) -> str:
+def _via_service(question: AccessRequest) -> str:
     """As in `objects.us-east-1.amazonaws.com`."""
     service, _, domain = question.principal.service.partition(".")
     if not service:

@@ -33,7 +33,7 @@ from keycluster.cluster.policies.patterns import (
     parse,
     pattern_read_steps,
 )
-from keycluster.cluster.policies.question import Question
+from keycluster.cluster.policies.question import AccessRequest
 
 TEST_STEPS: Final = 1_500
 VALUE_STEPS: Final = 100
@@ -53,14 +53,14 @@ _LOOSE: Final = {"kms:EncryptionContext": "encryption context", "aws:RequestTag"
 """Keys for which AWS KMS refuses `ForAllValues`, and what its text calls them."""
 
 
-class Unkeepable(ValueError):
+class IneffectiveCondition(ValueError):
     """A condition that is written rightly and would never do what it says. The text is for the caller."""
 
 
 class Test(Protocol):
     """One condition of a statement, or its resources."""
 
-    def holds(self, question: Question, meter: Meter) -> bool:
+    def holds(self, question: AccessRequest, meter: Meter) -> bool:
         """Raises OverBudget."""
         ...
 
@@ -81,7 +81,7 @@ class Operands(Struct, frozen=True, gc=False):
         fixed = [template for template in templates if not has_variables(template)]
         return cls(operator, operator.compare(fixed), tuple(filter(has_variables, templates)))
 
-    def matcher(self, question: Question, meter: Meter) -> Matcher:
+    def matcher(self, question: AccessRequest, meter: Meter) -> Matcher:
         if not self.variable:
             return self.fixed
         return self._substituted(lambda variable: variable.value(question), meter)
@@ -115,7 +115,7 @@ class _Comparison(Struct, frozen=True, gc=False):
     if_exists: bool
     steps_per_value: int
 
-    def holds(self, question: Question, meter: Meter) -> bool:
+    def holds(self, question: AccessRequest, meter: Meter) -> bool:
         values, operands = self.key.values(question, self.part), self.operands
         negated = operands.operator.is_negated
         meter.spend(TEST_STEPS + self.steps_per_value * len(values))
@@ -138,7 +138,7 @@ class _Absence(Struct, frozen=True, gc=False):
     part: str
     wanted: frozenset[str]
 
-    def holds(self, question: Question, meter: Meter) -> bool:
+    def holds(self, question: AccessRequest, meter: Meter) -> bool:
         values = self.key.values(question, self.part)
         meter.spend(TEST_STEPS + VALUE_STEPS * len(values))
         return ("false" if any(values) else "true") in self.wanted
@@ -150,7 +150,7 @@ class Resources(Struct, frozen=True, gc=False):
     operands: Operands
     are_excluded: bool
 
-    def holds(self, question: Question, meter: Meter) -> bool:
+    def holds(self, question: AccessRequest, meter: Meter) -> bool:
         matcher = self.operands.matcher(question, meter)
         meter.spend(TEST_STEPS + matcher.cost(1, len(question.resource)))
         return matcher.matches(question.resource) != self.are_excluded
@@ -189,7 +189,7 @@ class ConditionReader:
         self._reading.spend(READ_CONDITION_STEPS)
         key, part = self._find_key(key_name)
         if self._on_key and key.name == "kms:ResourceAliases":
-            raise Unkeepable(f"{key.name} counts in identity policies only")
+            raise IneffectiveCondition(f"{key.name} counts in identity policies only")
         count = ORDINARY_LIST_VALUES if key.is_multi_valued else 1
         if written == "Null":
             wanted = frozenset(map(fold, set(values)))
@@ -222,16 +222,18 @@ class ConditionReader:
     def _check(self, key: ConditionKey, operator: Operator, quantifier: str, *, values: int) -> None:
         """Raises Unkeepable if the operator would never match this key, or match too much or for too long."""
         if key.type not in operator.types:
-            raise Unkeepable(f"{key.name} has the type {key.type.value}, and its operator is for another one")
+            raise IneffectiveCondition(f"{key.name} has the type {key.type.value}, and its operator is for another one")
         if key.is_multi_valued:
             if not quantifier:
-                raise Unkeepable(f"{key.name} can have several values, so its operator needs {ANY} or {ALL} before it")
+                raise IneffectiveCondition(
+                    f"{key.name} can have several values, so its operator needs {ANY} or {ALL} before it"
+                )
             self._searches += values if operator.is_search else 1
             if self._searches > SEARCHES_MAX:
-                raise Unkeepable(f"A policy has at most {SEARCHES_MAX} patterns for keys with several values")
+                raise IneffectiveCondition(f"A policy has at most {SEARCHES_MAX} patterns for keys with several values")
         elif quantifier == ALL and self._on_key and key.name in _LOOSE:
             wanted = _LOOSE[key.name]
-            raise Unkeepable(
+            raise IneffectiveCondition(
                 "OverlyPermissiveCondition: Using the ForAllValues set operator with a single-valued condition key "
                 f"matches requests without the specified {wanted} or with an unspecified {wanted}. To fix, remove "
                 "ForAllValues."

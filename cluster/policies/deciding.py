@@ -27,8 +27,8 @@ from typing import Final
 from keycluster.cluster.policies.budget import POLICY_STEPS_MAX, UNLIMITED, Meter, OverBudget
 from keycluster.cluster.policies.compiling import Policy
 from keycluster.cluster.policies.principals import SERVICE
-from keycluster.cluster.policies.question import Question
-from keycluster.cluster.policies.verdict import Reason, Verdict
+from keycluster.cluster.policies.question import AccessRequest
+from keycluster.cluster.policies.verdict import Decision, Reason
 
 BETWEEN_ACCOUNTS: Final = frozenset(
     {
@@ -65,22 +65,22 @@ LOCKED_OUT: Final = "The new key policy will not allow you to update the key pol
 
 _REPAIRS: Final = frozenset({"kms:GetKeyPolicy", "kms:PutKeyPolicy"})
 
-_OVER_BUDGET: Final = Verdict(False, Reason.OVER_BUDGET)
-_OWNER_REPAIRS: Final = Verdict(True, Reason.OWNER_REPAIRS)
-_ROOT: Final = Verdict(True, Reason.ROOT)
-_ROOT_TAKES_NO_ROLE: Final = Verdict(False, Reason.ROOT_TAKES_NO_ROLE)
-_NO_RESOURCE_POLICY: Final = Verdict(False, Reason.NO_RESOURCE_POLICY)
-_NO_IDENTITY_POLICY: Final = Verdict(False, Reason.NO_IDENTITY_POLICY)
+_OVER_BUDGET: Final = Decision(False, Reason.OVER_BUDGET)
+_OWNER_REPAIRS: Final = Decision(True, Reason.OWNER_REPAIRS)
+_ROOT: Final = Decision(True, Reason.ROOT)
+_ROOT_TAKES_NO_ROLE: Final = Decision(False, Reason.ROOT_TAKES_NO_ROLE)
+_NO_RESOURCE_POLICY: Final = Decision(False, Reason.NO_RESOURCE_POLICY)
+_NO_IDENTITY_POLICY: Final = Decision(False, Reason.NO_IDENTITY_POLICY)
 
 
 def decide(
-    question: Question,
+    question: AccessRequest,
     *,
     resource_policy: Policy | None,
     identity_policies: Sequence[Policy] = (),
     grant: Callable[[], str] | None = None,
     meter: Meter | None = None,
-) -> Verdict:
+) -> Decision:
     """Decides as AWS does.
 
     `resource_policy` is the key policy, or the role's trust policy. None: the resource has none (an alias, a user), or
@@ -103,11 +103,11 @@ def decide(
     if not verdict.allowed and grant is not None:
         grant_id = grant()
         if grant_id:
-            return Verdict(True, Reason.GRANTED, grant=grant_id)
+            return Decision(True, Reason.GRANTED, grant=grant_id)
     return verdict
 
 
-def _needs_repair(question: Question, policy: Policy) -> bool:
+def _needs_repair(question: AccessRequest, policy: Policy) -> bool:
     """Whether the key's root asks, and the budget could keep everybody from replacing the policy."""
     principal = question.principal
     if not principal.is_root or principal.account != question.account or question.steps_max == UNLIMITED:
@@ -116,8 +116,8 @@ def _needs_repair(question: Question, policy: Policy) -> bool:
 
 
 def _denial(
-    question: Question, resource_policy: Policy | None, identity_policies: Sequence[Policy], meter: Meter
-) -> Verdict | None:
+    question: AccessRequest, resource_policy: Policy | None, identity_policies: Sequence[Policy], meter: Meter
+) -> Decision | None:
     """The verdict of the first Deny that holds. One for an account is for everybody in it."""
     if resource_policy is not None:
         chain = question.principal.chain
@@ -134,8 +134,8 @@ def _denial(
 
 
 def _permission(
-    question: Question, resource_policy: Policy | None, identity_policies: Sequence[Policy], meter: Meter
-) -> Verdict:
+    question: AccessRequest, resource_policy: Policy | None, identity_policies: Sequence[Policy], meter: Meter
+) -> Decision:
     principal = question.principal
     account = principal.account
     if principal.is_root and question.action == "sts:AssumeRole":
@@ -157,7 +157,7 @@ def _permission(
     return _identity_permission(question, identity_policies, meter) if passes_on else _NO_RESOURCE_POLICY
 
 
-def _identity_permission(question: Question, identity_policies: Sequence[Policy], meter: Meter) -> Verdict:
+def _identity_permission(question: AccessRequest, identity_policies: Sequence[Policy], meter: Meter) -> Decision:
     for policy in identity_policies:
         for rule in policy.rules[question.action][1]:
             if rule.holds(question, meter):
@@ -165,7 +165,7 @@ def _identity_permission(question: Question, identity_policies: Sequence[Policy]
     return _NO_IDENTITY_POLICY
 
 
-def keeps_access(question: Question, policy: Policy, identity_policies: Sequence[Policy] = ()) -> bool:
+def keeps_access(question: AccessRequest, policy: Policy, identity_policies: Sequence[Policy] = ()) -> bool:
     """Whether the principal could call `kms:PutKeyPolicy` again if the key had this policy.
 
     AWS's check against locking oneself out. `question` is any about the key: its action doesn't matter.

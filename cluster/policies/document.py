@@ -25,11 +25,17 @@ from keycluster.cluster.policies.budget import (
     OverBudget,
 )
 from keycluster.cluster.policies.condition_keys import UnknownKey, fold
-from keycluster.cluster.policies.conditions import ConditionReader, Operands, Resources, Test, Unkeepable
-from keycluster.cluster.policies.elements import Malformed, condition_values, read_actions, read_resources, strings
+from keycluster.cluster.policies.conditions import ConditionReader, IneffectiveCondition, Operands, Resources, Test
+from keycluster.cluster.policies.elements import (
+    ElementMalformed,
+    condition_values,
+    read_actions,
+    read_resources,
+    strings,
+)
 from keycluster.cluster.policies.operators import OPERATORS
 from keycluster.cluster.policies.patterns import BadVariable, Matcher, pattern_read_steps
-from keycluster.cluster.policies.principal_element import InvalidPrincipal, Named, issuer, read_named
+from keycluster.cluster.policies.principal_element import InvalidPrincipal, NamedPrincipals, issuer, read_named
 from keycluster.cluster.policies.principals import NamedIdentity
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
 
@@ -53,7 +59,7 @@ READ_ACTION_STEPS: Final = 800
 READ_RESOURCE_STEPS: Final = 3_000
 
 _ANY_ARN: Final = Operands(OPERATORS["ArnLike"], Matcher(lambda _: True, 0, 0), ())
-_NOBODY: Final = Named()
+_NOBODY: Final = NamedPrincipals()
 _ELEMENTS: Final = (("Principal", "NotPrincipal"), ("Action", "NotAction"), ("Resource", "NotResource"))
 _STATEMENT: Final = frozenset(
     ("Sid", "Effect", "Principal", "NotPrincipal", "Action", "NotAction", "Resource", "NotResource", "Condition")
@@ -93,7 +99,7 @@ class Statement(Struct, frozen=True, gc=False):
 
     sid: str
     is_deny: bool
-    named: Named
+    named: NamedPrincipals
     """Nobody in an identity policy."""
     is_exception: bool
     """Whether `named` are those that the statement isn't about."""
@@ -162,7 +168,7 @@ def _read(text: str, kind: PolicyKind, reading: Meter) -> Document:
         return reader.read(value, len(text))
     except InvalidPrincipal as error:
         raise _invalid_principal(kind, error, f"{reader.location}: {error} is not valid here.") from None
-    except (Malformed, UnknownKey, Unkeepable, BadVariable) as error:
+    except (ElementMalformed, UnknownKey, IneffectiveCondition, BadVariable) as error:
         raise _malformed(str(error), f"({reader.location})") from None
     except ValueError as error:
         message = f"{reader.place}: {error}"
@@ -229,7 +235,7 @@ class _Reader:
         named = [self._named(number, statement) for number, statement in enumerate(statements, 1)]
         self._number, self._element = 0, "Version"
         if self._kind is PolicyKind.IDENTITY and version != CURRENT:
-            raise Malformed("Policy document must be version 2012-10-17 or greater.")
+            raise ElementMalformed("Policy document must be version 2012-10-17 or greater.")
         self._element = "Sid"
         self._check_sids(statements)
         issuers = frozenset(fold(issuer(provider)) for names in named for provider in names.providers)
@@ -253,7 +259,7 @@ class _Reader:
             characters=characters,
         )
 
-    def _named(self, number: int, statement: Any) -> Named:
+    def _named(self, number: int, statement: Any) -> NamedPrincipals:
         """Checks a statement's shape, and reads whom it names."""
         self._number = number
         if not isinstance(statement, dict) or not statement.keys() <= _STATEMENT:
@@ -274,11 +280,11 @@ class _Reader:
         self._element = principal or "Principal"
         if self._kind is PolicyKind.IDENTITY:
             if principal:
-                raise Malformed("Policy document should not specify a principal.")
+                raise ElementMalformed("Policy document should not specify a principal.")
             return _NOBODY
         return self._principals(statement, principal)
 
-    def _principals(self, statement: dict[str, Any], element: str) -> Named:
+    def _principals(self, statement: dict[str, Any], element: str) -> NamedPrincipals:
         principals: Any = statement.get(element, "")
         if isinstance(principals, dict):
             principals = {kind: strings(names) for kind, names in principals.items()}
@@ -287,11 +293,11 @@ class _Reader:
             raise ValueError("its Principal is * or an object")
         if not any(principals.values() if isinstance(principals, dict) else principals):
             on_key = self._kind is PolicyKind.KEY
-            raise Malformed(
+            raise ElementMalformed(
                 "Policy contains a statement with no principal." if on_key else "Missing required field Principal"
             )
         if element == "NotPrincipal" and (self._kind is PolicyKind.TRUST or statement["Effect"] == "Allow"):
-            raise Malformed("NotPrincipal can only be used in a key policy, with the effect Deny")
+            raise ElementMalformed("NotPrincipal can only be used in a key policy, with the effect Deny")
         return read_named(principals, trust=self._kind is PolicyKind.TRUST)
 
     def _check_sids(self, statements: list[dict[str, Any]]) -> None:
@@ -300,14 +306,16 @@ class _Reader:
             return
         sids = [statement["Sid"] for statement in statements if statement.get("Sid")]
         if not all(map(_IAM_SID.fullmatch, sids)):
-            raise Malformed(
+            raise ElementMalformed(
                 "Statement IDs (SID) must be alpha-numeric. Check that your input satisfies the regular expression "
                 "[0-9A-Za-z]*"
             )
         if len(set(sids)) < len(sids):
-            raise Malformed("Statement IDs (SID) in a single policy must be unique.")
+            raise ElementMalformed("Statement IDs (SID) in a single policy must be unique.")
 
-    def _statement(self, number: int, statement: dict[str, Any], named: Named, reader: ConditionReader) -> Statement:
+    def _statement(
+        self, number: int, statement: dict[str, Any], named: NamedPrincipals, reader: ConditionReader
+    ) -> Statement:
         self._number, self._element = number, "NotAction" if "NotAction" in statement else "Action"
         actions = strings(statement.get("Action", statement.get("NotAction", [])))
         action_matcher = self._actions.get(actions) or self._read_actions(actions)
@@ -353,13 +361,13 @@ class _Reader:
 
     def _check_trust(self, statement: dict[str, Any], actions: tuple[str, ...]) -> None:
         if "NotAction" in statement or not {fold(action) for action in actions} <= _ROLE_ACTIONS:
-            raise Malformed(
+            raise ElementMalformed(
                 "Trust Policy statement actions can only be sts:AssumeRole, sts:AssumeRoleWithSAML,  and "
                 "sts:AssumeRoleWithWebIdentity"
             )
         if "Resource" in statement or "NotResource" in statement:
             self._element = "NotResource" if "NotResource" in statement else "Resource"
-            raise Malformed("Has prohibited field Resource.")
+            raise ElementMalformed("Has prohibited field Resource.")
 
 
 def _unknown(value: Any, known: Set[str]) -> str:

@@ -50,7 +50,7 @@ _IAM_PATHS: Final = (
 )
 
 
-class Malformed(ValueError):
+class ElementMalformed(ValueError):
     """A fault for which AWS has its own text, or for which ours says more than that the syntax is wrong."""
 
 
@@ -79,21 +79,21 @@ def condition_values(value: Any) -> tuple[str, ...]:
 def read_actions(actions: Sequence[str]) -> Matcher:
     """Matches an action, in lower case, that is among these. Raises Malformed."""
     if not actions:
-        raise Malformed("Policy statement must contain actions.")
+        raise ElementMalformed("Policy statement must contain actions.")
     for action in filterfalse(_USUAL_ACTION.fullmatch, actions):
         vendor, colon, name = action.partition(":")
         if not colon:
-            raise Malformed("Actions/Conditions must be prefaced by a vendor, e.g., iam, sdb, ec2, etc.")
+            raise ElementMalformed("Actions/Conditions must be prefaced by a vendor, e.g., iam, sdb, ec2, etc.")
         if ":" in name:
-            raise Malformed("Actions/Condition can contain only one colon.")
-        raise Malformed(f"Vendor {vendor} is not valid")
+            raise ElementMalformed("Actions/Condition can contain only one colon.")
+        raise ElementMalformed(f"Vendor {vendor} is not valid")
     return matches_any([(glob(fold(action)),) for action in actions])
 
 
 def read_resources(resources: Sequence[str], find_variable: FindKey | None) -> list[Template]:
     """The patterns of a Resource element. Raises Malformed, or what `parse` raises."""
     if not resources:
-        raise Malformed("Policy statement must contain resources.")
+        raise ElementMalformed("Policy statement must contain resources.")
     return [_resource(resource, find_variable) for resource in resources]
 
 
@@ -104,30 +104,30 @@ def _resource(text: str, find_variable: FindKey | None) -> Template:
         return (glob(text),)
     written = text.split(":", PARTS - 1)
     if len(written) == 1:
-        raise Malformed(f'Resource {text} must be in ARN format or "*".')
+        raise ElementMalformed(f'Resource {text} must be in ARN format or "*".')
     if _PARTITION.fullmatch(written[1]) is None:
         arn = ":".join(("arn", *written[1:], *["*"] * (PARTS - len(written))))
-        raise Malformed(f'Partition "{written[1]}" is not valid for resource "{arn}".')
+        raise ElementMalformed(f'Partition "{written[1]}" is not valid for resource "{arn}".')
     if written[0] != "arn":
-        raise Malformed(f'Resource {text} must be in ARN format or "*".')
+        raise ElementMalformed(f'Resource {text} must be in ARN format or "*".')
     if len(written) == 2 or _VENDOR.fullmatch(written[2]) is None:
-        raise Malformed("Resource vendor must be fully qualified and cannot contain regexes.")
+        raise ElementMalformed("Resource vendor must be fully qualified and cannot contain regexes.")
     if len(written) < PARTS:
         if not text.endswith("*"):
-            raise Malformed("The policy failed legacy parsing")
+            raise ElementMalformed("The policy failed legacy parsing")
         written += ["*"] * (PARTS - len(written))  # `arn:aws:kms:*` means all keys everywhere.
     if "${" not in text and not (_REGION.fullmatch(written[3]) and _ACCOUNT.fullmatch(written[4])):
-        raise Malformed("The policy failed legacy parsing")
+        raise ElementMalformed("The policy failed legacy parsing")
     if written[2] == "iam":
         _check_iam_resource(text, region=written[3], path=written[5])
     template = parse(":".join(written), wildcards=True, find_variable=find_variable)
     if "${" in text and any(isinstance(token, Variable) for part in split(template)[:-1] for token in part):
-        raise Malformed(f"Resource {text} has a variable before its last part")
+        raise ElementMalformed(f"Resource {text} has a variable before its last part")
     return template
 
 
 def _check_iam_resource(text: str, *, region: str, path: str) -> None:
     if region not in ("", "*"):
-        raise Malformed(f"IAM resource {text} cannot contain region information.")
+        raise ElementMalformed(f"IAM resource {text} cannot contain region information.")
     if path not in ("*", "root") and not path.startswith(_IAM_PATHS):
-        raise Malformed(f'IAM resource path must either be "*" or start with {", ".join(_IAM_PATHS)}.')
+        raise ElementMalformed(f'IAM resource path must either be "*" or start with {", ".join(_IAM_PATHS)}.')

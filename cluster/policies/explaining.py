@@ -10,8 +10,8 @@ from typing import Final
 from keycluster.cluster.policies.budget import POLICY_STEPS_MAX, Meter, OverBudget
 from keycluster.cluster.policies.compiling import Policy, Rule
 from keycluster.cluster.policies.document import PolicyKind
-from keycluster.cluster.policies.question import Question
-from keycluster.cluster.policies.verdict import Reason, Verdict
+from keycluster.cluster.policies.question import AccessRequest
+from keycluster.cluster.policies.verdict import Decision, Reason
 
 NOT_FOR_ROOTS: Final = "Roles may not be assumed by root accounts."
 _DENIES: Final = {
@@ -21,7 +21,7 @@ _DENIES: Final = {
 }
 
 
-def refusal(question: Question, verdict: Verdict, *, resource: str | None = None) -> str:
+def refusal(question: AccessRequest, verdict: Decision, *, resource: str | None = None) -> str:
     """The text of the AccessDeniedException for a verdict that refuses.
 
     `resource` is for a caller that must not learn the key's ARN, for example `the resource associated with this
@@ -46,7 +46,7 @@ def refusal(question: Question, verdict: Verdict, *, resource: str | None = None
     return f"{text} because no {missing} policy allows the {question.action} action"
 
 
-def near_misses(question: Question, policies: Sequence[Policy]) -> tuple[Verdict, ...]:
+def near_misses(question: AccessRequest, policies: Sequence[Policy]) -> tuple[Decision, ...]:
     """The statements that allow this principal the action, but on another resource or under a condition that isn't met.
 
     Each is told by the verdict that it would have given. The search ends after `POLICY_STEPS_MAX` steps.
@@ -60,6 +60,6 @@ def near_misses(question: Question, policies: Sequence[Policy]) -> tuple[Verdict
     return tuple(found)
 
 
-def _is_about(rule: Rule, policy: Policy, question: Question) -> bool:
+def _is_about(rule: Rule, policy: Policy, question: AccessRequest) -> bool:
     principal = question.principal
     return policy.kind is PolicyKind.IDENTITY or not rule.names.isdisjoint((*principal.itself, principal.account))

@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from keycluster.cluster.policies.budget import Meter
 from keycluster.cluster.policies.condition_keys import ConditionKey
-from keycluster.cluster.policies.question import Question
+from keycluster.cluster.policies.question import AccessRequest
 
 Match = Callable[[str], bool]
 FindKey = Callable[[str], tuple[ConditionKey, str]]
@@ -56,7 +56,7 @@ class Variable(NamedTuple):
     part: str
     default: str | None
 
-    def value(self, question: Question) -> str | None:
+    def value(self, question: AccessRequest) -> str | None:
         """Its value in this request. None if it has none."""
         values = self.key.values(question, self.part)
         return values[0] if values else self.default

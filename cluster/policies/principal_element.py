@@ -33,7 +33,7 @@ class InvalidPrincipal(ValueError):
         super().__init__(f'"{kind}":"{name}"')
 
 
-class Named(Struct, frozen=True, gc=False):
+class NamedPrincipals(Struct, frozen=True, gc=False):
     """Whom one element names, before names are known by their unique ids."""
 
     everybody: bool = False
@@ -45,7 +45,7 @@ class Named(Struct, frozen=True, gc=False):
     """Their principals, as in `objects.amazonaws.com`. Those of AWS never call a region."""
 
 
-def read_named(element: str | Mapping[str, Iterable[str]], *, trust: bool) -> Named:
+def read_named(element: str | Mapping[str, Iterable[str]], *, trust: bool) -> NamedPrincipals:
     """Reads the element. `trust` says that it is a trust policy's, which can name OIDC providers.
 
     Raises InvalidPrincipal.
@@ -53,7 +53,7 @@ def read_named(element: str | Mapping[str, Iterable[str]], *, trust: bool) -> Na
     if isinstance(element, str):
         if element != "*":
             raise InvalidPrincipal("AWS", element)
-        return Named(everybody=True)
+        return NamedPrincipals(everybody=True)
     everybody, accounts, identities, providers, services = False, set(), [], [], []
     for kind, names in element.items():
         for name in names:
@@ -69,7 +69,7 @@ def read_named(element: str | Mapping[str, Iterable[str]], *, trust: bool) -> Na
                 services.append(name)
             else:
                 raise InvalidPrincipal(kind, name)
-    return Named(everybody, frozenset(accounts), tuple(identities), tuple(providers), tuple(services))
+    return NamedPrincipals(everybody, frozenset(accounts), tuple(identities), tuple(providers), tuple(services))
 
 
 def _identity(arn: str) -> NamedIdentity | None:
@@ -87,7 +87,7 @@ def issuer(provider_arn: str) -> str:
     return provider_arn.partition(":oidc-provider/")[2]
 
 
-def known_as(named: Named, unique_ids: Mapping[str, str]) -> frozenset[str]:
+def known_as(named: NamedPrincipals, unique_ids: Mapping[str, str]) -> frozenset[str]:
     """Those named, as `Principal.itself` and `Principal.chain` have them: by account, by unique id, or `*`.
 
     A user or role without a unique id is gone, and is left out.

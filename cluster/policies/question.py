@@ -18,7 +18,7 @@ times `2026-12-20T13:51:33Z`. The keys that follow from the question (`Source.QU
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class AccessRequest:
     """May this principal carry out this action on this resource?"""
 
     principal: Principal

@@ -21,7 +21,7 @@ class Reason(Enum):
     OWNER_REPAIRS = "an account's root may read and replace a key policy that is over the step budget"
 
 
-class Verdict(Struct, frozen=True, gc=False):
+class Decision(Struct, frozen=True, gc=False):
     """The answer, with the statement that decided, or what is missing."""
 
     allowed: bool

@@ -22,10 +22,10 @@ from keycluster.cluster.marks import Mark
 from keycluster.cluster.raft.config import Jitter, RaftConfig
 from keycluster.cluster.raft.election import Election
 from keycluster.cluster.raft.errors import HandingOver, MembershipRefused, NotLeader, ProposalsFull, TransferRefused
-from keycluster.cluster.raft.following import Following
+from keycluster.cluster.raft.following import FollowerLog
 from keycluster.cluster.raft.handover import HandOver
 from keycluster.cluster.raft.log import LogReader
-from keycluster.cluster.raft.member import CANDIDATE, LEADER, Member
+from keycluster.cluster.raft.member import CANDIDATE, LEADER, RaftState
 from keycluster.cluster.raft.membership import first_step, leave
 from keycluster.cluster.raft.messages import (
     ENTRY_BYTES_OVERHEAD,
@@ -48,7 +48,7 @@ from keycluster.cluster.raft.messages import (
     encode_version,
     entry_bytes,
 )
-from keycluster.cluster.raft.questions import Questions
+from keycluster.cluster.raft.questions import RaftStatus
 from keycluster.cluster.raft.reads import LeaderRead
 from keycluster.cluster.raft.ready import ReadFailed, ReadState, Ready
 from keycluster.cluster.raft.replication import Replication
@@ -61,7 +61,7 @@ _NOBODY_TOOK_OVER = Mark("a leader that handed over steps down, since nobody too
 _DESERTED = Mark("a leader that no quorum follows steps down")
 
 
-class RaftCore(Questions):
+class RaftCore(RaftStatus):
     def __init__(
         self,
         *,
@@ -81,7 +81,7 @@ class RaftCore(Questions):
 
         The log must reach `applied`. If a crash interrupted a snapshot's installation, the caller finishes that first.
         """
-        member = Member(
+        member = RaftState(
             node=node,
             config=config,
             hard_state=hard_state,
@@ -96,7 +96,7 @@ class RaftCore(Questions):
         replication = Replication(member)
         super().__init__(member, replication, HandOver(member, replication))
         self._election = Election(self._member)
-        self._following = Following(self._member)
+        self._following = FollowerLog(self._member)
         self._receiver = SnapshotReceiver(self._member)
         self._leaders_due = now  # The leader's next deadline other than a heartbeat.
         self._handed_out = applied  # The last entry given to the driver to apply.

@@ -13,7 +13,7 @@ the request is for the term right after that leader's.
 """
 
 from keycluster.cluster.marks import Mark
-from keycluster.cluster.raft.member import CANDIDATE, FOLLOWER, PRE_CANDIDATE, Member, Role
+from keycluster.cluster.raft.member import CANDIDATE, FOLLOWER, PRE_CANDIDATE, RaftState, Role
 from keycluster.cluster.raft.messages import TimeoutNow, VoteReply, VoteRequest
 from keycluster.cluster.types import Instant, NodeId, Term
 
@@ -22,7 +22,7 @@ _LOST = Mark("a candidate loses")
 
 
 class Election:
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: RaftState) -> None:
         self._member = member
         self._votes: dict[NodeId, bool] = {}
 

@@ -3,7 +3,7 @@
 
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.marks import Mark
-from keycluster.cluster.raft.member import FOLLOWER, LEADER, Member
+from keycluster.cluster.raft.member import FOLLOWER, LEADER, RaftState
 from keycluster.cluster.raft.messages import AppendEntries, AppendReply, Entry
 from keycluster.cluster.types import LogIndex, NodeId, Term
 
@@ -11,8 +11,8 @@ _REPLACED = Mark("entries of an earlier leader are replaced")
 _BUSY = Mark("an append comes while a snapshot is being installed", within=("core",))
 
 
-class Following:
-    def __init__(self, member: Member) -> None:
+class FollowerLog:
+    def __init__(self, member: RaftState) -> None:
         self._member = member
         self._term = Term(0)  # The term that the fields below belong to.
         self._verified = LogIndex(0)  # Up to here this log is known to equal the leader's, durable or not.

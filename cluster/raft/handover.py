@@ -7,14 +7,14 @@ it can't: voters may elect the target although they heard from the leader a mome
 longer holds. It accepts no proposals for the rest of its term, and steps down if no new leader appears within E.
 """
 
-from keycluster.cluster.raft.member import Member
+from keycluster.cluster.raft.member import RaftState
 from keycluster.cluster.raft.messages import TimeoutNow
 from keycluster.cluster.raft.replication import Replication
 from keycluster.cluster.types import Instant, NodeId
 
 
 class HandOver:
-    def __init__(self, member: Member, replication: Replication) -> None:
+    def __init__(self, member: RaftState, replication: Replication) -> None:
         self._member = member
         self._replication = replication
         self.target: NodeId | None = None

@@ -22,7 +22,7 @@ from keycluster.cluster.raft.messages import (
 )
 from keycluster.cluster.raft.outbox import Outbox
 from keycluster.cluster.raft.reads import ForwardedReads
-from keycluster.cluster.raft.trail import Trail
+from keycluster.cluster.raft.trail import ValueHistory
 from keycluster.cluster.types import Instant, LogIndex, NodeId, Term
 
 
@@ -39,7 +39,7 @@ CANDIDATE: Final = Role.CANDIDATE
 LEADER: Final = Role.LEADER
 
 
-class Member:
+class RaftState:
     def __init__(
         self,
         *,
@@ -73,9 +73,9 @@ class Member:
 
         self.log = RaftLog(log, applied=applied, tail_bytes_max=config.tail_bytes_max)
         require(self.log.last_term <= self.term, f"the log ends in term {self.log.last_term}, term is {self.term}")
-        self.memberships = Trail(applied, membership)
-        self.leaders = Trail(applied, last_leader)
-        self.versions = Trail(applied, version)
+        self.memberships = ValueHistory(applied, membership)
+        self.leaders = ValueHistory(applied, last_leader)
+        self.versions = ValueHistory(applied, version)
         for entry in self.log.unapplied():
             self._follow_trails(entry)
 

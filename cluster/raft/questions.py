@@ -4,17 +4,17 @@ from collections.abc import Iterator, Mapping
 
 from keycluster.cluster.raft.config import RaftConfig
 from keycluster.cluster.raft.handover import HandOver
-from keycluster.cluster.raft.member import LEADER, Member, Role
+from keycluster.cluster.raft.member import LEADER, RaftState, Role
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.raft.progress import ProgressView
 from keycluster.cluster.raft.replication import Replication
 from keycluster.cluster.types import Instant, LogIndex, NodeId, Term
 
 
-class Questions:
+class RaftStatus:
     """The read-only properties of `RaftCore`, which inherits them. Their values are valid until the next input."""
 
-    def __init__(self, member: Member, replication: Replication, hand_over: HandOver) -> None:
+    def __init__(self, member: RaftState, replication: Replication, hand_over: HandOver) -> None:
         self._member = member
         self._replication = replication
         self._hand_over = hand_over

@@ -9,7 +9,7 @@ The leader sends entries before they are durable on its own disk, and counts its
 
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.marks import Mark
-from keycluster.cluster.raft.member import Member
+from keycluster.cluster.raft.member import RaftState
 from keycluster.cluster.raft.messages import AppendEntries, AppendReply, Entry, EntryKind, SnapshotReply, entry_bytes
 from keycluster.cluster.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
 from keycluster.cluster.raft.reads import LeaderReads
@@ -24,7 +24,7 @@ _BACKS_OFF = Mark("a leader goes back to where two logs meet")
 class Replication:
     """The leader's replication state, valid while this member leads. `begin` resets it for a new leadership."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: RaftState) -> None:
         self._member = member
         self.progress: dict[NodeId, Progress] = {}  # All other members, sorted.
         self.rounds = Rounds(member.node)

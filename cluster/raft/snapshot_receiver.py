@@ -7,7 +7,7 @@ doesn't campaign.
 from dataclasses import dataclass
 
 from keycluster.cluster.marks import Mark
-from keycluster.cluster.raft.member import CANDIDATE, LEADER, Member
+from keycluster.cluster.raft.member import CANDIDATE, LEADER, RaftState
 from keycluster.cluster.raft.messages import InstallSnapshot, SnapshotMeta, SnapshotOutcome, SnapshotReply
 from keycluster.cluster.raft.ready import IncomingChunk
 from keycluster.cluster.types import NodeId, Term
@@ -40,7 +40,7 @@ class _Incoming:
 
 
 class SnapshotReceiver:
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: RaftState) -> None:
         self._member = member
         self._incoming: _Incoming | None = None
 

@@ -8,7 +8,7 @@ survives pauses and broken links. Only a new leader or a new snapshot starts fro
 
 from dataclasses import dataclass
 
-from keycluster.cluster.raft.member import Member
+from keycluster.cluster.raft.member import RaftState
 from keycluster.cluster.raft.messages import InstallSnapshot, SnapshotMeta, SnapshotOutcome, SnapshotReply
 from keycluster.cluster.raft.progress import SNAPSHOT, Progress
 from keycluster.cluster.raft.ready import SnapshotRead
@@ -26,7 +26,7 @@ class _Transfer:
 
 
 class SnapshotSender:
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: RaftState) -> None:
         self._member = member
         self._offers = 0
         self._transfers: dict[NodeId, _Transfer] = {}

@@ -11,7 +11,7 @@ from keycluster.cluster.types import LogIndex
 T = TypeVar("T")
 
 
-class Trail(Generic[T]):
+class ValueHistory(Generic[T]):
     """The committed value and the uncommitted values of a setting that log entries change.
 
     `newest` is the value in force, `newest_index` its entry's index, and `committed` the newest committed value. They

@@ -18,7 +18,7 @@ from keycluster.cluster.authorisation.request_context import values_of_constrain
 from keycluster.cluster.authorisation.resolve import key_arn, parse_reference
 from keycluster.cluster.authorisation.sharing import owns_key
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
-from keycluster.cluster.policies import Principal, Question, decide, refusal
+from keycluster.cluster.policies import AccessRequest, Principal, decide, refusal
 from keycluster.cluster.schema import grant_commands as commands
 from keycluster.cluster.schema.grant_tokens import RANDOM_BYTES, NamedGrant, make_grant_token
 from keycluster.cluster.schema.grants import (
@@ -128,7 +128,7 @@ def _authorise_retiring(transition: Transition, grant: GrantRecord) -> None:
     equals = constraint.context if constraint.exact else None
     retiring = "" if grant.retiring is None else grant.retiring.identity
     is_concerned = account in (grant.account, grant.issuer, retiring)
-    question = Question(
+    question = AccessRequest(
         principal=subject.principal,
         action="kms:RetireGrant",
         resource=key_arn(transition.region, grant.account, grant.key_id),

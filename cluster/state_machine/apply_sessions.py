@@ -16,11 +16,11 @@ from keycluster.cluster.authorisation.principals import (
 from keycluster.cluster.authorisation.stored_policies import compiled
 from keycluster.cluster.policies import (
     NOT_FOR_ROOTS,
+    AccessRequest,
+    Decision,
     Policy,
     PolicyKind,
-    Question,
     Reason,
-    Verdict,
     as_service,
     decide,
     decision_steps_max,
@@ -109,7 +109,7 @@ def assume_role(transition: Transition, body: commands.AssumeRole) -> sts.Assume
     context = request_context(region, transition.now, caller, access_key, also)
     account, role = _named_role(transition.state, region, body.role_arn)
     policies = policies_of(owner_of(transition.state, access_key))
-    question = Question(principal, body.operation, body.role_arn, account, context, transition.steps_max)
+    question = AccessRequest(principal, body.operation, body.role_arn, account, context, transition.steps_max)
     verdict = _decide(role, question, policies)
     if role is None or not verdict.allowed:
         raise AccessDeniedException(refusal(question, verdict))
@@ -155,7 +155,7 @@ def authorise_token(
     _, role = _named_role(state, region, body.role_arn)
     principal = web_identity(issuer_arn(region.partition, caller.account, shown.issuer))
     context = token_context(shown, context)
-    question = Question(
+    question = AccessRequest(
         principal, body.operation, body.role_arn, caller.account, context, decision_steps_max(region.version)
     )
     if role is None or role.account != caller.account or not _decide(role, question).allowed:
@@ -205,13 +205,13 @@ def _named_role(state: StateReader, region: RegionRecord, arn: str) -> tuple[Acc
     return account, role if role is not None and role_arn(region.partition, role) == arn else None
 
 
-def _decide(role: RoleRecord | None, question: Question, policies: tuple[Policy, ...] = ()) -> Verdict:
+def _decide(role: RoleRecord | None, question: AccessRequest, policies: tuple[Policy, ...] = ()) -> Decision:
     """Whether the principal may take the role: by its trust policy, and for a user or session by their own policies.
 
     A role that isn't there trusts nobody.
     """
     if role is None:
-        return Verdict(False, Reason.NO_RESOURCE_POLICY)
+        return Decision(False, Reason.NO_RESOURCE_POLICY)
     trust_policy = compiled(role.trust_policy, PolicyKind.TRUST, role.trusted)
     return decide(question, resource_policy=trust_policy, identity_policies=policies)
 

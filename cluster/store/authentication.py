@@ -50,7 +50,7 @@ RECORD_HEAD_BYTES = _PREFIX.size + MAC_BYTES
 _NOT_IN_USE = "its format or key generation is not the one in use"
 
 
-class Use(IntEnum):
+class MacPurpose(IntEnum):
     """Domain separation: the first input byte of each MAC, so that a MAC for one use is never valid for another."""
 
     ROW = 1
@@ -108,7 +108,7 @@ class _Mac:
         state.update(content)
         return state.finalize()
 
-    def begun(self, use: Use) -> HMAC:
+    def begun(self, use: MacPurpose) -> HMAC:
         state = self._keyed.copy()
         state.update(bytes((use,)))
         return state
@@ -122,8 +122,8 @@ class StateAuthentication:
         self._prefix = _PREFIX.pack(FORMAT, keys.generation)
         self._row_mac = _Mac(keys.row_mac)
         self._set_hash = _Mac(keys.set_hash)
-        self._row_begun = self._row_mac.begun(Use.ROW)
-        self._term_begun = self._set_hash.begun(Use.SET_TERM)
+        self._row_begun = self._row_mac.begun(MacPurpose.ROW)
+        self._term_begun = self._set_hash.begun(MacPurpose.SET_TERM)
         self._seal = AESGCMSIV(keys.sum_seal)
         self.keys = keys
         self._others: dict[int, StateAuthentication] = {}
@@ -143,20 +143,20 @@ class StateAuthentication:
 
     def seal_row(self, table: int, key: bytes, value: bytes) -> bytes:
         """The record stored for a row: prefix ‖ MAC(table, key, value) ‖ value."""
-        head = _ROW.pack(Use.ROW, self.generation, table, len(key))
+        head = _ROW.pack(MacPurpose.ROW, self.generation, table, len(key))
         return self._prefix + self._row_mac(head + key + value) + value
 
     def open_row(self, table: int, key: bytes, record: bytes) -> bytes:
         """Verifies a row's record and returns its value. Raises `NotAuthentic`."""
         value = _record_value(record, self._prefix)
-        head = _ROW.pack(Use.ROW, self.generation, table, len(key))
+        head = _ROW.pack(MacPurpose.ROW, self.generation, table, len(key))
         if not hmac.compare_digest(self._row_mac(head + key + value), record[5:RECORD_HEAD_BYTES]):
             raise NotAuthentic("its MAC doesn't match")
         return value
 
     def set_term(self, table: int, key: bytes, value: bytes) -> int:
         """The row's term in the set hash. It must stay secret: see the module's docstring."""
-        head = _ROW.pack(Use.SET_TERM, self.generation, table, len(key))
+        head = _ROW.pack(MacPurpose.SET_TERM, self.generation, table, len(key))
         return int.from_bytes(self._set_hash(head + key + value), "big")
 
     def verified_term(self, table: int, key: bytes, record: bytes) -> int:
@@ -172,26 +172,28 @@ class StateAuthentication:
     def set_digest(self, total: int, index: LogIndex) -> bytes:
         """Returns the digest that peers compare. At one index and generation, digests are equal iff the sums are."""
         named = b"" if self.generation == FIRST_GENERATION else self.generation.to_bytes(4, "big")
-        return named + self._set_hash(_INDEX.pack(Use.SET_DIGEST, self.generation, index) + total.to_bytes(32, "big"))
+        return named + self._set_hash(
+            _INDEX.pack(MacPurpose.SET_DIGEST, self.generation, index) + total.to_bytes(32, "big")
+        )
 
     def seal_sum(self, total: int, index: LogIndex) -> bytes:
-        bound = _INDEX.pack(Use.SET_SUM, self.generation, index)
+        bound = _INDEX.pack(MacPurpose.SET_SUM, self.generation, index)
         return self._seal.encrypt(index.to_bytes(12, "big"), total.to_bytes(32, "big"), bound)
 
     def open_sum(self, sealed: bytes, index: LogIndex) -> int:
         """Decrypts the set hash's sum. Raises `NotAuthentic` if the index or key is wrong or the bytes were altered."""
-        bound = _INDEX.pack(Use.SET_SUM, self.generation, index)
+        bound = _INDEX.pack(MacPurpose.SET_SUM, self.generation, index)
         try:
             return int.from_bytes(self._seal.decrypt(index.to_bytes(12, "big"), sealed, bound), "big")
         except InvalidTag:
             raise NotAuthentic("the sum of its rows doesn't open at its index") from None
 
     def seal_meta(self, body: bytes) -> bytes:
-        return self._prefix + self._row_mac(_USE.pack(Use.STATE_META, self.generation) + body) + body
+        return self._prefix + self._row_mac(_USE.pack(MacPurpose.STATE_META, self.generation) + body) + body
 
     def open_meta(self, record: bytes) -> bytes:
         body = _record_value(record, self._prefix)
-        expected = self._row_mac(_USE.pack(Use.STATE_META, self.generation) + body)
+        expected = self._row_mac(_USE.pack(MacPurpose.STATE_META, self.generation) + body)
         if not hmac.compare_digest(expected, record[5:RECORD_HEAD_BYTES]):
             raise NotAuthentic("its MAC doesn't match")
         return body
@@ -201,7 +203,7 @@ class StateAuthentication:
 
         This uses the standard library's HMAC, which releases the GIL for long inputs.
         """
-        return hmac.new(self.keys.row_mac, _USE.pack(Use.SNAPSHOT, self.generation), "sha256")
+        return hmac.new(self.keys.row_mac, _USE.pack(MacPurpose.SNAPSHOT, self.generation), "sha256")
 
 
 class LogAuthentication:
@@ -214,18 +216,18 @@ class LogAuthentication:
 
     def chain_start(self, index: LogIndex, term: Term) -> bytes:
         """The link before the first entry of a log that begins after (index, term)."""
-        return self._mac(_ENTRY.pack(Use.LOG_START, self.generation, index, term, 0))
+        return self._mac(_ENTRY.pack(MacPurpose.LOG_START, self.generation, index, term, 0))
 
     def chain_next(self, previous: bytes, *, index: LogIndex, term: Term, kind: int, payload: bytes) -> bytes:
         """The link of an entry. `previous` has a fixed length, so no byte can be shifted between it and `payload`."""
-        return self._mac(_ENTRY.pack(Use.LOG_ENTRY, self.generation, index, term, kind) + previous + payload)
+        return self._mac(_ENTRY.pack(MacPurpose.LOG_ENTRY, self.generation, index, term, kind) + previous + payload)
 
     def seal_meta(self, body: bytes) -> bytes:
-        return self._prefix + self._mac(_USE.pack(Use.LOG_META, self.generation) + body) + body
+        return self._prefix + self._mac(_USE.pack(MacPurpose.LOG_META, self.generation) + body) + body
 
     def open_meta(self, record: bytes) -> bytes:
         body = _record_value(record, self._prefix)
-        expected = self._mac(_USE.pack(Use.LOG_META, self.generation) + body)
+        expected = self._mac(_USE.pack(MacPurpose.LOG_META, self.generation) + body)
         if not hmac.compare_digest(expected, record[5:RECORD_HEAD_BYTES]):
             raise NotAuthentic("its MAC doesn't match")
         return body

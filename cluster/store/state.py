@@ -54,7 +54,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Applied(Generic[T]):
+class AppliedBatch(Generic[T]):
     """The result of applying a batch."""
 
     index: LogIndex
@@ -220,7 +220,7 @@ class StateStore:
         """Moves the view to the newest commit. Quick: call it on the event loop."""
         self.view.repin()
 
-    def apply(self, entries: Sequence[Entry], apply_one: Callable[[StateTx, Entry], T]) -> Applied[T]:
+    def apply(self, entries: Sequence[Entry], apply_one: Callable[[StateTx, Entry], T]) -> AppliedBatch[T]:
         """Applies a batch of entries in one synced transaction. Blocking.
 
         The entries must follow the applied index without a gap. `apply_one` is called for COMMAND and MEMBERSHIP
@@ -241,7 +241,7 @@ class StateStore:
                 _put_meta(connection, meta, self._authentication)
             self._meta, self._total = meta, batch.tx.total
             self._note_digests(batch.digests)
-        return Applied(meta.applied_index, tuple(batch.results), batch.tx.touched)
+        return AppliedBatch(meta.applied_index, tuple(batch.results), batch.tx.touched)
 
     def move_to(self, generation: int) -> None:
         """Migrates one batch of rows to `generation`, which must be in the node's sealed file. Blocking.

@@ -38,7 +38,7 @@ class Rule:
     constraints: tuple[Constraint, ...]
     each: "Rule | None" = None
     """For a list: the rule for its members."""
-    structure: "tuple[Member, ...] | None" = None
+    structure: "tuple[FieldSpec, ...] | None" = None
     """For a nested structure: its members."""
 
     @property
@@ -47,7 +47,7 @@ class Rule:
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class FieldSpec:
     """A member of a structure. `attribute` is its name in Python, `told` its name in AWS's texts."""
 
     attribute: str
@@ -73,11 +73,11 @@ class Validator:
             raise ValidationException(_tell(list(violations)))
 
 
-def members_of(kind: type[msgspec.Struct]) -> tuple[Member, ...]:
+def members_of(kind: type[msgspec.Struct]) -> tuple[FieldSpec, ...]:
     """The members of a structure with their rules, in the order of AWS's model."""
     hints = get_type_hints(kind, include_extras=True)
     return tuple(
-        Member(
+        FieldSpec(
             field.name, field.encode_name[0].lower() + field.encode_name[1:], field.required, _rule(hints[field.name])
         )
         for field in msgspec.structs.fields(kind)
@@ -104,7 +104,7 @@ Test = Callable[[Any], Any]
 """Returns something true for a valid value."""
 
 
-def _compile_structure(members: tuple[Member, ...]) -> Test:
+def _compile_structure(members: tuple[FieldSpec, ...]) -> Test:
     tests = [(member.attribute, _compile(member.rule)) for member in members if not member.rule.is_empty]
     required = [member.attribute for member in members if member.required]
 
@@ -184,7 +184,7 @@ def _tell(violations: list[str]) -> str:
     return f"{count} validation error{'' if count == 1 else 's'} detected: {told}"
 
 
-def _violations(members: tuple[Member, ...], structure: Any, *, prefix: str) -> Iterator[str]:
+def _violations(members: tuple[FieldSpec, ...], structure: Any, *, prefix: str) -> Iterator[str]:
     for member in members:
         value = getattr(structure, member.attribute)
         where = prefix + member.told

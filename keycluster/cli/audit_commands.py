@@ -16,7 +16,7 @@ from keycluster.cli.trail_files import MISTAKEN, add_places, listing, open_sourc
 if TYPE_CHECKING:
     from keycluster.node.audit.reading.events import Event
     from keycluster.node.audit.reading.files import Period
-    from keycluster.node.audit.reading.query import Found, Question
+    from keycluster.node.audit.reading.query import MatchedRecord, Query
     from keycluster.node.audit.reading.sources import Source
 
 COLUMNS: Final = ("TIME", "OPERATION", "KEY", "ACCOUNT", "CALLER", "ACCESS KEY", "FROM", "ERROR")
@@ -103,11 +103,11 @@ def _query(options: argparse.Namespace, output: Output) -> int:
     return reading.report(output)
 
 
-def _question(options: argparse.Namespace) -> "Question":
+def _question(options: argparse.Namespace) -> "Query":
     """Raises CommandFailed for filters that no record can match."""
     from keycluster.node.audit.reading.catalogue import WRITES
     from keycluster.node.audit.reading.filters import NeverMatches, caller_named, error_codes_named, operations_named
-    from keycluster.node.audit.reading.query import Question
+    from keycluster.node.audit.reading.query import Query
 
     parsers = (("caller", caller_named), ("operation", operations_named), ("error", error_codes_named))
     for option, parse in parsers:
@@ -118,7 +118,7 @@ def _question(options: argparse.Namespace) -> "Question":
             raise CommandFailed(f"--{option}: {error}", status=MISTAKEN) from None
     if options.writes and options.operation and operations_named(options.operation).isdisjoint(WRITES):
         raise CommandFailed(f"--writes: {options.operation} is not a write", status=MISTAKEN)
-    return Question(
+    return Query(
         period=_period(options.begin, options.end),
         key=options.key or "",
         caller=options.caller or "",
@@ -139,7 +139,7 @@ def _check_key(name: str) -> None:
         raise CommandFailed(f"--key: {error}", status=MISTAKEN) from None
 
 
-def _with_sessions(question: "Question", sources: "Sequence[Source]", unreadable: dict[str, str]) -> "Question":
+def _with_sessions(question: "Query", sources: "Sequence[Source]", unreadable: dict[str, str]) -> "Query":
     """Adds the sessions that the caller started, if it is an access key. Notes damaged files in `unreadable`."""
     from keycluster.node.audit.reading.files import ALWAYS, Period, list_files
     from keycluster.node.audit.reading.filters import caller_named
@@ -156,7 +156,7 @@ def _with_sessions(question: "Question", sources: "Sequence[Source]", unreadable
     return replace(question, sessions=sessions)
 
 
-def _notes(question: "Question", events: "Sequence[Event]", *, has_more: bool) -> Iterable[str]:
+def _notes(question: "Query", events: "Sequence[Event]", *, has_more: bool) -> Iterable[str]:
     if not events:
         yield "no record matches"
     if question.sessions:
@@ -177,7 +177,7 @@ def _period(begin: datetime | None, end: datetime | None) -> "Period":
     return period
 
 
-def _print_records(found: "Iterable[Found]") -> None:
+def _print_records(found: "Iterable[MatchedRecord]") -> None:
     """A terminal gets escapes for characters that could command it; JSON's readers take them for the same."""
     if sys.stdout is None:  # The user closed it.
         return

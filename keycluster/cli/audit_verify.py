@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
     from keycluster import KeyClient
-    from keycluster.node.audit.checking.head import Head
+    from keycluster.node.audit.checking.head import TrailHead
     from keycluster.node.audit.checking.report import Report
     from keycluster.node.audit.checking.serve import TrailServer
     from keycluster.node.audit.reading.sources import Source
@@ -159,7 +159,7 @@ def _verdict(report: "Report", *, is_pinned: bool, is_noted: bool) -> Iterator[s
         yield "without --head nobody can tell whether the newest digests are missing"
 
 
-def _read_head(file: str | None) -> "Head | None":
+def _read_head(file: str | None) -> "TrailHead | None":
     from keycluster.node.audit.checking.head import HEAD_BYTES_MAX, HeadMalformed, decode_head
 
     if file is None:
@@ -172,10 +172,10 @@ def _read_head(file: str | None) -> "Head | None":
 
 
 def _public_keys(
-    options: argparse.Namespace, sources: "Sequence[Source]", head: "Head | None" = None
+    options: argparse.Namespace, sources: "Sequence[Source]", head: "TrailHead | None" = None
 ) -> "dict[str, RSAPublicKey]":
     """The keys that may have signed: those that the user names or a witness noted, else the trail's own."""
-    from keycluster.node.audit.checking.digest_files import KeyUnfit, load_public_keys
+    from keycluster.node.audit.checking.digest_files import InvalidPublicKey, load_public_keys
     from keycluster.node.audit.checking.files import public_keys
 
     named: dict[str, bytes] = {}
@@ -190,7 +190,7 @@ def _public_keys(
     for name, content in named.items():
         try:
             keys |= load_public_keys([content])
-        except KeyUnfit as error:
+        except InvalidPublicKey as error:
             raise CommandFailed(f"{name}: {error}") from None
     return keys
 
@@ -211,12 +211,12 @@ def _progress(output: Output) -> Iterator[Callable[[int, int], object]]:
 
 
 def _head(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.node.audit.checking.head import Head, NotedDigest
+    from keycluster.node.audit.checking.head import NotedDigest, TrailHead
     from keycluster.node.audit.digests.signing_key import to_pem
 
     region = read_region(endpoints_file(options), options.region).region
 
-    async def ask(client: "KeyClient") -> Head:
+    async def ask(client: "KeyClient") -> TrailHead:
         digests: list[NotedDigest] = []
         marker: str | None = None
         while True:
@@ -228,7 +228,7 @@ def _head(options: argparse.Namespace, output: Output) -> None:
             marker = page.next_marker
             if marker is None:
                 key = b"" if page.public_key is None else to_pem(page.public_key)
-                return Head(region, key.decode(), tuple(digests))
+                return TrailHead(region, key.decode(), tuple(digests))
 
     # For people too: the file that a witness keeps is what `audit verify --head` reads.
     Output(json=True).result(with_client(options, ask))

@@ -176,7 +176,7 @@ def _keep(options: argparse.Namespace, output: Output) -> None:
 
 
 async def _fetch(client: "KeyClient", path: Path, options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cli.file_kinds import Kind
+    from keycluster.cli.file_kinds import FileKind
     from keycluster.cli.files import written
     from keycluster.cli.progress import byte_progress
     from keycluster.node.backup.format import BackupRefused, read_head
@@ -188,7 +188,7 @@ async def _fetch(client: "KeyClient", path: Path, options: argparse.Namespace, o
         if head is not None and not options.force and old.stat().st_size:
             _check_same_region(old, head)
 
-    with written(path, replaces=Kind.BACKUP, force=options.force, check=check_origin) as file:
+    with written(path, replaces=FileKind.BACKUP, force=options.force, check=check_origin) as file:
         begun = await client.create_backup(with_region_id=True, timeout=max(options.timeout, COPY_S))
         try:
             head = read_head(begun.head)

@@ -37,7 +37,7 @@ Make = Callable[[Path], None]
 """Writes a new backup into the file, and verifies it. Raises CommandFailed or OSError."""
 
 
-class Place(Protocol):
+class Destination(Protocol):
     """A directory or a bucket. Methods raise CommandFailed or OSError."""
 
     keeps_versions: bool
@@ -52,7 +52,7 @@ class Place(Protocol):
     def remove(self, name: str) -> None: ...
 
 
-class FolderPlace:
+class DirectoryDestination:
     keeps_versions = False
 
     def __init__(self, folder: Path) -> None:
@@ -75,7 +75,7 @@ class FolderPlace:
         (self._folder / name).unlink(missing_ok=True)
 
 
-class BucketPlace:
+class BucketDestination:
     """Each backup passes through the directory for temporary files."""
 
     def __init__(self, bucket: "Bucket", output: Output = QUIET) -> None:
@@ -134,8 +134,8 @@ class BucketPlace:
             raise CommandFailed(f"{self._bucket}: {failure}") from None
 
 
-def open_place(place: "Path | Bucket", output: Output = QUIET) -> Place:
-    return FolderPlace(place) if isinstance(place, Path) else BucketPlace(place, output)
+def open_place(place: "Path | Bucket", output: Output = QUIET) -> Destination:
+    return DirectoryDestination(place) if isinstance(place, Path) else BucketDestination(place, output)
 
 
 @contextmanager
@@ -150,19 +150,19 @@ def local_copy(backup: "Path | Bucket", output: Output) -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="keycluster-") as folder:
         path = Path(folder) / "backup"
         try:
-            is_there = bool(name) and BucketPlace(Bucket(backup.name, prefix), output).download(name, path)
+            is_there = bool(name) and BucketDestination(Bucket(backup.name, prefix), output).download(name, path)
         except OSError as error:
             hint = "set TMPDIR to a directory with enough free space for the backup"
             raise CommandFailed(f"{backup} can't be copied to {folder}: {error.strerror}", hint=hint) from None
         if not is_there:
-            below = [other for other in BucketPlace(backup).names() if other.endswith(SUFFIX)]
+            below = [other for other in BucketDestination(backup).names() if other.endswith(SUFFIX)]
             found = f"the last backup below that prefix is {backup}/{max(below)}" if below else None
             raise CommandFailed(f"{backup}: there is no such object", hint=found)
         yield path
 
 
 def keep_backups(
-    place: Place,
+    place: Destination,
     region: str,
     make: Make,
     *,
@@ -198,7 +198,13 @@ def backups_of(region: str, names: list[str]) -> list[str]:
 
 
 def _add(
-    place: Place, region: str, make: Make, record: Callable[[BackupHead], None], *, keep: int | None, output: Output
+    place: Destination,
+    region: str,
+    make: Make,
+    record: Callable[[BackupHead], None],
+    *,
+    keep: int | None,
+    output: Output,
 ) -> None:
     try:
         earlier = backups_of(region, place.names())
@@ -227,20 +233,20 @@ def _add(
             print(f"warning: {VERSIONS_REMAIN}", file=sys.stderr)
 
 
-def _store(place: Place, name: str, make: Make) -> BackupHead | str:
+def _store(place: Destination, name: str, make: Make) -> BackupHead | str:
     """Adds a backup and returns its head, read from the local file: the bucket's credentials may only allow writing."""
     heads: list[BackupHead | str] = []
 
     def make_and_read(path: Path) -> None:
         make(path)
-        heads.append(_head(FolderPlace(path.parent), path.name))
+        heads.append(_head(DirectoryDestination(path.parent), path.name))
 
     place.add(name, make_and_read)
     return heads[0]
 
 
 def _remove_oldest(
-    place: Place, names: list[str], origin: BackupOrigin, *, keep: int
+    place: Destination, names: list[str], origin: BackupOrigin, *, keep: int
 ) -> tuple[list[str], dict[str, str]]:
     """Returns the removed names, and the reason for each name that isn't provably this region's."""
     own: list[tuple[int, str]] = []
@@ -259,7 +265,7 @@ def _remove_oldest(
     return removed, skipped
 
 
-def _head(place: Place, name: str) -> BackupHead | str:
+def _head(place: Destination, name: str) -> BackupHead | str:
     """The backup's head, or why it can't be read."""
     try:
         return head_at_start(place.read_start(name, START_BYTES_MAX))
@@ -269,7 +275,7 @@ def _head(place: Place, name: str) -> BackupHead | str:
         return reason(error)
 
 
-def _next(place: Place, region: str, origin: BackupOrigin | None, every: timedelta) -> timedelta:
+def _next(place: Destination, region: str, origin: BackupOrigin | None, every: timedelta) -> timedelta:
     """The time until the next backup is due. Another region's backups don't postpone it."""
     for name in reversed(backups_of(region, place.names())):
         head = _head(place, name)

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from keycluster.cli.endpoints import EndpointNode, Endpoints, write_endpoints, write_private
-from keycluster.cli.file_kinds import Kind
+from keycluster.cli.file_kinds import FileKind
 from keycluster.cli.output import CommandFailed
 from keycluster.cluster.environment import Environment, FolderInUse
 from keycluster.cluster.store.errors import StoreError
@@ -21,8 +21,13 @@ from keycluster.cluster.text import read_text
 from keycluster.cluster.types import AccountId
 from keycluster.node.backup.format import BackupRefused
 from keycluster.node.config import ConfigError, NodeConfig
-from keycluster.node.data_folder import MARK_NAME, FolderTaken, holds_node
-from keycluster.node.identity.access_keys import AccessKeySecret, AccessKeyUnfit, check_access_key, generate_access_key
+from keycluster.node.data_folder import MARK_NAME, DirectoryTaken, holds_node
+from keycluster.node.identity.access_keys import (
+    AccessKeySecret,
+    InvalidAccessKey,
+    check_access_key,
+    generate_access_key,
+)
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.identity.recovery_key import NewRecoveryKey
 from keycluster.node.identity.seal_source import open_seal
@@ -31,10 +36,10 @@ from keycluster.node.membership.bootstrap import FoundedRegion, found_region
 from keycluster.node.membership.restoring import RestoreFailed
 
 EXPECTED: Final = (
-    FolderTaken,
+    DirectoryTaken,
     FolderInUse,
     SealError,
-    AccessKeyUnfit,
+    InvalidAccessKey,
     ConfigError,
     StoreError,
     BackupRefused,
@@ -44,7 +49,7 @@ EXPECTED: Final = (
 """Errors whose text says what an operator has to do."""
 
 
-class _Begun(msgspec.Struct):
+class _PartialEndpoints(msgspec.Struct):
     """The fields of an endpoints file by which an interrupted `init` recognises its own."""
 
     regions: dict[str, dict[str, list[dict[str, str]]]]
@@ -114,7 +119,7 @@ def begin_region(
                     secret_access_key=access_key.secret,
                     ca_file=ca_file.name,
                 ),
-                replaces=Kind.EMPTY,
+                replaces=FileKind.EMPTY,
             )
             is_written = True
         client_ca = _client_ca(config, make, access_key, environment)
@@ -122,13 +127,13 @@ def begin_region(
         if is_written and not holds_node(config.data, environment.disk):  # No region knows this access key.
             endpoints.unlink(missing_ok=True)
         raise error if isinstance(error, CommandFailed) else CommandFailed(str(error)) from None
-    write_private(ca_file, to_pem(client_ca), replaces=Kind.EMPTY)
+    write_private(ca_file, to_pem(client_ca), replaces=FileKind.EMPTY)
 
 
 def _begun(path: Path, ca_file: Path, wanted: Endpoints) -> AccessKeySecret | None:
     """The access key of an earlier `init` that was interrupted, or None. Raises CommandFailed if a file isn't its."""
     try:
-        found = msgspec.json.decode(read_text(path.read_bytes()), type=_Begun)
+        found = msgspec.json.decode(read_text(path.read_bytes()), type=_PartialEndpoints)
     except FileNotFoundError:
         if os.path.lexists(ca_file):
             raise CommandFailed(

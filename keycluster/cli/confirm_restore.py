@@ -181,7 +181,7 @@ def _times(restore: "DescribeRestoreResponse", since: datetime | None) -> tuple[
 def _public_keys(options: argparse.Namespace, restore: "DescribeRestoreResponse") -> "dict[str, RSAPublicKey]":
     """Never the key that the trail brings along: whoever can write to the store could sign records with their own."""
     from keycluster.cli.text_files import read_text_file
-    from keycluster.node.audit.checking.digest_files import KeyUnfit, load_public_keys
+    from keycluster.node.audit.checking.digest_files import InvalidPublicKey, load_public_keys
     from keycluster.node.audit.digests.signing_key import to_pem
 
     contents = [] if restore.public_key is None else [to_pem(restore.public_key)]
@@ -189,7 +189,7 @@ def _public_keys(options: argparse.Namespace, restore: "DescribeRestoreResponse"
         contents.append(read_text_file(options.public_key, "a public key", bytes_max=KEY_BYTES_MAX).encode())
     try:
         return load_public_keys(contents)
-    except KeyUnfit as error:
+    except InvalidPublicKey as error:
         raise CommandFailed(f"{options.public_key}: {error}", status=MISTAKEN) from None
 
 

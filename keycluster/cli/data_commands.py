@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import keycluster
 from keycluster.cli import encryption_algorithms as algorithms
 from keycluster.cli.connection import add_connection_options, with_client
-from keycluster.cli.file_kinds import Kind, kind_of
+from keycluster.cli.file_kinds import FileKind, kind_of
 from keycluster.cli.key_commands import context_of
 from keycluster.cli.key_kinds import add_algorithm_option
 from keycluster.cli.key_names import KEY_HELP, key_id_of
@@ -257,10 +257,10 @@ def _encrypt_file(options: argparse.Namespace, output: Output) -> None:
         )
 
     replaces = _kind_in_place(options) if options.force else None
-    _file_to_file(options, output, "encrypting", work, replaces=replaces or Kind.ENCRYPTED)
+    _file_to_file(options, output, "encrypting", work, replaces=replaces or FileKind.ENCRYPTED)
 
 
-def _kind_in_place(options: argparse.Namespace) -> Kind | None:
+def _kind_in_place(options: argparse.Namespace) -> FileKind | None:
     """The kind of FROM if TO is the same file. Replacing it loses nothing, whatever it is."""
     with suppress(OSError):
         if options.sink.is_file() and options.sink.samefile(options.source):
@@ -287,7 +287,9 @@ def _decrypt_file(options: argparse.Namespace, output: Output) -> None:
 Work = Callable[["KeyClient", BinaryIO, BinaryIO, Callable[[int], None]], Awaitable[Any]]
 
 
-def _file_to_file(options: argparse.Namespace, output: Output, verb: str, work: Work, *, replaces: Kind | None) -> None:
+def _file_to_file(
+    options: argparse.Namespace, output: Output, verb: str, work: Work, *, replaces: FileKind | None
+) -> None:
     from keycluster.cli.files import open_source, written
 
     done = 0

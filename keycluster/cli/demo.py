@@ -29,10 +29,10 @@ from rich.table import Table
 from keycluster import KeyClient, errors
 from keycluster.cli.dev_folder import OBJECTS
 from keycluster.cli.main import INTERRUPTED
-from keycluster.cli.trail_files import Readings
+from keycluster.cli.trail_files import ReadProgress
 from keycluster.node.audit.reading.files import list_files
-from keycluster.node.audit.reading.query import Found, Question, search
-from keycluster.node.audit.reading.sources import Folder
+from keycluster.node.audit.reading.query import MatchedRecord, Query, search
+from keycluster.node.audit.reading.sources import DirectorySource
 
 REGION = "us-east-1"
 FILE_BYTES = 64 * 1024 * 1024
@@ -252,12 +252,12 @@ async def _who_used(client: KeyClient, folder: Path, nodes: set[str], killed: st
     console.print(f"[dim]{killed} still has its last records on its disk, and delivers them once it is back.[/dim]")
 
 
-def _records(objects: Path, key: str) -> list[Found]:
-    reading = Readings(lambda _done: None)
-    return list(search(list_files([Folder(objects)]), Question(key=key), newest_first=True, reporter=reading))
+def _records(objects: Path, key: str) -> list[MatchedRecord]:
+    reading = ReadProgress(lambda _done: None)
+    return list(search(list_files([DirectorySource(objects)]), Query(key=key), newest_first=True, reporter=reading))
 
 
-def _last_of(records: list[Found]) -> set[str]:
+def _last_of(records: list[MatchedRecord]) -> set[str]:
     """The nodes' lives whose last call is there."""
     return {one.event.chain.incarnation for one in records if one.event.event_name == "GetKeyRotationStatus"}
 

@@ -56,7 +56,7 @@ from keycluster.node.config import (
     parse_objects,
     write_config,
 )
-from keycluster.node.data_folder import FolderTaken, holds_node, lock_data
+from keycluster.node.data_folder import DirectoryTaken, holds_node, lock_data
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.identity.sealing import SealError, open_secrets
@@ -242,7 +242,7 @@ class Dev:
             secrets = open_secrets(
                 open_seal(config, disk=disk), region=region, node=config.node, data=config.data, disk=disk
             )
-        except (FolderTaken, SealError) as error:
+        except (DirectoryTaken, SealError) as error:
             raise CommandFailed(f"node {node.id} of {region}: {error}") from None
         return to_pem(secrets.client_ca)
 
@@ -267,7 +267,7 @@ class Dev:
             async with self._client(region, made) as client:
                 issued = await client.issue_join_token(az=node.az, role=node.role)
             await join_region(self._config(region, node), parse_join_token(issued.token), environment=self._environment)
-        except (JoinFailed, FolderTaken, SealError, errors.KmsError, errors.KeyClientError) as error:
+        except (JoinFailed, DirectoryTaken, SealError, errors.KmsError, errors.KeyClientError) as error:
             raise CommandFailed(f"node {node.id} can't join {region}: {error}") from None
 
     async def _start_node(self, region: str, node: DevNode, inside: trio.Nursery) -> None:

@@ -21,7 +21,12 @@ from keycluster.cluster.types import AccountId
 from keycluster.node.config import PROCESSES_MAX, REGION, ConfigError, parse_objects
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm.token.pkcs11 import softhsm
-from keycluster.node.identity.access_keys import AccessKeySecret, AccessKeyUnfit, check_access_key, generate_access_key
+from keycluster.node.identity.access_keys import (
+    AccessKeySecret,
+    InvalidAccessKey,
+    check_access_key,
+    generate_access_key,
+)
 from keycluster.node.system.environment import RealEntropy
 
 HOST = "127.0.0.1"
@@ -183,7 +188,7 @@ def _new_settings(options: argparse.Namespace) -> DevSettings:
     )
     try:
         check_access_key(AccountId(settings.account), settings.access_key)
-    except AccessKeyUnfit as error:
+    except InvalidAccessKey as error:
         raise CommandFailed(str(error)) from None
     return settings
 

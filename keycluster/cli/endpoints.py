@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from keycluster.cli.file_kinds import Kind
+from keycluster.cli.file_kinds import FileKind
 from keycluster.cli.files import write_file
 from keycluster.node.config import NodeConfig
 
@@ -65,7 +65,7 @@ class Endpoints:
         return f"Endpoints(regions={sorted(self.regions)}, account={self.account})"
 
 
-def write_endpoints(path: Path, endpoints: Endpoints, *, replaces: Kind = Kind.ENDPOINTS) -> None:
+def write_endpoints(path: Path, endpoints: Endpoints, *, replaces: FileKind = FileKind.ENDPOINTS) -> None:
     """Writes the file atomically, so that readers never see half of it."""
     content = {
         "regions": {
@@ -80,6 +80,6 @@ def write_endpoints(path: Path, endpoints: Endpoints, *, replaces: Kind = Kind.E
     write_private(path, json.dumps(content, indent=2) + "\n", replaces=replaces)
 
 
-def write_private(path: Path, text: str, *, replaces: Kind | None = None) -> None:
+def write_private(path: Path, text: str, *, replaces: FileKind | None = None) -> None:
     """Writes a text file atomically and durably, with mode 0600."""
     write_file(path, text.encode(), replaces=replaces)

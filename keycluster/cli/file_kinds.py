@@ -29,7 +29,7 @@ _DATA_SETTING: Final = re.compile(r"^[ \t]*data[ \t]*=", re.MULTILINE)
 _AUTHORITY_NAME: Final = re.compile(r"CN=keycluster \S+ client CA")
 
 
-class Kind(Enum):
+class FileKind(Enum):
     """The kind of a file. Each value is its name in messages."""
 
     EMPTY = "an empty file"
@@ -46,57 +46,59 @@ class Kind(Enum):
     OTHER = "a file that Keycluster doesn't recognise"
 
 
-IRREPLACEABLE: Final = frozenset({Kind.ENDPOINTS, Kind.VARIABLES, Kind.SHARE, Kind.SEAL_KEY, Kind.NODE_DATA})
+IRREPLACEABLE: Final = frozenset(
+    {FileKind.ENDPOINTS, FileKind.VARIABLES, FileKind.SHARE, FileKind.SEAL_KEY, FileKind.NODE_DATA}
+)
 """The kinds that may be the only copy of a secret."""
 
 
-def kind_of(path: Path) -> Kind:
+def kind_of(path: Path) -> FileKind:
     """The kind of an existing regular file. Raises OSError."""
     if _is_in_data_directory(path):
-        return Kind.NODE_DATA
+        return FileKind.NODE_DATA
     try:
         with path.open("rb") as file:
             kind = kind_of_content(file)
     except PermissionError:
-        return Kind.UNREADABLE
-    if kind is Kind.OTHER and path.stat().st_size == KEY_FILE_BYTES and _is_named_as_seal(path):
-        return Kind.SEAL_KEY
+        return FileKind.UNREADABLE
+    if kind is FileKind.OTHER and path.stat().st_size == KEY_FILE_BYTES and _is_named_as_seal(path):
+        return FileKind.SEAL_KEY
     return kind
 
 
-def kind_of_content(file: BinaryIO) -> Kind:
+def kind_of_content(file: BinaryIO) -> FileKind:
     """The kind of a seekable file, as far as its content shows it. Raises OSError."""
     from keycluster.client.envelope.decryptor import is_message
 
     start = file.read(TEXT_BYTES_MAX + 1)
     if not start:
-        return Kind.EMPTY
+        return FileKind.EMPTY
     if start.startswith(BACKUP_MAGIC):
-        return Kind.BACKUP
+        return FileKind.BACKUP
     if start.startswith(SEALED_MAGIC):
-        return Kind.NODE_DATA
+        return FileKind.NODE_DATA
     file.seek(0)
     if is_message(file):
-        return Kind.ENCRYPTED
+        return FileKind.ENCRYPTED
     if len(start) <= TEXT_BYTES_MAX:
         with suppress(ValueError):
             return _kind_of_text(read_text(start))
-    return Kind.OTHER
+    return FileKind.OTHER
 
 
-def _kind_of_text(text: str) -> Kind:
+def _kind_of_text(text: str) -> FileKind:
     # Not parsed: a file with a typing mistake is as valuable as one without.
     if text.lstrip().startswith("{") and '"regions"' in text and '"secret_access_key"' in text:
-        return Kind.ENDPOINTS
+        return FileKind.ENDPOINTS
     if _SHARE_HEADING.match(text.lstrip()):
-        return Kind.SHARE
+        return FileKind.SHARE
     if _VARIABLES.match(text):
-        return Kind.VARIABLES
+        return FileKind.VARIABLES
     if _SEAL_TABLE.search(text) and _DATA_SETTING.search(text):
-        return Kind.CONFIG
+        return FileKind.CONFIG
     if text.startswith("-----BEGIN CERTIFICATE-----") and _is_authority(text):
-        return Kind.AUTHORITY
-    return Kind.OTHER
+        return FileKind.AUTHORITY
+    return FileKind.OTHER
 
 
 def _is_authority(pem: str) -> bool:
@@ -126,6 +128,6 @@ def _is_named_as_seal(path: Path) -> bool:
         with suppress(OSError, ValueError):
             if config.is_file() and config.stat().st_size <= TEXT_BYTES_MAX:
                 text = read_text(config.read_bytes())
-                if _kind_of_text(text) is Kind.CONFIG and named.search(text):
+                if _kind_of_text(text) is FileKind.CONFIG and named.search(text):
                     return True
     return False

@@ -20,7 +20,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, BinaryIO, Final
 
-from keycluster.cli.file_kinds import IRREPLACEABLE, KEY_FILE_BYTES, Kind, kind_of, kind_of_content
+from keycluster.cli.file_kinds import IRREPLACEABLE, KEY_FILE_BYTES, FileKind, kind_of, kind_of_content
 from keycluster.cli.output import CommandFailed, reason
 from keycluster.client import system
 
@@ -69,7 +69,7 @@ def open_source(path: Path) -> BinaryIO:
 def written(
     path: Path,
     *,
-    replaces: Kind | None = None,
+    replaces: FileKind | None = None,
     force: bool | None = None,
     check: Check | None = None,
     is_public: bool = False,
@@ -77,7 +77,7 @@ def written(
 ) -> Iterator[Target]:
     """Opens a file to write. A regular file appears, with mode 0600, only if the block doesn't raise.
 
-    `replaces`: the kind of file that is written, and so may be replaced. `Kind.EMPTY` for output that can't be
+    `replaces`: the kind of file that is written, and so may be replaced. `FileKind.EMPTY` for output that can't be
     recognised later or holds a new secret. None if only the content will show the kind, as after a decryption.
     `force`: the command's --force, or None if it has no such option.
     `check`: a further condition for replacing a file, which --force doesn't lift.
@@ -86,7 +86,7 @@ def written(
     Raises CommandFailed or OSError.
     """
 
-    def check_replaceable(target: Path, kind: Kind | None) -> None:
+    def check_replaceable(target: Path, kind: FileKind | None) -> None:
         if check is not None:
             check(target)
         if kind is not None:
@@ -119,7 +119,7 @@ def written(
 
 
 def write_file(
-    path: Path, content: bytes, *, replaces: Kind | None, force: bool | None = None, is_public: bool = False
+    path: Path, content: bytes, *, replaces: FileKind | None, force: bool | None = None, is_public: bool = False
 ) -> None:
     """Writes a whole file by `written`. Raises CommandFailed or OSError."""
     with written(path, replaces=replaces, force=force, is_public=is_public) as file:
@@ -136,7 +136,7 @@ def write_new_files(directory: Path, files: Mapping[str, bytes]) -> None:
     done: list[Path] = []
     try:
         for name, content in files.items():
-            write_file(directory / name, content, replaces=Kind.EMPTY)
+            write_file(directory / name, content, replaces=FileKind.EMPTY)
             done.append(directory / name)
         system.sync_directory(directory.parent)
     except BaseException:
@@ -148,14 +148,14 @@ def write_new_files(directory: Path, files: Mapping[str, bytes]) -> None:
         raise
 
 
-def _check_kind(target: Path, shown: Path, kind: Kind, *, force: bool | None) -> None:
+def _check_kind(target: Path, shown: Path, kind: FileKind, *, force: bool | None) -> None:
     """The overwrite rule. Raises CommandFailed unless a file of this kind may replace the target."""
     found = kind_of(target)
-    if found in (Kind.EMPTY, kind) or (force and found not in IRREPLACEABLE):
+    if found in (FileKind.EMPTY, kind) or (force and found not in IRREPLACEABLE):
         return
-    if found is not Kind.OTHER:
+    if found is not FileKind.OTHER:
         message = f"{shown} exists and is {found.value}"
-    elif kind is Kind.EMPTY:
+    elif kind is FileKind.EMPTY:
         message = f"{shown} exists"
     else:
         message = f"{shown} exists and isn't {kind.value}"
@@ -163,14 +163,14 @@ def _check_kind(target: Path, shown: Path, kind: Kind, *, force: bool | None) ->
     raise CommandFailed(message, hint="choose another name" + (", or replace it with --force" if may_force else ""))
 
 
-def _kind_by_content(file: Target, target: Path) -> Kind:
+def _kind_by_content(file: Target, target: Path) -> FileKind:
     """The kind of a new file whose writer doesn't know it, for comparison with the target that it would replace."""
     found = kind_of(target)
-    if found is Kind.OTHER:  # The user's own data, which looks the same as an earlier output.
+    if found is FileKind.OTHER:  # The user's own data, which looks the same as an earlier output.
         return found
     with open(file.fileno(), "rb", closefd=False) as new:
         new.seek(0)
-        if found is Kind.SEAL_KEY and new.read(KEY_FILE_BYTES + 1) == target.read_bytes():
+        if found is FileKind.SEAL_KEY and new.read(KEY_FILE_BYTES + 1) == target.read_bytes():
             return found
         new.seek(0)
         return kind_of_content(new)

@@ -23,7 +23,7 @@ from keycluster.node.hsm.config import HsmConfig, load_hsm_config
 from keycluster.node.hsm.officer import Officer
 from keycluster.node.hsm.secrets import TokenPins
 from keycluster.node.hsm.tenant import (
-    Known,
+    KnownCluster,
     Tenant,
     has_tenant,
     new_tenant,
@@ -97,14 +97,14 @@ def init(options: argparse.Namespace, output: Output) -> None:
                 ],
             )
         # Last, because until then `init` can be repeated and sets a new password.
-        write_known(folder, Known(tenant.cluster_id, (member,)), disk=disk)
+        write_known(folder, KnownCluster(tenant.cluster_id, (member,)), disk=disk)
 
 
 def join(options: argparse.Namespace, output: Output) -> None:
     """Raises CommandFailed."""
     config, pins = _config(options), _pins(options)
 
-    async def act(officer: Officer, _known: Known, environment: Environment) -> HsmMember:
+    async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> HsmMember:
         await officer.learn_members()
         return await join_cluster(config, officer, environment=environment, pins=pins)
 
@@ -123,7 +123,7 @@ def renew(options: argparse.Namespace, output: Output) -> int:
     """Returns 1 if a member doesn't know the new address yet. Raises CommandFailed."""
     config, pins = _config(options), _pins(options)
 
-    async def act(officer: Officer, _known: Known, environment: Environment) -> Renewal:
+    async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> Renewal:
         return await renew_member(config, officer, environment=environment, pins=pins)
 
     renewal = with_officer(options, act)

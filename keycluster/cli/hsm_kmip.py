@@ -8,7 +8,7 @@ from typing import Final
 
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_der_private_key
 
-from keycluster.cli.file_kinds import Kind
+from keycluster.cli.file_kinds import FileKind
 from keycluster.cli.files import write_file, write_new_files
 from keycluster.cli.hsm_tenant import report_change, unless_at, warn, warn_of_missing, with_officer
 from keycluster.cli.output import CommandFailed, Output, when
@@ -30,8 +30,8 @@ from keycluster.node.hsm.kmip.certificates import (
 )
 from keycluster.node.hsm.kmip.clients import NoKmipClient, owner_of
 from keycluster.node.hsm.officer import Officer, OfficerFailed, read_status
-from keycluster.node.hsm.replicas import Replica
-from keycluster.node.hsm.tenant import CLIENTS_NAME, KMIP_CLIENT, Known
+from keycluster.node.hsm.replicas import MemberRecords
+from keycluster.node.hsm.tenant import CLIENTS_NAME, KMIP_CLIENT, KnownCluster
 from keycluster.node.hsm_link import HsmLink, LinkLost
 from keycluster.node.identity.pki import CertificateRefused, from_pem, new_private_key, public_key_of_private, to_pem
 
@@ -55,8 +55,8 @@ def certify_client(options: argparse.Namespace, output: Output) -> None:
     if any((options.out / file).exists() for file in (CERTIFICATE, CA, *files.values())):
         raise CommandFailed(f"{options.out} has a client's files already: choose another folder")
 
-    async def act(officer: Officer, _known: Known, environment: Environment) -> ClientCertificate:
-        records = Replica()
+    async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> ClientCertificate:
+        records = MemberRecords()
         with suppress(OfficerFailed):  # Issuing needs no member.
             records, _ = await officer.records()
         private_key = b"" if requested else new_private_key(environment.entropy)
@@ -85,7 +85,9 @@ def certify_client(options: argparse.Namespace, output: Output) -> None:
 
 
 def list_certificates(options: argparse.Namespace, output: Output) -> None:
-    async def act(officer: Officer, _known: Known, environment: Environment) -> tuple[Replica, dict[NodeId, str], int]:
+    async def act(
+        officer: Officer, _known: KnownCluster, environment: Environment
+    ) -> tuple[MemberRecords, dict[NodeId, str], int]:
         return *await officer.records(), environment.clock.wall() // SECOND
 
     records, missing, now_s = with_officer(options, act)
@@ -113,7 +115,7 @@ def revoke_certificate(options: argparse.Namespace, output: Output) -> int:
     if not re.fullmatch("[0-9a-f]{1,40}", serial):
         raise CommandFailed(f"{options.serial!r} is not a serial number in hexadecimal", hint=LIST_HINT)
 
-    async def act(officer: Officer, _known: Known, _environment: Environment) -> Spread:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
         records, missing = await officer.records()
         if not options.force and serial not in {each.serial for each in _certificates(records, options.tenant)}:
             raise CommandFailed(f"there is no certificate {serial}{unless_at(missing)}", hint=UNLISTED_HINT)
@@ -131,7 +133,7 @@ def shut_out(options: argparse.Namespace, output: Output) -> int:
     """Carries out `users delete kmip/NAME`. Returns 1 if a member doesn't know of it yet."""
     name = options.user
 
-    async def act(officer: Officer, _known: Known, _environment: Environment) -> tuple[Spread, bool]:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> tuple[Spread, bool]:
         records, missing = await officer.records()
         clients = {each.name for each in _certificates(records, options.tenant)}
         is_known = name in clients or records.get(FactKind.USER, name.encode()) is not None
@@ -141,7 +143,7 @@ def shut_out(options: argparse.Namespace, output: Output) -> int:
             raise CommandFailed(f"there is no KMIP client {name}{unless_at(missing)}", hint=hint)
         async with officer.any_link() as link:
             spread = await link.ask(DeleteUser(name), Spread)
-            after = Replica()
+            after = MemberRecords()
             await after.read(link, without_objects=True)
         user = after.get(FactKind.USER, name.encode())
         return spread, user is not None and revocation_of(name, after.get).user_version >= user.version
@@ -196,7 +198,7 @@ def _deliver(certificate: ClientCertificate, private_key: bytes, ca: bytes, *, t
         files = client_files(TlsIdentity(certificate.der, private_key), ca)
     copy = tenant / CLIENTS_NAME / f"{certificate.serial}.pem"
     copy.parent.mkdir(mode=0o700, exist_ok=True)
-    write_file(copy, files[CERTIFICATE], replaces=Kind.EMPTY)
+    write_file(copy, files[CERTIFICATE], replaces=FileKind.EMPTY)
     try:
         write_new_files(out, files)
     except BaseException:
@@ -204,7 +206,7 @@ def _deliver(certificate: ClientCertificate, private_key: bytes, ca: bytes, *, t
         raise
 
 
-def _certificates(records: Replica, tenant: Path) -> list[ClientCertificate]:
+def _certificates(records: MemberRecords, tenant: Path) -> list[ClientCertificate]:
     """The certificates that members have recorded or the tenant's directory has, by client and age."""
     found = {each.serial: each for each in map(recorded_certificate, records.facts.values()) if each is not None}
     for path in (tenant / CLIENTS_NAME).glob("*.pem"):
@@ -217,12 +219,12 @@ def _certificates(records: Replica, tenant: Path) -> list[ClientCertificate]:
     return sorted(found.values(), key=lambda each: (each.name, each.issued_s, each.serial))
 
 
-def _is_shut_out(name: str, records: Replica) -> bool:
+def _is_shut_out(name: str, records: MemberRecords) -> bool:
     user = records.get(FactKind.USER, name.encode())
     return user is not None and content_of(user, UserFact).is_deleted
 
 
-def _state(certificate: ClientCertificate, records: Replica, now_s: int) -> str:
+def _state(certificate: ClientCertificate, records: MemberRecords, now_s: int) -> str:
     if is_revoked(certificate, records.get):
         return "revoked"
     if certificate.expires_s < now_s:

@@ -16,7 +16,7 @@ from keycluster.cluster.wire.hsm_officer import LogPart, ReadLog
 from keycluster.node.hsm.log_files import LogChecker, LogDamaged, LogEntry, parse_file_name
 from keycluster.node.hsm.officer import Officer, OfficerFailed
 from keycluster.node.hsm.secrets import LOG_FOLDER
-from keycluster.node.hsm.tenant import Known, KnownLog
+from keycluster.node.hsm.tenant import KnownCluster, LogPosition
 from keycluster.node.hsm_link import HsmLink, LinkLost
 
 
@@ -32,7 +32,7 @@ def show_log(options: argparse.Namespace, output: Output) -> int:
     return with_officer(options, lambda officer, known, _: _show_remote(options.node, officer, known, output))
 
 
-async def _show_remote(node: str | None, officer: Officer, known: Known, output: Output) -> int:
+async def _show_remote(node: str | None, officer: Officer, known: KnownCluster, output: Output) -> int:
     if node not in {member.node for member in officer.members}:  # It may have joined through another directory.
         await officer.learn_members()
     members = [member for member in officer.members if node in (member.node, None)]
@@ -51,7 +51,7 @@ async def _show_remote(node: str | None, officer: Officer, known: Known, output:
         raise CommandFailed(f"{name} doesn't respond: {lost}", hint=hint) from None
     status = _finish(checker, damage, output)
     if status == 0 and checker.head is not None:
-        known.logs[name] = KnownLog(checker.entries, checker.head)
+        known.logs[name] = LogPosition(checker.entries, checker.head)
     return status
 
 

@@ -24,13 +24,13 @@ from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, DeleteKey, Spread
 from keycluster.cluster.wire.hsm_officer import DeleteUser, HsmStatus, KeyDescribed, SetPassword, UserStatus
 from keycluster.node.hsm.officer import Officer, OfficerFailed, Responses, read_status
-from keycluster.node.hsm.tenant import KMIP_CLIENT, Known
+from keycluster.node.hsm.tenant import KMIP_CLIENT, KnownCluster
 
 
 def status(options: argparse.Namespace, output: Output) -> int:
     """How each member is. Returns 1 if one doesn't serve."""
 
-    async def act(officer: Officer, _known: Known, _environment: Environment) -> dict[NodeId, HsmStatus | str]:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> dict[NodeId, HsmStatus | str]:
         with suppress(OfficerFailed):  # Then the table says why.
             await officer.learn_members()
         return await officer.statuses()
@@ -74,7 +74,7 @@ def _member_json(answer: HsmStatus, trouble: str) -> dict[str, Any]:
 def remove(options: argparse.Namespace, output: Output) -> int:
     """Returns 1 if a member doesn't know of it yet."""
 
-    async def act(officer: Officer, _known: Known, _environment: Environment) -> Spread:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
         force = getattr(options, "force", False)
         return await officer.remove(NodeId(options.node), force=force, progress=progress)
 
@@ -92,7 +92,7 @@ def remove(options: argparse.Namespace, output: Output) -> int:
 def zeroise(options: argparse.Namespace, output: Output) -> int:
     """Returns 1 if a member may still have its keys."""
 
-    async def act(officer: Officer, _known: Known, _environment: Environment) -> dict[NodeId, bool]:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> dict[NodeId, bool]:
         if officer.tenant.cluster_id != options.cluster:
             raise CommandFailed(f"this is {officer.tenant.cluster_id}, not {options.cluster}: nothing was done")
         return await officer.zeroise()
@@ -110,7 +110,7 @@ def zeroise(options: argparse.Namespace, output: Output) -> int:
 
 
 def list_users(options: argparse.Namespace, output: Output) -> None:
-    async def act(officer: Officer, _known: Known, _environment: Environment) -> Responses[HsmStatus]:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Responses[HsmStatus]:
         return await officer.ask_living(read_status)
 
     responses = with_officer(options, act)
@@ -140,7 +140,7 @@ def set_user(options: argparse.Namespace, output: Output) -> int:
         check_stdout()
     session = OfficerSession(options)
 
-    async def act(officer: Officer, _known: Known, environment: Environment) -> tuple[str, Spread]:
+    async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> tuple[str, Spread]:
         password = given or new_password(environment.entropy)
         await officer.learn_members()
         async with officer.any_link() as link:
@@ -166,7 +166,7 @@ def delete_user(options: argparse.Namespace, output: Output) -> int:
     if options.user.startswith(KMIP_CLIENT):
         return shut_out(options, output)
 
-    async def act(officer: Officer, _known: Known, _environment: Environment) -> Spread:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
         await officer.learn_members()
         async with officer.any_link() as link:
             return await link.ask(DeleteUser(options.user), Spread)
@@ -181,7 +181,7 @@ def delete_user(options: argparse.Namespace, output: Output) -> int:
 def list_keys(options: argparse.Namespace, output: Output) -> None:
     """A key that no KMS key has may be left of a CreateKey that nobody repeated: it was never used."""
 
-    async def act(officer: Officer, _known: Known, _environment: Environment) -> Responses[list[KeyDescribed]]:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Responses[list[KeyDescribed]]:
         return await officer.ask_living(officer.keys)
 
     responses = with_officer(options, act)
@@ -214,7 +214,7 @@ def delete_key(options: argparse.Namespace, output: Output) -> int:
     if len(name) != KEY_NAME_BYTES:
         raise CommandFailed(f"{options.key!r} is no key's name", hint="`keycluster hsm keys list` shows them")
 
-    async def act(officer: Officer, _known: Known, _environment: Environment) -> Spread:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
         # A member accepts any name, because a region repeats its requests.
         responses = await officer.ask_living(officer.keys)
         if not any(key.key == name for keys in responses.answers.values() for key in keys):

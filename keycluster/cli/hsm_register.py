@@ -14,7 +14,7 @@ from keycluster.cli.output import Output
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.wire.hsm_clusters import Hsm
 from keycluster.node.hsm.officer import Officer
-from keycluster.node.hsm.tenant import CA_NAME, Known, Tenant, certify
+from keycluster.node.hsm.tenant import CA_NAME, KnownCluster, Tenant, certify
 from keycluster.node.hsm_link import HsmMember
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ CLIENT_NAME: Final = "kms"
 def register(options: argparse.Namespace, output: Output) -> None:
     """The officer's part comes first, because each half has an event loop of its own."""
 
-    async def learn(officer: Officer, _known: Known, environment: Environment) -> tuple[Officer, Environment]:
+    async def learn(officer: Officer, _known: KnownCluster, environment: Environment) -> tuple[Officer, Environment]:
         for node, why in (await officer.learn_members()).items():
             warn(f"{node} doesn't respond, and is registered all the same: {why}")
         return officer, environment

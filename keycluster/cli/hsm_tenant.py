@@ -21,7 +21,7 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.node.config import ConfigError
 from keycluster.node.hsm.officer import Officer, OfficerFailed
-from keycluster.node.hsm.tenant import Known, Tenant, TenantMissing, open_tenant, read_known, write_known
+from keycluster.node.hsm.tenant import KnownCluster, Tenant, TenantMissing, open_tenant, read_known, write_known
 from keycluster.node.hsm.token.interface import TokenError
 from keycluster.node.hsm_link import LinkLost
 from keycluster.node.identity.sealing import PASSPHRASE_BYTES_MAX, SealError
@@ -131,7 +131,7 @@ class OfficerSession:
         except TenantMissing as error:
             raise CommandFailed(str(error)) from None
 
-    def run(self, act: Callable[[Officer, Known, Environment], Awaitable[T]]) -> T:
+    def run(self, act: Callable[[Officer, KnownCluster, Environment], Awaitable[T]]) -> T:
         """Runs `act`, and notes who the members are now. Raises CommandFailed."""
         disk = self._environment.disk
 
@@ -152,6 +152,6 @@ class OfficerSession:
         return run_officer(run)
 
 
-def with_officer(options: argparse.Namespace, act: Callable[[Officer, Known, Environment], Awaitable[T]]) -> T:
+def with_officer(options: argparse.Namespace, act: Callable[[Officer, KnownCluster, Environment], Awaitable[T]]) -> T:
     """Opens the folder, runs `act`, and notes who the members are now. Raises CommandFailed."""
     return OfficerSession(options).run(act)

@@ -103,12 +103,12 @@ def _print(options: argparse.Namespace, output: Output, create: Callable[[], New
 
 
 def _save(path: Path, options: argparse.Namespace, output: Output, create: Callable[[], NewCredentials]) -> None:
-    from keycluster.cli.file_kinds import Kind
+    from keycluster.cli.file_kinds import FileKind
     from keycluster.cli.files import written
 
     render = _endpoints if options.save else _variables
     size = len(render(NewCredentials(None, "", ""), options)) + SECRET_BYTES_MAX  # Raises now what it would raise then.
-    with ExitStack() as delivery, written(path, replaces=Kind.EMPTY, reserve=size) as file:
+    with ExitStack() as delivery, written(path, replaces=FileKind.EMPTY, reserve=size) as file:
         made = create()
         delivery.enter_context(_delivering(made, options))  # It also covers the sync and the naming of the file.
         file.write(render(made, options).encode())

@@ -28,7 +28,7 @@ from keycluster.cluster.witness import RolledBack
 from keycluster.node.actors import describe
 from keycluster.node.api import IS_COMPILED
 from keycluster.node.config import NodeConfig
-from keycluster.node.consensus.peers import TurnedAway
+from keycluster.node.consensus.peers import RejectedByPeer
 from keycluster.node.data_folder import Stores, holds_node, lock_data, open_stores
 from keycluster.node.identity.seal_source import open_seal, seal_warning
 from keycluster.node.identity.sealing import NodeSecrets, Seal, SealError, open_secrets
@@ -46,14 +46,14 @@ PROCESSES_DEFAULT_MAX: Final = 4
 PROCESS_MEMORY: Final = 512 << 20
 """By default a node has no more processes than its memory has of these. Each takes 80 MiB, and its cache."""
 
-STOPPED_BY = (StoreError, RolledBack, StateDiverged, TurnedAway, InvariantBroken, OSError)
+STOPPED_BY = (StoreError, RolledBack, StateDiverged, RejectedByPeer, InvariantBroken, OSError)
 """The errors that may end a node and whose text helps an operator. Any other one is a bug and shows its traceback."""
 
 log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class OpenFolder:
+class OpenDataDirectory:
     """A stopped node's data folder, locked, unsealed and verified."""
 
     seal: Seal
@@ -110,7 +110,7 @@ def default_cache_bytes(memory: int) -> int:
     return max(CACHE_BYTES_MAX, min(memory // CACHE_PART, CACHE_BYTES_DEFAULT_MAX))
 
 
-def open_folder(config: NodeConfig, *, environment: Environment) -> OpenFolder:
+def open_folder(config: NodeConfig, *, environment: Environment) -> OpenDataDirectory:
     """Opens the node's folder; the caller closes it. Blocking. Raises CommandFailed."""
     learn_struct_types()
     if not holds_node(config.data, environment.disk):
@@ -141,7 +141,7 @@ def open_folder(config: NodeConfig, *, environment: Environment) -> OpenFolder:
         stores.state.close()
         unlock()
 
-    return OpenFolder(seal, secrets, stores, close)
+    return OpenDataDirectory(seal, secrets, stores, close)
 
 
 async def run_node(node: Node) -> None:

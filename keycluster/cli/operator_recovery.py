@@ -12,7 +12,7 @@ from typing import Final
 import trio
 
 from keycluster.cli.endpoints import EndpointNode, Endpoints, write_endpoints, write_private
-from keycluster.cli.file_kinds import Kind
+from keycluster.cli.file_kinds import FileKind
 from keycluster.cli.node_process import failure_of, open_node
 from keycluster.cli.output import CommandFailed, Output
 from keycluster.cli.region_commands import check_owner, config_and_environment, hardened
@@ -34,7 +34,7 @@ from keycluster.cluster.types import AccountId
 from keycluster.node.consensus.proposing import carry_out
 from keycluster.node.identity.access_keys import (
     AccessKeySecret,
-    AccessKeyUnfit,
+    InvalidAccessKey,
     check_access_key,
     generate_access_key,
     seal_access_key,
@@ -65,7 +65,7 @@ def recover_access_key(options: argparse.Namespace, output: Output) -> None:
         check_access_key(account, access_key)
         _save(path, node, account, access_key)  # First, so that no key is made whose secret nobody has.
         is_made = trio.run(_run, node, account, access_key, environment.entropy)
-    except AccessKeyUnfit as error:
+    except InvalidAccessKey as error:
         raise CommandFailed(str(error)) from None
     except BaseExceptionGroup as group:
         raise failure_of(node, group) from None
@@ -122,9 +122,9 @@ def _save(path: Path, node: Node, account: AccountId, access_key: AccessKeySecre
     endpoints = Endpoints(
         {node.config.region: nodes}, account, access_key.access_key_id, access_key.secret, ca_file.name
     )
-    write_private(ca_file, to_pem(node.member.secrets().client_ca), replaces=Kind.EMPTY)
+    write_private(ca_file, to_pem(node.member.secrets().client_ca), replaces=FileKind.EMPTY)
     try:
-        write_endpoints(path, endpoints, replaces=Kind.EMPTY)
+        write_endpoints(path, endpoints, replaces=FileKind.EMPTY)
     except BaseException:
         ca_file.unlink()  # It would block the next attempt.
         raise

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import trio
 
-from keycluster.cli.node_process import OpenFolder, open_folder
+from keycluster.cli.node_process import OpenDataDirectory, open_folder
 from keycluster.cli.output import CommandFailed, Output, when
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.store.errors import StoreError
@@ -43,7 +43,7 @@ def recover_region(config: NodeConfig, *, environment: Environment, is_agreed: b
 
 
 async def _recover(
-    config: NodeConfig, folder: OpenFolder, environment: Environment, is_agreed: bool, output: Output
+    config: NodeConfig, folder: OpenDataDirectory, environment: Environment, is_agreed: bool, output: Output
 ) -> None:
     survivor = look_at_survivor(config.node, folder.stores)
     secrets = certified_for(

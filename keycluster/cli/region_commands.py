@@ -214,7 +214,7 @@ def _join(options: argparse.Namespace, output: Output) -> None:
     import trio
 
     from keycluster.cli.join_tokens import read_token
-    from keycluster.node.data_folder import FolderTaken
+    from keycluster.node.data_folder import DirectoryTaken
     from keycluster.node.identity.sealing import SealError
     from keycluster.node.membership.join_token import JoinTokenMalformed, parse_join_token
     from keycluster.node.membership.joining import JoinFailed, join_region
@@ -227,7 +227,7 @@ def _join(options: argparse.Namespace, output: Output) -> None:
             await join_region(config, token, environment=environment)
 
         trio.run(join)
-    except (JoinTokenMalformed, JoinFailed, FolderTaken, SealError) as error:
+    except (JoinTokenMalformed, JoinFailed, DirectoryTaken, SealError) as error:
         raise CommandFailed(str(error)) from None
     output.result(
         {"Region": config.region, "Node": config.node},

@@ -15,26 +15,26 @@ _HEX: Final = re.compile(r"(?:0x)?((?:[0-9a-fA-F]{2})+)")
 _FROM_URL_SAFE: Final = str.maketrans("-_", "+/")
 
 
-class Saved(NamedTuple):
+class SavedSignature(NamedTuple):
     content: bytes
     algorithm: str | None = None
     """What JSON says beside it. The key that JSON names is never taken: whoever forges a signature would choose it."""
 
 
-def read_saved(content: bytes, *, member: str, algorithm_member: str) -> Saved:
+def read_saved(content: bytes, *, member: str, algorithm_member: str) -> SavedSignature:
     """The members are those of AWS's answer. Raises ValueError for JSON that hasn't the first."""
     try:
         text = read_text(content).strip()
         answer = json.loads(text) if text.startswith("{") else None
     except (ValueError, RecursionError):
-        return Saved(content)
+        return SavedSignature(content)
     if answer is None:
-        return Saved(_decoded(text.strip('"')) or content)  # The AWS CLI's --query leaves the quotes.
+        return SavedSignature(_decoded(text.strip('"')) or content)  # The AWS CLI's --query leaves the quotes.
     found, algorithm = answer.get(member), answer.get(algorithm_member)
     decoded = _decoded(found) if isinstance(found, str) else None
     if not decoded:
         raise ValueError(f"the JSON has no {member} in Base64")
-    return Saved(decoded, algorithm if isinstance(algorithm, str) else None)
+    return SavedSignature(decoded, algorithm if isinstance(algorithm, str) else None)
 
 
 def _decoded(text: str) -> bytes | None:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
 from keycluster.cli.connection import region_command, with_client
-from keycluster.cli.file_kinds import Kind
+from keycluster.cli.file_kinds import FileKind
 from keycluster.cli.key_kinds import add_algorithm_option
 from keycluster.cli.key_names import KEY_HELP
 from keycluster.cli.output import CommandFailed, Output
@@ -26,7 +26,7 @@ from keycluster.cli.progress import byte_progress
 from keycluster.cluster.key_specs import GENERATE_VERIFY_MAC, KEY_SPECS, SIGN_VERIFY
 
 if TYPE_CHECKING:
-    from keycluster.cli.saved_signatures import Saved
+    from keycluster.cli.saved_signatures import SavedSignature
 
 RSA_DEFAULT: Final = "RSASSA_PSS_SHA_256"  # RFC 8017, 8 wants PSS in new applications.
 SIGNATURE_BYTES_MAX: Final = 6_144  # AWS's limit. The longest, of ML-DSA-87, has 4,627.
@@ -243,7 +243,7 @@ def _verdict(code: str, text: str, *, hint: str | None = None) -> Iterator[None]
         raise CommandFailed(text, code=code, hint=hint, status=NOT_VALID) from None
 
 
-def _read_saved(path: Path, usage: str, *, member: str, algorithm_member: str) -> "Saved":
+def _read_saved(path: Path, usage: str, *, member: str, algorithm_member: str) -> "SavedSignature":
     """What can't be a signature is not valid. What can't be read isn't checked."""
     from keycluster.cli.files import open_source
     from keycluster.cli.saved_signatures import read_saved
@@ -306,7 +306,7 @@ def _result(options: argparse.Namespace, output: Output, *, source: BinaryIO | N
         yield lambda answer, content, _: output.result(answer) if output.json else _print_bytes(content)
         return
     done: list[tuple[Any, str]] = []
-    with written(options.out, replaces=Kind.EMPTY, force=options.force, check=check, is_public=True) as file:
+    with written(options.out, replaces=FileKind.EMPTY, force=options.force, check=check, is_public=True) as file:
 
         def deliver(answer: Any, content: bytes, what: str) -> None:
             file.write(content)

@@ -24,7 +24,7 @@ STATUS_S_MAX: Final = 3.0
 
 
 @dataclass(frozen=True, slots=True)
-class NodeAnswer:
+class NodeReport:
     """A node's status, or why it gave none."""
 
     status: "NodeStatusResponse | None"
@@ -38,7 +38,7 @@ class RegionView:
     """What the nodes of one region say."""
 
     region: "Endpoints"
-    answers: dict[str, NodeAnswer] = field(default_factory=dict)
+    answers: dict[str, NodeReport] = field(default_factory=dict)
 
     @property
     def newest(self) -> "NodeStatusResponse | None":
@@ -96,7 +96,7 @@ class RegionView:
         }
 
     def _node(self, name: str, az: str, is_listed: bool) -> dict[str, Any]:
-        answer = self.answers.get(name, NodeAnswer(None, "not asked"))
+        answer = self.answers.get(name, NodeReport(None, "not asked"))
         status, member = answer.status, self.members.get(name)
         return {
             "id": name,
@@ -238,11 +238,11 @@ async def _ask(view: RegionView, addresses: "Iterable[NodeAddress]", seconds_max
     async def ask(address: "NodeAddress") -> None:
         try:
             async with client_for(replace(view.region, nodes=(address,)), seconds_max) as client:
-                answer = NodeAnswer(await client.node_status())
+                answer = NodeReport(await client.node_status())
         except keycluster.errors.KmsError as refusal:
-            answer = NodeAnswer(None, f"{refusal.code}: {refused(refusal).message}", refuses=True)
+            answer = NodeReport(None, f"{refusal.code}: {refused(refusal).message}", refuses=True)
         except (keycluster.errors.KeyClientError, CommandFailed) as error:
-            answer = NodeAnswer(None, str(error))
+            answer = NodeReport(None, str(error))
         view.answers[address.node] = answer
 
     async with trio.open_nursery() as nursery:

@@ -154,7 +154,7 @@ class _Progress:
 
 def _leave(folder: Path, torture: "Torture") -> None:
     """Writes the run's files and removes those of an earlier run."""
-    from keycluster.cli.file_kinds import Kind
+    from keycluster.cli.file_kinds import FileKind
     from keycluster.cli.files import write_file
     from keycluster.simulations.timeline import draw
 
@@ -163,7 +163,7 @@ def _leave(folder: Path, torture: "Torture") -> None:
     report = torture.report
     if report.failures:
         spec = (report.drawn or report.spec).to_json() + "\n"
-        write_file(folder / "torture.json", spec.encode(), replaces=Kind.EMPTY, is_public=True)
+        write_file(folder / "torture.json", spec.encode(), replaces=FileKind.EMPTY, is_public=True)
         draw.write(folder / "torture", report, torture.trace.records())
 
 

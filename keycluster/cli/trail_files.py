@@ -104,7 +104,7 @@ def listing() -> "Iterator[Callable[[int], object]]":
         raise CommandFailed(reason(error), status=MISTAKEN) from None
 
 
-class Readings:
+class ReadProgress:
     """Shows how the reading of files goes on, and remembers those that can't be read."""
 
     def __init__(self, show: Show) -> None:
@@ -128,10 +128,10 @@ class Readings:
 
 
 @contextmanager
-def readings(count: int, *, prints: bool = False) -> Iterator[Readings]:
+def readings(count: int, *, prints: bool = False) -> Iterator[ReadProgress]:
     """With a progress bar over so many files. `prints`: as in `file_progress`."""
     with file_progress("reading", count, prints=prints) as show:
-        yield Readings(show)
+        yield ReadProgress(show)
 
 
 def account(text: str) -> str:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from keycluster.cli.output import CommandFailed, Output, printable, reason
-from keycluster.cli.trail_files import Readings, account, add_places, listing, open_sources, readings
+from keycluster.cli.trail_files import ReadProgress, account, add_places, listing, open_sources, readings
 
 if TYPE_CHECKING:
     from keycluster.node.audit.reading.lifecycles import Month
@@ -59,7 +59,7 @@ def _usage(options: argparse.Namespace, output: Output) -> int:
     with open_sources(options.places) as sources:
         with listing() as listed:
             files = list_files(sources, account=options.account, period=Period(DATED, ALWAYS.end), listed=listed)
-            restores = find_restores(sources, earlier := Readings(lambda _done: None))
+            restores = find_restores(sources, earlier := ReadProgress(lambda _done: None))
         with readings(len(files)) as reading:
             reading.unreadable |= earlier.unreadable
             usage = count_usage(

@@ -14,7 +14,7 @@ from typing import Final
 from msgspec import Struct
 
 from keycluster.cluster.schema.operations import OPERATIONS
-from keycluster.node.audit.answer import Answer
+from keycluster.node.audit.answer import CallResult
 from keycluster.node.audit.record import JOIN, LOG_IN
 from keycluster.node.operations.trails import TRAIL_HANDLERS
 
@@ -28,14 +28,14 @@ UNKNOWN: Final = "unknown"
 _KNOWN: Final = frozenset({*OPERATIONS, LOG_IN, JOIN, *(operation.name for operation, _, _ in TRAIL_HANDLERS)})
 
 
-class Counted(Struct, frozen=True, array_like=True):
-    """Counts on their way to the member's process, as in `AnswerCounts`."""
+class CountsReport(Struct, frozen=True, array_like=True):
+    """Counts on their way to the member's process, as in `ResponseCounts`."""
 
     times: dict[str, list[float]]
     refused: list[tuple[str, str, int]]
 
 
-class AnswerCounts:
+class ResponseCounts:
     """One API's, since the node started."""
 
     __slots__ = ("refused", "times")
@@ -47,7 +47,7 @@ class AnswerCounts:
         self.refused = Counter[tuple[str, str]]()
         """By operation and error code. Callers can add neither, so there are only so many."""
 
-    def count(self, answers: Iterable[Answer], seconds: float) -> None:
+    def count(self, answers: Iterable[CallResult], seconds: float) -> None:
         """Counts answers that are about to leave, `seconds` after their requests came."""
         operation, in_a_row = "", 0
         for answer in answers:
@@ -69,13 +69,13 @@ class AnswerCounts:
         histogram[bisect_left(BOUNDS_S, seconds)] += count
         histogram[-1] += count * seconds
 
-    def hand_over(self) -> Counted:
+    def hand_over(self) -> CountsReport:
         """All that was counted. It is forgotten here."""
-        counted = Counted(self.times, [(*kind, count) for kind, count in self.refused.items()])
+        counted = CountsReport(self.times, [(*kind, count) for kind, count in self.refused.items()])
         self.times, self.refused = {}, Counter()
         return counted
 
-    def add(self, counted: Counted) -> None:
+    def add(self, counted: CountsReport) -> None:
         """Takes what another process of the node has handed over."""
         for operation, more in counted.times.items():
             self.times[operation] = list(map(add, self.times.get(operation, repeat(0.0)), more))

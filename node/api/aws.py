@@ -30,12 +30,12 @@ from keycluster.cluster.wire.errors import (
     ThrottlingException,
     UnrecognizedClientException,
 )
-from keycluster.node.api.answer_counts import AnswerCounts
+from keycluster.node.api.answer_counts import ResponseCounts
 from keycluster.node.api.aws_services import AwsService, AwsServices
 from keycluster.node.api.buffers import BufferBudget, ConnectionBuffer
 from keycluster.node.api.connections import Connections, host_of, serve_connection
-from keycluster.node.api.conversation import Conversation
-from keycluster.node.api.dispatch import Dispatch, SessionVoid
+from keycluster.node.api.conversation import ConnectionHandler
+from keycluster.node.api.dispatch import Dispatch, SessionInvalid
 from keycluster.node.api.http import (
     CONTINUE,
     HttpParser,
@@ -45,17 +45,17 @@ from keycluster.node.api.http import (
     encode_http,
 )
 from keycluster.node.api.limits import DEFAULT_LIMITS, READ_BYTES, WITHDRAWN_SECONDS, ServerLimits
-from keycluster.node.api.route import Terms, Waiting
+from keycluster.node.api.route import PendingRequest, RequestOptions
 from keycluster.node.api.sigv4 import SignedRequest
 from keycluster.node.api.unsigned import anonymous_caller, on_record
-from keycluster.node.audit.answer import Answer, without_trace
+from keycluster.node.audit.answer import CallResult, without_trace
 from keycluster.node.audit.gate import Gate, Released
-from keycluster.node.audit.record import Origin
+from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.operations.credential import Credential
 from keycluster.node.operations.node_context import NodeContext
 from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
 from keycluster.node.system.suspension import WatchedClock
-from keycluster.node.tally import ALONE, Tally
+from keycluster.node.tally import ALONE, SharedCounters
 
 INVOCATION_HEADER: Final = b"amz-sdk-invocation-id"
 IDS_AT_ONCE: Final = 64
@@ -83,7 +83,7 @@ class AwsServer:
         gate: Gate,
         clock: WatchedClock,
         limits: ServerLimits = DEFAULT_LIMITS,
-        tally: Tally = ALONE,
+        tally: SharedCounters = ALONE,
     ) -> None:
         self.context = context
         self.dispatch = dispatch
@@ -91,7 +91,7 @@ class AwsServer:
         self.clock = clock
         self.limits = limits
         self.connections = Connections(limits, tally.of("connections"))
-        self.counts = AnswerCounts()
+        self.counts = ResponseCounts()
         self.in_flight = AccountQuota(limits.requests_in_flight_max, tally.of("requests"))
         self.buffer_budget = BufferBudget(limits, tally.of("buffers"))
         decoy = context.entropy.random_bytes(32)
@@ -123,7 +123,7 @@ class AwsServer:
         return self._date[1]
 
 
-class _Connection(Conversation):
+class _Connection(ConnectionHandler):
     """One client's connection."""
 
     def __init__(self, server: AwsServer, stream: ByteStream, nursery: trio.Nursery) -> None:
@@ -133,7 +133,7 @@ class _Connection(Conversation):
         self._scope = nursery.cancel_scope
         self._parser = HttpParser(server.limits)
         self._source = host_of(stream.peer_address)
-        self._origin = Origin(self._source, "", *stream.tls)
+        self._origin = RequestOrigin(self._source, "", *stream.tls)
         self._user_agent = b""
         self._buffer = ConnectionBuffer(server.buffer_budget, self._scope.cancel)
         self._number = 0
@@ -154,7 +154,7 @@ class _Connection(Conversation):
         try:
             await self.listen()
             await self._read_rest()
-        except SessionVoid:
+        except SessionInvalid:
             return
         finally:
             self._buffer.hold(0)
@@ -210,28 +210,30 @@ class _Connection(Conversation):
         """
         service = self._server.services.of(requests[0].headers)
         begun = self._begin(requests[0], service)
-        if isinstance(begun, Waiting) or len(requests) > 1:
+        if isinstance(begun, PendingRequest) or len(requests) > 1:
             self._nursery.start_soon(self._answer_in_task, requests, begun, asked, came)
         else:
             self._pass_out([on_record(begun)], [self._manner(requests[0], service)], came)
 
     async def _answer_in_task(
-        self, requests: list[HttpRequest], begun: Answer | Waiting, asked: RunningTime, came: float
+        self, requests: list[HttpRequest], begun: CallResult | PendingRequest, asked: RunningTime, came: float
     ) -> None:
         """`begun`: what has come of the first request so far."""
         deadline = came + self._limits.http_deadline_seconds
-        answers: list[Answer] = []
+        answers: list[CallResult] = []
         manners: list[_Manner] = []
         for request in requests:
             service = self._server.services.of(request.headers)
             if answers:
                 try:
                     begun = await self._scheduler.run(self._line, partial(self._begin, request, service))
-                except SessionVoid:
+                except SessionInvalid:
                     self._scope.cancel()
                     return
-            if isinstance(begun, Waiting):
-                begun = await self._wait(begun, Terms(deadline, asked, _request_id_of(request, begun.route.name)))
+            if isinstance(begun, PendingRequest):
+                begun = await self._wait(
+                    begun, RequestOptions(deadline, asked, _request_id_of(request, begun.route.name))
+                )
             answers.append(on_record(begun))
             manners.append(self._manner(request, service))
         self._pass_out(answers, manners, came)
@@ -246,17 +248,17 @@ class _Connection(Conversation):
             )
         return service, request.keeps_alive, request.method == b"HEAD"
 
-    def _pass_out(self, answers: list[Answer], manners: list[_Manner], came: float) -> None:
+    def _pass_out(self, answers: list[CallResult], manners: list[_Manner], came: float) -> None:
         server, refusal = self._server, self._parser.refusal
         if refusal is not None:
             self._number += 1
-            answers.append(Answer(self._number, "", None, None, refusal))
+            answers.append(CallResult(self._number, "", None, None, refusal))
             manners.append((server.services.of(self._parser.headers), False, False))
         request_ids = [answer.logged_as or server.next_request_id() for answer in answers]
         server.gate.pass_out(answers, self._origin, self._later(self._send, manners, request_ids, came), request_ids)
 
-    def _begin(self, request: HttpRequest, service: AwsService) -> Answer | Waiting:
-        """Returns the answer, or what `_wait` has to carry out. Raises `SessionVoid`."""
+    def _begin(self, request: HttpRequest, service: AwsService) -> CallResult | PendingRequest:
+        """Returns the answer, or what `_wait` has to carry out. Raises `SessionInvalid`."""
         dispatch = self._server.dispatch
         serving = dispatch.enter(self._session)
         caller = None
@@ -270,7 +272,7 @@ class _Connection(Conversation):
             else:
                 caller = anonymous_caller(self._source, secure=bool(self._origin.tls_version))
         except KmsError as error:
-            return Answer(number, "", caller, None, without_trace(error))
+            return CallResult(number, "", caller, None, without_trace(error))
         operation, content = asked
         return dispatch.begin(service.routes, operation, content, number=number, caller=caller, serving=serving)
 
@@ -317,11 +319,11 @@ class _Connection(Conversation):
         if self._buffer.count:
             self._scope.cancel()
 
-    async def _wait(self, waiting: Waiting, terms: Terms) -> Answer:
+    async def _wait(self, waiting: PendingRequest, terms: RequestOptions) -> CallResult:
         try:
             self._waits_for = self._server.in_flight.enter(waiting.caller.account, operator=self._operator)
         except KmsError as error:
-            return Answer(waiting.number, waiting.route.name, waiting.caller, None, without_trace(error))
+            return CallResult(waiting.number, waiting.route.name, waiting.caller, None, without_trace(error))
         try:
             self.deadlines.read_within(self._limits.http_deadline_seconds + self._limits.message_seconds)
             return await self._server.dispatch.perform(waiting, terms)

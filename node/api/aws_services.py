@@ -26,7 +26,7 @@ from keycluster.node.api.http import CONTENT_TYPE, HttpRequest, encode_error, en
 from keycluster.node.api.query_protocol import read_form
 from keycluster.node.api.route import Route
 from keycluster.node.api.sigv4 import SERVICE, Verifier
-from keycluster.node.audit.answer import Answer
+from keycluster.node.audit.answer import CallResult
 from keycluster.node.audit.digests import cloudtrail_api
 from keycluster.node.operations.credential import Credential
 
@@ -63,7 +63,7 @@ class AwsService(Protocol):
         """The refusal of a node that can't know whether the request's signature is right."""
         ...
 
-    def encode(self, answer: Answer, request_id: str) -> tuple[int, bytes]:
+    def encode(self, answer: CallResult, request_id: str) -> tuple[int, bytes]:
         """The HTTP status and the body."""
         ...
 
@@ -94,7 +94,7 @@ class JsonService:
     def _name(self, target: bytes) -> str:
         return target.removeprefix(self._target_prefix).decode("ascii", "replace")
 
-    def encode(self, answer: Answer, request_id: str) -> tuple[int, bytes]:
+    def encode(self, answer: CallResult, request_id: str) -> tuple[int, bytes]:
         if answer.response is not None:
             return 200, encode_response(answer.response)
         error = answer.error or KMSInternalException("")
@@ -134,7 +134,7 @@ class QueryService:
     def unavailable(self, headers: Headers) -> KmsError:
         return KMSInternalException(NOT_SERVING_TEXT)
 
-    def encode(self, answer: Answer, request_id: str) -> tuple[int, bytes]:
+    def encode(self, answer: CallResult, request_id: str) -> tuple[int, bytes]:
         if answer.response is not None:
             title = answer.operation.rpartition(":")[2]
             content = query_answers.encode_response(

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.api.limits import ServerLimits
 from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
-from keycluster.node.tally import ALONE, Tally
+from keycluster.node.tally import ALONE, SharedCounters
 
 
 class BufferBudget:
@@ -14,7 +14,7 @@ class BufferBudget:
     Each account has a share. Connections whose account isn't known yet have a limit of their own, for all together.
     """
 
-    def __init__(self, limits: ServerLimits, tally: Tally = ALONE) -> None:
+    def __init__(self, limits: ServerLimits, tally: SharedCounters = ALONE) -> None:
         self.known = AccountQuota(limits.buffer_bytes_max, tally)
         self.unauthenticated_count = 0
         self._unauthenticated_max = limits.unauthenticated_buffer_bytes_max

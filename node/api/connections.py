@@ -9,7 +9,7 @@ import trio
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.api.limits import ServerLimits
 from keycluster.node.quota import RESERVE_PART, THROTTLED_TEXT, AccountQuota
-from keycluster.node.tally import ALONE, Tally
+from keycluster.node.tally import ALONE, SharedCounters
 
 GLANCE_SECONDS: Final = 2.5
 """How often a connection's deadlines are checked, and so how late they may be."""
@@ -20,7 +20,7 @@ NEWCOMERS_MAX: Final = 64
 _OPEN: Final = "all connections"
 
 
-class InFlight:
+class InFlightCounter:
     """Counts the requests in flight of one connection. With a `quota` they count towards their account's share too, or
     towards the reserve if the client is an operator."""
 
@@ -109,7 +109,7 @@ def _nothing() -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class _Known:
+class _Authenticated:
     """A connection whose client has authenticated."""
 
     holder: str
@@ -126,11 +126,11 @@ class Connections:
     however many connections are idle. A few may come beyond the limit, where only operators can stay.
     """
 
-    def __init__(self, limits: ServerLimits, tally: Tally = ALONE) -> None:
+    def __init__(self, limits: ServerLimits, tally: SharedCounters = ALONE) -> None:
         self._limits = limits
         self._tally = tally
         self._unauthenticated: dict[trio.CancelScope, None] = {}  # In order of arrival.
-        self._known: dict[trio.CancelScope, _Known] = {}
+        self._known: dict[trio.CancelScope, _Authenticated] = {}
         self._by_access_key: dict[str, set[trio.CancelScope]] = {}
         self._by_source: dict[bytes, set[trio.CancelScope]] = {}
         self._quota = AccountQuota(limits.connections_max, tally)
@@ -187,7 +187,7 @@ class Connections:
         ids that the access key depends on (`Credential.sources`).
         """
         holder = self._quota.enter(account, operator=access_key_id if is_operator else "")
-        self._known[scope] = _Known(holder, access_key_id, sources, withdrawn)
+        self._known[scope] = _Authenticated(holder, access_key_id, sources, withdrawn)
         for source in sources:
             self._by_source.setdefault(source, set()).add(scope)
         self._by_access_key.setdefault(access_key_id, set()).add(scope)
@@ -231,7 +231,7 @@ class Connections:
             del self._by_access_key[known.access_key_id]
 
 
-class Served(Protocol):
+class ServedConnection(Protocol):
     """A server's side of one connection."""
 
     deadlines: ConnectionDeadlines
@@ -241,7 +241,7 @@ class Served(Protocol):
         ...
 
 
-async def serve_connection(connections: Connections, make: Callable[[trio.Nursery], Served]) -> None:
+async def serve_connection(connections: Connections, make: Callable[[trio.Nursery], ServedConnection]) -> None:
     """Serves one connection, unless the server is full. `make` gets the nursery for the connection's tasks.
 
     When the connection ends, for whatever reason, its tasks are cancelled.

@@ -24,7 +24,7 @@ from keycluster.node.audit.gate import Leave, Released
 Arguments = TypeVarTuple("Arguments")
 
 
-class Conversation(ABC):
+class ConnectionHandler(ABC):
     """A server's side of one connection. Tasks that it starts go into `nursery`."""
 
     def __init__(

@@ -7,8 +7,8 @@ them, so all of it sees one state: the view moves only between two steps of the 
 - The data plane is answered at once by `begin`, in plain synchronous code, without a task or a lock. Only for a key in
   a custom key store its HSMs have to be asked first (`store_calls.py`), and most key pairs need a thread
   (`slow_work.py`).
-- Everything else is returned as `Waiting` and is carried out by `perform`, in a task of the connection and under the
-  caller's deadline. A read waits until what it saw is applied everywhere (rule L10). A write is proposed and waits
+- Everything else is returned as `PendingRequest` and is carried out by `perform`, in a task of the connection and under
+  the caller's deadline. A read waits until what it saw is applied everywhere (rule L10). A write is proposed and waits
   until it may be acknowledged (rule L5).
 - A refusal that must not say whether there is such a key is held back: it always comes the same time after the request.
   Meanwhile the key's owner is looked up for the audit trail.
@@ -26,7 +26,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.authorise import Unseen, authorise_operator
+from keycluster.cluster.authorisation.authorise import HiddenKeyDenied, authorise_operator
 from keycluster.cluster.authorisation.scopes import check_scope
 from keycluster.cluster.environment import Helpers
 from keycluster.cluster.invariant import InvariantBroken
@@ -58,16 +58,16 @@ from keycluster.cluster.wire.strict import StrictDecoder
 from keycluster.node.api.fair_scheduler import FairScheduler
 from keycluster.node.api.query_protocol import FormDecoder
 from keycluster.node.api.refusal_log import RefusalLog
-from keycluster.node.api.route import HeldBack, OperatorHandler, Route, Terms, Waiting
-from keycluster.node.api.slow_work import SlowWork
+from keycluster.node.api.route import DelayedRefusal, OperatorHandler, PendingRequest, RequestOptions, Route
+from keycluster.node.api.slow_work import SlowWorkPool
 from keycluster.node.api.store_calls import StoreCalls, answer_of, logged_as
-from keycluster.node.audit.answer import Answer, CallDetails, without_trace
+from keycluster.node.audit.answer import CallDetails, CallResult, without_trace
 from keycluster.node.audit.resources import find_resources, names_other_account
-from keycluster.node.audit.room import SpoolRoom
-from keycluster.node.consensus.interface import NobodyLeads, NotSettledYet
+from keycluster.node.audit.room import SpoolCapacity
+from keycluster.node.consensus.interface import NoLeader, NotSettledYet
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.operations.admin import OperatorCall
-from keycluster.node.operations.ask_store import AskStore
+from keycluster.node.operations.ask_store import KeyStoreRequest
 from keycluster.node.operations.credential import Credential
 from keycluster.node.operations.handlers import HANDLERS, request_type
 from keycluster.node.operations.identity_writes import caller_answered, caller_of, with_secret
@@ -77,7 +77,7 @@ from keycluster.node.operations.refusal_reasons import EXPLAINABLE, reason_for
 from keycluster.node.operations.slow import NotComputedYet
 from keycluster.node.operations.trails import TRAIL_HANDLERS
 from keycluster.node.system.suspension import WatchedClock
-from keycluster.node.tally import ALONE, Tally
+from keycluster.node.tally import ALONE, SharedCounters
 
 T = TypeVar("T")
 
@@ -105,7 +105,7 @@ Serving = NewType("Serving", bool)
 type checker holds both servers to rule L3's order."""
 
 
-class SessionVoid(Exception):
+class SessionInvalid(Exception):
     """Nothing read from this session may be acted on: since it began, the process was suspended, or the client's access
     key was off."""
 
@@ -121,9 +121,9 @@ class Dispatch:
         sessions: KeyStoreSessions,
         helpers: Helpers,
         operators: Mapping[str, OperatorHandler] | None = None,
-        room: SpoolRoom | None = None,
+        room: SpoolCapacity | None = None,
         settles_seconds: float = SETTLES_SECONDS,
-        tally: Tally = ALONE,
+        tally: SharedCounters = ALONE,
     ) -> None:
         """`operators`: the handlers of what only operators may ask for, by the operation's name.
         `room`: for audit records, without which nothing is answered.
@@ -132,13 +132,13 @@ class Dispatch:
         self._context = context
         self._clock = clock
         self._refusals = RefusalLog()
-        self._slow = SlowWork(helpers, tally.of("slow work"))
-        self._room = room or SpoolRoom()
+        self._slow = SlowWorkPool(helpers, tally.of("slow work"))
+        self._room = room or SpoolCapacity()
         self._settles_seconds = settles_seconds
         self.scheduler = FairScheduler(cpu_time=clock.cpu_seconds)
         """For all work that callers ask for: `begin`, and the handlers behind `perform` except operators'."""
         self.stores = StoreCalls(
-            context, scheduler=self.scheduler, sessions=sessions, again=self._again, refused=self.refusal
+            context, scheduler=self.scheduler, sessions=sessions, again=self._retry_handler, refused=self.refusal
         )
         self.aws_routes: dict[str, Route] = {}
         """KMS's at the AWS API."""
@@ -172,11 +172,11 @@ class Dispatch:
     def enter(self, session: int) -> Serving:
         """Begins the work on what one receive brought. Called after the bytes came, and before any state is read.
 
-        `session` is what `WatchedClock.suspensions` was when the connection's session began. Raises `SessionVoid`.
+        `session` is what `WatchedClock.suspensions` was when the connection's session began. Raises `SessionInvalid`.
         """
         serving = self._context.consensus.may_serve()  # Reads the clock, which then notices a suspension.
         if self._clock.suspensions != session:
-            raise SessionVoid
+            raise SessionInvalid
         return Serving(serving)
 
     def credential(self, access_key_id: str) -> Credential | None:
@@ -199,20 +199,20 @@ class Dispatch:
         number: int,
         caller: Caller,
         serving: Serving,
-    ) -> Answer | Waiting:
+    ) -> CallResult | PendingRequest:
         """Decodes a request and answers it, or returns what `perform` has to carry out.
 
         `content`: the request, in the form that `routes` decode.
         """
         route = routes.get(operation)
         if route is None:
-            return Answer(number, operation, caller, None, UnknownOperationException(NOT_OFFERED_TEXT))
+            return CallResult(number, operation, caller, None, UnknownOperationException(NOT_OFFERED_TEXT))
         if caller.identity:
             try:
                 self._check_identity(caller)
             except KmsError as error:  # As for an access key that isn't good: who asks is in question, not what.
                 refusal = error if serving else route.unavailable(NOT_SERVING_TEXT)
-                return Answer(
+                return CallResult(
                     number, "", caller, None, without_trace(refusal), details=CallDetails(operation=operation)
                 )
         request, ask, unseen, details = None, None, None, CallDetails()
@@ -224,23 +224,23 @@ class Dispatch:
             request = route.decode(content)
             if route.is_inline:
                 if not serving:
-                    return Answer(number, operation, caller, None, route.unavailable(NOT_SERVING_TEXT), request)
+                    return CallResult(number, operation, caller, None, route.unavailable(NOT_SERVING_TEXT), request)
                 response = carry_out(route.operation, route.handler, caller, self._context, request, details=details)
-                if not isinstance(response, AskStore):
-                    return Answer(number, operation, caller, response, None, request, details=details)
+                if not isinstance(response, KeyStoreRequest):
+                    return CallResult(number, operation, caller, response, None, request, details=details)
                 ask = response
         except (NotSettledYet, NotComputedYet):
             pass
-        except Unseen as error:
-            unseen = HeldBack(self.refusal(operation, error), self._clock.read_at)
+        except HiddenKeyDenied as error:
+            unseen = DelayedRefusal(self.refusal(operation, error), self._clock.read_at)
         except Exception as error:  # noqa: BLE001  # Becomes an answer, or ends the node.
             refusal = self.refusal(operation, error)
             if request is not None and not refusal.retryable:
                 find_resources(self._context.view, route.operation, caller, request, details)
-            return Answer(number, operation, caller, None, refusal, request, details=details)
-        return Waiting(route, caller, request, number, ask, unseen, details=details)
+            return CallResult(number, operation, caller, None, refusal, request, details=details)
+        return PendingRequest(route, caller, request, number, ask, unseen, details=details)
 
-    async def perform(self, waiting: Waiting, terms: Terms) -> Answer:
+    async def perform(self, waiting: PendingRequest, terms: RequestOptions) -> CallResult:
         """Carries out what waits. Returns an answer by the deadline, unless it is cancelled or the node has to stop."""
         route = waiting.route
         if waiting.held_back is not None:
@@ -257,23 +257,23 @@ class Dispatch:
         with trio.move_on_at(terms.deadline):
             try:
                 response, error = await self._work(waiting, terms), None
-            except Unseen as refusal:
-                return await self._hold_back(waiting, HeldBack(self.refusal(route.name, refusal), since))
+            except HiddenKeyDenied as refusal:
+                return await self._hold_back(waiting, DelayedRefusal(self.refusal(route.name, refusal), since))
             except Exception as refusal:  # noqa: BLE001  # As above.
                 error = self.refusal(route.name, refusal)
             if route.operation.hides_its_time:
-                await self._reach(since)
-        if isinstance(response, AskStore):  # The handler had to wait for something else first.
+                await self._pad_latency(since)
+        if isinstance(response, KeyStoreRequest):  # The handler had to wait for something else first.
             return await self.perform(replace(waiting, ask=response), terms)
         is_decided = error is not None and not error.retryable  # A node without a lease reads no state.
         if error is not None and is_decided and self._is_write_to_other_account(waiting):
-            return await self._hold_back(waiting, HeldBack(error, self._clock.now()), terms.request_id or b"")
+            return await self._hold_back(waiting, DelayedRefusal(error, self._clock.now()), terms.request_id or b"")
         receipt = waiting.details.receipt
         if is_decided or (receipt is not None and not receipt.time):  # Version 2's receipts list no resources.
             find_resources(self._context.view, route.operation, waiting.caller, waiting.request, waiting.details)
         request_id = (terms.request_id if route.operation.plane in _WITH_ID else None) or b""
         needs_hsms = request_id and getattr(waiting.request, "custom_key_store_id", None)
-        return Answer(
+        return CallResult(
             waiting.number,
             route.name,
             caller_answered(response, waiting.caller),
@@ -285,23 +285,27 @@ class Dispatch:
             details=waiting.details,
         )
 
-    async def _hold_back(self, waiting: Waiting, held_back: HeldBack, request_id: bytes = b"") -> Answer:
+    async def _hold_back(
+        self, waiting: PendingRequest, held_back: DelayedRefusal, request_id: bytes = b""
+    ) -> CallResult:
         """Refuses `HELD_BACK_NS` after the request came, whatever it took to decide and to find the key's owner."""
         route, caller, request, details = waiting.route, waiting.caller, waiting.request, waiting.details
         find_resources(self._context.view, route.operation, caller, request, details)
-        await self._reach(held_back.since)
-        return Answer(waiting.number, route.name, caller, None, held_back.refusal, request, request_id, details=details)
+        await self._pad_latency(held_back.since)
+        return CallResult(
+            waiting.number, route.name, caller, None, held_back.refusal, request, request_id, details=details
+        )
 
-    def _is_write_to_other_account(self, waiting: Waiting) -> bool:
+    def _is_write_to_other_account(self, waiting: PendingRequest) -> bool:
         is_write = waiting.route.operation.plane is Plane.WRITE
         return is_write and names_other_account(waiting.request, waiting.caller, waiting.details)
 
-    async def _reach(self, since: Instant) -> None:
+    async def _pad_latency(self, since: Instant) -> None:
         """Waits until a request that came at `since` may be answered without telling how long its answer took."""
         left = HELD_BACK_NS - (self._clock.now() - since)
         await trio.sleep(max(left, 0) / SECOND)
 
-    async def _work(self, waiting: Waiting, terms: Terms) -> msgspec.Struct:
+    async def _work(self, waiting: PendingRequest, terms: RequestOptions) -> msgspec.Struct:
         match waiting.route.operation.plane:
             case Plane.DATA:
                 return await self._use(waiting)
@@ -322,7 +326,7 @@ class Dispatch:
                 if refusal.message != DOMAIN_KEY_CHANGED or self._context.keyring.newest == generation:
                     raise
 
-    async def _use(self, waiting: Waiting) -> msgspec.Struct:
+    async def _use(self, waiting: PendingRequest) -> msgspec.Struct:
         """A data-plane answer that had to wait for what it rests on."""
         while True:
             try:
@@ -330,7 +334,7 @@ class Dispatch:
             except NotSettledYet as early:
                 await self._settled(waiting, early.index)
 
-    async def _handle(self, waiting: Waiting, handler: Callable[[], T]) -> T:
+    async def _handle(self, waiting: PendingRequest, handler: Callable[[], T]) -> T:
         """Runs a handler in its account's turn, and again after each piece of slow work that it asks for."""
         account = waiting.caller.account
         while True:
@@ -340,12 +344,12 @@ class Dispatch:
                 waiting.computed[needed.name] = await self._slow.run(account, needed)
             await trio.lowlevel.checkpoint_if_cancelled()  # A thread goes on beyond the deadline. The request must not.
 
-    def _use_now(self, waiting: Waiting) -> msgspec.Struct:
+    def _use_now(self, waiting: PendingRequest) -> msgspec.Struct:
         self._check_serving(waiting)
         self._current(waiting.caller)
         return self._carry_out(waiting)
 
-    def _again(self, waiting: Waiting, terms: Terms) -> Any:
+    def _retry_handler(self, waiting: PendingRequest, terms: RequestOptions) -> Any:
         """Carries out a handler once more, after HSMs have failed its request."""
         if waiting.route.operation.plane is Plane.WRITE:
             self._check_serving(waiting)
@@ -355,14 +359,14 @@ class Dispatch:
         except (NotSettledYet, NotComputedYet):  # After a rotation, or an alias has moved. Another try will do.
             raise waiting.route.unavailable(NOT_SERVING_TEXT) from None
 
-    async def _read(self, waiting: Waiting) -> msgspec.Struct:
-        seen, response, refusal = await self.scheduler.run(waiting.caller.account, partial(self._look, waiting))
+    async def _read(self, waiting: PendingRequest) -> msgspec.Struct:
+        seen, response, refusal = await self.scheduler.run(waiting.caller.account, partial(self._run_read, waiting))
         await self._settled(waiting, seen)
         if refusal is not None:
             raise refusal
         return cast(msgspec.Struct, response)
 
-    def _look(self, waiting: Waiting) -> tuple[LogIndex, msgspec.Struct | None, KmsError | None]:
+    def _run_read(self, waiting: PendingRequest) -> tuple[LogIndex, msgspec.Struct | None, KmsError | None]:
         """What a read finds, or why it is refused, and the index of the state that says so."""
         self._check_serving(waiting)
         seen = self._context.view.applied_index
@@ -372,10 +376,10 @@ class Dispatch:
         except KmsError as refusal:  # "There is no such key" says something about the state too.
             return seen, None, refusal
 
-    async def _write(self, waiting: Waiting, terms: Terms) -> msgspec.Struct:
+    async def _write(self, waiting: PendingRequest, terms: RequestOptions) -> msgspec.Struct:
         route = waiting.route
         command = await self._handle(waiting, partial(self._command, waiting, terms))
-        if isinstance(command, AskStore):
+        if isinstance(command, KeyStoreRequest):
             call = self.stores.new(waiting, terms, command)
             await self.stores.finish(call)
             if isinstance(call.result, KmsError):
@@ -383,7 +387,7 @@ class Dispatch:
             command = self._encode(call.result, waiting, terms)
         try:
             outcome = await self._context.consensus.propose(command)
-        except NobodyLeads as unled:
+        except NoLeader as unled:
             raise route.unavailable(unled.message) from None
         refusal = outcome.error()
         if refusal is not None:
@@ -396,12 +400,12 @@ class Dispatch:
         waiting.details.receipt = receipt_of(outcome, caller, terms.request_id or NO_REQUEST_ID)
         return with_secret(response, self._context)
 
-    def _command(self, waiting: Waiting, terms: Terms) -> bytes | AskStore:
+    def _command(self, waiting: PendingRequest, terms: RequestOptions) -> bytes | KeyStoreRequest:
         """The command that a write proposes. `apply` authorises it, in the order of the log."""
         body = self._body(waiting, terms)
-        return body if isinstance(body, AskStore) else self._encode(body, waiting, terms)
+        return body if isinstance(body, KeyStoreRequest) else self._encode(body, waiting, terms)
 
-    def _body(self, waiting: Waiting, terms: Terms) -> CommandBody | AskStore:
+    def _body(self, waiting: PendingRequest, terms: RequestOptions) -> CommandBody | KeyStoreRequest:
         operation = waiting.route.operation
         check_write(operation, waiting.request)
         call = Invocation(
@@ -412,9 +416,9 @@ class Dispatch:
             computed=waiting.computed,
             details=waiting.details,
         )
-        return cast(CommandBody | AskStore, waiting.route.handler(call, waiting.request))
+        return cast(CommandBody | KeyStoreRequest, waiting.route.handler(call, waiting.request))
 
-    def _encode(self, body: CommandBody, waiting: Waiting, terms: Terms) -> bytes:
+    def _encode(self, body: CommandBody, waiting: PendingRequest, terms: RequestOptions) -> bytes:
         route, caller, request = waiting.route, waiting.caller, waiting.request
         version = self._context.region_record.version
         check_version(body, version)
@@ -433,7 +437,7 @@ class Dispatch:
             raise ValidationException(TOO_LARGE_TEXT)
         return command
 
-    async def _administer(self, waiting: Waiting, terms: Terms) -> msgspec.Struct:
+    async def _administer(self, waiting: PendingRequest, terms: RequestOptions) -> msgspec.Struct:
         """Operators' handlers skip the scheduler: they must get through when everybody else asks too much."""
         route, caller, request = waiting.route, waiting.caller, waiting.request
         authorise_operator(self._current(caller).record, route.operation.action)
@@ -451,7 +455,7 @@ class Dispatch:
             if refusal:
                 raise route.unavailable(refusal)
 
-    def _check_serving(self, waiting: Waiting) -> None:
+    def _check_serving(self, waiting: PendingRequest) -> None:
         if not self._context.consensus.may_serve():
             raise waiting.route.unavailable(NOT_SERVING_TEXT)
 
@@ -471,7 +475,7 @@ class Dispatch:
                 raise UnrecognizedClientException(NOT_ACTIVE_TEXT)
             self._context.rights.check_credential(credential.record)
 
-    def _carry_out(self, waiting: Waiting) -> msgspec.Struct:
+    def _carry_out(self, waiting: PendingRequest) -> msgspec.Struct:
         route = waiting.route
         response = carry_out(
             route.operation,
@@ -484,7 +488,7 @@ class Dispatch:
         )
         return cast(msgspec.Struct, response)
 
-    async def _settled(self, waiting: Waiting, index: LogIndex) -> None:
+    async def _settled(self, waiting: PendingRequest, index: LogIndex) -> None:
         """Waits `settles_seconds` at most: this node may be cut off while its lease lasts. Another one answers then."""
         with trio.move_on_after(self._settles_seconds):
             await self._context.consensus.settled(index)

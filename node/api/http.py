@@ -43,7 +43,7 @@ _CAPITAL_MESSAGE: Final = (AccessDeniedException, SerializationException)
 """AWS's common errors whose text is in a member `Message`. All other errors have a member `message`."""
 
 
-class Malformed(SerializationException):
+class HttpMalformed(SerializationException):
     """The bytes are not HTTP, or not a form of HTTP that this server accepts."""
 
 
@@ -130,7 +130,7 @@ class HttpParser:
                     content = self._without_offer(content[offered.args[0] :])
         except httptools.HttpParserError as error:
             # If a callback refused the request, httptools wraps its exception, and `refusal` is set already.
-            self.refusal = self.refusal or Malformed(f"The HTTP request can't be read: {type(error).__name__}")
+            self.refusal = self.refusal or HttpMalformed(f"The HTTP request can't be read: {type(error).__name__}")
         if self.is_within_request and self._is_too_long():
             self.refusal = self.refusal or HeadTooLarge("The headers are too long")
         if self._in_head:
@@ -156,7 +156,7 @@ class HttpParser:
         """
         request = self._whole.pop()
         if request.method == b"CONNECT":
-            self.refusal = Malformed("No tunnels are opened here")
+            self.refusal = HttpMalformed("No tunnels are opened here")
             return b""
         self._parser = httptools.HttpRequestParser(self)
         lines = [b"%b: %b\r\n" % header for header in request.headers.items() if header[0] != b"upgrade"]
@@ -170,7 +170,7 @@ class HttpParser:
         headers: dict[bytes, bytes] = {}
         for name, value in zip(map(bytes.lower, self._fields[::2]), self._fields[1::2], strict=True):
             if name in headers and (name in _ONCE or name.startswith(b"x-amz-")):
-                self._refuse(Malformed(f"Header {name.decode('ascii', 'replace')} occurs twice"))
+                self._refuse(HttpMalformed(f"Header {name.decode('ascii', 'replace')} occurs twice"))
             headers[name] = headers[name] + b"," + value.strip() if name in headers else value.strip()
         return headers
 
@@ -185,7 +185,7 @@ class HttpParser:
         self._head_received = 0
         self._in_head = self.is_within_request = True
         if len(self._whole) >= self._limits.pipelined_max:
-            self._refuse(Malformed("Too many requests at once"))
+            self._refuse(HttpMalformed("Too many requests at once"))
 
     def on_url(self, part: bytes) -> None:
         self._target += part

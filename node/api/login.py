@@ -36,7 +36,7 @@ WRONG_PROOF_TEXT: Final = "The proof does not match: check the secret access key
 NOT_CURRENT_TEXT: Final = "This node can't tell at the moment whether the access key is good. Try another node."
 
 
-class LogIn:
+class LoginHandshake:
     """The log-in of one connection. `greet` answers `Hello`, and `conclude` answers `Proof`."""
 
     def __init__(

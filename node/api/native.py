@@ -45,12 +45,12 @@ from keycluster.cluster.wire.frames import (
     encode_greeting,
     encode_replies,
 )
-from keycluster.node.api.answer_counts import AnswerCounts
+from keycluster.node.api.answer_counts import ResponseCounts
 from keycluster.node.api.buffers import BufferBudget, ConnectionBuffer
-from keycluster.node.api.connections import Connections, InFlight, host_of, serve_connection
-from keycluster.node.api.conversation import Conversation
+from keycluster.node.api.connections import Connections, InFlightCounter, host_of, serve_connection
+from keycluster.node.api.conversation import ConnectionHandler
 from keycluster.node.api.cpu_debts import EXPENSIVE_SECONDS
-from keycluster.node.api.dispatch import NOT_ACTIVE_TEXT, Dispatch, SessionVoid
+from keycluster.node.api.dispatch import NOT_ACTIVE_TEXT, Dispatch, SessionInvalid
 from keycluster.node.api.limits import (
     BATCH_REQUESTS_MAX,
     BATCH_SECONDS,
@@ -59,17 +59,17 @@ from keycluster.node.api.limits import (
     WITHDRAWN_SECONDS,
     ServerLimits,
 )
-from keycluster.node.api.login import LogIn
-from keycluster.node.api.route import Terms, Waiting
+from keycluster.node.api.login import LoginHandshake
+from keycluster.node.api.route import PendingRequest, RequestOptions
 from keycluster.node.api.store_calls import StoreCall, answer_of, together
-from keycluster.node.audit.answer import Answer, without_trace
+from keycluster.node.audit.answer import CallResult, without_trace
 from keycluster.node.audit.gate import Gate, Released
-from keycluster.node.audit.record import JOIN, LOG_IN, Origin
+from keycluster.node.audit.record import JOIN, LOG_IN, RequestOrigin
 from keycluster.node.operations.credential import Credential
 from keycluster.node.operations.node_context import NodeContext
 from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
 from keycluster.node.system.suspension import WatchedClock
-from keycluster.node.tally import ALONE, Tally
+from keycluster.node.tally import ALONE, SharedCounters
 
 CONNECTION = 0
 """The number of a reply that is about the connection and not about one request."""
@@ -78,7 +78,7 @@ SENT_AT_ONCE = 16
 """How many items of the outbox are encoded and sent together. An item is all immediate answers to one receive, or one
 task's answers. Encoding is a single step of the event loop, and 256 lists of 1,000 keys would take 40 ms."""
 
-_Ready = tuple[list[Answer], float, bool]
+_Ready = tuple[list[CallResult], float, bool]
 """Answers to send, and when their requests came. The flag says that they are a task's, whose requests are in flight
 until they are encoded."""
 
@@ -105,7 +105,7 @@ class NativeServer:
         certificate_sha256: Callable[[], bytes],
         join: JoinHandler | None = None,
         limits: ServerLimits = DEFAULT_LIMITS,
-        tally: Tally = ALONE,
+        tally: SharedCounters = ALONE,
     ) -> None:
         self.context = context
         self.dispatch = dispatch
@@ -115,9 +115,9 @@ class NativeServer:
         self.join = join
         self.limits = limits
         self.connections = Connections(limits, tally.of("connections"))
-        self.counts = AnswerCounts()
+        self.counts = ResponseCounts()
         self.in_flight = AccountQuota(limits.requests_in_flight_max, tally.of("requests"))
-        self.joins = InFlight(limits.joins_max)
+        self.joins = InFlightCounter(limits.joins_max)
         self.buffer_budget = BufferBudget(limits, tally.of("buffers"))
 
     async def serve(self, stream: ByteStream) -> None:
@@ -125,7 +125,7 @@ class NativeServer:
         await serve_connection(self.connections, partial(_Connection, self, stream))
 
 
-class _Connection(Conversation):
+class _Connection(ConnectionHandler):
     """One client's connection."""
 
     def __init__(self, server: NativeServer, stream: ByteStream, nursery: trio.Nursery) -> None:
@@ -134,11 +134,11 @@ class _Connection(Conversation):
         self._session = server.clock.suspensions  # TLS was just set up, so the client was there a moment ago.
         self._routes = server.dispatch.native_routes
         self._source = host_of(stream.peer_address)
-        self._origin = Origin(self._source, "", *stream.tls)
+        self._origin = RequestOrigin(self._source, "", *stream.tls)
         self._splitter = FrameSplitter(self._limits.greeting_bytes_max)
         self._credential: Credential | None = None
         self._caller: Caller | None = None
-        self._in_flight = InFlight(self._limits.connection_requests_max)
+        self._in_flight = InFlightCounter(self._limits.connection_requests_max)
         self._buffer = ConnectionBuffer(server.buffer_budget, nursery.cancel_scope.cancel)
         self._outbox: list[_Ready] = []
         self._is_sending = False
@@ -157,7 +157,7 @@ class _Connection(Conversation):
         self.deadlines.read_within(self._limits.idle_seconds)
         try:
             await self.listen()
-        except SessionVoid:
+        except SessionInvalid:
             return
         finally:
             self._buffer.hold(0)
@@ -166,7 +166,7 @@ class _Connection(Conversation):
     # Before log-in.
 
     async def _log_in(self) -> bool:
-        log_in = LogIn(
+        log_in = LoginHandshake(
             region=self._server.context.region,
             node=self._server.context.node,
             certificate_sha256=self._server.certificate_sha256(),
@@ -216,7 +216,7 @@ class _Connection(Conversation):
             sources=credential.sources,
         )
         self._line = operator or record.account
-        self._in_flight = InFlight(
+        self._in_flight = InFlightCounter(
             self._limits.connection_requests_max, self._server.in_flight, record.account, operator
         )
         self._buffer.recognise(record.account)
@@ -318,21 +318,21 @@ class _Connection(Conversation):
         """Says why the connection ends, and ends it."""
         error = SerializationException(str(reason)) if isinstance(reason, FrameMalformed) else without_trace(reason)
         self.is_busy, self._after_sending = True, self._end
-        self._send([Answer(CONNECTION, "", self._caller, None, error)], trio.current_time())
+        self._send([CallResult(CONNECTION, "", self._caller, None, error)], trio.current_time())
 
     def _carry_out(
         self, first: int, requests: list[Request[Raw]], asked: RunningTime, came: float
-    ) -> tuple[list[Answer], int]:
+    ) -> tuple[list[CallResult], int]:
         """Carries out one batch of the requests that one receive brought, from `first` on.
 
         Returns the immediate answers, and the position of the next batch. Requests that have to wait get tasks, which
-        send their answers themselves. Raises `SessionVoid`.
+        send their answers themselves. Raises `SessionInvalid`.
         """
         dispatch = self._server.dispatch
         serving = dispatch.enter(self._session)
         identified = self._identify()
         caller, refusal = (None, identified) if isinstance(identified, KmsError) else (identified, None)
-        answers: list[Answer] = []
+        answers: list[CallResult] = []
         calls: list[StoreCall] = []
         done, is_alone = first, len(requests) == 1
         began = before = 0.0 if is_alone else trio.current_time()
@@ -340,12 +340,12 @@ class _Connection(Conversation):
             done += 1
             if caller is None or done > self._limits.connection_requests_max:
                 error = refusal or ThrottlingException(THROTTLED_TEXT)
-                answers.append(Answer(request.id, request.operation, caller, None, error))
+                answers.append(CallResult(request.id, request.operation, caller, None, error))
                 continue
             begun = dispatch.begin(
                 self._routes, request.operation, request.input, number=request.id, caller=caller, serving=serving
             )
-            answer = self._start(begun, request, asked, came, calls) if isinstance(begun, Waiting) else begun
+            answer = self._start(begun, request, asked, came, calls) if isinstance(begun, PendingRequest) else begun
             if answer is not None:
                 answers.append(answer)
             if not is_alone:
@@ -361,8 +361,8 @@ class _Connection(Conversation):
     def _identify(self) -> Caller | KmsError:
         """The caller, as long as its access key hasn't changed since the log-in. Otherwise the refusal.
 
-        Raises `SessionVoid` if the access key was switched off and on again: the client has to log in once more, and a
-        refusal would say that the key doesn't work.
+        Raises `SessionInvalid` if the access key was switched off and on again: the client has to log in once more, and
+        a refusal would say that the key doesn't work.
         """
         known, caller = self._credential, self._caller
         if known is None or caller is None:
@@ -376,13 +376,13 @@ class _Connection(Conversation):
         if current is None:
             return UnrecognizedClientException(NOT_ACTIVE_TEXT)
         if current.record.version != known.record.version:
-            raise SessionVoid
+            raise SessionInvalid
         self._credential = current  # The row hasn't changed, but was read again.
         return caller
 
     def _start(
-        self, waiting: Waiting, request: Request[Raw], asked: RunningTime, came: float, calls: list[StoreCall]
-    ) -> Answer | None:
+        self, waiting: PendingRequest, request: Request[Raw], asked: RunningTime, came: float, calls: list[StoreCall]
+    ) -> CallResult | None:
         """Starts a task for a request that has to wait, or refuses it if too many are in flight.
 
         One that needs a custom key store is added to `calls`: all those of one receive are asked together.
@@ -390,15 +390,15 @@ class _Connection(Conversation):
         try:
             self._in_flight.enter()
         except ThrottlingException as refusal:
-            return Answer(request.id, request.operation, waiting.caller, None, without_trace(refusal))
-        terms = Terms(trio.current_time() + request.deadline_ms / 1_000, asked, request.request_id)
+            return CallResult(request.id, request.operation, waiting.caller, None, without_trace(refusal))
+        terms = RequestOptions(trio.current_time() + request.deadline_ms / 1_000, asked, request.request_id)
         if waiting.ask is None:
             self._nursery.start_soon(self._perform, waiting, terms, came)
         else:
             calls.append(self._server.dispatch.stores.new(waiting, terms, waiting.ask))
         return None
 
-    async def _perform(self, waiting: Waiting, terms: Terms, came: float) -> None:
+    async def _perform(self, waiting: PendingRequest, terms: RequestOptions, came: float) -> None:
         self._send([await self._server.dispatch.perform(waiting, terms)], came, in_flight=True)
 
     def _ask_stores(self, calls: Sequence[StoreCall], came: float) -> None:
@@ -413,7 +413,7 @@ class _Connection(Conversation):
         if answers:
             self._send(answers, came, in_flight=True)
 
-    def _send(self, answers: list[Answer], came: float, *, in_flight: bool = False) -> None:
+    def _send(self, answers: list[CallResult], came: float, *, in_flight: bool = False) -> None:
         """Has answers sent to requests that came then.
 
         A task's requests (`in_flight`) count as in flight until their answers are encoded. So a client that doesn't
@@ -460,7 +460,7 @@ def _encode(released: Released, frame_bytes_max: int) -> bytes:
     return _encode_within([_reply(answer) for answer in released], frame_bytes_max)
 
 
-def _reply(answer: Answer) -> Reply[object]:
+def _reply(answer: CallResult) -> Reply[object]:
     error = answer.error
     if error is None:
         return Reply(answer.number, False, answer.response)

@@ -11,7 +11,7 @@ from keycluster.cluster.types import Instant, RunningTime
 from keycluster.cluster.wire.errors import KmsError, ValidationException
 from keycluster.node.audit.answer import CallDetails
 from keycluster.node.operations.admin import OperatorCall
-from keycluster.node.operations.ask_store import AskStore
+from keycluster.node.operations.ask_store import KeyStoreRequest
 from keycluster.node.operations.handlers import response_type
 from keycluster.node.operations.invocation import Handler
 
@@ -52,7 +52,7 @@ def _refusing(refused: tuple[str, ...], decode: Callable[[Any], Any]) -> Callabl
     return decode_offered
 
 
-class HeldBack(msgspec.Struct, frozen=True, gc=False):
+class DelayedRefusal(msgspec.Struct, frozen=True, gc=False):
     """A refusal that has to come at a certain time."""
 
     refusal: KmsError
@@ -60,16 +60,16 @@ class HeldBack(msgspec.Struct, frozen=True, gc=False):
     """When the request came, on the node's clock."""
 
 
-class Waiting(msgspec.Struct, frozen=True, gc=False):
+class PendingRequest(msgspec.Struct, frozen=True, gc=False):
     """A request that can't be answered at once. It keeps nothing of the frame that it came in."""
 
     route: Route
     caller: Caller
     request: Any
     number: int
-    ask: AskStore | None = None
+    ask: KeyStoreRequest | None = None
     """What its handler wants to know of a custom key store's HSMs. None: it waits for something else."""
-    held_back: HeldBack | None = None
+    held_back: DelayedRefusal | None = None
     """It is refused, and is only to wait."""
     computed: dict[Hashable, Any] = {}
     """As in `Invocation`. Each request has its own."""
@@ -80,7 +80,7 @@ class Waiting(msgspec.Struct, frozen=True, gc=False):
         return f"Waiting({self.route.name}, {self.number})"
 
 
-class Terms(msgspec.Struct, frozen=True, gc=False):
+class RequestOptions(msgspec.Struct, frozen=True, gc=False):
     """Under which terms a waiting request is carried out."""
 
     deadline: float

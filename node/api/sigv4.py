@@ -96,7 +96,7 @@ class SignedRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class _Form:
+class _AuthorizationHeader:
     """A parsed Authorization header without its signature, checked against the names of the request's headers."""
 
     access_key_id: str
@@ -109,7 +109,7 @@ class _Form:
     values_of: Callable[[Mapping[bytes, bytes]], bytes | tuple[bytes, ...]]
 
 
-class _Derived(NamedTuple, Generic[C]):
+class _SigningKey(NamedTuple, Generic[C]):
     """What is derived from a credential's secret for one day."""
 
     credential: C
@@ -131,8 +131,8 @@ class Verifier(Generic[C]):
         self._region = region.encode()
         self._service = service
         self._decoy = decoy
-        self._forms: dict[tuple[bytes, ...], _Form] = {}
-        self._keys: OrderedDict[str, _Derived[C]] = OrderedDict()
+        self._forms: dict[tuple[bytes, ...], _AuthorizationHeader] = {}
+        self._keys: OrderedDict[str, _SigningKey[C]] = OrderedDict()
         self._decoy_of_day: tuple[bytes, HMAC] | None = None
         self._last_date = (b"", 0)
 
@@ -166,14 +166,14 @@ class Verifier(Generic[C]):
             self._keep_form(kind, form)
         return credential
 
-    def _keep_form(self, kind: tuple[bytes, ...], form: _Form) -> None:
+    def _keep_form(self, kind: tuple[bytes, ...], form: _AuthorizationHeader) -> None:
         if sum(map(len, kind)) > FORM_BYTES_MAX:
             return
         if len(self._forms) >= FORMS_MAX:
             self._forms.clear()
         self._forms[kind] = form
 
-    def _read_form(self, request: SignedRequest, date: bytes) -> _Form:
+    def _read_form(self, request: SignedRequest, date: bytes) -> _AuthorizationHeader:
         headers = request.headers
         if b"x-amz-" in request.query.lower():
             raise IncompleteSignatureException("Signatures in the query string are not supported: use the header.")
@@ -190,7 +190,7 @@ class Verifier(Generic[C]):
         names = tuple(signed_headers.split(b";"))
         _check_signed_headers(headers, names)
         lines = b"\n".join(name.replace(b"%", b"%%") + b":%b" for name in names)
-        return _Form(
+        return _AuthorizationHeader(
             access_key_id.decode("latin-1"), day, b"/".join(scope), signed_headers, names, lines, itemgetter(*names)
         )
 
@@ -232,12 +232,12 @@ class Verifier(Generic[C]):
             f"({here:%Y%m%dT%H%M%SZ} + {SKEW_MINUTES_MAX} min.)"
         )
 
-    def _derived(self, form: _Form, credential: C) -> _Derived[C]:
+    def _derived(self, form: _AuthorizationHeader, credential: C) -> _SigningKey[C]:
         kept = self._keys.get(form.access_key_id)
         if kept is not None and kept.credential is credential and kept.day == form.day:
             return kept
         self._keys.pop(form.access_key_id, None)
-        self._keys[form.access_key_id] = derived = _Derived(
+        self._keys[form.access_key_id] = derived = _SigningKey(
             credential, form.day, self._signer(credential.secret, form.day), credential.session_token.encode()
         )
         if len(self._keys) > SIGNING_KEYS_MAX:
@@ -276,7 +276,7 @@ def _check_signed_headers(headers: Mapping[bytes, bytes], signed: tuple[bytes, .
             raise InvalidSignatureException(f"'{_text(name)}' is a 'SignedHeader', but the request has no such header.")
 
 
-def _string_to_sign(request: SignedRequest, form: _Form, date: bytes) -> bytes:
+def _string_to_sign(request: SignedRequest, form: _AuthorizationHeader, date: bytes) -> bytes:
     canonical = b"%b\n%b\n%b\n%b\n\n%b\n%b" % (
         request.method,
         request.path,
@@ -288,7 +288,7 @@ def _string_to_sign(request: SignedRequest, form: _Form, date: bytes) -> bytes:
     return b"%b\n%b\n%b\n%b" % (ALGORITHM, date, form.scope, sha256(canonical).hexdigest().encode())
 
 
-def _canonical_headers(headers: Mapping[bytes, bytes], form: _Form) -> bytes:
+def _canonical_headers(headers: Mapping[bytes, bytes], form: _AuthorizationHeader) -> bytes:
     """One line for each header. Runs of white space become one blank."""
     lines = form.lines % form.values_of(headers)
     if lines.find(b"  ") >= 0 or lines.find(b"\t") >= 0:  # For bytes, `in` makes and drops an exception first.

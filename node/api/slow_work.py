@@ -17,7 +17,7 @@ from keycluster.cluster.environment import Helpers
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.operations.slow import Cost, NotComputedYet
 from keycluster.node.quota import THROTTLED_TEXT
-from keycluster.node.tally import ALONE, Tally
+from keycluster.node.tally import ALONE, SharedCounters
 
 THREADS_MIN: Final = 2
 THREADS_MAX: Final = 16
@@ -27,23 +27,23 @@ longer would be done when its caller has given up."""
 
 
 @dataclass(slots=True)
-class _Line:
+class _Queue:
     """One account's work of one cost."""
 
     threads: trio.CapacityLimiter
     length: int = 0
 
 
-class SlowWork:
+class SlowWorkPool:
     """One node's."""
 
-    def __init__(self, helpers: Helpers, tally: Tally = ALONE) -> None:
+    def __init__(self, helpers: Helpers, tally: SharedCounters = ALONE) -> None:
         self._tally = tally
         threads = min(max(helpers.cores, THREADS_MIN), THREADS_MAX)
         self._helpers = helpers
         self._share = threads - 1
         self._threads = {cost: trio.Semaphore(threads) for cost in Cost}
-        self._lines: dict[str, _Line] = {}
+        self._lines: dict[str, _Queue] = {}
 
     async def run(self, account: str, needed: NotComputedYet) -> Any:
         """The work's result. Raises ThrottlingException if the account's line is full."""
@@ -53,7 +53,7 @@ class SlowWork:
     @asynccontextmanager
     async def _turn(self, account: str, cost: Cost) -> AsyncIterator[None]:
         holder = f"{account} {cost.name}"
-        line = self._lines.get(holder) or _Line(trio.CapacityLimiter(self._share))
+        line = self._lines.get(holder) or _Queue(trio.CapacityLimiter(self._share))
         if line.length + self._tally.elsewhere(holder) >= LINE_MAX[cost] * self._share:
             raise ThrottlingException(THROTTLED_TEXT)
         self._lines[holder] = line
@@ -64,7 +64,7 @@ class SlowWork:
         finally:
             self._count(holder, line, -1)
 
-    def _count(self, holder: str, line: _Line, more: int) -> None:
+    def _count(self, holder: str, line: _Queue, more: int) -> None:
         line.length += more
         self._tally.add(holder, more)
         if line.length:

@@ -1,7 +1,7 @@
 """Requests that need the HSMs of a custom key store.
 
-Their handlers return an `AskStore`. All that one receive brought for one store is asked together, by one task: a task
-for each request would cost twice as much processor time.
+Their handlers return an `KeyStoreRequest`. All that one receive brought for one store is asked together, by one task: a
+task for each request would cost twice as much processor time.
 
 Requests go in rounds. In each round one HSM is asked. Whoever has no result then starts again from the handler, which
 reads the state anew, and goes to another HSM. So a key that was disabled meanwhile isn't used.
@@ -24,11 +24,11 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.hsm import HsmMessage, HsmRefusal
 from keycluster.node.api.fair_scheduler import FairScheduler
-from keycluster.node.api.route import Terms, Waiting
-from keycluster.node.audit.answer import Answer
+from keycluster.node.api.route import PendingRequest, RequestOptions
+from keycluster.node.audit.answer import CallResult
 from keycluster.node.key_stores.refusals import as_modelled, error_of_refusal, may_succeed_elsewhere, unreachable
-from keycluster.node.key_stores.sessions import KeyStoreSessions, NobodyReady, NotAnswered
-from keycluster.node.operations.ask_store import AskStore
+from keycluster.node.key_stores.sessions import KeyStoreSessions, NoHsmReady, NoHsmResponse
+from keycluster.node.operations.ask_store import KeyStoreRequest
 from keycluster.node.operations.node_context import NodeContext
 
 USE_S_MAX: Final = 1.0
@@ -43,9 +43,9 @@ CALLS_MAX: Final = 64
 class StoreCall(Struct, eq=False):
     """One request on its way through the HSMs."""
 
-    waiting: Waiting
-    terms: Terms
-    ask: AskStore
+    waiting: PendingRequest
+    terms: RequestOptions
+    ask: KeyStoreRequest
     request_id: bytes
     """By which the HSMs log it. The audit trail has the same."""
     stores: tuple[str, ...]
@@ -69,7 +69,7 @@ class StoreCalls:
         *,
         scheduler: FairScheduler,
         sessions: KeyStoreSessions,
-        again: Callable[[Waiting, Terms], Any],
+        again: Callable[[PendingRequest, RequestOptions], Any],
         refused: Callable[[str, Exception], KmsError],
     ) -> None:
         """`again` carries out a request's handler under the lease. `refused` makes an answer of what it raises."""
@@ -79,7 +79,7 @@ class StoreCalls:
         self._again = again
         self._refused = refused
 
-    def new(self, waiting: Waiting, terms: Terms, ask: AskStore) -> StoreCall:
+    def new(self, waiting: PendingRequest, terms: RequestOptions, ask: KeyStoreRequest) -> StoreCall:
         is_change = waiting.route.operation.plane is Plane.WRITE
         request_id = terms.request_id if is_change else None
         request_id = request_id or self._context.entropy.random_bytes(REQUEST_ID_BYTES)
@@ -111,11 +111,11 @@ class StoreCalls:
                     avoided=avoided,
                 )
                 await self._scheduled(calls, partial(self._take_answers, calls, member, answers))
-        except NotAnswered as silent:
+        except NoHsmResponse as silent:
             for call in calls:
                 call.avoided |= {(store, silent.member)}
             await self._start_again(calls)
-        except NobodyReady as reason:
+        except NoHsmReady as reason:
             await self._nobody_ready(calls, f"{reason}")
         except KmsError as refusal:
             for call in calls:
@@ -179,7 +179,7 @@ class StoreCalls:
         except Exception as error:  # noqa: BLE001  # Becomes an answer, or ends the node.
             call.result = self._failed(call, error)
             return
-        if isinstance(made, AskStore):
+        if isinstance(made, KeyStoreRequest):
             call.ask = made
             if made.store not in call.stores:  # ReEncrypt may move data from one store to another.
                 call.stores += (made.store,)
@@ -190,11 +190,11 @@ class StoreCalls:
         return self._refused(call.waiting.route.name, error)
 
 
-def answer_of(call: StoreCall) -> Answer:
+def answer_of(call: StoreCall) -> CallResult:
     """The answer to a request on the data plane whose call has a result."""
     waiting, result = call.waiting, call.result
     error = result if isinstance(result, KmsError) else None
-    return Answer(
+    return CallResult(
         waiting.number,
         waiting.route.name,
         waiting.caller,

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.types import AccountId
-from keycluster.node.audit.answer import Answer
+from keycluster.node.audit.answer import CallResult
 
 ANONYMOUS: Final = "anonymous"
 """In the place of account, principal and access key id. None of these can be so: accounts are numbers, principals ARNs,
@@ -31,7 +31,7 @@ def anonymous_caller(source: str, *, secure: bool = False) -> Caller:
     )
 
 
-def on_record(answer: Answer) -> Answer:
+def on_record(answer: CallResult) -> CallResult:
     """The answer as the audit trail has to see it: a role that was taken belongs to the role's account, a refusal to
     nobody. Answers to others stay as they are."""
     caller = answer.caller

@@ -14,7 +14,7 @@ from keycluster.node.api.connections import Connections
 from keycluster.node.consensus.interface import ServerConsensus
 
 
-class Withdrawals:
+class RevokedConnectionCloser:
     """Is told of each change of the state, in the step that makes it visible. So it has happened at every node before
     the operator who withdraws a key gets an answer (rule L5)."""
 

@@ -43,7 +43,7 @@ class CallDetails(msgspec.Struct, gc=False):
     """The operation of a request whose answer names none, because its credentials were refused."""
 
 
-class Answer(msgspec.Struct, frozen=True):
+class CallResult(msgspec.Struct, frozen=True):
     """The answer to one request. Either `response` or `error` is set, never both.
 
     The class must not have `gc=False`: an error may refer back to an object that holds the answer, and only the garbage

@@ -16,8 +16,8 @@ from keycluster.cluster.schema.records import Table, load_change, region_version
 from keycluster.cluster.state_machine.journal import FORGOTTEN_MAX
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.audit.spool import NotKept
-from keycluster.node.audit.trail import Trail
+from keycluster.node.audit.spool import RecordNotDurable
+from keycluster.node.audit.trail import AuditRecorder
 from keycluster.node.consensus.interface import Consensus
 
 LOOK_EVERY_S: Final = 5.0
@@ -32,13 +32,13 @@ BYTES_AT_ONCE: Final = 1 << 20
 log = structlog.get_logger(__name__)
 
 
-class Changes:
+class WriteAuditor:
     """Runs at every node. It finds in the state what is left to do, so a restart or a snapshot changes nothing.
 
     Changes are read and forgotten in the order of their rows. Those that share a page then cost one read and one write.
     """
 
-    def __init__(self, *, node: NodeId, consensus: Consensus, trail: Trail) -> None:
+    def __init__(self, *, node: NodeId, consensus: Consensus, trail: AuditRecorder) -> None:
         self._node = node
         self._consensus = consensus
         self._trail = trail
@@ -89,7 +89,7 @@ class Changes:
                 self._trail.note_change(event, change)
             try:
                 await self._trail.kept()
-            except NotKept:
+            except RecordNotDurable:
                 return
             if not await self._report(list(changes), sizes):
                 return

@@ -64,7 +64,7 @@ _ENCODER: Final = msgspec.json.Encoder(order="sorted")
 
 
 @dataclass(frozen=True, slots=True)
-class Writer:
+class CloudTrailWriter:
     """Whose spool a record comes from."""
 
     region: str
@@ -72,12 +72,12 @@ class Writer:
     incarnation: str
 
 
-def render(record: AuditRecord, writer: Writer, previous: str) -> bytes:
+def render(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> bytes:
     """The record's text. `previous` is the hash of the account's record before it, or `FIRST_LINK`."""
     return _ENCODER.encode(_event(record, writer, previous))
 
 
-def render_minimal(record: AuditRecord, writer: Writer, previous: str) -> bytes:
+def render_minimal(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> bytes:
     """Who did what and when, for a record that `render` fails on. It uses typed fields only, so it can't fail."""
     identity = {"type": "Unknown", "accountId": record.shared_by or record.account, "accessKeyId": record.access_key_id}
     if record.caller is not None and not record.shared_by:
@@ -94,7 +94,7 @@ def link(text: bytes) -> str:
     return sha256(text).hexdigest()
 
 
-def _event(record: AuditRecord, writer: Writer, previous: str) -> dict[str, Any]:
+def _event(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> dict[str, Any]:
     event = _envelope(record, writer)
     event["userIdentity"] = _region(record.account) if record.is_region else user_identity(record)
     event["requestParameters"] = parameters = _parameters(record)
@@ -105,7 +105,7 @@ def _event(record: AuditRecord, writer: Writer, previous: str) -> dict[str, Any]
     return event
 
 
-def _envelope(record: AuditRecord, writer: Writer) -> dict[str, Any]:
+def _envelope(record: AuditRecord, writer: CloudTrailWriter) -> dict[str, Any]:
     """The fields that don't depend on the types of a request or response."""
     origin = record.origin
     name, source, read_only = _kind(record.operation, record.version)
@@ -172,7 +172,7 @@ def _region(account: str) -> dict[str, str]:
     return {"accountId": account, "invokedBy": OPERATORS}
 
 
-def event_id(record: AuditRecord, writer: Writer) -> str:
+def event_id(record: AuditRecord, writer: CloudTrailWriter) -> str:
     """The change's, or one of the record's own, which is the same however often it is delivered."""
     if record.event and record.shared_by:
         return uuid_text(sha256(_COPY_LABEL + record.event + record.account.encode()).digest()[:UUID_BYTES])
@@ -186,13 +186,13 @@ def event_at(incarnation: str, account: str, number: int) -> bytes:
     return sha256(_EVENT_LABEL + f"{incarnation}/{account}/{number}".encode()).digest()[:UUID_BYTES]
 
 
-def _inferred_key(record: AuditRecord, writer: Writer, parameters: dict[str, Any] | None) -> str:
+def _inferred_key(record: AuditRecord, writer: CloudTrailWriter, parameters: dict[str, Any] | None) -> str:
     """The key of a version 1 record, which may have it only in its parameters or its error message."""
     arn = _arn(record.resource) or _named_key(record, writer, parameters) or _arn(record.message)
     return arn if arn.count(":") >= 4 else ""
 
 
-def _named_key(record: AuditRecord, writer: Writer, parameters: dict[str, Any] | None) -> str:
+def _named_key(record: AuditRecord, writer: CloudTrailWriter, parameters: dict[str, Any] | None) -> str:
     """The ARN of the key that the request named by its ARN or id. Which key an alias named, only responses tell."""
     asked = parameters or {}
     name = asked.get("keyId") or asked.get("targetKeyId") or ""
@@ -236,7 +236,7 @@ def _lower(name: str) -> str:
     return name if name[:2].isupper() else name[:1].lower() + name[1:]
 
 
-def _additional(record: AuditRecord, writer: Writer, previous: str) -> dict[str, Any]:
+def _additional(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> dict[str, Any]:
     ours = _chain(record, writer, previous)
     if record.is_applied:
         ours["appliedAt"] = precise_time(record.time)
@@ -255,7 +255,7 @@ def _additional(record: AuditRecord, writer: Writer, previous: str) -> dict[str,
     return additional
 
 
-def _chain(record: AuditRecord, writer: Writer, previous: str) -> dict[str, Any]:
+def _chain(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> dict[str, Any]:
     return {"node": writer.node, "incarnation": writer.incarnation, "number": record.number, "previous": previous}
 
 

@@ -8,7 +8,8 @@ from collections import Counter
 from typing import Final, NamedTuple
 
 COPIES_MAX: Final = 100
-"""For each guest and owner, in each period of `Refusals` (a minute) and each process. Further calls are counted."""
+"""For each guest and owner, in each period of `RefusalCounter` (a minute) and each process. Further calls are
+counted."""
 KINDS_MAX: Final = 4_096
 """Beyond this many counters, calls are counted without their resources."""
 

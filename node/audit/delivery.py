@@ -36,7 +36,7 @@ from keycluster.cluster.environment import Disk, HelperFailed, Helpers, ObjectSt
 from keycluster.cluster.types import ClusterTime
 from keycluster.node.audit import packing
 from keycluster.node.audit.frames import Damage, parse_segment_name, read_segment, records_in, segment_name
-from keycluster.node.audit.packing import Head, Packed, PackedFile, Question
+from keycluster.node.audit.packing import ChainHead, PackedFile, PackRequest, PackResult
 from keycluster.node.audit.spool import Spool
 
 EVERY_S: Final = 300.0
@@ -93,10 +93,10 @@ class DeliveryStatus:
 class _Heads(Struct, frozen=True, array_like=True):
     segment: int = 0
     """The last one that was packed."""
-    heads: dict[str, Head] = {}
+    heads: dict[str, ChainHead] = {}
 
 
-class _Held(Exception):
+class _SegmentBlocked(Exception):
     """This segment can't be delivered now, whatever the store does. The text says why."""
 
 
@@ -143,7 +143,7 @@ class Delivery:
         self._spooled_bytes = self._minimal_records = 0
         self._begins: dict[Segment, int] = {}
         """The first record's time in the first segment of each incarnation."""
-        self._packed: dict[str, Packed] = {}
+        self._packed: dict[str, PackResult] = {}
         """Files by their segment's name, while the store doesn't take them: packing costs more than trying again."""
 
     def status(self) -> DeliveryStatus:
@@ -192,7 +192,7 @@ class Delivery:
         def count(segment: Segment) -> int:
             return records_in(self._disk.read(self._folder / segment_name(*segment)) or b"")
 
-        return sum([await self._disk.run(partial(count, segment)) for segment in await self._look()])
+        return sum([await self._disk.run(partial(count, segment)) for segment in await self._scan_spool()])
 
     async def _until_due(self) -> None:
         """Returns once a segment is closed: because it is full, or here because of its age."""
@@ -215,7 +215,7 @@ class Delivery:
                 await self._hurry.wait()
                 return
             with suppress(OSError):  # The next round names it.
-                await self._look()
+                await self._scan_spool()
 
     async def _deliver_before(self, opened: int) -> bool:
         """Delivers this spool's segments before `opened`, and all others that are closed. Returns whether it could."""
@@ -224,7 +224,7 @@ class Delivery:
             try:
                 trouble = await self._try_all(opened)
                 await self._disk.run(partial(self._forget_ended, {self._spool.incarnation, *self._others()}))
-                await self._look()
+                await self._scan_spool()
             except OSError as error:
                 trouble = f"the audit spool can't be read: {error}"
             self._report(trouble)
@@ -232,7 +232,7 @@ class Delivery:
 
     async def _try_all(self, opened: int) -> str | None:
         """Returns what went wrong, or None. After a failure of the store it begins no other segment."""
-        chains = groupby(await self._look(), key=itemgetter(0))
+        chains = groupby(await self._scan_spool(), key=itemgetter(0))
         left = iter([list(segments) for _, segments in chains])
         of_store, of_segments = list[str](), list[str]()
 
@@ -246,7 +246,7 @@ class Delivery:
                         await self._deliver_one(incarnation, number)
                     except ObjectStoreFailed as failure:
                         of_store.append(f"{self._store} takes no audit records: {failure}")
-                    except (_Held, OSError) as failure:
+                    except (_SegmentBlocked, OSError) as failure:
                         name = segment_name(incarnation, number)
                         of_segments.append(f"audit records in {name} can't be delivered: {failure}")
                         break  # A chain goes on where it ended, so later segments have to wait.
@@ -268,7 +268,7 @@ class Delivery:
             log.info("all audit records are delivered again", store=str(self._store))
         self._trouble = trouble
 
-    async def _look(self) -> list[Segment]:
+    async def _scan_spool(self) -> list[Segment]:
         """All segments that are left, in order. Brings the facts for `status` up to date."""
         segments, self._begins = await self._disk.run(self._survey)
         self._spooled_bytes = sum(self._spool.room.taken_by(segment_name(*segment)) for segment in segments)
@@ -289,7 +289,7 @@ class Delivery:
         return 0 if not part or isinstance(part, Damage) else part[0].time
 
     async def _deliver_one(self, incarnation: str, number: int) -> None:
-        """Raises `ObjectStoreFailed`, `_Held` or OSError. Then nothing is forgotten."""
+        """Raises `ObjectStoreFailed`, `_SegmentBlocked` or OSError. Then nothing is forgotten."""
         run, disk = self._disk.run, self._disk
         segment = self._folder / segment_name(incarnation, number)
         place = self._folder / f"{incarnation}{HEADS_SUFFIX}"
@@ -298,7 +298,7 @@ class Delivery:
             packed = self._packed.get(segment.name)
             if packed is None:
                 content = await run(partial(disk.read, segment)) or b""
-                question = Question(self._region, self._node, incarnation, number, content, before.heads)
+                question = PackRequest(self._region, self._node, incarnation, number, content, before.heads)
                 packed = self._packed[segment.name] = await self._pack(question)
                 del content, question
                 self._packed = dict(list(self._packed.items())[-self._at_once :])
@@ -319,19 +319,19 @@ class Delivery:
             if name.endswith(HEADS_SUFFIX) and name.removesuffix(HEADS_SUFFIX) not in go_on:
                 self._disk.remove(self._folder / name)
 
-    async def _pack(self, question: Question) -> Packed:
+    async def _pack(self, question: PackRequest) -> PackResult:
         with trio.move_on_after(PACKING_S_MAX):
             try:
                 asked = await self._disk.run(partial(packing.encode_question, question))
                 answer = await self._pack_when_idle(asked) or await self._helpers.run(packing.__name__, asked)
             except HelperFailed as failure:
-                raise _Held(str(failure)) from None
-            packed = msgspec.msgpack.decode(answer, type=Packed)
+                raise _SegmentBlocked(str(failure)) from None
+            packed = msgspec.msgpack.decode(answer, type=PackResult)
             if packed.damaged_bytes:
                 name = segment_name(question.incarnation, question.segment)
                 log.warning("audit records are lost", segment=name, bytes=packed.damaged_bytes)
             return packed
-        raise _Held(f"packing them takes more than {PACKING_S_MAX:.0f} s")
+        raise _SegmentBlocked(f"packing them takes more than {PACKING_S_MAX:.0f} s")
 
     async def _pack_when_idle(self, question: bytes) -> bytes | None:
         """None if there isn't enough idle time, or if it has failed."""
@@ -398,7 +398,7 @@ class Delivery:
         with trio.move_on_after(ANNOUNCE_S_MAX):
             await self._announce(files)
             return
-        raise _Held(f"the region takes no note of them within {ANNOUNCE_S_MAX:.0f} s")
+        raise _SegmentBlocked(f"the region takes no note of them within {ANNOUNCE_S_MAX:.0f} s")
 
 
 def _encode_heads(heads: _Heads) -> bytes:

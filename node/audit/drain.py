@@ -15,8 +15,8 @@ from keycluster.cluster.schema.audit_spools import SINCE, ReportSpool, SpoolReco
 from keycluster.cluster.schema.records import MemberRole, Table, load_members, region_version
 from keycluster.cluster.types import NodeId
 from keycluster.node.audit.delivery import Delivery
-from keycluster.node.audit.digests.announcements import Announcements
-from keycluster.node.consensus.alarm import Alarm
+from keycluster.node.audit.digests.announcements import FileAnnouncer
+from keycluster.node.consensus.alarm import TableWatcher
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
 
@@ -35,13 +35,13 @@ log = structlog.get_logger(__name__)
 class SpoolDrain:
     """`run` is an actor. `drain` follows the node's last response."""
 
-    def __init__(self, *, node: NodeId, consensus: Consensus, delivery: Delivery, announcements: Announcements) -> None:
+    def __init__(self, *, node: NodeId, consensus: Consensus, delivery: Delivery, announcements: FileAnnouncer) -> None:
         self._node = node
         self._consensus = consensus
         self._delivery = delivery
         self._announcements = announcements
         self._is_draining = False
-        self._stale, self._requested = Alarm(Table.AUDIT_SPOOLS), Alarm(Table.AUDIT_SPOOLS)
+        self._stale, self._requested = TableWatcher(Table.AUDIT_SPOOLS), TableWatcher(Table.AUDIT_SPOOLS)
         consensus.subscribe(self._stale)
         consensus.subscribe(self._requested)
 

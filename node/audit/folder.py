@@ -18,7 +18,7 @@ METADATA_SUFFIX: Final = ".metadata.json"
 _FOLDERS_MAX: Final = 10_000
 
 
-class FolderStore:
+class DirectoryStore:
     """The `ObjectStore` interface."""
 
     warning = None

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import asdict
 
-from keycluster.node.audit.record import VERSION, AuditRecord, Origin
+from keycluster.node.audit.record import VERSION, AuditRecord, RequestOrigin
 
 MAGIC: Final = b"KCS1"
 _HEAD: Final = struct.Struct(">4sII")
@@ -38,7 +38,7 @@ class _RecordStart(msgspec.Struct, frozen=True, array_like=True):
     operation: str
     request_id: str
     access_key_id: str
-    origin: Origin
+    origin: RequestOrigin
 
 
 def segment_name(incarnation: str, number: int) -> str:

@@ -22,14 +22,14 @@ from keycluster.cluster.wire.errors import (
     KMSInvalidStateException,
     ThrottlingException,
 )
-from keycluster.node.audit.answer import Answer
-from keycluster.node.audit.record import LOG_IN, Origin
-from keycluster.node.audit.refusals import Refusals
-from keycluster.node.audit.room import SpoolRoom
-from keycluster.node.audit.spool import NotKept
-from keycluster.node.audit.trail import Trail
+from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.record import LOG_IN, RequestOrigin
+from keycluster.node.audit.refusals import RefusalCounter
+from keycluster.node.audit.room import SpoolCapacity
+from keycluster.node.audit.spool import RecordNotDurable
+from keycluster.node.audit.trail import AuditRecorder
 
-Released = NewType("Released", Sequence[Answer])
+Released = NewType("Released", Sequence[CallResult])
 """Answers that may leave the node now. Only `Gate.pass_out` makes them."""
 Leave = Callable[[Released], None]
 """Sends answers. It neither waits nor raises."""
@@ -52,43 +52,45 @@ class Gate:
 
     def __init__(
         self,
-        trail: Trail,
+        trail: AuditRecorder,
         *,
         recorded: Callable[[bytes], None] = _forget,
         store_refusal: Callable[[str], KmsError | None] = _no_store,
-        room: SpoolRoom | None = None,
+        room: SpoolCapacity | None = None,
     ) -> None:
         """`recorded` is called with the event id of each change whose record is on the disk.
 
         `store_refusal`: why nothing may leave that a custom key store's HSMs have done. None if it may.
         `room`: the spool's. Refusals of an account that has no free space there are only counted.
         """
-        self._room = room or SpoolRoom()
+        self._room = room or SpoolCapacity()
         self._store_refusal = store_refusal
         self._trail = trail
         self._recorded = recorded
-        self.small = Refusals(trail)
+        self.small = RefusalCounter(trail)
         self.passed = 0
         self.refusals: Counter[str] = Counter()
         """By error code. No client can add codes, so there are few."""
 
-    def count_refusal(self, origin: Origin, refusal: KmsError) -> None:
+    def count_refusal(self, origin: RequestOrigin, refusal: KmsError) -> None:
         """A caller was refused before anybody knew who it was."""
         self.refusals[refusal.code] += 1
         self.small.count("", origin.source, refusal.code)
 
-    async def record(self, event: str, caller: Caller, origin: Origin) -> None:
+    async def record(self, event: str, caller: Caller, origin: RequestOrigin) -> None:
         """Returns once the event is on record. Raises KMSInternalException if it can't be."""
         if event == LOG_IN and not self._room.trouble and self._is_out_of_space(caller):
             self.small.count(caller.account, origin.source, "")  # Operators must still get in.
             return
-        self._trail.note(Answer(0, event, caller, None, None), caller, origin, "")
+        self._trail.note(CallResult(0, event, caller, None, None), caller, origin, "")
         try:
             await self._trail.kept()
-        except NotKept as refusal:
+        except RecordNotDurable as refusal:
             raise KMSInternalException(f"{refusal}") from None
 
-    def pass_out(self, answers: Sequence[Answer], origin: Origin, then: Leave, request_ids: Sequence[str] = ()) -> None:
+    def pass_out(
+        self, answers: Sequence[CallResult], origin: RequestOrigin, then: Leave, request_ids: Sequence[str] = ()
+    ) -> None:
         """Calls `then` once all of `answers` may leave: at once, or in the task that has synced their records.
 
         `origin`: where their requests came from. `request_ids`: by which the caller will know them, if the API has any.
@@ -117,7 +119,7 @@ class Gate:
         else:
             then(Released(answers))
 
-    def _is_only_counted(self, answer: Answer, caller: Caller, error: KmsError) -> bool:
+    def _is_only_counted(self, answer: CallResult, caller: Caller, error: KmsError) -> bool:
         """Whether a refusal gets no record of its own. A call that was admitted and reached a key always does."""
         if error.code == _THROTTLED:
             return True
@@ -127,7 +129,7 @@ class Gate:
         return self._room.is_tight and bool(self._room.refusal(caller.account, is_change=False))
 
     def _release(
-        self, answers: Sequence[Answer], events: list[bytes], stores: tuple[str, ...], then: Leave, refusal: str
+        self, answers: Sequence[CallResult], events: list[bytes], stores: tuple[str, ...], then: Leave, refusal: str
     ) -> None:
         if refusal:
             then(Released([_held_back(answer, refusal) for answer in answers]))
@@ -141,14 +143,14 @@ class Gate:
         then(Released(answers))
 
 
-def _without(store: str, answer: Answer, refusal: KmsError) -> Answer:
+def _without(store: str, answer: CallResult, refusal: KmsError) -> CallResult:
     """Once a store was disconnected, nothing that its keys gave leaves the node. The record of the use stays."""
     if store not in answer.stores or answer.error is not None:
         return answer
     return replace(answer, response=None, error=refusal)
 
 
-def _held_back(answer: Answer, why: str) -> Answer:
+def _held_back(answer: CallResult, why: str) -> CallResult:
     if answer.error is not None or answer.operation == STATUS:
         return answer  # A refusal says nothing that could be used, and is on record later.
     operation = OPERATIONS.get(answer.operation)

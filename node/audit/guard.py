@@ -8,7 +8,7 @@ import trio
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.actors import next_look
-from keycluster.node.audit.room import SpoolRoom
+from keycluster.node.audit.room import SpoolCapacity
 from keycluster.node.consensus.interface import Consensus
 
 LOOK_EVERY_S: Final = 1.0
@@ -16,10 +16,10 @@ LOOK_EVERY_S: Final = 1.0
 log = structlog.get_logger(__name__)
 
 
-class Guard:
+class SpoolMonitor:
     """One node's."""
 
-    def __init__(self, *, node: NodeId, consensus: Consensus, room: SpoolRoom) -> None:
+    def __init__(self, *, node: NodeId, consensus: Consensus, room: SpoolCapacity) -> None:
         self._node = node
         self._consensus = consensus
         self._room = room

@@ -22,9 +22,9 @@ from keycluster.node.audit.delivery import Delivery
 from keycluster.node.audit.digests.content import FORK, GAP, iso_time
 from keycluster.node.audit.digests.signer import TrailSigner
 from keycluster.node.audit.packing import NOBODY
-from keycluster.node.audit.spool import NotKept
-from keycluster.node.audit.trail import Trail
-from keycluster.node.consensus.alarm import Alarm
+from keycluster.node.audit.spool import RecordNotDurable
+from keycluster.node.audit.trail import AuditRecorder
+from keycluster.node.consensus.alarm import TableWatcher
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
 
@@ -38,7 +38,7 @@ class IncidentRecorder:
     """Runs at every node, and acts at the leader. If two leaders record an incident, it has the same event id."""
 
     def __init__(
-        self, *, node: NodeId, consensus: Consensus, trail: Trail, delivery: Delivery, signer: TrailSigner
+        self, *, node: NodeId, consensus: Consensus, trail: AuditRecorder, delivery: Delivery, signer: TrailSigner
     ) -> None:
         self._node = node
         self._consensus = consensus
@@ -47,7 +47,7 @@ class IncidentRecorder:
         self._signer = signer
         self._noted: IncidentRecord | None = None
         """The incident whose record is in this node's spool already."""
-        self._alarm = Alarm(Table.AUDIT_INCIDENTS)
+        self._alarm = TableWatcher(Table.AUDIT_INCIDENTS)
         consensus.subscribe(self._alarm)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -79,7 +79,7 @@ class IncidentRecorder:
         try:
             await self._trail.kept()
             is_announced = await self._delivery.flush() and await self._signer.announcements.tell()
-        except (NotKept, OSError):
+        except (RecordNotDurable, OSError):
             return
         if is_announced and await self._signer.digests.sign_now(AccountId(NOBODY)):
             await carry_out(self._consensus, self._node, ForgetIncident(incident))

@@ -26,7 +26,8 @@ class KeyUses:
         """`incarnation`: the one that the audit records name."""
         self._incarnation = incarnation
         self.noted: dict[str, Use] = {}
-        """By the ARNs of the keys. `Trail.note` adds them, and `UseReports` removes what the region knows."""
+        """By the ARNs of the keys. `AuditRecorder.note` adds them, and `KeyUseReporter` removes what the region
+        knows."""
 
     def last(self, arn: str) -> KeyUseRecord | None:
         """None if this node hasn't used the key, or has told the region since."""

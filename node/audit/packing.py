@@ -22,7 +22,7 @@ from msgspec import Struct
 from msgspec.structs import astuple
 
 from keycluster.cluster.types import SECOND
-from keycluster.node.audit.cloudtrail import FIRST_LINK, Writer, link, render, render_minimal
+from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, link, render, render_minimal
 from keycluster.node.audit.frames import Damage, read_segment
 from keycluster.node.audit.record import AuditRecord
 
@@ -34,20 +34,20 @@ _ARRAY_OF_6: Final = b"\x96"
 _BIN_32: Final = b"\xc6"
 
 
-class Head(Struct, frozen=True, array_like=True):
+class ChainHead(Struct, frozen=True, array_like=True):
     """The last record of an account that was packed, of one incarnation."""
 
     number: int = 0
     link: str = FIRST_LINK
 
 
-class Question(Struct, frozen=True, array_like=True):
+class PackRequest(Struct, frozen=True, array_like=True):
     region: str
     node: str
     incarnation: str
     segment: int
     content: bytes
-    heads: dict[str, Head]
+    heads: dict[str, ChainHead]
 
 
 class PackedFile(Struct, frozen=True, array_like=True):
@@ -71,18 +71,18 @@ _Part = tuple[str, int]
 """An account and a day since 1970."""
 
 
-class Packed(Struct, frozen=True, array_like=True):
+class PackResult(Struct, frozen=True, array_like=True):
     files: tuple[PackedFile, ...]
-    heads: dict[str, Head]
+    heads: dict[str, ChainHead]
     """Of all accounts, as the next segment needs them."""
     damaged_bytes: int = 0
     minimal_records: int = 0
     """Records that are delivered in the minimal form."""
 
 
-def pack(question: Question) -> Packed:
+def pack(question: PackRequest) -> PackResult:
     """The files of one segment: one for each account and day, so that readers find records by the days in names."""
-    writer = Writer(question.region, question.node, question.incarnation)
+    writer = CloudTrailWriter(question.region, question.node, question.incarnation)
     heads, damaged, minimal = dict(question.heads), 0, 0
     texts, times = defaultdict[_Part, list[bytes]](list), defaultdict[_Part, list[int]](list)
     days = dict[str, int]()
@@ -92,22 +92,22 @@ def pack(question: Question) -> Packed:
             continue
         for record in part:
             account = record.account
-            head = heads.get(account, Head())
+            head = heads.get(account, ChainHead())
             if record.number <= head.number:
                 continue  # Written again, because the spool's first attempt seemed to fail.
             text, is_minimal = _render(record, writer, head.link)
             minimal += is_minimal
-            heads[account] = Head(record.number, link(text))
+            heads[account] = ChainHead(record.number, link(text))
             if record.time:  # A node that doesn't know the time records none. Such a record goes with the one before.
                 days[account] = record.time // DAY
             day = days.get(account, 0)
             texts[account, day].append(text)
             times[account, day].append(record.time)
     files = tuple(_file(question, account, texts[account, day], times[account, day]) for account, day in sorted(texts))
-    return Packed(files, heads, damaged, minimal)
+    return PackResult(files, heads, damaged, minimal)
 
 
-def _render(record: AuditRecord, writer: Writer, previous: str) -> tuple[bytes, bool]:
+def _render(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> tuple[bytes, bool]:
     """Returns the record's text, and whether it is the minimal form. One record must never hold up its segment."""
     if not record.is_minimal:
         with suppress(Exception):
@@ -115,7 +115,7 @@ def _render(record: AuditRecord, writer: Writer, previous: str) -> tuple[bytes, 
     return render_minimal(record, writer, previous), True
 
 
-def _file(question: Question, account: str, texts: list[bytes], times: list[int]) -> PackedFile:
+def _file(question: PackRequest, account: str, texts: list[bytes], times: list[int]) -> PackedFile:
     """One gzip member without a time, so that it is the same each time."""
     content = b'{"Records":[' + b",".join(texts) + b"]}"
     oldest, newest = min(times), max(times)
@@ -130,7 +130,7 @@ def _file(question: Question, account: str, texts: list[bytes], times: list[int]
     )
 
 
-def _name(question: Question, account: str, newest: int) -> str:
+def _name(question: PackRequest, account: str, newest: int) -> str:
     account = account or NOBODY
     moment = time.gmtime(newest // SECOND)
     mark = _mark(f"{question.node}/{question.incarnation}/{question.segment}/{account}")
@@ -152,7 +152,7 @@ def renamed(file: PackedFile, attempt: int) -> PackedFile:
     return msgspec.structs.replace(file, name=f"{start}_{_mark(f'{file.name}/{attempt}')}.json.gz")
 
 
-def encode_question(question: Question) -> bytes:
+def encode_question(question: PackRequest) -> bytes:
     """Its msgpack, made in a way that lets other threads run.
 
     msgspec would keep the interpreter while it copies the segment, for tens of milliseconds if the memory is new.
@@ -165,7 +165,7 @@ def encode_question(question: Question) -> bytes:
 
 def answer(question: bytes) -> bytes:
     """`pack`, for another process."""
-    return msgspec.msgpack.encode(pack(msgspec.msgpack.decode(question, type=Question)))
+    return msgspec.msgpack.encode(pack(msgspec.msgpack.decode(question, type=PackRequest)))
 
 
 def main() -> int:

@@ -30,7 +30,7 @@ LIST_PUBLIC_KEYS: Final = "ListPublicKeys"
 """CloudTrail's operations that the AWS API has."""
 
 
-class Origin(Struct, frozen=True, array_like=True):
+class RequestOrigin(Struct, frozen=True, array_like=True):
     """Where the requests of one connection come from."""
 
     source: str = ""
@@ -72,7 +72,7 @@ class AuditRecord(Struct, frozen=True, array_like=True, gc=False):
     request_id: str
     """By which the caller knows the answer: a UUID, or 32 hexadecimal digits. Empty if it has none."""
     access_key_id: str
-    origin: Origin
+    origin: RequestOrigin
     parameters: tuple[Any, ...] = ()
     """The values of `Operation.recorded`. Spooled records outlive an upgrade, so that list only grows at its end."""
     resource: str = ""

@@ -11,8 +11,8 @@ from typing import Final
 
 import trio
 
-from keycluster.node.audit.spool import NotKept
-from keycluster.node.audit.trail import Trail
+from keycluster.node.audit.spool import RecordNotDurable
+from keycluster.node.audit.trail import AuditRecorder
 
 EVERY_S: Final = 60.0
 KINDS_MAX: Final = 4_096
@@ -20,10 +20,10 @@ KINDS_MAX: Final = 4_096
 _PREFIXES: Final = {4: 24, 6: 64}
 
 
-class Refusals:
+class RefusalCounter:
     """One node's."""
 
-    def __init__(self, trail: Trail) -> None:
+    def __init__(self, trail: AuditRecorder) -> None:
         self._trail = trail
         self._counts = Counter[tuple[str, str, str]]()
 
@@ -53,7 +53,7 @@ class Refusals:
         self._trail.note_omitted_copies()
         try:
             await self._trail.kept()
-        except NotKept:
+        except RecordNotDurable:
             return  # The spool has them, and writes them as soon as it can.
 
 

@@ -23,7 +23,7 @@ _TOLD: Final = "all spools"
 _SMALL: Final = "accounts within their shares"
 
 
-class SpoolRoom:
+class SpoolCapacity:
     """One process's."""
 
     __slots__ = ("_account_max", "_bytes_max", "_data_max", "_held", "_segments", "is_tight", "total", "trouble")
@@ -68,7 +68,7 @@ class SpoolRoom:
             self._held[account] -= size
             if not self._held[account]:
                 del self._held[account]
-        self._look()
+        self._update()
 
     def hand_over(self) -> dict[str, dict[str, int]]:
         """What this process has taken, by segment and account. It is forgotten here."""
@@ -92,7 +92,7 @@ class SpoolRoom:
     def report(self, trouble: str) -> None:
         """Sets `trouble`."""
         self.trouble = trouble
-        self._look()
+        self._update()
 
     def refusal(self, account: str, *, is_change: bool) -> str:
         """Why a request can't be answered, before anything is done for it. Empty if it can."""
@@ -102,5 +102,5 @@ class SpoolRoom:
             return FULL_TEXT
         return ACCOUNT_TEXT if self._held[account] > self._account_max else ""
 
-    def _look(self) -> None:
+    def _update(self) -> None:
         self.is_tight = bool(self.trouble) or self.total > self._account_max

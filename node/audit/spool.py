@@ -19,7 +19,7 @@ import trio
 
 from keycluster.cluster.environment import Disk
 from keycluster.node.audit.frames import encode_frame, parse_segment_name, segment_name
-from keycluster.node.audit.room import SpoolRoom
+from keycluster.node.audit.room import SpoolCapacity
 
 SEGMENT_BYTES_MAX: Final = 16 << 20
 EARLIER: Final = "earlier lives"
@@ -43,7 +43,7 @@ Judged = Callable[[str], None]
 """Is told why answers mustn't leave. Empty: their records are on the disk."""
 
 
-class NotKept(Exception):
+class RecordNotDurable(Exception):
     """A record isn't on the disk yet, so its answer mustn't leave. The text is for the caller."""
 
 
@@ -77,7 +77,7 @@ class Spool:
         *,
         incarnation: str,
         disk: Disk,
-        room: SpoolRoom | None = None,
+        room: SpoolCapacity | None = None,
         synced: bool = True,
         segment_bytes_max: int = SEGMENT_BYTES_MAX,
         is_first: bool = True,
@@ -86,7 +86,7 @@ class Spool:
         makes the folder, and counts what is there."""
         self._is_first = is_first
         self.incarnation = incarnation
-        self.room = room or SpoolRoom()
+        self.room = room or SpoolCapacity()
         self._folder = folder
         self._disk = disk
         self._synced = synced
@@ -125,14 +125,15 @@ class Spool:
             batch.waiting.append(then)
 
     async def kept(self) -> None:
-        """Returns once all records that were put before are on the disk. Raises `NotKept` if they can't be soon."""
+        """Returns once all records that were put before are on the disk. Raises `RecordNotDurable` if they can't be
+        soon."""
         batch = self._batch
         if not batch.records:
             return
         self._comes.set()
         await batch.judged.wait()
         if batch.refusal:
-            raise NotKept(batch.refusal)
+            raise RecordNotDurable(batch.refusal)
 
     async def finish(self) -> None:
         """Returns once nobody waits for a record any more."""

@@ -15,7 +15,7 @@ from keycluster.cluster.types import AccountId, ClusterTime
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError, UnknownOperationException
 from keycluster.cluster.wire.shape import without_grant_tokens
 from keycluster.node.audit import writes
-from keycluster.node.audit.answer import BOTH, Answer, Audience, CallDetails
+from keycluster.node.audit.answer import BOTH, Audience, CallDetails, CallResult
 from keycluster.node.audit.copies import CopyLimit, OmittedCopy
 from keycluster.node.audit.key_uses import USES, KeyUses
 from keycluster.node.audit.record import (
@@ -26,8 +26,8 @@ from keycluster.node.audit.record import (
     REFUSALS,
     VERSION,
     AuditRecord,
-    Origin,
     RecordedCaller,
+    RequestOrigin,
     RoleSession,
 )
 from keycluster.node.audit.spool import Judged, Spool
@@ -55,7 +55,7 @@ def _no_session(_caller: Caller) -> None:
     return None
 
 
-class Trail:
+class AuditRecorder:
     """Numbers each account's records separately, so that none shows how busy the other accounts are."""
 
     def __init__(
@@ -74,7 +74,7 @@ class Trail:
         self._numbers: dict[str, int] = {}
         self._copy_limit = CopyLimit()
 
-    def note(self, answer: Answer, caller: Caller, origin: Origin, request_id: str) -> bytes:
+    def note(self, answer: CallResult, caller: Caller, origin: RequestOrigin, request_id: str) -> bytes:
         """`kept` must follow before the answer leaves. Returns the event id if the answer is to a change that was made.
 
         `request_id`: by which the caller knows the answer. Empty: by the request's own, if it has one.
@@ -118,7 +118,7 @@ class Trail:
                 self._uses[getattr(response, "source_key_id", "")] = use
         return record.event
 
-    def note_denied_token(self, answer: Answer, origin: Origin) -> bool:
+    def note_denied_token(self, answer: CallResult, origin: RequestOrigin) -> bool:
         """Tells a role's owner that the holder of a valid identity token was denied. Returns whether there is a record.
 
         The caller has no account, so this is the only record of the call.
@@ -153,7 +153,7 @@ class Trail:
             is_applied=True,
             request_id="" if caller.is_region else command.request_id.hex(),
             access_key_id=caller.access_key_id,
-            origin=Origin("" if caller.is_region else caller.source),
+            origin=RequestOrigin("" if caller.is_region else caller.source),
             parameters=writes.parameters_of_command(body),
             shown=writes.shown_of_command(command, change.response),
             event=event,
@@ -170,7 +170,7 @@ class Trail:
     def note_refusals(self, account: str, source: str, code: str, count: int) -> None:
         """Records how many requests were refused alike. Without a `code` they were logins."""
         name = REFUSALS if code else LOG_IN
-        self._put(self._new(account, name, origin=Origin(source), error=_code(code), count=count), account)
+        self._put(self._new(account, name, origin=RequestOrigin(source), error=_code(code), count=count), account)
 
     def note_omitted_copies(self) -> None:
         """Tells owners how many refused calls they got no copy of, and begins a new period of that limit."""
@@ -181,7 +181,7 @@ class Trail:
             self._put(record, guest)
 
     async def kept(self) -> None:
-        """Returns once all records that were noted before are on the disk. Raises `NotKept`."""
+        """Returns once all records that were noted before are on the disk. Raises `RecordNotDurable`."""
         await self._spool.kept()
 
     def when_kept(self, then: Judged) -> None:
@@ -198,7 +198,7 @@ class Trail:
 
     def _new(self, account: str, operation: str, **fields: Any) -> AuditRecord:
         now = self._cluster_time() or 0
-        usual: dict[str, Any] = {"time": now, "request_id": "", "access_key_id": "", "origin": Origin()}
+        usual: dict[str, Any] = {"time": now, "request_id": "", "access_key_id": "", "origin": RequestOrigin()}
         return AuditRecord(account, self._next(account), operation=operation, version=VERSION, **usual | fields)
 
     def _put_all(self, record: AuditRecord, resources: Resources) -> None:
@@ -261,7 +261,7 @@ def _failed(record: AuditRecord, error: KmsError, details: CallDetails) -> Audit
     )
 
 
-def _written(record: AuditRecord, answer: Answer, caller: Caller, details: CallDetails) -> AuditRecord:
+def _written(record: AuditRecord, answer: CallResult, caller: Caller, details: CallDetails) -> AuditRecord:
     """Completes the record of a successful write or operator's call."""
     operation, body, parameters = OPERATIONS[record.operation], details.command, record.parameters
     if body is not None:

@@ -35,7 +35,7 @@ KEYS_A_STEP: Final = 64
 """Keys between two steps of the event loop. For each a row may have to be read."""
 
 
-class UseReports:
+class KeyUseReporter:
     """One node's. Restarting it loses nothing."""
 
     def __init__(self, uses: KeyUses, *, node: NodeId, consensus: ServerConsensus, spool: Spool, period_s: int) -> None:

@@ -26,7 +26,7 @@ from keycluster.cluster.wire.errors import (
     NotFoundException,
 )
 from keycluster.node.backup.format import PART_BYTES, PartCipher, begin_backup, read_head
-from keycluster.node.consensus.interface import Consensus, NoRoomForCopy
+from keycluster.node.consensus.interface import Consensus, NoSpaceForCopy
 from keycluster.node.identity.domain_keys import lacking
 from keycluster.node.identity.recovery_key import RecoveryKey, open_authentication_key, seal_recovery_key
 
@@ -52,7 +52,7 @@ class Backup:
     """Whether the last part has been read."""
 
 
-class BackupMaker:
+class BackupProducer:
     """Creates and serves this node's backups, one at a time: a copy may need as much disk space as the state itself."""
 
     def __init__(
@@ -94,7 +94,7 @@ class BackupMaker:
             region = load_region(view)
             try:
                 snapshot, generations = await self._copy()
-            except NoRoomForCopy:
+            except NoSpaceForCopy:
                 raise LimitExceededException(
                     "This node's disk has too little free space for a copy of the state: try another node"
                 ) from None

@@ -52,7 +52,7 @@ def line_of(holder: str, command: bytes, *, operators: bool) -> str:
 
 
 @dataclass(slots=True, eq=False)
-class _Line(Generic[Item]):
+class _AccountQueue(Generic[Item]):
     units: int = 0
     """Of those that have been let go."""
     waiting: deque[tuple[int, Item]] = field(default_factory=deque)
@@ -62,7 +62,7 @@ class _Line(Generic[Item]):
     """When the account will have been as slow as its pace, if it sends nothing more."""
 
 
-class AccountLines(Generic[Item]):
+class AccountWriteQueues(Generic[Item]):
     """Lets items go, each by a call of `go`. The caller bounds how many wait, and has `run` run."""
 
     def __init__(
@@ -76,8 +76,8 @@ class AccountLines(Generic[Item]):
         self._go = go
         self._keeps_pace = keeps_pace
         self._units_max = units_max
-        self._lines: dict[str, _Line[Item]] = {}
-        self._too_early: dict[_Line[Item], None] = {}
+        self._lines: dict[str, _AccountQueue[Item]] = {}
+        self._too_early: dict[_AccountQueue[Item], None] = {}
         """Lines that wait for nothing but their pace."""
         self._news = trio.Event()
         """Set when one is added."""
@@ -95,7 +95,7 @@ class AccountLines(Generic[Item]):
         if line is None:
             if len(self._lines) >= IDLE_LINES_MAX:
                 self._forget_idle()
-            line = self._lines[account] = _Line()
+            line = self._lines[account] = _AccountQueue()
         line.waiting.append((units, item))
         line.units_waiting += units - 1
         self._advance(line)
@@ -119,7 +119,7 @@ class AccountLines(Generic[Item]):
                 await self._news.wait()
             self.hurry()
 
-    def _advance(self, line: _Line[Item]) -> None:
+    def _advance(self, line: _AccountQueue[Item]) -> None:
         """An item larger than `units_max` goes alone."""
         self._too_early.pop(line, None)
         while line.waiting and (not line.units or line.units + line.waiting[0][0] <= self._units_max):

@@ -7,7 +7,7 @@ import trio
 from keycluster.cluster.schema.records import Table
 
 
-class Alarm:
+class TableWatcher:
     """To be subscribed as a `StateCache`. A change that comes while the actor works ends its next wait at once."""
 
     def __init__(self, *tables: Table) -> None:

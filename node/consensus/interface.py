@@ -29,14 +29,14 @@ class NotSettledYet(Exception):
         self.index = index
 
 
-class NobodyLeads(DependencyTimeoutException):
+class NoLeader(DependencyTimeoutException):
     """This node has known no leader, or couldn't reach it, for longer than an election takes. Another node may."""
 
     def __init__(self) -> None:
         super().__init__("This node doesn't reach a leader. Try another node of the region.")
 
 
-class NoRoomForCopy(Exception):
+class NoSpaceForCopy(Exception):
     """A copy of the state would fill this node's disk."""
 
 
@@ -107,7 +107,7 @@ class ServerConsensus(Protocol):
         is harmless: a caller's command has a request id and is carried out once, and a repeat of the region's own
         commands changes nothing.
 
-        Raises ThrottlingException if too many commands are under way: then nothing was changed. Raises `NobodyLeads` if
+        Raises ThrottlingException if too many commands are under way: then nothing was changed. Raises `NoLeader` if
         no leader can be reached: then a leader that was lost may have carried out the command all the same.
         """
         ...
@@ -135,7 +135,7 @@ class Consensus(ServerConsensus, Protocol):
         ...
 
     async def copy_state(self, path: Path) -> SnapshotMeta:
-        """Writes a snapshot of the newest applied state to `path`, and checks it. Raises `NoRoomForCopy`."""
+        """Writes a snapshot of the newest applied state to `path`, and checks it. Raises `NoSpaceForCopy`."""
         ...
 
     def status(self) -> MemberStatus: ...

@@ -52,13 +52,13 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     timing: LeaseTiming
 
 
-class Farewell(Struct, frozen=True, array_like=True, tag=2):
+class Rejection(Struct, frozen=True, array_like=True, tag=2):
     """Sent instead of a hello to a node that may not take part: it was removed, or its release is too old."""
 
     reason: str
 
 
-Opening = Hello | Farewell
+Opening = Hello | Rejection
 
 _encoder = msgspec.msgpack.Encoder()
 _opening: msgspec.msgpack.Decoder[Opening] = msgspec.msgpack.Decoder(Opening)

@@ -45,12 +45,12 @@ from keycluster.cluster.peer_messages import Introduced, Introduction, PeerMessa
 from keycluster.cluster.types import LogIndex, NodeId, Term
 from keycluster.cluster.versions import KNOWN, Versions
 from keycluster.node.consensus.peer_link import (
-    Farewell,
     FrameReader,
     Hello,
     LeaseTiming,
     Opening,
     PeerProtocolError,
+    Rejection,
     decode_messages,
     decode_opening,
     encode_opening,
@@ -71,7 +71,7 @@ LASTING_S = 1.0  # Only a stream that lasted longer resets the back-off, because
 log = structlog.get_logger(__name__)
 
 
-class TurnedAway(Exception):
+class RejectedByPeer(Exception):
     """A peer says that this node may not take part in the region. The node must stop."""
 
 
@@ -336,8 +336,8 @@ class Peers:
         with trio.move_on_after(HELLO_S_MAX):
             body = await FrameReader(stream).read()
             answer = self._decode_opening(body) if body is not None else None
-            if isinstance(answer, Farewell):
-                raise TurnedAway(answer.reason)
+            if isinstance(answer, Rejection):
+                raise RejectedByPeer(answer.reason)
             if answer is None or answer.node != peer:
                 raise PeerProtocolError("the peer did not answer the hello")
             if answer.versions.newest < receiver.region_version():
@@ -432,7 +432,7 @@ class Peers:
         log.warning("a node was turned away", source=stream.peer_address, told=farewell)
         with trio.move_on_after(HELLO_S_MAX), suppress(PeerProtocolError):
             await FrameReader(stream).read()
-            await stream.send_all(encode_opening(Farewell(farewell)))
+            await stream.send_all(encode_opening(Rejection(farewell)))
 
     async def _answer_hello(self, stream: ByteStream, peer: NodeId, frames: FrameReader) -> Versions:
         """Exchanges the hellos on a stream that `peer` dialled. Returns what its release knows."""
@@ -442,14 +442,14 @@ class Peers:
         if body is None:
             raise PeerProtocolError("no hello")
         hello = self._decode_opening(body)
-        if isinstance(hello, Farewell):
-            raise TurnedAway(hello.reason)
+        if isinstance(hello, Rejection):
+            raise RejectedByPeer(hello.reason)
         if hello.node != peer:
             raise PeerProtocolError("the hello names another node")
         version = self._require_receiver().region_version()
         if hello.versions.newest < version:
             farewell = f"the region is in version {version}, which this release doesn't know: install a newer one"
-            await self._send(stream, encode_opening(Farewell(farewell)))
+            await self._send(stream, encode_opening(Rejection(farewell)))
             raise PeerProtocolError(TOO_OLD)
         self._require_receiver().learn_known_of_me(peer, hello.known_of_you)
         await self._send(stream, encode_opening(self._hello(peer)))

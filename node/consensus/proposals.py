@@ -39,10 +39,10 @@ from keycluster.cluster.wire.errors import (
     ThrottlingException,
     ValidationException,
 )
-from keycluster.node.actors import Ask, Mailbox
-from keycluster.node.consensus.account_lines import WAIT_S_MAX, AccountLines, line_of, share_of
+from keycluster.node.actors import Mailbox, PendingReply
+from keycluster.node.consensus.account_lines import WAIT_S_MAX, AccountWriteQueues, line_of, share_of
 from keycluster.node.consensus.command_cost import cost_of
-from keycluster.node.consensus.interface import MemberStatus, NobodyLeads, NoRoomForCopy, StateCache
+from keycluster.node.consensus.interface import MemberStatus, NoLeader, NoSpaceForCopy, StateCache
 from keycluster.node.consensus.region_room import NO_ROOM_TEXT
 from keycluster.node.consensus.state_work import Touched
 from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
@@ -82,7 +82,7 @@ class _Forwarded:
     """A command that was forwarded to `leader`. Only that node's reply counts."""
 
     leader: NodeId
-    ask: Ask[Outcome | ProposalFailure]
+    ask: PendingReply[Outcome | ProposalFailure]
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +137,7 @@ class Proposals:
         self._caches: list[StateCache] = []
         # Twice as many, because the operators' reserve comes on top.
         self._queue: Mailbox[tuple[bytes, Deliver]] = Mailbox(capacity=2 * waiting_max)
-        self._lines = AccountLines[tuple[bytes, Deliver]](
+        self._lines = AccountWriteQueues[tuple[bytes, Deliver]](
             self._queue.tell, keeps_pace=lambda: replica.core.leader == node
         )
         self._proposed = AccountQuota(UNITS_A_COMMAND * waiting_max)  # In the queue or in the log, by their cost.
@@ -198,7 +198,7 @@ class Proposals:
 
     async def copy_state(self, path: Path) -> SnapshotMeta:
         if self._copy_state is None:
-            raise NoRoomForCopy
+            raise NoSpaceForCopy
         return await self._copy_state(path)
 
     def subscribe(self, cache: StateCache) -> None:
@@ -285,7 +285,7 @@ class Proposals:
             if result is not ProposalFailure.UNREACHABLE:
                 gives_up_at = inf
             elif trio.current_time() >= gives_up_at:
-                raise NobodyLeads
+                raise NoLeader
             else:
                 gives_up_at = min(gives_up_at, trio.current_time() + HELD_S_MAX)
             with trio.move_on_after(pause):
@@ -294,24 +294,24 @@ class Proposals:
             pause = min(pause * 2, TRY_AGAIN_LONGEST_S)
 
     async def _who_leads(self) -> NodeId:
-        """Waits for a leader to be known. Raises `NobodyLeads` after `HELD_S_MAX`."""
+        """Waits for a leader to be known. Raises `NoLeader` after `HELD_S_MAX`."""
         if self._replica.core.leader is None:
             with trio.move_on_after(HELD_S_MAX):
                 while self._replica.core.leader is None:
                     await self._leadership_moved.wait()
         leader = self._replica.core.leader
         if leader is None:
-            raise NobodyLeads
+            raise NoLeader
         return leader
 
     async def _propose_here(self, command: bytes) -> Outcome | ProposalFailure:
-        ask = Ask[Outcome | ProposalFailure]()
+        ask = PendingReply[Outcome | ProposalFailure]()
         self._enqueue(command, ask.answer)
         return await ask.wait()
 
     async def _forward(self, leader: NodeId, command: bytes) -> Outcome | ProposalFailure:
         self._number += 1
-        number, ask = self._number, Ask[Outcome | ProposalFailure]()
+        number, ask = self._number, PendingReply[Outcome | ProposalFailure]()
         self._forwarded[number] = _Forwarded(leader, ask)
         try:
             if not self._send(leader, Forward(number, command)):

@@ -34,10 +34,10 @@ from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import SECOND, ClusterTime, Instant, LogIndex, NodeId
 from keycluster.cluster.versions import FIRST
 from keycluster.node.actors import Mailbox
-from keycluster.node.consensus.rest import Rest
+from keycluster.node.consensus.rest import IdleTicker
 from keycluster.node.consensus.snapshot_files import SnapshotFiles
-from keycluster.node.consensus.state_work import Borrowers, StateWork, Touched
-from keycluster.node.consensus.store_work import StoreWork
+from keycluster.node.consensus.state_work import ServerProcesses, StateApplier, Touched
+from keycluster.node.consensus.store_work import StoreExecutor
 from keycluster.node.data_folder import Stores
 
 TICK_S_MAX = 0.35  # The replica says when it needs a tick. If that were ever too late, this bounds the delay.
@@ -104,17 +104,17 @@ class RaftDriver:
         stores: Stores,
         clock: Clock,
         disk: Disk,
-        work: StoreWork,
+        work: StoreExecutor,
         apply_entry: Callable[[StateTx, Entry], Outcome],
         send: Callable[[NodeId, ReplicaMessage], object],
         listener: StateListener,
         need_version: Callable[[int], None],
         retention: LogRetention = DEFAULT_RETENTION,
         asked_at: Callable[[], Instant] | None = None,
-        borrowers: Borrowers | None = None,
+        borrowers: ServerProcesses | None = None,
     ) -> None:
         """`need_version` is called in a worker thread, before this node stores anything that raises the region's
-        version. `asked_at`: as for `Rest`. Without it the node never rests."""
+        version. `asked_at`: as for `IdleTicker`. Without it the node never rests."""
         self.replica = replica
         self.retention = retention
         """May be changed at any time. It takes effect after the next batch that is applied."""
@@ -122,7 +122,7 @@ class RaftDriver:
         self._clock = clock
         self._work = work
         self._borrowers = borrowers
-        self.state = StateWork(stores.state, work, borrowers)
+        self.state = StateApplier(stores.state, work, borrowers)
         self._apply_entry = apply_entry
         self._send = send
         self._listener = listener
@@ -138,7 +138,7 @@ class RaftDriver:
         self._writes_moved = trio.Event()
         self._applied_some = trio.Event()
         self._until_tick = trio.CancelScope()
-        self._rest = Rest(replica, asked_at or clock.now)
+        self._rest = IdleTicker(replica, asked_at or clock.now)
         self._ticked_at = clock.now()
         self._scrub_due = stores.log.risen_at > 0
         self._purge_upto = LogIndex(0)
@@ -175,7 +175,7 @@ class RaftDriver:
         if next_tick_at < self._until_tick.deadline:  # noqa: PLR1730  # To set a deadline costs more than all this.
             self._until_tick.deadline = next_tick_at
 
-    def _lend(self, borrowers: Borrowers) -> None:
+    def _lend(self, borrowers: ServerProcesses) -> None:
         """Comes before any message leaves. So a lease that this member has dropped (rule L4) or given away (L8) is
         recalled before another node can rely on that."""
         replica, now = self.replica, self._clock.now()

@@ -16,7 +16,7 @@ from keycluster.cluster.peer_messages import RoomLeft
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.types import NodeId
 from keycluster.node.actors import next_look
-from keycluster.node.consensus.store_work import StoreWork
+from keycluster.node.consensus.store_work import StoreExecutor
 
 FLOOR_BYTES: Final = 512 << 20
 """With less room than this on its disk, a voter doesn't count towards a majority that has room. What is under way, logs
@@ -27,14 +27,14 @@ NO_ROOM_TEXT: Final = (
 )
 
 
-class RegionRoom:
+class DiskSpaceMonitor:
     """One node's view of the room that the region's voters have."""
 
     def __init__(
         self,
         *,
         node: NodeId,
-        work: StoreWork,
+        work: StoreExecutor,
         membership: Callable[[], Membership],
         region_version: Callable[[], int],
         connected: Callable[[], Sequence[NodeId]],

@@ -19,7 +19,7 @@ RESTS_AFTER_NS: Final = 2 * SECOND
 BEAT_OF_ELECTION: Final = 0.48
 
 
-class Rest:
+class IdleTicker:
     """One member's."""
 
     def __init__(self, replica: Replica, asked_at: Callable[[], Instant]) -> None:

@@ -17,7 +17,7 @@ from keycluster.cluster.replica import Replica, ReplicaReady
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId
 from keycluster.node.actors import Mailbox
-from keycluster.node.consensus.store_work import StoreWork
+from keycluster.node.consensus.store_work import StoreExecutor
 from keycluster.node.data_folder import Stores
 
 LOOK_AGAIN_S: Final = 600
@@ -38,7 +38,14 @@ class SnapshotFiles:
     """A node's snapshot files. `run` does the work, one job after the other."""
 
     def __init__(
-        self, *, replica: Replica, stores: Stores, clock: Clock, disk: Disk, work: StoreWork, pump: Callable[[], None]
+        self,
+        *,
+        replica: Replica,
+        stores: Stores,
+        clock: Clock,
+        disk: Disk,
+        work: StoreExecutor,
+        pump: Callable[[], None],
     ) -> None:
         """`pump` passes on the replica's outputs after an input."""
         self.begun: LogIndex | None = None

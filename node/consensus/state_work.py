@@ -13,16 +13,16 @@ import trio
 
 from keycluster.cluster.raft.messages import Entry
 from keycluster.cluster.schema.commands import Outcome
-from keycluster.cluster.store.state import Applied, StateStore
+from keycluster.cluster.store.state import AppliedBatch, StateStore
 from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import ClusterTime, Instant, LogIndex
-from keycluster.node.consensus.store_work import StoreWork
+from keycluster.node.consensus.store_work import StoreExecutor
 
 Touched = Collection[tuple[int, bytes]]
 """The rows that were written or deleted, by table and key."""
 
 
-class Borrowers(Protocol):
+class ServerProcesses(Protocol):
     """The request servers in the node's other processes. They serve under the member's lease."""
 
     def lend(self, until: Instant | None, *, settled: LogIndex, time: ClusterTime | None) -> None:
@@ -48,17 +48,19 @@ class Borrowers(Protocol):
         ...
 
 
-class StateWork:
+class StateApplier:
     """One member's. `apply` and `replace` return in the step of the event loop in which its view has moved."""
 
-    def __init__(self, state: StateStore, work: StoreWork, borrowers: Borrowers | None) -> None:
+    def __init__(self, state: StateStore, work: StoreExecutor, borrowers: ServerProcesses | None) -> None:
         self._state = state
         self._work = work
         self._borrowers = borrowers
         self._turn: AbstractAsyncContextManager[None] = nullcontext() if borrowers is None else trio.Lock()
         """Held from a commit until all views are there."""
 
-    async def apply(self, entries: Sequence[Entry], apply_one: Callable[[StateTx, Entry], Outcome]) -> Applied[Outcome]:
+    async def apply(
+        self, entries: Sequence[Entry], apply_one: Callable[[StateTx, Entry], Outcome]
+    ) -> AppliedBatch[Outcome]:
         async with self._turn:
             await self._free_wal()
             applied = await self._work.run(partial(self._state.apply, entries, apply_one))

@@ -25,7 +25,7 @@ T = TypeVar("T")
 log = structlog.get_logger(__name__)
 
 
-class StoreWork:
+class StoreExecutor:
     """One node's. `run` does a piece of work in a worker thread."""
 
     def __init__(self, disk: Disk, folder: Path) -> None:

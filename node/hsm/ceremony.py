@@ -23,8 +23,8 @@ from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact, UserFa
 from keycluster.cluster.wire.hsm_officer import ChangeMember, Facts, ReadFacts, WrapMaskingKey
 from keycluster.node.addresses import split_address
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.fact_store import Change
-from keycluster.node.hsm.facts import Signer, content_of, supersedes
+from keycluster.node.hsm.fact_store import StoreUpdate
+from keycluster.node.hsm.facts import FactSigner, content_of, supersedes
 from keycluster.node.hsm.officer import Officer, OfficerFailed
 from keycluster.node.hsm.passwords import Passwords
 from keycluster.node.hsm.run import open_facts
@@ -36,7 +36,7 @@ from keycluster.node.hsm.secrets import (
     open_hsm_secrets,
     write_hsm_secrets,
 )
-from keycluster.node.hsm.sharing import Sharing
+from keycluster.node.hsm.sharing import ReplicatedState
 from keycluster.node.hsm.tenant import Tenant, certify
 from keycluster.node.hsm.token.interface import Token
 from keycluster.node.hsm.tokens import open_token, prepare_token, with_pins
@@ -136,7 +136,7 @@ async def renew_member(
             # The others may have moved too. Removals are left to the running node, which acts on them.
             living = [officer.member_records.get(member.node) for member in officer.members]
             news = [new for new in living if new is not None and supersedes(new, store.get(new.kind, new.name))]
-            await disk.run(partial(store.write, Change(news)))
+            await disk.run(partial(store.write, StoreUpdate(news)))
         finally:
             store.close()
         await disk.run(partial(_finish, config, seal, secrets, environment))
@@ -247,18 +247,18 @@ def _finish(config: HsmConfig, seal: Seal, secrets: HsmSecrets, environment: Env
 @asynccontextmanager
 async def _parts(
     config: HsmConfig, secrets: HsmSecrets, environment: Environment
-) -> AsyncIterator[tuple[Token, Sharing]]:
+) -> AsyncIterator[tuple[Token, ReplicatedState]]:
     """The new node's token and what it shares, without a network."""
     disk, entropy = environment.disk, environment.entropy
     token = open_token(config, secrets, disk=disk, entropy=entropy)
     store = await disk.run(partial(open_facts, config, secrets, disk=disk, entropy=entropy))
-    signer = Signer(secrets.cluster_id, secrets.node, secrets.private_key)
+    signer = FactSigner(secrets.cluster_id, secrets.node, secrets.private_key)
     failure = None
     try:
         async with trio.open_nursery() as nursery:
             try:
                 await nursery.start(token.run)
-                yield token, Sharing(secrets.membership, store=store, token=token, disk=disk, signer=signer)
+                yield token, ReplicatedState(secrets.membership, store=store, token=token, disk=disk, signer=signer)
             except Exception as error:  # noqa: BLE001  # Raised below: the nursery would wrap it into a group.
                 failure = error
             nursery.cancel_scope.cancel()

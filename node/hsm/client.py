@@ -6,7 +6,7 @@ from keycluster.cluster.wire.hsm import HsmRole
 
 
 @dataclass(slots=True)
-class Client:
+class ClientSession:
     """A connection's client. TLS has proved its key and the name in its certificate."""
 
     name: str

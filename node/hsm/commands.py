@@ -48,8 +48,8 @@ from keycluster.cluster.wire.hsm_officer import (
     WhoIsLoggedIn,
     WrapMaskingKey,
 )
-from keycluster.node.hsm.client import Client
-from keycluster.node.hsm.encryptions import Encryptions
+from keycluster.node.hsm.client import ClientSession
+from keycluster.node.hsm.encryptions import EncryptionBudget
 from keycluster.node.hsm.facts import FactRefused
 from keycluster.node.hsm.keys import TenantKeys, refusal_of
 from keycluster.node.hsm.kmip.certificates import ClientCertificate
@@ -57,12 +57,12 @@ from keycluster.node.hsm.kmip.client_access import ClientAccess
 from keycluster.node.hsm.log import HsmLog, NotLogged
 from keycluster.node.hsm.log_files import LogEntry
 from keycluster.node.hsm.membership import MembershipCommands
-from keycluster.node.hsm.rate import UseRate
+from keycluster.node.hsm.rate import KeyUseLimiter
 from keycluster.node.hsm.tenant import KMIP_CLIENT, certified_name
 from keycluster.node.hsm.token.interface import Token, TokenError
 from keycluster.node.hsm.users import Users
 
-Handler = Callable[[Client, Any, bytes], Awaitable[HsmMessage]]
+Handler = Callable[[ClientSession, Any, bytes], Awaitable[HsmMessage]]
 
 BEFORE_READY: Final = (
     ReadStatus, SetPassword, DeleteUser, ChangeMember, WrapMaskingKey, ReadLog, DescribeKeys, RecordCertificate,
@@ -76,7 +76,7 @@ FOR_REMOVED: Final = (ReadStatus, ReadLog, ReadFacts, ChangeMember, ReadMembers)
 """What a removed member still answers."""
 
 
-class Commands:
+class CommandHandler:
     """One for each node."""
 
     def __init__(
@@ -86,10 +86,10 @@ class Commands:
         users: Users,
         access: ClientAccess,
         keys: TenantKeys,
-        encryptions: Encryptions,
+        encryptions: EncryptionBudget,
         token: Token,
         log: HsmLog,
-        rate: UseRate,
+        rate: KeyUseLimiter,
         clock: Clock,
     ) -> None:
         self._members = members
@@ -126,11 +126,11 @@ class Commands:
 
     # Clients.
 
-    def arrive(self, stream: ByteStream) -> Client | None:
+    def arrive(self, stream: ByteStream) -> ClientSession | None:
         """The client of a new connection; None if it has shown no certificate."""
         if stream.peer_certificate is None or stream.peer_public_key is None:
             return None
-        client = Client(certified_name(stream.peer_certificate), stream.peer_public_key, stream.peer_address)
+        client = ClientSession(certified_name(stream.peer_certificate), stream.peer_public_key, stream.peer_address)
         if client.name == OFFICER:
             client.role = HsmRole.OFFICER
         elif self._members.knows(client.public_key):
@@ -139,10 +139,10 @@ class Commands:
         self._users.clients.append(client)
         return client
 
-    def depart(self, client: Client) -> None:
+    def depart(self, client: ClientSession) -> None:
         self._users.clients.remove(client)
 
-    def check(self, client: Client, kind: type[HsmRequest]) -> None:
+    def check(self, client: ClientSession, kind: type[HsmRequest]) -> None:
         """Raises `HsmRefusal` unless the client may ask this, now."""
         if client.role is HsmRole.USER:
             self._users.check(client)
@@ -158,7 +158,7 @@ class Commands:
 
     # Requests.
 
-    async def carry_out(self, client: Client, request: HsmRequest, request_id: bytes) -> HsmMessage | HsmRefusal:
+    async def carry_out(self, client: ClientSession, request: HsmRequest, request_id: bytes) -> HsmMessage | HsmRefusal:
         """Returns once the answer may leave."""
         answer: HsmMessage | HsmRefusal
         if self._log.trouble and type(request) not in UNLOGGED:
@@ -178,7 +178,7 @@ class Commands:
         return (await self._logged([answer]))[0]
 
     async def use(
-        self, client: Client, requests: Sequence[Encrypt | Decrypt], request_ids: Sequence[bytes]
+        self, client: ClientSession, requests: Sequence[Encrypt | Decrypt], request_ids: Sequence[bytes]
     ) -> list[HsmMessage | HsmRefusal]:
         """Uses keys. Returns once the answers may leave, in the order of the requests."""
         if self._log.trouble:
@@ -195,7 +195,9 @@ class Commands:
             self._note(client, request, request_id, answer)
         return await self._logged(answers)
 
-    def _note(self, client: Client, request: HsmRequest, request_id: bytes, answer: HsmMessage | HsmRefusal) -> None:
+    def _note(
+        self, client: ClientSession, request: HsmRequest, request_id: bytes, answer: HsmMessage | HsmRefusal
+    ) -> None:
         outcome = answer.code.value if isinstance(answer, HsmRefusal) else ""
         operation, subject = type(request).__name__, _subject(request)
         self._log.put(
@@ -220,23 +222,23 @@ class Commands:
 
     # Handlers.
 
-    async def _log_in(self, client: Client, request: LogIn, _request_id: bytes) -> HsmMessage:
+    async def _log_in(self, client: ClientSession, request: LogIn, _request_id: bytes) -> HsmMessage:
         if client.role in (HsmRole.OFFICER, HsmRole.MEMBER) or client.name.startswith(KMIP_CLIENT):
             raise HsmRefusal(HsmCode.NOT_ALLOWED, "the officer, members and clients of KMIP don't log in as users")
         await self._users.log_in(client, request)
         me = self._members.me
         return Session(HSM_LINK_VERSION, me.cluster_id, me.node, me.az, HsmRole.USER)
 
-    async def _list_keys(self, _client: Client, request: ListKeys, _request_id: bytes) -> HsmMessage:
+    async def _list_keys(self, _client: ClientSession, request: ListKeys, _request_id: bytes) -> HsmMessage:
         return self._keys.names(request)
 
-    async def _describe_keys(self, _client: Client, request: DescribeKeys, _request_id: bytes) -> HsmMessage:
+    async def _describe_keys(self, _client: ClientSession, request: DescribeKeys, _request_id: bytes) -> HsmMessage:
         return self._keys.describe(request)
 
-    async def _generate_random(self, _client: Client, request: GenerateRandom, _request_id: bytes) -> HsmMessage:
+    async def _generate_random(self, _client: ClientSession, request: GenerateRandom, _request_id: bytes) -> HsmMessage:
         return Content(await self._token.random_bytes(request.count))
 
-    async def _who_is_logged_in(self, _client: Client, request: WhoIsLoggedIn, _request_id: bytes) -> HsmMessage:
+    async def _who_is_logged_in(self, _client: ClientSession, request: WhoIsLoggedIn, _request_id: bytes) -> HsmMessage:
         return LoggedIn(self._users.logged_in(request.user))
 
 

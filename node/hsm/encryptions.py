@@ -18,20 +18,20 @@ from msgspec.structs import replace
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import Fact
 from keycluster.cluster.wire.hsm_officer import EncryptionsShared, ShareEncryptions
-from keycluster.node.hsm.fact_store import KeyState
+from keycluster.node.hsm.fact_store import LocalKeyState
 from keycluster.node.hsm.facts import material_name
-from keycluster.node.hsm.others import Others
-from keycluster.node.hsm.sharing import Sharing
+from keycluster.node.hsm.others import PeerConnections
+from keycluster.node.hsm.sharing import ReplicatedState
 
 BLOCK: Final = 65_536
 ASK_AGAIN_S: Final = 10.0
 """How long a key that nobody could share more of is refused without asking."""
 
 
-class Encryptions:
+class EncryptionBudget:
     """One for each node."""
 
-    def __init__(self, sharing: Sharing, others: Others, *, block: int = BLOCK) -> None:
+    def __init__(self, sharing: ReplicatedState, others: PeerConnections, *, block: int = BLOCK) -> None:
         self._sharing = sharing
         self._others = others
         self._block = block
@@ -60,7 +60,7 @@ class Encryptions:
                 await self._ask_for_more(material)
             taken = 0
 
-            def take(_material: bytes, state: KeyState) -> KeyState:
+            def take(_material: bytes, state: LocalKeyState) -> LocalKeyState:
                 nonlocal taken
                 taken = min(self._block, state.left)
                 return replace(state, left=state.left - taken, used=state.used + taken)
@@ -81,7 +81,7 @@ class Encryptions:
         """Gives half of what is left to another member. It is gone from here before the answer leaves."""
         given: dict[bytes, int] = {}
 
-        def give(material: bytes, state: KeyState) -> KeyState:
+        def give(material: bytes, state: LocalKeyState) -> LocalKeyState:
             given[material] = state.left // 2
             return replace(state, left=state.left - given[material])
 

@@ -6,7 +6,7 @@ value, which the other members' newer facts outlast.)
 
     rows(tab, key, record)      record = nonce 12 ‖ AES-256-GCM of the row, AAD = tab u8 ‖ key
     1  facts                    kind u8 ‖ name → [place, fact]
-    2  keys                     material's name → `KeyState`. Without a fact, it is still to leave the token
+    2  keys                     material's name → `LocalKeyState`. Without a fact, it is still to leave the token
     3  places                   another member's id → the last place that was read there
     4  withheld                 name of an object's record → 0, until a second AZ is known to have it
 
@@ -52,7 +52,7 @@ class _Table(IntEnum):
     WITHHELD = 4
 
 
-class KeyState(Struct, frozen=True, array_like=True):
+class LocalKeyState(Struct, frozen=True, array_like=True):
     """What this node knows of a key besides its fact."""
 
     left: int
@@ -64,12 +64,12 @@ class KeyState(Struct, frozen=True, array_like=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class StoreUpdate:
     """What one synced transaction brings."""
 
     facts: Sequence[Fact] = ()
     erased: Sequence[FactId] = ()
-    keys: Mapping[bytes, KeyState] = field(default_factory=dict)
+    keys: Mapping[bytes, LocalKeyState] = field(default_factory=dict)
     """By their materials' names."""
     forgotten: Sequence[bytes] = ()
     """Materials' names."""
@@ -88,7 +88,7 @@ class FactStore:
         self._facts: dict[FactId, tuple[int, Fact]] = {}
         self._order: list[tuple[int, FactId]] = []
         """Every place that was ever given out, ascending. What came to a newer place is skipped."""
-        self.keys: dict[bytes, KeyState] = {}
+        self.keys: dict[bytes, LocalKeyState] = {}
         self.places: dict[NodeId, int] = {}
         self.withheld: set[bytes] = set()
         self._load()
@@ -136,7 +136,7 @@ class FactStore:
 
     # Changes.
 
-    def write(self, change: Change) -> None:
+    def write(self, change: StoreUpdate) -> None:
         """Brings the change to the disk. Blocking. Raises `StoreError`."""
         with self._database.transaction() as connection:
             for place, fact in enumerate(change.facts, self.last_place + 1):
@@ -156,7 +156,7 @@ class FactStore:
         if self._database.wal_is_large:
             self._database.checkpoint()
 
-    def remember(self, change: Change) -> None:
+    def remember(self, change: StoreUpdate) -> None:
         """Has reads see what `write` has written."""
         for place, fact in enumerate(change.facts, self.last_place + 1):
             self._facts[fact.kind, fact.name] = place, fact
@@ -171,7 +171,7 @@ class FactStore:
         self.withheld.update(change.withheld)
         self.has_revocations |= any(fact.kind is FactKind.REVOCATION for fact in change.facts)
 
-    def _released(self, change: Change) -> list[bytes]:
+    def _released(self, change: StoreUpdate) -> list[bytes]:
         return [fact.name for fact in change.facts if self.is_withheld(fact)]
 
     def _load(self) -> None:
@@ -184,7 +184,7 @@ class FactStore:
                 self._facts[fact.kind, fact.name] = place, fact
                 self._order.append((place, (fact.kind, fact.name)))
             elif table == _Table.KEYS:
-                self.keys[key] = msgspec.msgpack.decode(content, type=KeyState)
+                self.keys[key] = msgspec.msgpack.decode(content, type=LocalKeyState)
             elif table == _Table.WITHHELD:
                 self.withheld.add(key)
             else:

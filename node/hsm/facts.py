@@ -40,7 +40,7 @@ class FactRefused(Exception):
     """A fact that nobody may have said, or that says nothing. The text is one line without secrets."""
 
 
-class Signer:
+class FactSigner:
     """Says facts as one origin."""
 
     def __init__(self, cluster_id: str, origin: str, private_key: bytes) -> None:

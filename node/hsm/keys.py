@@ -21,10 +21,10 @@ from keycluster.cluster.wire.hsm import (
 )
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, KeyFact
 from keycluster.cluster.wire.hsm_officer import DescribeKeys, KeyDescribed, KeysDescribed
-from keycluster.node.hsm.encryptions import Encryptions
+from keycluster.node.hsm.encryptions import EncryptionBudget
 from keycluster.node.hsm.facts import content_of
-from keycluster.node.hsm.others import Others
-from keycluster.node.hsm.sharing import Sharing
+from keycluster.node.hsm.others import PeerConnections
+from keycluster.node.hsm.sharing import ReplicatedState
 from keycluster.node.hsm.token.interface import (
     CiphertextRefused,
     KeyMissing,
@@ -52,9 +52,9 @@ class TenantKeys:
 
     def __init__(
         self,
-        sharing: Sharing,
-        others: Others,
-        encryptions: Encryptions,
+        sharing: ReplicatedState,
+        others: PeerConnections,
+        encryptions: EncryptionBudget,
         *,
         token: Token,
         clock: Clock,

@@ -15,7 +15,7 @@ CHECKED: Final = b"keycluster/hsm/check/1"
 """What a new key encrypts first. A token that opens it has got the right key."""
 
 
-class Materials:
+class KeyMaterialStore:
     """One call at a time: the caller has a lock. All methods may raise `TokenError`."""
 
     def __init__(self, token: Token) -> None:

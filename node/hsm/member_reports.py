@@ -13,8 +13,8 @@ from keycluster.cluster.wire.hsm import HSM_LINK_VERSION
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import TakeFacts, Taken
 from keycluster.node.hsm.facts import content_of
-from keycluster.node.hsm.others import Others
-from keycluster.node.hsm.sharing import Sharing
+from keycluster.node.hsm.others import PeerConnections
+from keycluster.node.hsm.sharing import ReplicatedState
 
 PREFIX: Final = b"member/"
 
@@ -23,18 +23,18 @@ class MemberReport(Struct, frozen=True, array_like=True):
     link_version: int
 
 
-async def write_report(sharing: Sharing) -> Fact:
+async def write_report(sharing: ReplicatedState) -> Fact:
     """Stores a new version of this member's report. Raises `HsmRefusal` if the disk is full."""
     content = msgspec.msgpack.encode(MemberReport(HSM_LINK_VERSION))
     return await sharing.say(FactKind.OBJECT, PREFIX + sharing.me.node.encode(), content)
 
 
-def reported_version(sharing: Sharing, node: NodeId) -> int:
+def reported_version(sharing: ReplicatedState, node: NodeId) -> int:
     fact = sharing.store.get(FactKind.OBJECT, PREFIX + node.encode())
     return 1 if fact is None else content_of(fact, MemberReport).link_version
 
 
-async def members_older_than(version: int, sharing: Sharing, others: Others) -> list[NodeId]:
+async def members_older_than(version: int, sharing: ReplicatedState, others: PeerConnections) -> list[NodeId]:
     """Lists the living members that aren't known to have this link version.
 
     A member's own response outranks its report: it may have been downgraded since.

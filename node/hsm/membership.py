@@ -30,8 +30,8 @@ from keycluster.cluster.wire.hsm_officer import (
 )
 from keycluster.node.hsm.facts import content_of, is_kmip_object
 from keycluster.node.hsm.log import HsmLog
-from keycluster.node.hsm.others import OUTDATED_TEXT, Others
-from keycluster.node.hsm.sharing import Membership, Sharing
+from keycluster.node.hsm.others import OUTDATED_TEXT, PeerConnections
+from keycluster.node.hsm.sharing import MemberIdentity, ReplicatedState
 from keycluster.node.hsm.token.interface import Token
 
 FACT_OVERHEAD_BYTES: Final = 512
@@ -41,8 +41,8 @@ FACT_OVERHEAD_BYTES: Final = 512
 class MembershipCommands:
     """All methods may raise `HsmRefusal` or `TokenError`."""
 
-    def __init__(self, sharing: Sharing, others: Others, *, token: Token, log: HsmLog) -> None:
-        self.me: Membership = sharing.me
+    def __init__(self, sharing: ReplicatedState, others: PeerConnections, *, token: Token, log: HsmLog) -> None:
+        self.me: MemberIdentity = sharing.me
         self._sharing = sharing
         self._others = others
         self._token = token

@@ -23,7 +23,7 @@ from keycluster.cluster.wire.hsm_officer import (
     ReadStatus,
 )
 from keycluster.node.hsm.facts import FactRefused, check_fact, content_of, supersedes
-from keycluster.node.hsm.replicas import Replica, summary
+from keycluster.node.hsm.replicas import MemberRecords, summary
 from keycluster.node.hsm.tenant import Tenant, new_client
 from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost, connected
 from keycluster.node.identity.pki import public_key_of
@@ -122,20 +122,20 @@ class Officer:
         responses = await self.ask_each(read_status)
         return {m.node: responses.answers.get(m.node) or responses.missing[m.node] for m in self.members}
 
-    async def records(self) -> tuple[Replica, dict[NodeId, str]]:
+    async def records(self) -> tuple[MemberRecords, dict[NodeId, str]]:
         """The newest records that any member has, except KMIP objects, and the members that didn't respond.
 
         Raises `OfficerFailed` if none responds.
         """
 
-        async def read(link: HsmLink) -> Replica:
-            replica = Replica()
+        async def read(link: HsmLink) -> MemberRecords:
+            replica = MemberRecords()
             await replica.read(link, without_objects=True)
             return replica
 
         responses = await self.ask_living(read)
         facts = (fact for replica in responses.answers.values() for fact in replica.facts.values())
-        return Replica(facts), responses.missing
+        return MemberRecords(facts), responses.missing
 
     async def keys(self, link: HsmLink) -> list[KeyDescribed]:
         """All keys that a member has."""
@@ -250,7 +250,7 @@ class Officer:
 
         A key or object that is acknowledged after this has read the member is on another member's disk too.
         """
-        source, reading = Replica(), removed
+        source, reading = MemberRecords(), removed
         try:
             progress(f"reading the records of {removed.node}")
             async with self.link(removed) as link:
@@ -297,7 +297,7 @@ async def _member_records(link: HsmLink) -> tuple[Fact, ...]:
 
 async def _lacking(link: HsmLink, facts: Sequence[Fact], patience_s: float) -> Sequence[Fact]:
     """Waits while the member catches up on these records. Returns those that it still lacks."""
-    replica, until = Replica(), None
+    replica, until = MemberRecords(), None
     while True:
         await replica.read(link)
         left = [fact for fact in facts if replica.lacks(fact)]

@@ -29,8 +29,8 @@ from keycluster.cluster.wire.hsm_officer import (
     TakeFacts,
     Taken,
 )
-from keycluster.node.hsm.fact_store import KeyState
-from keycluster.node.hsm.sharing import Sharing
+from keycluster.node.hsm.fact_store import LocalKeyState
+from keycluster.node.hsm.sharing import ReplicatedState
 from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost, connected
 
 ASK_AGAIN_S: Final = 5.0
@@ -47,11 +47,11 @@ M = TypeVar("M", bound=HsmMessage)
 log = structlog.get_logger(__name__)
 
 
-class Others:
+class PeerConnections:
     """The connections, kept by `run`."""
 
     def __init__(
-        self, sharing: Sharing, *, network: Network, identity: TlsIdentity, tenant_ca: bytes, entropy: Entropy
+        self, sharing: ReplicatedState, *, network: Network, identity: TlsIdentity, tenant_ca: bytes, entropy: Entropy
     ) -> None:
         self._sharing = sharing
         self._network = network
@@ -212,7 +212,7 @@ class Others:
             answer = await link.ask(ShareEncryptions(materials), EncryptionsShared)
             shared = dict(zip(materials, answer.counts, strict=True))
 
-            def add(material: bytes, state: KeyState, shared: dict[bytes, int] = shared) -> KeyState:
+            def add(material: bytes, state: LocalKeyState, shared: dict[bytes, int] = shared) -> LocalKeyState:
                 return replace(state, left=state.left + shared[material])
 
             await self._sharing.change_keys(materials, add)

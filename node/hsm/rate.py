@@ -12,7 +12,7 @@ from keycluster.cluster.types import SECOND
 BURST_S: Final = 2
 
 
-class UseRate:
+class KeyUseLimiter:
     """A bucket that fills evenly and never holds more than `BURST_S` seconds' uses."""
 
     def __init__(self, clock: Clock, uses_per_second: int) -> None:

@@ -25,7 +25,7 @@ _NOUNS: Final = {
 }
 
 
-class Replica:
+class MemberRecords:
     """The records of one member, or the newest of each that any of several members has."""
 
     def __init__(self, facts: Iterable[Fact] = ()) -> None:

@@ -18,11 +18,11 @@ from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, HsmRefusal
 from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
 from keycluster.node.config import ListenerConfig
-from keycluster.node.hsm.commands import Commands
+from keycluster.node.hsm.commands import CommandHandler
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.encryptions import BLOCK, Encryptions
+from keycluster.node.hsm.encryptions import BLOCK, EncryptionBudget
 from keycluster.node.hsm.fact_store import FactStore
-from keycluster.node.hsm.facts import Signer
+from keycluster.node.hsm.facts import FactSigner
 from keycluster.node.hsm.keys import TenantKeys
 from keycluster.node.hsm.kmip.client_access import ClientAccess
 from keycluster.node.hsm.kmip.host import KmipHost
@@ -32,11 +32,11 @@ from keycluster.node.hsm.kmip.shared_objects import SharedObjects
 from keycluster.node.hsm.log import HsmLog
 from keycluster.node.hsm.member_reports import reported_version, write_report
 from keycluster.node.hsm.membership import MembershipCommands
-from keycluster.node.hsm.others import Others
-from keycluster.node.hsm.rate import UseRate
+from keycluster.node.hsm.others import PeerConnections
+from keycluster.node.hsm.rate import KeyUseLimiter
 from keycluster.node.hsm.secrets import FACTS_FOLDER, LOG_FOLDER, HsmSecrets
 from keycluster.node.hsm.server import HsmServer
-from keycluster.node.hsm.sharing import ENCRYPTIONS_MAX, Sharing
+from keycluster.node.hsm.sharing import ENCRYPTIONS_MAX, ReplicatedState
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed
 from keycluster.node.hsm.tokens import open_token
 from keycluster.node.hsm.users import Users
@@ -71,28 +71,28 @@ class HsmNode:
         disk, entropy, clock = environment.disk, environment.entropy, environment.clock
         self.token = open_token(config, secrets, disk=disk, entropy=entropy)
         self.log = HsmLog(config.data / LOG_FOLDER, disk=environment.audit_disk, bytes_max=config.log_bytes)
-        self.sharing = Sharing(
+        self.sharing = ReplicatedState(
             secrets.membership,
             store=store,
             token=self.token,
             disk=disk,
-            signer=Signer(secrets.cluster_id, secrets.node, secrets.private_key),
+            signer=FactSigner(secrets.cluster_id, secrets.node, secrets.private_key),
             encryptions_max=encryptions_max,
         )
-        self.others = Others(
+        self.others = PeerConnections(
             self.sharing,
             network=environment.network,
             identity=secrets.identity,
             tenant_ca=secrets.tenant_ca,
             entropy=entropy,
         )
-        encryptions = Encryptions(self.sharing, self.others, block=min(BLOCK, max(1, encryptions_max // 64)))
+        encryptions = EncryptionBudget(self.sharing, self.others, block=min(BLOCK, max(1, encryptions_max // 64)))
         self.users = Users(self.sharing, self.others, entropy=entropy, helpers=environment.helpers, clock=clock)
         access = ClientAccess(self.sharing, self.others, self.users, clock=clock)
         self.keys = TenantKeys(self.sharing, self.others, encryptions, token=self.token, clock=clock)
         members = MembershipCommands(self.sharing, self.others, token=self.token, log=self.log)
-        rate = UseRate(clock, config.uses_per_second)
-        self.commands = Commands(
+        rate = KeyUseLimiter(clock, config.uses_per_second)
+        self.commands = CommandHandler(
             members=members,
             users=self.users,
             access=access,

@@ -16,7 +16,7 @@ from msgspec import Struct
 from keycluster.cluster.environment import Disk, Entropy, TlsIdentity
 from keycluster.cluster.types import NodeId
 from keycluster.node.hsm.fact_store import STORE_KEY_BYTES
-from keycluster.node.hsm.sharing import Membership
+from keycluster.node.hsm.sharing import MemberIdentity
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.identity.pki import public_key_of
 from keycluster.node.identity.sealing import SEALED_NAME, Seal, SealError, open_bytes, read_sealed, seal_bytes
@@ -68,8 +68,8 @@ class HsmSecrets(Struct, frozen=True, array_like=True, tag="hsm-1"):
         return TlsIdentity(certificate=self.certificate, private_key=self.private_key)
 
     @property
-    def membership(self) -> Membership:
-        return Membership(self.cluster_id, self.node, self.az, public_key_of(self.tenant_ca))
+    def membership(self) -> MemberIdentity:
+        return MemberIdentity(self.cluster_id, self.node, self.az, public_key_of(self.tenant_ca))
 
 
 _decoder: Final[msgspec.msgpack.Decoder[HsmSecrets]] = msgspec.msgpack.Decoder(HsmSecrets)

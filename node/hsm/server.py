@@ -36,8 +36,8 @@ from keycluster.cluster.wire.hsm import (
     MakeKey,
 )
 from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
-from keycluster.node.hsm.client import Client
-from keycluster.node.hsm.commands import Commands
+from keycluster.node.hsm.client import ClientSession
+from keycluster.node.hsm.commands import CommandHandler
 from keycluster.node.hsm.keys import KMIP_KEY
 
 LOG_IN_S_MAX: Final = 10.0
@@ -52,7 +52,7 @@ _TYPES: Final[dict[str, type[HsmRequest]]] = {kind.__name__: kind for kind in AL
 
 
 @dataclass(frozen=True, slots=True)
-class _Asked:
+class _PendingRequest:
     number: int
     request: HsmRequest
     request_id: bytes
@@ -62,7 +62,7 @@ class _Asked:
 class HsmServer:
     """The network calls `serve` for each connection."""
 
-    def __init__(self, commands: Commands) -> None:
+    def __init__(self, commands: CommandHandler) -> None:
         self._commands = commands
 
     async def serve(self, stream: ByteStream) -> None:
@@ -79,7 +79,9 @@ class HsmServer:
 
 
 class _Connection:
-    def __init__(self, commands: Commands, stream: ByteStream, client: Client, nursery: trio.Nursery) -> None:
+    def __init__(
+        self, commands: CommandHandler, stream: ByteStream, client: ClientSession, nursery: trio.Nursery
+    ) -> None:
         self._commands = commands
         self._stream = stream
         self._client = client
@@ -113,7 +115,7 @@ class _Connection:
         replies: list[Reply[HsmMessage | Failure]] = []
         for request in requests:
             try:
-                asked = _Asked(request.id, self._parse(request), request.request_id or b"")
+                asked = _PendingRequest(request.id, self._parse(request), request.request_id or b"")
             except HsmRefusal as refusal:
                 replies.append(_reply(request.id, refusal))
                 continue
@@ -146,7 +148,7 @@ class _Connection:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, "this key is the HSM node's own")
         return decoded
 
-    async def _answer_slowly(self, asked: _Asked) -> None:
+    async def _answer_slowly(self, asked: _PendingRequest) -> None:
         try:
             await self._answer(asked)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -154,7 +156,7 @@ class _Connection:
         finally:
             self._slow -= 1
 
-    async def _answer(self, asked: _Asked) -> None:
+    async def _answer(self, asked: _PendingRequest) -> None:
         answer = await self._commands.carry_out(self._client, asked.request, asked.request_id)
         await self._send([_reply(asked.number, answer)])
 

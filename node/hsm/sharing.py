@@ -24,17 +24,17 @@ from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, KeyFact, MemberFact
-from keycluster.node.hsm.fact_store import Change, FactStore, KeyState
+from keycluster.node.hsm.fact_store import FactStore, LocalKeyState, StoreUpdate
 from keycluster.node.hsm.facts import (
     FactRefused,
-    Signer,
+    FactSigner,
     check_fact,
     content_of,
     key_fact_name,
     material_name,
     supersedes,
 )
-from keycluster.node.hsm.materials import Materials
+from keycluster.node.hsm.materials import KeyMaterialStore
 from keycluster.node.hsm.token.interface import Token, TokenError
 from keycluster.node.hsm_link import HsmMember
 
@@ -46,7 +46,7 @@ log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Membership:
+class MemberIdentity:
     """Who this node is, and by what it knows the officer."""
 
     cluster_id: str
@@ -57,7 +57,7 @@ class Membership:
 
 
 @dataclass(slots=True)
-class Learnt:
+class MergeResult:
     """What came of facts that this node was told. Those in neither list are on its disk, or outdated."""
 
     refused: list[str] = field(default_factory=list)
@@ -66,17 +66,17 @@ class Learnt:
     """The token can't take it at the moment."""
 
 
-class Sharing:
+class ReplicatedState:
     """Used on the event loop alone."""
 
     def __init__(
         self,
-        membership: Membership,
+        membership: MemberIdentity,
         *,
         store: FactStore,
         token: Token,
         disk: Disk,
-        signer: Signer,
+        signer: FactSigner,
         encryptions_max: int = ENCRYPTIONS_MAX,
     ) -> None:
         self.me = membership
@@ -84,7 +84,7 @@ class Sharing:
         self.members_changed = trio.Event()
         self.keys: dict[bytes, dict[bytes, Fact]] = {}
         """Each key's materials, with the facts that they come from."""
-        self.materials = Materials(token)
+        self.materials = KeyMaterialStore(token)
         self._disk = disk
         self._signer = signer
         self._encryptions_max = encryptions_max
@@ -134,12 +134,12 @@ class Sharing:
 
     # Learning.
 
-    async def learn(self, facts: Sequence[Fact]) -> Learnt:
+    async def learn(self, facts: Sequence[Fact]) -> MergeResult:
         """Learns what is new. Facts about members come first, because the others are checked by them.
 
         A member that learns of its own removal destroys all its keys. Raises `TokenError` if it can't.
         """
-        learnt = Learnt()
+        learnt = MergeResult()
         await self._keep(self._checked([fact for fact in facts if fact.kind is FactKind.MEMBER], learnt))
         if self.is_removed:
             with trio.CancelScope(shield=True):  # The connection that this came by ends with the membership.
@@ -176,7 +176,7 @@ class Sharing:
         """Stores a new object, withheld until `release`."""
         fact = self._signer.say(FactKind.OBJECT, name, content)
         async with self._writing:
-            await self._write(Change([fact], withheld=[name]))
+            await self._write(StoreUpdate([fact], withheld=[name]))
         return fact
 
     async def release(self, facts: Iterable[Fact]) -> None:
@@ -189,9 +189,9 @@ class Sharing:
             return
         async with self._writing:
             own = [self.store.get(fact.kind, fact.name) for fact in withheld if self.store.is_withheld(fact)]
-            await self._write(Change([fact for fact in own if fact is not None]))
+            await self._write(StoreUpdate([fact for fact in own if fact is not None]))
 
-    def _checked(self, facts: Sequence[Fact], learnt: Learnt) -> list[Fact]:
+    def _checked(self, facts: Sequence[Fact], learnt: MergeResult) -> list[Fact]:
         checked = []
         for fact in facts:
             if not self._is_news(fact):
@@ -226,7 +226,7 @@ class Sharing:
             made = {material_name(fact): fact for fact in news if fact.kind is FactKind.KEY}
             ended = {material: fact for name in deleted for material, fact in self.keys.get(name, {}).items()}
             await self._write(
-                Change(
+                StoreUpdate(
                     news,
                     erased=[(fact.kind, fact.name) for fact in ended.values()],
                     keys={material: self._first_state(fact) for material, fact in made.items()},
@@ -244,9 +244,9 @@ class Sharing:
     async def note_place(self, node: NodeId, place: int) -> None:
         """Notes that all is known that this member had up to this place."""
         async with self._writing:
-            await self._write(Change(places={node: place}))
+            await self._write(StoreUpdate(places={node: place}))
 
-    async def _write(self, change: Change) -> None:
+    async def _write(self, change: StoreUpdate) -> None:
         """Raises `HsmRefusal` if there is no room. Any other failure ends the node."""
         try:
             await self._disk.run(partial(self.store.write, change))
@@ -271,14 +271,16 @@ class Sharing:
             content = KeyFact(wrapped, check, made_at, request_id, tuple(sorted((self.me.node, *self.others()))))
             await self._keep([self._signer.say(FactKind.KEY, key_fact_name(key, self.me.node), content)])
 
-    async def change_keys(self, materials: Iterable[bytes], change: Callable[[bytes, KeyState], KeyState]) -> None:
+    async def change_keys(
+        self, materials: Iterable[bytes], change: Callable[[bytes, LocalKeyState], LocalKeyState]
+    ) -> None:
         """Changes what this node knows of keys, on the disk first. Leaves out those that were deleted."""
         async with self._writing:
             known = self.store.keys
             changes = {material: change(material, known[material]) for material in materials if material in known}
             changes = {material: state for material, state in changes.items() if state != known[material]}
             if changes:
-                await self._write(Change(keys=changes))
+                await self._write(StoreUpdate(keys=changes))
 
     async def note_azs(self, material: bytes, azs: set[str]) -> tuple[str, ...]:
         """Notes where else a key is on disk. Returns all AZs that are known to have it."""
@@ -298,14 +300,14 @@ class Sharing:
     def _note_key(self, fact: Fact) -> None:
         self.keys.setdefault(fact.name[:KEY_NAME_BYTES], {})[material_name(fact)] = fact
 
-    def _first_state(self, fact: Fact) -> KeyState:
+    def _first_state(self, fact: Fact) -> LocalKeyState:
         content = content_of(fact, KeyFact)
         left = self._encryptions_max // len(content.members) if self.me.node in content.members else 0
         maker = self.store.get(FactKind.MEMBER, fact.origin.encode())
         azs = {self.me.az} if maker is None else {self.me.az, content_of(maker, MemberFact).az}
-        return KeyState(left, tuple(sorted(azs)))
+        return LocalKeyState(left, tuple(sorted(azs)))
 
-    async def _is_taken(self, fact: Fact, learnt: Learnt) -> bool:
+    async def _is_taken(self, fact: Fact, learnt: MergeResult) -> bool:
         """Puts a key into the token. Returns whether its fact may go to the disk."""
         if fact.kind is FactKind.KEY and self._is_news(fact):
             try:
@@ -315,7 +317,7 @@ class Sharing:
                 return False
         return True
 
-    async def _take_out_deleted(self, learnt: Learnt | None = None) -> None:
+    async def _take_out_deleted(self, learnt: MergeResult | None = None) -> None:
         """Takes keys out of the token whose facts were erased. Raises `TokenError`, or notes it in `learnt`."""
         for material in sorted(self._ended):
             try:
@@ -326,5 +328,5 @@ class Sharing:
                 learnt.postponed.append(str(error))
                 continue
             async with self._writing:
-                await self._write(Change(forgotten=[material]))
+                await self._write(StoreUpdate(forgotten=[material]))
             self._ended.discard(material)

@@ -25,7 +25,7 @@ from keycluster.cluster.environment import Disk, Entropy, TlsIdentity
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import NodeId, WallTime
 from keycluster.cluster.wire.hsm_facts import OFFICER
-from keycluster.node.hsm.facts import Signer
+from keycluster.node.hsm.facts import FactSigner
 from keycluster.node.hsm_link import HsmMember
 from keycluster.node.identity.pki import (
     Authority,
@@ -80,13 +80,13 @@ class Tenant:
         return self.authority.certificate
 
     @property
-    def signer(self) -> Signer:
+    def signer(self) -> FactSigner:
         """Says who is a member."""
-        return Signer(self.cluster_id, OFFICER, self.authority.private_key)
+        return FactSigner(self.cluster_id, OFFICER, self.authority.private_key)
 
 
 @dataclass(frozen=True, slots=True)
-class KnownLog:
+class LogPosition:
     """What a member's log had come to when the officer last looked."""
 
     entries: int
@@ -94,12 +94,12 @@ class KnownLog:
 
 
 @dataclass(slots=True)
-class Known:
+class KnownCluster:
     """What `members.json` says."""
 
     cluster_id: str = ""
     members: tuple[HsmMember, ...] = ()
-    logs: dict[str, KnownLog] = field(default_factory=dict)
+    logs: dict[str, LogPosition] = field(default_factory=dict)
 
 
 # The CA.
@@ -175,7 +175,7 @@ def open_tenant(folder: Path, passphrase: bytes, *, disk: Disk) -> Tenant:
     return Tenant(sealed.cluster_id, Authority(AuthorityName.PEER, sealed.certificate, sealed.private_key))
 
 
-def write_known(folder: Path, known: Known, *, disk: Disk) -> None:
+def write_known(folder: Path, known: KnownCluster, *, disk: Disk) -> None:
     content = {
         "cluster_id": known.cluster_id,
         "members": [
@@ -192,18 +192,20 @@ def write_known(folder: Path, known: Known, *, disk: Disk) -> None:
     disk.replace(folder / MEMBERS_NAME, json.dumps(content, indent=2).encode() + b"\n")
 
 
-def read_known(folder: Path, *, disk: Disk) -> Known:
+def read_known(folder: Path, *, disk: Disk) -> KnownCluster:
     """Raises `TenantMissing`."""
     content = disk.read(folder / MEMBERS_NAME)
     if content is None:
-        return Known()
+        return KnownCluster()
     try:
         found = json.loads(read_text(content))
         members = tuple(
             HsmMember(NodeId(m["node"]), m["az"], m["address"], b64decode(m["identity_key"], validate=True))
             for m in found["members"]
         )
-        logs = {node: KnownLog(int(log["entries"]), bytes.fromhex(log["head"])) for node, log in found["logs"].items()}
-        return Known(str(found["cluster_id"]), members, logs)
+        logs = {
+            node: LogPosition(int(log["entries"]), bytes.fromhex(log["head"])) for node, log in found["logs"].items()
+        }
+        return KnownCluster(str(found["cluster_id"]), members, logs)
     except (ValueError, KeyError, TypeError, AttributeError):
         raise TenantMissing(f"{folder / MEMBERS_NAME} is malformed") from None

@@ -19,11 +19,11 @@ from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, HsmRole, LogIn, Spread
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, PasswordHash, UserFact
 from keycluster.cluster.wire.hsm_officer import USERS_MAX, LoggedIn, UserStatus, WhoIsLoggedIn
-from keycluster.node.hsm.client import Client
+from keycluster.node.hsm.client import ClientSession
 from keycluster.node.hsm.facts import content_of
-from keycluster.node.hsm.others import Others
+from keycluster.node.hsm.others import PeerConnections
 from keycluster.node.hsm.passwords import Passwords
-from keycluster.node.hsm.sharing import Sharing
+from keycluster.node.hsm.sharing import ReplicatedState
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 
 FAILURES_MAX: Final = 5
@@ -38,9 +38,11 @@ this. So it outlasts a lock or a password change, and an earlier change of the o
 class Users:
     """Knows all connections' clients, too."""
 
-    def __init__(self, sharing: Sharing, others: Others, *, entropy: Entropy, helpers: Helpers, clock: Clock) -> None:
+    def __init__(
+        self, sharing: ReplicatedState, others: PeerConnections, *, entropy: Entropy, helpers: Helpers, clock: Clock
+    ) -> None:
         self._clock = clock
-        self.clients: list[Client] = []
+        self.clients: list[ClientSession] = []
         self._sharing = sharing
         self._others = others
         self._passwords = Passwords(entropy, helpers)
@@ -69,7 +71,7 @@ class Users:
             raise HsmRefusal(HsmCode.USER_NOT_FOUND, f"there is no user {name!r}")
         return user
 
-    def check(self, client: Client) -> None:
+    def check(self, client: ClientSession) -> None:
         """Raises `HsmRefusal` if the client's session has ended."""
         user = self.find(client.user)
         if user is None or user.epoch != client.epoch:
@@ -78,7 +80,7 @@ class Users:
 
     # Log-ins.
 
-    async def log_in(self, client: Client, request: LogIn) -> None:
+    async def log_in(self, client: ClientSession, request: LogIn) -> None:
         """Raises `HsmRefusal`."""
         self._existing(request.user)
         turn = self._turns[request.user]
@@ -87,7 +89,7 @@ class Users:
         async with turn:  # One after the other: else many guesses would be under way before the first is counted.
             await self._log_in(client, request)
 
-    async def _log_in(self, client: Client, request: LogIn) -> None:
+    async def _log_in(self, client: ClientSession, request: LogIn) -> None:
         user = self._existing(request.user)
         if user.is_locked:
             raise HsmRefusal(HsmCode.USER_LOCKED, "too many wrong passwords: the officer can unlock the user")
@@ -117,7 +119,7 @@ class Users:
         self._proved[request.user] = user, proof
         return True
 
-    async def _take_over(self, client: Client, name: str, epoch: int) -> None:
+    async def _take_over(self, client: ClientSession, name: str, epoch: int) -> None:
         """Makes the client this user, unless another one is, here or at another member.
 
         It is the user first and asks then. So of two clients that come to two members at once, none or one gets in.
@@ -132,13 +134,13 @@ class Users:
             raise HsmRefusal(HsmCode.USER_LOGGED_IN, f"another client is logged in as {name!r}")
         client.role = HsmRole.USER
 
-    def logged_in(self, name: str, *, besides: Client | None = None) -> bytes:
+    def logged_in(self, name: str, *, besides: ClientSession | None = None) -> bytes:
         """The public key of the client that is this user here."""
         return next((c.public_key for c in self.clients if c.user == name and c is not besides), b"")
 
     # Changes.
 
-    async def change_password(self, client: Client, password: str) -> Spread:
+    async def change_password(self, client: ClientSession, password: str) -> Spread:
         """By the user itself, whose sessions go on. Raises `HsmRefusal`."""
         new = await self._passwords.hash(password)
         async with self._turns[client.user]:

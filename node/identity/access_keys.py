@@ -27,7 +27,7 @@ SECRET_CHARS_MIN = 16
 SECRET_CHARS_MAX = 128
 
 
-class AccessKeyUnfit(ValueError):
+class InvalidAccessKey(ValueError):
     """A user-supplied account id, access key id or secret is invalid. The message never includes the secret."""
 
 
@@ -62,14 +62,14 @@ def new_account(entropy: Entropy) -> AccountId:
 
 
 def check_access_key(account: AccountId, access_key: AccessKeySecret) -> None:
-    """Validates the format of an account id and its access key. Raises `AccessKeyUnfit`."""
+    """Validates the format of an account id and its access key. Raises `InvalidAccessKey`."""
     if not _ACCOUNT.fullmatch(account):
-        raise AccessKeyUnfit(f"an account has twelve decimal digits, not {account[:40]!r}")
+        raise InvalidAccessKey(f"an account has twelve decimal digits, not {account[:40]!r}")
     if not _ACCESS_KEY_ID.fullmatch(access_key.access_key_id):
-        raise AccessKeyUnfit("an access key id has 16 to 128 letters, digits and underscores")
+        raise InvalidAccessKey("an access key id has 16 to 128 letters, digits and underscores")
     secret = access_key.secret
     if not SECRET_CHARS_MIN <= len(secret) <= SECRET_CHARS_MAX or not (secret.isascii() and secret.isprintable()):
-        raise AccessKeyUnfit(
+        raise InvalidAccessKey(
             f"a secret access key has {SECRET_CHARS_MIN} to {SECRET_CHARS_MAX} printable ASCII characters"
         )
 

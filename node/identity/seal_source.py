@@ -37,7 +37,7 @@ RESEALED_NAME: Final = "node.resealed"
 """A copy of `node.sealed` under the new seal. It exists only during a change of seal (seal_change.py)."""
 
 
-class Sealed(Protocol):
+class HasSeal(Protocol):
     """The settings that any node with a seal has: its data directory and its seal."""
 
     @property
@@ -47,7 +47,7 @@ class Sealed(Protocol):
     def seal(self) -> SealConfig: ...
 
 
-def new_seal(config: Sealed, *, disk: Disk, entropy: Entropy) -> Seal:
+def new_seal(config: HasSeal, *, disk: Disk, entropy: Entropy) -> Seal:
     """Returns the seal for a new node, and creates the key file if it doesn't exist. Blocking.
 
     Raises `SealError`.
@@ -61,21 +61,21 @@ def new_seal(config: Sealed, *, disk: Disk, entropy: Entropy) -> Seal:
     return open_key_file(path, data=config.data, disk=disk)
 
 
-def open_seal(config: Sealed, *, disk: Disk) -> Seal:
+def open_seal(config: HasSeal, *, disk: Disk) -> Seal:
     """Opens the seal of an existing node. Blocks until a passphrase is entered, if needed. Raises `SealError`."""
     passphrase = read_passphrase(config.seal) if config.seal.kind is SealKind.PASSPHRASE else b""
     settle_change(config, passphrase, disk=disk)
     return seal_of(config, passphrase, disk=disk)
 
 
-def seal_of(config: Sealed, passphrase: bytes, *, disk: Disk, name: str = SEALED_NAME) -> Seal:
+def seal_of(config: HasSeal, passphrase: bytes, *, disk: Disk, name: str = SEALED_NAME) -> Seal:
     """Returns the configured seal for the sealed file `name`. Key files ignore `passphrase`. Raises `SealError`."""
     if config.seal.kind is SealKind.PASSPHRASE:
         return _passphrase_seal(config, passphrase, disk=disk, name=name)
     return open_key_file(_key_file(config.seal), data=config.data, disk=disk)
 
 
-def _passphrase_seal(config: Sealed, passphrase: bytes, *, disk: Disk, name: str) -> Seal:
+def _passphrase_seal(config: HasSeal, passphrase: bytes, *, disk: Disk, name: str) -> Seal:
     """Derives the seal from the passphrase's raw bytes or, if those don't open the file, from the decoded line.
 
     The raw bytes include any BOM. Someone may have typed the passphrase at first, and later saved it with Notepad or
@@ -104,7 +104,7 @@ def _decoded(line: bytes) -> bytes:
         return line
 
 
-def opens(config: Sealed, passphrase: bytes, *, disk: Disk, name: str = SEALED_NAME) -> bool:
+def opens(config: HasSeal, passphrase: bytes, *, disk: Disk, name: str = SEALED_NAME) -> bool:
     """Whether the configured seal opens the sealed file `name`."""
     try:
         open_bytes(read_sealed(config.data, disk, name), seal_of(config, passphrase, disk=disk, name=name))
@@ -113,7 +113,7 @@ def opens(config: Sealed, passphrase: bytes, *, disk: Disk, name: str = SEALED_N
     return True
 
 
-def settle_change(config: Sealed, passphrase: bytes, *, disk: Disk) -> bool:
+def settle_change(config: HasSeal, passphrase: bytes, *, disk: Disk) -> bool:
     """Recovers from an interrupted change of seal by keeping the file that the configured seal opens.
 
     Returns True if that is the new file. The other file must be removed: it would retain domain keys that the node
@@ -130,7 +130,7 @@ def settle_change(config: Sealed, passphrase: bytes, *, disk: Disk) -> bool:
     return False
 
 
-def seal_warning(config: Sealed) -> str | None:
+def seal_warning(config: HasSeal) -> str | None:
     """Returns a warning if others may be able to read the seal, otherwise None. Call it after `open_seal`."""
     seal = config.seal
     with suppress(OSError):

@@ -59,7 +59,7 @@ LOGIN_ERRORS: Final = {
 """Errors that apply to the whole cluster. Trying another HSM could only lock the user out."""
 
 
-class Failed(Exception):
+class ConnectFailed(Exception):
     """The store can't be connected."""
 
     def __init__(self, code: ConnectionErrorCode, reason: str) -> None:
@@ -67,7 +67,7 @@ class Failed(Exception):
         self.code = code
 
 
-class Over(Exception):
+class AttemptSuperseded(Exception):
     """This node must abandon the attempt: it was superseded, or the node can no longer act as the leader."""
 
 
@@ -104,11 +104,11 @@ class KeyStoreConnector:
             task_status.started()
             while True:
                 self._wakes = trio.Event()
-                self._look(nursery)
+                self._poll(nursery)
                 with trio.move_on_after(LOOK_EVERY_S if self._connecting else inf):
                     await self._wakes.wait()
 
-    def _look(self, nursery: trio.Nursery) -> None:
+    def _poll(self, nursery: trio.Nursery) -> None:
         for store_id in sorted(self._connecting - self._attempts.keys()):
             store = load_key_store(self._consensus.view, store_id)
             if store is not None and self._consensus.leader == self._node:
@@ -145,7 +145,7 @@ class KeyStoreConnector:
         try:
             with attempt.scope:
                 await self._connect(store_id, attempt.number)
-        except Over as reason:
+        except AttemptSuperseded as reason:
             log.info("a custom key store is not connected by this node", store=store_id, reason=str(reason))
         finally:
             del self._attempts[store_id]
@@ -167,19 +167,19 @@ class KeyStoreConnector:
         except NoAccess as reason:
             error = ConnectionErrorCode.INTERNAL_ERROR
             log.warning("custom key store can't be connected", store=store_id, reason=str(reason))
-        except Failed as failure:
+        except ConnectFailed as failure:
             error = failure.code
             log.warning("custom key store can't be connected", store=store_id, reason=str(failure))
         await self._propose(EndConnecting(store_id, number, error))
 
     def _current(self, store_id: str, number: int) -> KeyStoreRecord:
-        """Returns the store's current record. Raises `Over` if this node may no longer contact its HSMs in this
+        """Returns the store's current record. Raises `AttemptSuperseded` if this node may no longer contact its HSMs in this
         attempt."""
         store = load_key_store(self._consensus.view, store_id)
         if store is None or store.state is not ConnectionState.CONNECTING or store.attempt != number:
-            raise Over("the attempt is over")
+            raise AttemptSuperseded("the attempt is over")
         if self._consensus.leader != self._node or not self._consensus.may_serve():
-            raise Over("this node doesn't lead")
+            raise AttemptSuperseded("this node doesn't lead")
         return store
 
     def _new_password(self, store_id: str) -> bytes:
@@ -195,7 +195,7 @@ class KeyStoreConnector:
             raise NoAccess(str(unknown)) from None
 
     async def _propose(self, body: CommandBody) -> None:
-        """Proposes a command. Raises `Over` if it fails or times out; the current leader then retries the attempt."""
+        """Proposes a command. Raises `AttemptSuperseded` if it fails or times out; the current leader then retries the attempt."""
         with trio.move_on_after(PROPOSAL_S):
             try:
                 refusal = (await self._consensus.propose(encode_command(body, self._caller))).error()
@@ -203,18 +203,18 @@ class KeyStoreConnector:
                 refusal = error
             if refusal is None:
                 return
-            raise Over(refusal.message)
-        raise Over("the region doesn't answer")
+            raise AttemptSuperseded(refusal.message)
+        raise AttemptSuperseded("the region doesn't answer")
 
     # The HSMs.
 
     async def _change_password(
         self, access: StoreAccess, tried: Sequence[str], check: Callable[[], KeyStoreRecord]
     ) -> None:
-        """Sets the new password of `kmsuser` on one HSM, which replicates it to the others. Raises `Failed`.
+        """Sets the new password of `kmsuser` on one HSM, which replicates it to the others. Raises `ConnectFailed`.
 
         `tried` lists the passwords that may currently be valid. `check` is called before each request, and may raise
-        `Over`.
+        `AttemptSuperseded`.
         """
         troubles: dict[NodeId, str] = {}
         are_silent = True
@@ -232,12 +232,12 @@ class KeyStoreConnector:
                 await self._tell_missing(spread, access, check)
                 return
         code = ConnectionErrorCode.NETWORK_ERRORS if are_silent else ConnectionErrorCode.INSUFFICIENT_CLOUDHSM_HSMS
-        raise Failed(code, f"no HSM can be used: {troubles}")
+        raise ConnectFailed(code, f"no HSM can be used: {troubles}")
 
     async def _change_at(
         self, member: HsmMember, access: StoreAccess, tried: Sequence[str], check: Callable[[], KeyStoreRecord]
     ) -> Spread:
-        """Logs in to one HSM and changes the password. Raises `HsmRefusal`, `LinkLost` or `Failed`."""
+        """Logs in to one HSM and changes the password. Raises `HsmRefusal`, `LinkLost` or `ConnectFailed`."""
         with trio.move_on_after(HSM_S_MAX):
             check()
             async with connected(
@@ -256,7 +256,7 @@ class KeyStoreConnector:
         async def tell(member: HsmMember) -> None:
             try:
                 await self._change_at(member, access, access.passwords[::-1], check)
-            except (HsmRefusal, LinkLost, Failed, Over) as reason:
+            except (HsmRefusal, LinkLost, ConnectFailed, AttemptSuperseded) as reason:
                 log.info("an HSM has missed the new password of kmsuser", hsm=member.node, reason=str(reason))
 
         async with trio.open_nursery() as nursery:
@@ -269,7 +269,7 @@ class KeyStoreConnector:
 async def _log_in(
     link: HsmLink, access: StoreAccess, tried: Sequence[str], check: Callable[[], KeyStoreRecord]
 ) -> None:
-    """Logs in with the first password that works. Raises `HsmRefusal`, `LinkLost` or `Failed`."""
+    """Logs in with the first password that works. Raises `HsmRefusal`, `LinkLost` or `ConnectFailed`."""
     for password in tried:
         check()
         try:
@@ -280,13 +280,13 @@ async def _log_in(
                 continue
             raise
         if session.cluster_id != access.cluster_id:
-            raise Failed(ConnectionErrorCode.CLUSTER_NOT_FOUND, f"the HSM belongs to {session.cluster_id}")
+            raise ConnectFailed(ConnectionErrorCode.CLUSTER_NOT_FOUND, f"the HSM belongs to {session.cluster_id}")
         return
 
 
 def _raise_if_final(refusal: HsmRefusal) -> None:
-    """Raises `Failed` unless the request may succeed on another HSM."""
+    """Raises `ConnectFailed` unless the request may succeed on another HSM."""
     if refusal.code in LOGIN_ERRORS:
-        raise Failed(LOGIN_ERRORS[refusal.code], str(refusal)) from None
+        raise ConnectFailed(LOGIN_ERRORS[refusal.code], str(refusal)) from None
     if not refusal.retryable:
-        raise Failed(ConnectionErrorCode.INTERNAL_ERROR, f"{refusal.code}: {refusal}") from None
+        raise ConnectFailed(ConnectionErrorCode.INTERNAL_ERROR, f"{refusal.code}: {refusal}") from None

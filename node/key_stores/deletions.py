@@ -19,7 +19,7 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.hsm import DeleteKey, Spread
 from keycluster.node.consensus.interface import Consensus
-from keycluster.node.key_stores.sessions import KeyStoreSessions, NobodyReady, NotAnswered
+from keycluster.node.key_stores.sessions import KeyStoreSessions, NoHsmReady, NoHsmResponse
 
 LOOK_EVERY_S: Final = 5.0
 AGAIN_AFTER_S: Final = 60.0
@@ -97,7 +97,7 @@ class HsmDeletions:
                 request_ids=[NO_REQUEST] * len(names),
                 deadline=trio.current_time() + DELETED_S_MAX,
             )
-        except (NobodyReady, NotAnswered, KmsError) as reason:
+        except (NoHsmReady, NoHsmResponse, KmsError) as reason:
             log.info("HSMs can't delete keys yet", store=store_id, reason=str(reason))
             return None
         found = zip(names, answers, strict=True)

@@ -36,7 +36,7 @@ from keycluster.node.key_stores.connected_stores import all_stores
 from keycluster.node.key_stores.connector import LOGIN_ERRORS
 from keycluster.node.key_stores.deletions import NO_REQUEST
 from keycluster.node.key_stores.member_link import LinkState
-from keycluster.node.key_stores.sessions import HsmStatistics, KeyStoreSessions, NobodyReady, NotAnswered
+from keycluster.node.key_stores.sessions import HsmStatistics, KeyStoreSessions, NoHsmReady, NoHsmResponse
 
 POLL_EVERY_S: Final = 2.0
 """Polling interval. It also limits the commands that a tenant's HSMs can cause, to one per store and poll."""
@@ -151,7 +151,7 @@ class KeyStoreMonitor:
                 deadline=trio.current_time() + RESPONSE_S_MAX,
                 avoided=[node for node in known if node != asked],
             )
-        except (NobodyReady, NotAnswered, KmsError):
+        except (NoHsmReady, NoHsmResponse, KmsError):
             return
         if isinstance(response, Members):  # An HSM with link version 1 rejects the request.
             members, removed = member_changes(cluster, response.records)

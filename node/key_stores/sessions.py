@@ -31,11 +31,11 @@ ASKED_MAX: Final = 4_096
 _ROWS: Final = frozenset({Table.KEY_STORES, Table.HSM_CLUSTERS})
 
 
-class NobodyReady(Exception):
+class NoHsmReady(Exception):
     """None of the store's HSMs is available. The message gives the reason for each, for the log."""
 
 
-class NotAnswered(Exception):
+class NoHsmResponse(Exception):
     """A request was sent to an HSM, but no response arrived, so its outcome is unknown."""
 
     def __init__(self, member: NodeId, reason: str) -> None:
@@ -96,12 +96,12 @@ class StoreSession:
         return link.access.member.az != self._az, link.asked
 
     async def until_ready(self, avoided: Collection[NodeId], *, deadline: float) -> None:
-        """Waits until an HSM is ready or the deadline passes. Raises `NobodyReady` if all of them are away."""
+        """Waits until an HSM is ready or the deadline passes. Raises `NoHsmReady` if all of them are away."""
         with trio.move_on_at(deadline):
             while self.ready(avoided) is None:
                 links = [link for member, link in self._links.items() if member not in avoided]
                 if not any(link.state in HOPEFUL for link in links):
-                    raise NobodyReady("; ".join(f"{link.access.member.node}: {link.trouble}" for link in links))
+                    raise NoHsmReady("; ".join(f"{link.access.member.node}: {link.trouble}" for link in links))
                 await self._moved.wait()
 
     @property
@@ -190,14 +190,14 @@ class KeyStoreSessions:
         return session is not None and session.ready(avoided) is not None
 
     async def until_ready(self, store: str, avoided: Collection[NodeId] = (), *, deadline: float) -> None:
-        """Waits until one of the store's HSMs is ready or the deadline passes. Raises `NobodyReady`.
+        """Waits until one of the store's HSMs is ready or the deadline passes. Raises `NoHsmReady`.
 
         `avoided` lists the HSMs that have already failed this request.
         """
         session = self._sessions.get(store)
         if session is None:
             if store not in self._changed:
-                raise NobodyReady("this node has no session with its HSMs")
+                raise NoHsmReady("this node has no session with its HSMs")
             with trio.move_on_at(deadline):  # The session is about to open.
                 await self._followed.wait()
             return
@@ -215,19 +215,19 @@ class KeyStoreSessions:
         """Sends the requests to one ready HSM, and returns its name and the responses.
 
         The requests are submitted before any other task runs, so the state that the caller has just read is still
-        current. Raises `NotAnswered`, `NobodyReady`, or ThrottlingException if too many requests are in flight.
+        current. Raises `NoHsmResponse`, `NoHsmReady`, or ThrottlingException if too many requests are in flight.
         """
         session = self._sessions.get(store)
         link = None if session is None else session.ready(avoided)
         if session is None or link is None:
-            raise NobodyReady("no HSM is ready")
+            raise NoHsmReady("no HSM is ready")
         if session.asked + len(requests) > ASKED_MAX:
             raise ThrottlingException(THROTTLED_TEXT)
         member = link.access.member.node
         try:
             return member, await link.ask_all(requests, request_ids=request_ids, deadline=deadline)
         except LinkLost as lost:
-            raise NotAnswered(member, str(lost)) from None
+            raise NoHsmResponse(member, str(lost)) from None
 
     def statistics(self) -> tuple[HsmStatistics, ...]:
         return tuple(found for store, session in self._sessions.items() for found in session.statistics(store))

@@ -30,7 +30,7 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import FIRST_GENERATION, SECOND, Instant, LogIndex, NodeId
-from keycluster.node.consensus.alarm import Alarm
+from keycluster.node.consensus.alarm import TableWatcher
 from keycluster.node.membership.late_removals import CAUGHT_UP_NS, LateRemovals
 from keycluster.node.membership.steps import next_membership
 
@@ -80,7 +80,7 @@ def is_awaited(*, known_ns: int, admitted_ns_ago: int, heard_ns_ago: int | None)
 
 
 @dataclass(slots=True)
-class Tenure:
+class LeaderState:
     """The membership actor's state for one period of leadership."""
 
     late: LateRemovals = field(default_factory=LateRemovals)
@@ -116,8 +116,8 @@ class MembershipActor:
         self._view = view
         self._clock = clock
         self._pump = pump
-        self._tenure: Tenure | None = None
-        self.alarm = Alarm(Table.MEMBERS, Table.CLOCK)
+        self._tenure: LeaderState | None = None
+        self.alarm = TableWatcher(Table.MEMBERS, Table.CLOCK)
         """Wakes the actor on every command (each updates the clock table), so the commit history has no gaps."""
 
     def warning(self) -> str | None:
@@ -133,7 +133,7 @@ class MembershipActor:
                 await self._until_leading()
                 continue
             now = self._clock.now()
-            tenure = self._tenure = self._tenure or Tenure()
+            tenure = self._tenure = self._tenure or LeaderState()
             tenure.commits.note(self._replica.core.commit_index, now)
             try:
                 self._next_change(tenure, now)
@@ -142,7 +142,7 @@ class MembershipActor:
             if self._is_as_wanted(tenure):
                 await self.alarm.wait(REST_S)
 
-    def _is_as_wanted(self, tenure: Tenure) -> bool:
+    def _is_as_wanted(self, tenure: LeaderState) -> bool:
         membership = self._replica.core.membership
         staying = {node for node, row in tenure.rows.items() if row.state not in LEAVING}
         return (
@@ -151,7 +151,7 @@ class MembershipActor:
             and set(membership.voters) == wanted_voters(tenure.rows.values()).keys()
         )
 
-    def _next_change(self, tenure: Tenure, now: Instant) -> None:
+    def _next_change(self, tenure: LeaderState, now: Instant) -> None:
         core = self._replica.core
         membership = core.membership
         if core.term_start is None or self._view.applied_index < core.term_start:
@@ -212,7 +212,7 @@ class MembershipActor:
             heard_ns_ago=now - heard_at if heard_at is not None else None,
         )
 
-    def _hand_over(self, fit: Set[NodeId], tenure: Tenure, now: Instant) -> bool:
+    def _hand_over(self, fit: Set[NodeId], tenure: LeaderState, now: Instant) -> bool:
         """Tries to transfer leadership to the voter in `fit` with the longest log.
 
         Returns whether a transfer is in progress. Doesn't start one if there is no such voter, or if the last attempt

@@ -22,7 +22,7 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.actors import next_look
 from keycluster.node.config import NodeConfig
-from keycluster.node.consensus.alarm import Alarm
+from keycluster.node.consensus.alarm import TableWatcher
 from keycluster.node.consensus.interface import Consensus
 
 LOOK_EVERY_S = 1.0  # A single check at startup isn't enough: the row may be stale then.
@@ -49,7 +49,7 @@ class AddressUpdater:
         self._consensus = consensus
         self._connected = connected
         self._send = send
-        self.alarm = Alarm(Table.MEMBERS)
+        self.alarm = TableWatcher(Table.MEMBERS)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Compares the row with the configuration until cancelled."""

@@ -70,7 +70,7 @@ pre-login frame."""
 TOKEN_REFUSED = "The join token is not valid for this node"  # noqa: S105
 
 
-class _Standing(Enum):
+class _TokenUse(Enum):
     FRESH = "the token admits this node"
     REPEATED = "the token has admitted this very node: its answer was lost"
 
@@ -160,7 +160,7 @@ def prepare_admission(
     if authority is None or authority.certificate != secrets.client_ca:
         raise DependencyTimeoutException("This node is renewing its certificates: try another node")
     member = load_member(view, request.node)
-    if member is not None and (standing is _Standing.REPEATED or _is_admitted_so(member, request)):
+    if member is not None and (standing is _TokenUse.REPEATED or _is_admitted_so(member, request)):
         is_certified = is_issued_by(member.certificates[0], secrets.peer_ca)
         again = member if is_certified else _new_member(request, view=view, keyring=keyring, entropy=entropy, now=now)
         return _prepare(None, _admission(again, request, view, secrets, entropy), question, secret, secrets)
@@ -180,7 +180,7 @@ def _check_token(
     keyring: Keyring,
     secrets: NodeSecrets,
     now: ClusterTime,
-) -> tuple[bytes, _Standing]:
+) -> tuple[bytes, _TokenUse]:
     """Returns the token's secret and whether this node has used the token before.
 
     Every failure raises the same AccessDeniedException.
@@ -195,11 +195,11 @@ def _check_token(
     if (token.role, token.az) != (request.role, request.az):
         raise AccessDeniedException(TOKEN_REFUSED)
     if token.used_by is None:
-        return secret, _Standing.FRESH
+        return secret, _TokenUse.FRESH
     member = load_member(view, request.node)
     if token.used_by != request.node or member is None or not _is_same_node(member, request):
         raise AccessDeniedException(TOKEN_REFUSED)
-    return secret, _Standing.REPEATED
+    return secret, _TokenUse.REPEATED
 
 
 def _token_secret(token: JoinTokenRecord | None, keyring: Keyring) -> bytes | None:

@@ -75,7 +75,7 @@ def found_region(
     shares without a region, or a region whose shares nobody holds.
 
     After an interruption, the next attempt clears the directory. A directory that already holds a node is rejected.
-    Raises `FolderTaken`, `SealError`, `AccessKeyUnfit`, `ConfigError` or `OSError`.
+    Raises `DirectoryTaken`, `SealError`, `InvalidAccessKey`, `ConfigError` or `OSError`.
     """
     if config.role is not MemberRole.VOTER:
         raise ConfigError("role: a region's first node must be a voter")

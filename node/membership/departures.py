@@ -11,7 +11,7 @@ import trio
 from keycluster.cluster.schema.audit_spools import SINCE, RequestDrain, load_spool
 from keycluster.cluster.schema.records import MemberRecord, MemberState, Table, load_members, region_version
 from keycluster.cluster.types import SECOND, NodeId
-from keycluster.node.consensus.alarm import Alarm
+from keycluster.node.consensus.alarm import TableWatcher
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
 
@@ -35,7 +35,7 @@ class Departures:
         self._asked_at: dict[NodeId, float] = {}
         self._due_at: dict[NodeId, float] = {}
         """When each node's removal first (`_asked_at`) and last (`_due_at`) came up as the next membership change."""
-        self._alarm = Alarm(Table.MEMBERS)
+        self._alarm = TableWatcher(Table.MEMBERS)
         consensus.subscribe(self._alarm)
 
     def may_leave(self, member: MemberRecord, silent_ns: int | None) -> bool:

@@ -19,7 +19,7 @@ from keycluster.node.consensus.peers import Peer
 from keycluster.node.membership.forgotten import farewell
 
 
-class Directory:
+class PeerDirectory:
     """The current list of peers, from this node's applied state or from a member that has applied more.
 
     Another member's list is needed because only the leader sends entries, and this node's state may lack the leader or
@@ -42,10 +42,10 @@ class Directory:
 
     def peers(self) -> Mapping[NodeId, Peer]:
         if self._peers is None:
-            self._peers = self._look()
+            self._peers = self._load_peers()
         return self._peers
 
-    def _look(self) -> Mapping[NodeId, Peer]:
+    def _load_peers(self) -> Mapping[NodeId, Peer]:
         own, told = self.introduction(), self._told
         if told is not None and told.applied > own.applied:
             own = told

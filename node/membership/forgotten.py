@@ -1,9 +1,9 @@
 """Notifies members that `keycluster recover` dropped (`recovery.py`). They may still be running, unaware of it.
 
-A dropped member that restarts dials the region, gets a `Farewell` (`directory.py`), and stops. But if it was also
+A dropped member that restarts dials the region, gets a `Rejection` (`directory.py`), and stops. But if it was also
 recovered as a lone survivor, each side has dropped the other and neither dials. So the leader periodically calls
-dropped members and sends them a `Farewell`. One that replies with its own `Farewell` is a separate region with the same
-name and keys (split brain), and operators must shut one of the two down.
+dropped members and sends them a `Rejection`. One that replies with its own `Rejection` is a separate region with the
+same name and keys (split brain), and operators must shut one of the two down.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,7 +16,7 @@ from keycluster.cluster.schema.records import ForgottenRecord, MemberState, load
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import SECOND, ClusterTime, NodeId
 from keycluster.node.consensus.peer_call import call_peer
-from keycluster.node.consensus.peer_link import Farewell
+from keycluster.node.consensus.peer_link import Rejection
 from keycluster.node.consensus.peers import Peer
 from keycluster.node.identity.sealing import NodeSecrets
 
@@ -63,7 +63,7 @@ class ForgottenMembers:
             self._others = await self._call() if self._leader() == self._node else ()
 
     async def _call(self) -> tuple[NodeId, ...]:
-        """Sends a `Farewell` to each recently dropped member. Returns those that reply with one."""
+        """Sends a `Rejection` to each recently dropped member. Returns those that reply with one."""
         now, forgotten = self._cluster_time(), load_forgotten(self._view)
         if not forgotten:
             return ()
@@ -73,12 +73,12 @@ class ForgottenMembers:
             if now is None or now - record.since > CALLED_FOR_NS or record.peer_address in taken:
                 continue
             peer = Peer(record.node, record.identity_key, record.peer_address)
-            said = Farewell(farewell(record.node, forgotten))
+            said = Rejection(farewell(record.node, forgotten))
             try:
                 answer = await call_peer(peer, said, network=self._network, secrets=self._secrets())
             except DialError:
                 continue
-            if isinstance(answer, Farewell):
+            if isinstance(answer, Rejection):
                 answering.append(record.node)
         return tuple(answering)
 

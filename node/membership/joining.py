@@ -116,8 +116,8 @@ _pending: msgspec.msgpack.Decoder[PendingKeys] = msgspec.msgpack.Decoder(Pending
 async def join_region(config: NodeConfig, token: JoinToken, *, environment: Environment) -> JoinedRegion:
     """Asks the region to admit this node, and creates the node in the configured data directory.
 
-    Waits up to `ANSWER_SECONDS_MAX` for each of the token's addresses. Raises `JoinFailed`, `FolderTaken`, `SealError`
-    or `OSError`. A cancelled or failed join can be retried.
+    Waits up to `ANSWER_SECONDS_MAX` for each of the token's addresses. Raises `JoinFailed`, `DirectoryTaken`,
+    `SealError` or `OSError`. A cancelled or failed join can be retried.
     """
     # The directory stays locked during the request, so no other process can use it until the join has finished.
     with new_data_folder(config.data, environment.disk, keep_pending=True):

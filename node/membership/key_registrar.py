@@ -14,10 +14,10 @@ from keycluster.cluster.schema.commands import RegisterHybridKey
 from keycluster.cluster.schema.records import MemberState, Table, load_member, load_region, region_version
 from keycluster.cluster.types import NodeId
 from keycluster.node.actors import next_look
-from keycluster.node.consensus.alarm import Alarm
+from keycluster.node.consensus.alarm import TableWatcher
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
-from keycluster.node.consensus.store_work import StoreWork
+from keycluster.node.consensus.store_work import StoreExecutor
 
 LOOK_EVERY_S: Final = 1.0
 REST_S: Final = 60.0  # Longest interval between checks while the key is registered and no member changes.
@@ -31,7 +31,7 @@ class KeyRegistrar:
         *,
         node: NodeId,
         consensus: Consensus,
-        work: StoreWork,
+        work: StoreExecutor,
         hybrid_key: Callable[[], bytes],
         has_domain_keys: Callable[[], bool],
     ) -> None:
@@ -43,7 +43,7 @@ class KeyRegistrar:
         self._has_domain_keys = has_domain_keys
         self._registered: bytes | None = None
         """The key last found in the node's row."""
-        self.alarm = Alarm(Table.MEMBERS)
+        self.alarm = TableWatcher(Table.MEMBERS)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Compares the node's row with its key until cancelled."""

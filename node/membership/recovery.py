@@ -43,7 +43,7 @@ from keycluster.cluster.types import SECOND, ClusterTime, LogIndex, NodeId, Term
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.peer_call import call_peer
-from keycluster.node.consensus.peer_link import Farewell, Hello, lease_timing
+from keycluster.node.consensus.peer_link import Hello, Rejection, lease_timing
 from keycluster.node.consensus.peers import Peer
 from keycluster.node.consensus.raft_driver import newest_stamp
 from keycluster.node.data_folder import Stores
@@ -68,7 +68,7 @@ class Survivor:
 
 
 @dataclass(frozen=True, slots=True)
-class _End:
+class _FinalState:
     """The membership, version and time that result from applying the whole log."""
 
     membership: Membership
@@ -111,7 +111,7 @@ async def check_others_are_gone(
         hello = Hello(KNOWN, config.region, config.node, None, lease_timing(config))
         with suppress(DialError):
             answer = await call_peer(peer, hello, network=environment.network, secrets=secrets)
-            said = f", and says: {answer.reason}" if isinstance(answer, Farewell) else ""
+            said = f", and says: {answer.reason}" if isinstance(answer, Rejection) else ""
             found.append(f"{member.node} responds at {member.peer_address}{said}")
 
     async with trio.open_nursery() as nursery:
@@ -157,7 +157,7 @@ def _decide(node: NodeId, stores: Stores, sealed_file: SealedFile, now: WallTime
     apply_decided(log, stores.state, apply_entry)
 
 
-def _end_of(stores: Stores) -> _End:
+def _end_of(stores: Stores) -> _FinalState:
     log, view = stores.log, stores.state.view
     membership, version, (time, running_ns) = view.membership, region_version(view), newest_stamp(view)
     for entry in read_all(log, LogIndex(view.applied_index + 1), LogIndex(log.last_index + 1)):
@@ -169,4 +169,4 @@ def _end_of(stores: Stores) -> _End:
             with suppress(CommandMalformed):  # Skip it, since `apply` rejects it.
                 payload = decode_payload(entry.payload)
                 time, running_ns = payload.time, payload.running_ns
-    return _End(membership, version, time, running_ns)
+    return _FinalState(membership, version, time, running_ns)

@@ -74,8 +74,8 @@ def restore_region(
     """Creates the region's first node, a voter, in the configured data directory. Blocking: run it in a thread.
 
     After an interruption, the next attempt clears the directory. A directory that already holds a node is rejected.
-    Raises `RestoreFailed`, `FolderTaken`, `SealError`, `AccessKeyUnfit`, `ConfigError`, `StoreError` or `OSError`, and
-    any exception from `backup.content`.
+    Raises `RestoreFailed`, `DirectoryTaken`, `SealError`, `InvalidAccessKey`, `ConfigError`, `StoreError` or `OSError`,
+    and any exception from `backup.content`.
     """
     if config.role is not MemberRole.VOTER:
         raise ConfigError("role: a region's first node must be a voter")

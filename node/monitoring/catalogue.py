@@ -14,7 +14,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:  # `make api` imports this table, so it must not depend on generated code.
-    from keycluster.node.monitoring.seen import Seen
+    from keycluster.node.monitoring.seen import MetricsSnapshot
 
 PREFIX: Final = "keycluster_"
 TAKEN: Final = ""
@@ -29,7 +29,7 @@ class Kind(StrEnum):
 
 Labels = tuple[str, ...]
 Times = list[float]
-"""Histogram values in the layout of `AnswerCounts.times`: a count per bucket, then the sum."""
+"""Histogram values in the layout of `ResponseCounts.times`: a count per bucket, then the sum."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,20 +41,20 @@ class Metric:
     """The description, shown in the docs and as Prometheus' HELP text."""
     kind: Kind
     labels: Labels
-    read: "Callable[[Seen], Mapping[Labels, float | Times]]"
+    read: "Callable[[MetricsSnapshot], Mapping[Labels, float | Times]]"
 
 
-def _one(name: str, text: str, read: "Callable[[Seen], float | None]", *, kind: Kind = Kind.GAUGE) -> Metric:
+def _one(name: str, text: str, read: "Callable[[MetricsSnapshot], float | None]", *, kind: Kind = Kind.GAUGE) -> Metric:
     """Defines a metric without labels. It is omitted while its value is None."""
 
-    def values(seen: "Seen") -> Mapping[Labels, float | Times]:
+    def values(seen: "MetricsSnapshot") -> Mapping[Labels, float | Times]:
         value = read(seen)
         return {} if value is None else {(): value}
 
     return Metric(PREFIX + name, text, kind, (), values)
 
 
-def _count(name: str, text: str, read: "Callable[[Seen], float]") -> Metric:
+def _count(name: str, text: str, read: "Callable[[MetricsSnapshot], float]") -> Metric:
     return _one(name, text, read, kind=Kind.COUNTER)
 
 
@@ -62,14 +62,14 @@ def _each(
     name: str,
     text: str,
     labels: Labels,
-    read: "Callable[[Seen], Mapping[Labels, float | Times]]",
+    read: "Callable[[MetricsSnapshot], Mapping[Labels, float | Times]]",
     *,
     kind: Kind = Kind.GAUGE,
 ) -> Metric:
     return Metric(PREFIX + name, text, kind, labels, read)
 
 
-def _requests(seen: "Seen") -> Iterator[tuple[Labels, float]]:
+def _requests(seen: "MetricsSnapshot") -> Iterator[tuple[Labels, float]]:
     for api, counted in seen.apis.items():
         for operation, times in counted.answers.times.items():
             yield (api, operation, TAKEN), sum(times[:-1])

@@ -14,18 +14,18 @@ from prometheus_client.registry import Collector
 from keycluster.cluster.environment import ProcessUsage
 from keycluster.node.api.answer_counts import BOUNDS_S
 from keycluster.node.monitoring.catalogue import METRICS, Kind, Metric, Times
-from keycluster.node.monitoring.seen import Seen
+from keycluster.node.monitoring.seen import MetricsSnapshot
 from keycluster.node.system.process_usage import own_usage, start_time, total
 
 NO_CHILDREN: Final = ProcessUsage()
 
 
-def families(seen: Seen) -> list[Family]:
+def families(seen: MetricsSnapshot) -> list[Family]:
     """Reads all metrics into a snapshot that is independent of the node, so that another thread can render it."""
     return [_family(metric, seen) for metric in METRICS]
 
 
-def _family(metric: Metric, seen: Seen) -> Family:
+def _family(metric: Metric, seen: MetricsSnapshot) -> Family:
     if metric.kind is Kind.HISTOGRAM:
         histogram = HistogramMetricFamily(metric.name, metric.text, labels=metric.labels)
         for labels, times in metric.read(seen).items():

@@ -19,7 +19,7 @@ from keycluster.node.api.http import HttpParser, HttpRequest
 from keycluster.node.api.limits import DEFAULT_LIMITS, READ_BYTES
 from keycluster.node.config import MetricsConfig
 from keycluster.node.monitoring.families import Format, families, write
-from keycluster.node.monitoring.seen import Seen
+from keycluster.node.monitoring.seen import MetricsSnapshot
 
 CONNECTION_S_MAX: Final = 10.0
 """Time limit for one connection. Equal to Prometheus' default scrape timeout."""
@@ -40,7 +40,12 @@ class MonitoringListener:
     """The node's HTTP server for health checks and metrics. `run` is a supervised actor."""
 
     def __init__(
-        self, config: MetricsConfig, *, network: Network, identity: Renewable[TlsIdentity], look: Callable[[], Seen]
+        self,
+        config: MetricsConfig,
+        *,
+        network: Network,
+        identity: Renewable[TlsIdentity],
+        look: Callable[[], MetricsSnapshot],
     ) -> None:
         """`look` returns a current snapshot of the node."""
         self._config = config

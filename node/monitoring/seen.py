@@ -8,12 +8,12 @@ from keycluster.cluster.environment import Children, Clock, ProcessUsage
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.cluster.wire.admin import BackupStatus
-from keycluster.node.api.answer_counts import AnswerCounts
+from keycluster.node.api.answer_counts import ResponseCounts
 from keycluster.node.audit.delivery import DeliveryStatus
 from keycluster.node.backup.status import backup_status
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.interface import MemberStatus
-from keycluster.node.duties import Duties
+from keycluster.node.duties import NodeServices
 from keycluster.node.member import Member
 from keycluster.node.processes.messages import ApiLoad
 from keycluster.node.processes.supervised import ServerState, SupervisedServer
@@ -25,16 +25,16 @@ NO_RECORDS = "it can't store audit records"
 
 
 @dataclass(frozen=True, slots=True)
-class Api:
+class ApiMetrics:
     """Counters for one of the two APIs, summed over all the node's processes."""
 
-    answers: AnswerCounts
+    answers: ResponseCounts
     connections: int
     turned_away: int
     waiting: int
 
 
-class Seen:
+class MetricsSnapshot:
     """The source of metric values and readiness. A new instance is created for each monitoring request."""
 
     def __init__(
@@ -44,7 +44,7 @@ class Seen:
         release: str,
         member: Member,
         server: RequestServer,
-        duties: Duties,
+        duties: NodeServices,
         others: Sequence[SupervisedServer] = (),
         clock: Clock,
         restarts: Callable[[], int],
@@ -79,12 +79,12 @@ class Seen:
         return self.member.replica.core
 
     @property
-    def apis(self) -> dict[str, Api]:
+    def apis(self) -> dict[str, ApiMetrics]:
         """Each API's counters, keyed by its name in the configuration."""
         apis = {}
         for name, api in self.server.apis.items():
             loads = [other.condition.apis.get(name, ApiLoad()) for other in self.others]
-            apis[name] = Api(
+            apis[name] = ApiMetrics(
                 api.counts,
                 connections=api.connections.count + sum(load.connections for load in loads),
                 turned_away=api.connections.refused + api.connections.evicted,

@@ -49,7 +49,7 @@ from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ConflictException, KMSInternalException
 from keycluster.node.audit.digests.content import digest_name
-from keycluster.node.backup.maker import BackupMaker
+from keycluster.node.backup.maker import BackupProducer
 from keycluster.node.backup.status import backup_status
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.identity.access_keys import generate_access_key, new_account, seal_access_key
@@ -105,7 +105,7 @@ class AdminHandlers:
     az: str
     consensus: Consensus
     audit: Callable[[], AuditStatus] = AuditStatus
-    backups: BackupMaker | None = None
+    backups: BackupProducer | None = None
     """None: this node makes none."""
     servers: Callable[[], tuple[admin.RequestServerStatus, ...]] = tuple
     deliver: Callable[[], Awaitable[admin.DeliverAuditRecordsResponse]] | None = None
@@ -310,7 +310,7 @@ class AdminHandlers:
         await self._change(call, commands.RecordBackup(ClusterTime(call.request.taken), call.request.recovery_key))
         return admin.RecordBackupResponse()
 
-    def _maker(self) -> BackupMaker:
+    def _maker(self) -> BackupProducer:
         if self.backups is None:
             raise KMSInternalException("", detail="this node makes no backups")
         return self.backups

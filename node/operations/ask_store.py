@@ -8,12 +8,12 @@ from msgspec import Struct
 from keycluster.cluster.wire.hsm import HsmMessage, HsmRequest
 
 
-class AskStore(Struct, frozen=True, gc=False):
+class KeyStoreRequest(Struct, frozen=True, gc=False):
     """Handlers can't wait, so dispatch asks for them.
 
     On the data plane `then` makes the response from the HSMs' answers, in a write the command that is proposed. It may
-    also return another `AskStore`, and raise a KmsError. It runs later than the handler, so it reads no state: whether
-    the store may still be used is checked again before the answer leaves.
+    also return another `KeyStoreRequest`, and raise a KmsError. It runs later than the handler, so it reads no state:
+    whether the store may still be used is checked again before the answer leaves.
     """
 
     store: str

@@ -12,7 +12,7 @@ from keycluster.cluster.wire.errors import (
     UnsupportedOperationException,
     ValidationException,
 )
-from keycluster.node.operations.hot_key import HotKey
+from keycluster.node.operations.hot_key import CachedKey
 from keycluster.node.operations.invocation import Invocation
 from keycluster.node.operations.slow import with_key
 from keycluster.node.operations.use_checks import check_recipient, end_dry_run, usable_key
@@ -57,7 +57,7 @@ def verify(call: Invocation, request: wire.VerifyRequest) -> wire.VerifyResponse
     return wire.VerifyResponse(key_id=key.arn, signature_valid=True, signing_algorithm=algorithm)
 
 
-def _message_type(key: HotKey, request: wire.SignRequest | wire.VerifyRequest) -> str:
+def _message_type(key: CachedKey, request: wire.SignRequest | wire.VerifyRequest) -> str:
     algorithm, message_type = request.signing_algorithm, request.message_type or key_specs.RAW
     lengths = key_pairs.message_types(key.spec, algorithm)
     if message_type not in lengths:

@@ -35,12 +35,12 @@ _Question = tuple[int, str, tuple[tuple[str, str], ...] | None]
 """The grantee's number, the action, and the encryption context if it can matter."""
 
 
-class _Known(NamedTuple):
+class _CachedGrantee(NamedTuple):
     number: int
     grantee: Grantee
 
 
-class CachedGrants:
+class GrantCache:
     """One node's."""
 
     def __init__(self, cache: RowCache) -> None:
@@ -67,12 +67,12 @@ class CachedGrants:
                 return answer
         return ""
 
-    def _load(self, state: StateReader, row: bytes) -> _Known | None:
+    def _load(self, state: StateReader, row: bytes) -> _CachedGrantee | None:
         stored = state.get(_GRANTEES, row)
         if stored is None:
             return None
         record = decode_record(stored, GranteeRecord)
-        known = _Known(next(_numbers), Grantee(state, row, record))
+        known = _CachedGrantee(next(_numbers), Grantee(state, row, record))
         weight = _ENTRY_BYTES + _BYTES_PER_ROW_BYTE * len(stored)
         weight += sum(_FORM_BYTES + _STRING_BYTES * len(form.names) for form in record.forms)
         self._cache.keep((_GRANTEES, row), known, weight, account=record.account)

@@ -7,9 +7,9 @@ All handlers check in the same order:
 2. The key, and whether the caller may use it. A key that doesn't exist and one of another account give the same answer.
 3. Whether the key's state and kind allow the operation.
 
-The cryptography comes last. For a key in a custom key store, HSMs do it: the handler returns an `AskStore` instead of
-the response (`store_keys.py`). A dry run ends after the last check that can refuse the request, which for a blob is its
-decryption. Codes and texts of errors are AWS's.
+The cryptography comes last. For a key in a custom key store, HSMs do it: the handler returns an `KeyStoreRequest`
+instead of the response (`store_keys.py`). A dry run ends after the last check that can refuse the request, which for a
+blob is its decryption. Codes and texts of errors are AWS's.
 """
 
 from collections.abc import Callable, Mapping
@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
-from keycluster.cluster.authorisation.authorise import Unseen
+from keycluster.cluster.authorisation.authorise import HiddenKeyDenied
 from keycluster.cluster.crypto.blob import (
     RANDOM_BYTES,
     Blob,
@@ -56,8 +56,8 @@ from keycluster.cluster.wire.operations import (
     ReEncryptResponse,
 )
 from keycluster.node.operations import rsa_encryption
-from keycluster.node.operations.ask_store import AskStore
-from keycluster.node.operations.hot_key import HotKey
+from keycluster.node.operations.ask_store import KeyStoreRequest
+from keycluster.node.operations.hot_key import CachedKey
 from keycluster.node.operations.invocation import Invocation
 from keycluster.node.operations.slow import new_key_pair
 from keycluster.node.operations.store_keys import decrypt_in_store, encrypt_in_store, random_from_store
@@ -77,7 +77,7 @@ WRONG_KEY: Final = "The key ID in the request does not identify a CMK that can p
 EITHER_SIZE: Final = "Please specify either number of bytes or key spec."
 
 
-def encrypt(call: Invocation, request: EncryptRequest) -> EncryptResponse | AskStore:
+def encrypt(call: Invocation, request: EncryptRequest) -> EncryptResponse | KeyStoreRequest:
     encryption_context = _canonical(request.encryption_context)
     key = call.resolve(request.key_id)
     algorithm = _check_usable(call, key, request.encryption_algorithm, request.encryption_context)
@@ -94,11 +94,11 @@ def encrypt(call: Invocation, request: EncryptRequest) -> EncryptResponse | AskS
     )
 
 
-def _encrypted(key: HotKey, blob: bytes) -> EncryptResponse:
+def _encrypted(key: CachedKey, blob: bytes) -> EncryptResponse:
     return EncryptResponse(ciphertext_blob=blob, key_id=key.arn, encryption_algorithm=SYMMETRIC_DEFAULT)
 
 
-def decrypt(call: Invocation, request: DecryptRequest) -> DecryptResponse | AskStore:
+def decrypt(call: Invocation, request: DecryptRequest) -> DecryptResponse | KeyStoreRequest:
     encryption_context = _canonical(request.encryption_context)
     check_recipient(request.recipient)
     if _ignores_ciphertext(request.dry_run, request.dry_run_modifiers):
@@ -117,7 +117,7 @@ def decrypt(call: Invocation, request: DecryptRequest) -> DecryptResponse | AskS
     return _decrypted(request, key, blob, _open(key, blob, encryption_context))
 
 
-def _decrypted(request: DecryptRequest, key: HotKey, blob: Blob | StoreBlob, plaintext: bytes) -> DecryptResponse:
+def _decrypted(request: DecryptRequest, key: CachedKey, blob: Blob | StoreBlob, plaintext: bytes) -> DecryptResponse:
     end_dry_run(request.dry_run)
     return DecryptResponse(
         key_id=key.arn,
@@ -127,7 +127,7 @@ def _decrypted(request: DecryptRequest, key: HotKey, blob: Blob | StoreBlob, pla
     )
 
 
-def re_encrypt(call: Invocation, request: ReEncryptRequest) -> ReEncryptResponse | AskStore:
+def re_encrypt(call: Invocation, request: ReEncryptRequest) -> ReEncryptResponse | KeyStoreRequest:
     """Decrypts, and encrypts again with a context of its own. Both keys are checked before the decryption."""
     source_context = _canonical(request.source_encryption_context)
     destination_context = _canonical(request.destination_encryption_context)
@@ -141,7 +141,7 @@ def re_encrypt(call: Invocation, request: ReEncryptRequest) -> ReEncryptResponse
     algorithm = _check_usable(call, source, request.source_encryption_algorithm, request.source_encryption_context)
     destination, backing = _destination(call, request)
 
-    def encrypt_again(plaintext: bytes) -> ReEncryptResponse | AskStore:
+    def encrypt_again(plaintext: bytes) -> ReEncryptResponse | KeyStoreRequest:
         if destination.record.public_key:
             wanted = request.destination_encryption_algorithm or ""
             return respond(rsa_encryption.encrypt(call, destination, wanted, plaintext, dry_run=request.dry_run))
@@ -159,7 +159,11 @@ def re_encrypt(call: Invocation, request: ReEncryptRequest) -> ReEncryptResponse
 
 
 def _re_encrypted(
-    request: ReEncryptRequest, source: HotKey, old_blob: Blob | StoreBlob | None, destination: HotKey, new_blob: bytes
+    request: ReEncryptRequest,
+    source: CachedKey,
+    old_blob: Blob | StoreBlob | None,
+    destination: CachedKey,
+    new_blob: bytes,
 ) -> ReEncryptResponse:
     return ReEncryptResponse(
         ciphertext_blob=new_blob,
@@ -172,10 +176,10 @@ def _re_encrypted(
     )
 
 
-def generate_data_key(call: Invocation, request: GenerateDataKeyRequest) -> GenerateDataKeyResponse | AskStore:
+def generate_data_key(call: Invocation, request: GenerateDataKeyRequest) -> GenerateDataKeyResponse | KeyStoreRequest:
     check_recipient(request.recipient)
 
-    def respond(key: HotKey, data_key: bytes, blob: bytes) -> GenerateDataKeyResponse:
+    def respond(key: CachedKey, data_key: bytes, blob: bytes) -> GenerateDataKeyResponse:
         return GenerateDataKeyResponse(
             ciphertext_blob=blob, plaintext=data_key, key_id=key.arn, key_material_id=_current_material(key)
         )
@@ -185,8 +189,8 @@ def generate_data_key(call: Invocation, request: GenerateDataKeyRequest) -> Gene
 
 def generate_data_key_without_plaintext(
     call: Invocation, request: GenerateDataKeyWithoutPlaintextRequest
-) -> GenerateDataKeyWithoutPlaintextResponse | AskStore:
-    def respond(key: HotKey, _data_key: bytes, blob: bytes) -> GenerateDataKeyWithoutPlaintextResponse:
+) -> GenerateDataKeyWithoutPlaintextResponse | KeyStoreRequest:
+    def respond(key: CachedKey, _data_key: bytes, blob: bytes) -> GenerateDataKeyWithoutPlaintextResponse:
         return GenerateDataKeyWithoutPlaintextResponse(
             ciphertext_blob=blob, key_id=key.arn, key_material_id=_current_material(key)
         )
@@ -197,7 +201,7 @@ def generate_data_key_without_plaintext(
 def generate_data_key_pair(call: Invocation, request: GenerateDataKeyPairRequest) -> GenerateDataKeyPairResponse:
     check_recipient(request.recipient)
 
-    def respond(key: HotKey, private_key: bytes, public_key: bytes, blob: bytes) -> GenerateDataKeyPairResponse:
+    def respond(key: CachedKey, private_key: bytes, public_key: bytes, blob: bytes) -> GenerateDataKeyPairResponse:
         return GenerateDataKeyPairResponse(
             private_key_ciphertext_blob=blob,
             private_key_plaintext=private_key,
@@ -213,7 +217,9 @@ def generate_data_key_pair(call: Invocation, request: GenerateDataKeyPairRequest
 def generate_data_key_pair_without_plaintext(
     call: Invocation, request: GenerateDataKeyPairWithoutPlaintextRequest
 ) -> GenerateDataKeyPairWithoutPlaintextResponse:
-    def respond(key: HotKey, _: bytes, public_key: bytes, blob: bytes) -> GenerateDataKeyPairWithoutPlaintextResponse:
+    def respond(
+        key: CachedKey, _: bytes, public_key: bytes, blob: bytes
+    ) -> GenerateDataKeyPairWithoutPlaintextResponse:
         return GenerateDataKeyPairWithoutPlaintextResponse(
             private_key_ciphertext_blob=blob,
             public_key=public_key,
@@ -225,7 +231,7 @@ def generate_data_key_pair_without_plaintext(
     return _new_data_key_pair(call, request, respond)
 
 
-def generate_random(call: Invocation, request: GenerateRandomRequest) -> GenerateRandomResponse | AskStore:
+def generate_random(call: Invocation, request: GenerateRandomRequest) -> GenerateRandomResponse | KeyStoreRequest:
     """Returns random bytes from this node, or from an HSM of the custom key store that the request names."""
     if request.number_of_bytes is None:
         raise ValidationException("NumberOfBytes is required.")
@@ -243,8 +249,8 @@ def _random_bytes(plaintext: bytes) -> GenerateRandomResponse:
 def _new_data_key(
     call: Invocation,
     request: GenerateDataKeyRequest | GenerateDataKeyWithoutPlaintextRequest,
-    respond: Callable[[HotKey, bytes, bytes], T],
-) -> T | AskStore:
+    respond: Callable[[CachedKey, bytes, bytes], T],
+) -> T | KeyStoreRequest:
     """Makes a data key. `respond` gets the KMS key that encrypted it, the data key and its blob."""
     size = _data_key_bytes(request.key_spec, request.number_of_bytes)
     encryption_context = _canonical(request.encryption_context)
@@ -262,7 +268,7 @@ def _new_data_key(
 def _new_data_key_pair(
     call: Invocation,
     request: GenerateDataKeyPairRequest | GenerateDataKeyPairWithoutPlaintextRequest,
-    respond: Callable[[HotKey, bytes, bytes, bytes], T],
+    respond: Callable[[CachedKey, bytes, bytes, bytes], T],
 ) -> T:
     """The same for a key pair. `respond` gets the KMS key, the private and the public key, and the blob."""
     check_offered("KeyPairSpec", request.key_pair_spec)
@@ -279,7 +285,7 @@ def _new_data_key_pair(
     return respond(key, private.der, public_key, blob)
 
 
-def _current_material(key: HotKey) -> str:
+def _current_material(key: CachedKey) -> str:
     return key_material_id(key.record.key_id, key.record.current.id)
 
 
@@ -292,7 +298,7 @@ def _data_key_bytes(key_spec: str | None, number_of_bytes: int | None) -> int:
     raise ValidationException(EITHER_SIZE)
 
 
-def _destination(call: Invocation, request: ReEncryptRequest) -> tuple[HotKey, BlobKey | None]:
+def _destination(call: Invocation, request: ReEncryptRequest) -> tuple[CachedKey, BlobKey | None]:
     """The key that ReEncrypt encrypts under, and its backing key unless that is in HSMs or a key pair."""
     key = call.resolve_destination(request.destination_key_id)
     _check_usable(call, key, request.destination_encryption_algorithm, request.destination_encryption_context)
@@ -301,7 +307,7 @@ def _destination(call: Invocation, request: ReEncryptRequest) -> tuple[HotKey, B
 
 def _source(
     call: Invocation, ciphertext: bytes, encryption_context: bytes, named: str | None, algorithm: str | None
-) -> tuple[HotKey, Blob | StoreBlob | None]:
+) -> tuple[CachedKey, Blob | StoreBlob | None]:
     """The key that is to decrypt, and the blob. RSA's ciphertexts are bare: they are no blobs, and name no key."""
     is_bare = algorithm is not None and algorithm != SYMMETRIC_DEFAULT
     if is_bare and named is not None:
@@ -318,16 +324,18 @@ def _source(
     return key, None if is_bare else blob
 
 
-def _open_bare(call: Invocation, key: HotKey, algorithm: str, ciphertext: bytes) -> bytes:
+def _open_bare(call: Invocation, key: CachedKey, algorithm: str, ciphertext: bytes) -> bytes:
     if not key.record.public_key:
         raise InvalidCiphertextException
     return rsa_encryption.decrypt(call, key, algorithm, ciphertext)
 
 
-def _key_of_blob(call: Invocation, blob: Blob | StoreBlob, encryption_context: bytes, *, named: str | None) -> HotKey:
+def _key_of_blob(
+    call: Invocation, blob: Blob | StoreBlob, encryption_context: bytes, *, named: str | None
+) -> CachedKey:
     """Finds the key that the blob names. If the request names a key too, it must be the same one.
 
-    Raises IncorrectKeyException if it isn't, and `Unseen` if there is none that the caller may use.
+    Raises IncorrectKeyException if it isn't, and `HiddenKeyDenied` if there is none that the caller may use.
     """
     if named is not None:
         key = call.resolve(named)
@@ -337,7 +345,7 @@ def _key_of_blob(call: Invocation, blob: Blob | StoreBlob, encryption_context: b
     claimed = call.claimed_key(blob.key_id)
     if claimed is None:
         _decrypt_in_vain(call, blob, encryption_context)
-        raise Unseen(NO_USABLE_KEY)
+        raise HiddenKeyDenied(NO_USABLE_KEY)
     return claimed
 
 
@@ -351,7 +359,7 @@ def _decrypt_in_vain(call: Invocation, blob: Blob | StoreBlob, encryption_contex
             call.node.decoy.decrypt(blob, encryption_context)
 
 
-def _open(key: HotKey, blob: Blob | StoreBlob, encryption_context: bytes) -> bytes:
+def _open(key: CachedKey, blob: Blob | StoreBlob, encryption_context: bytes) -> bytes:
     """Returns the plaintext. An unknown backing key, another context and changed bytes give the same error, without a
     text."""
     backing = key.blob_key(blob.backing_key_id)
@@ -371,7 +379,7 @@ def _canonical(encryption_context: Mapping[str, str] | None) -> bytes:
 
 
 def _check_usable(
-    call: Invocation, key: HotKey, algorithm: str | None, encryption_context: Mapping[str, str] | None
+    call: Invocation, key: CachedKey, algorithm: str | None, encryption_context: Mapping[str, str] | None
 ) -> str:
     """Returns the algorithm, which is the symmetric one if the request names none."""
     call.check_state(key)

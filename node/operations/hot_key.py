@@ -24,7 +24,7 @@ _NAME_BYTES: Final = 600
 """Memory for a tag, alias, account or import token in a key's record, beyond its characters. Measured."""
 
 
-class HotKey(msgspec.Struct, eq=False, gc=False):
+class CachedKey(msgspec.Struct, eq=False, gc=False):
     """A key's record and ARN, and its backing keys, each unwrapped when it is first needed.
 
     The material of a key in a custom key store is in HSMs, so it has no backing key here (`store_keys.py`).

@@ -37,7 +37,7 @@ from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import KmsError, UnsupportedOperationException, ValidationException
 from keycluster.node.backing_keys import key_token
 from keycluster.node.operations import private_key_check
-from keycluster.node.operations.hot_key import HotKey
+from keycluster.node.operations.hot_key import CachedKey
 from keycluster.node.operations.invocation import Invocation
 from keycluster.node.operations.slow import Cost, in_thread, new_key_pair, result_of
 
@@ -108,7 +108,9 @@ def _expiry(request: wire.ImportKeyMaterialRequest) -> ClusterTime | None:
     return ClusterTime(round(valid_to * 1_000) * MILLISECOND)
 
 
-def _allowed_key(call: Invocation, body: commands.GetParametersForImport | commands.ImportKeyMaterial) -> HotKey | None:
+def _allowed_key(
+    call: Invocation, body: commands.GetParametersForImport | commands.ImportKeyMaterial
+) -> CachedKey | None:
     """None if `apply` would refuse the command for its key or its caller, by this node's state."""
     node, action = call.node, call.operation.action
     with suppress(KmsError):
@@ -121,7 +123,7 @@ def _allowed_key(call: Invocation, body: commands.GetParametersForImport | comma
     return None
 
 
-def _unwrap(call: Invocation, key: HotKey, token: ImportToken, wrapped: bytes) -> bytes | Flaw:
+def _unwrap(call: Invocation, key: CachedKey, token: ImportToken, wrapped: bytes) -> bytes | Flaw:
     record = key.record
     if token.blob.key_id != record.key_id:
         return Flaw.TOKEN
@@ -137,7 +139,7 @@ def _unwrap(call: Invocation, key: HotKey, token: ImportToken, wrapped: bytes) -
     return Flaw.WRAPPING if material is None else material
 
 
-def _accept(call: Invocation, key: HotKey, material: bytes) -> Material | Flaw:
+def _accept(call: Invocation, key: CachedKey, material: bytes) -> Material | Flaw:
     spec = key.spec
     if spec.is_pair and len(material) in spec.material_bytes:
         module, question = private_key_check.__name__, private_key_check.question(spec, material)

@@ -18,13 +18,13 @@ from keycluster.cluster.schema.records import KeyRecord
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire.errors import AccessDeniedException, InvalidArnException
 from keycluster.node.audit.answer import BOTH, Audience, CallDetails
-from keycluster.node.operations.hot_key import HotKey
+from keycluster.node.operations.hot_key import CachedKey
 from keycluster.node.operations.node_context import NodeContext
 
 _ANY_STATE: Final = KeyStates.ANY  # An enumeration's member takes ten times as long to look up as a global name.
 
 
-class NotCleared(Exception):
+class AuthorisationSkipped(Exception):
     """A handler answered without asking whether caller and key state allow it: a fault of ours."""
 
 
@@ -59,7 +59,7 @@ class Invocation:
         self.node = node
         self.clearances = 0
         """How many keys the caller may use, in a state that allows the operation. Not counted for writes."""
-        self.authorised: HotKey | None = None
+        self.authorised: CachedKey | None = None
         """The last key that the caller may use. Its state is still to be checked."""
         self.request_id = request_id
         """For writes: all attempts at one change have the same."""
@@ -83,7 +83,7 @@ class Invocation:
         self.node.rights.check_on(self.caller, self.operation.action, resource, self.request)
         self.clearances += 1
 
-    def resolve(self, reference: str) -> HotKey:
+    def resolve(self, reference: str) -> CachedKey:
         """The key that an id, ARN, alias or alias ARN names, if the caller may do this with it.
 
         Raises NotFoundException, InvalidArnException or AccessDeniedException. `check_state` must follow.
@@ -91,12 +91,12 @@ class Invocation:
         self.authorised = key = self._authorised(reference, self.operation.action)
         return key
 
-    def resolve_destination(self, reference: str) -> HotKey:
+    def resolve_destination(self, reference: str) -> CachedKey:
         """As `resolve`, for the key that ReEncrypt encrypts under: a policy allows that by an action of its own."""
         self.authorised = key = self._authorised(reference, self.operation.destination_action or "")
         return key
 
-    def _authorised(self, reference: str, action: str) -> HotKey:
+    def _authorised(self, reference: str, action: str) -> CachedKey:
         try:
             key = self.node.resolve(reference, self.caller, action=action, request=self.request)
         except AccessDeniedException:
@@ -105,7 +105,7 @@ class Invocation:
         self.details.resources[key.arn] = BOTH
         return key
 
-    def claimed_key(self, key_id: KeyId) -> HotKey | None:
+    def claimed_key(self, key_id: KeyId) -> CachedKey | None:
         """The key that a blob claims, or None if there is none that the caller may use. Both take the same time."""
         self.authorised = key = self.node.claimed_key(
             key_id, self.caller, action=self.operation.action, request=self.request
@@ -116,10 +116,10 @@ class Invocation:
             self.details.resources[key.arn] = BOTH
         return key
 
-    def check_state(self, key: HotKey) -> None:
+    def check_state(self, key: CachedKey) -> None:
         """Raises DisabledException or KMSInvalidStateException unless the key's state allows the operation."""
         if key is not self.authorised:
-            raise NotCleared(self.operation.name)
+            raise AuthorisationSkipped(self.operation.name)
         record, state = key.record, key.record.state
         if record.custom_key_store_id:
             state = state_in_store(record, self.node.key_store(record.custom_key_store_id))
@@ -173,9 +173,9 @@ def carry_out(
     computed: dict[Hashable, Any] | None = None,
     details: CallDetails | None = None,
 ) -> Any:
-    """The handler's response. Raises KmsError, or `NotCleared`."""
+    """The handler's response. Raises KmsError, or `AuthorisationSkipped`."""
     invocation = Invocation(operation, caller, node, request=request, computed=computed, details=details)
     response = handler(invocation, request)
     if invocation.clearances < operation.clearances:
-        raise NotCleared(operation.name)
+        raise AuthorisationSkipped(operation.name)
     return response

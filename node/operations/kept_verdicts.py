@@ -1,6 +1,6 @@
 """What policies said, kept together with all that it rests on.
 
-A verdict rests on key, identity, principal and action, by which `rights.py` finds a `KeptVerdicts`, and on what
+A verdict rests on key, identity, principal and action, by which `rights.py` finds a `DecisionCache`, and on what
 conditions asked of the request. Most ask nothing, and a few for the caller's address or for some pair of the encryption
 context. So a verdict is kept under just these facts, and is good for every request that has the same.
 
@@ -42,7 +42,7 @@ _STRING_BYTES: Final = 200
 _CHARACTER_BYTES: Final = 4
 
 
-class KeptVerdicts:
+class DecisionCache:
     """What policies say to one principal about one action on one key."""
 
     __slots__ = ("_action", "_asked", "_asks_more", "_asks_time", "_by_names", "_context", "_of_caller", "_of_request")

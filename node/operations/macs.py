@@ -6,7 +6,7 @@ from keycluster.cluster.crypto.key_pairs import hash_of
 from keycluster.cluster.key_specs import GENERATE_VERIFY_MAC
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import KMSInvalidMacException
-from keycluster.node.operations.hot_key import HotKey
+from keycluster.node.operations.hot_key import CachedKey
 from keycluster.node.operations.invocation import Invocation
 from keycluster.node.operations.use_checks import end_dry_run, usable_key
 
@@ -25,5 +25,5 @@ def verify_mac(call: Invocation, request: wire.VerifyMacRequest) -> wire.VerifyM
     return wire.VerifyMacResponse(key_id=key.arn, mac_valid=True, mac_algorithm=request.mac_algorithm)
 
 
-def _mac(key: HotKey, request: wire.GenerateMacRequest | wire.VerifyMacRequest) -> bytes:
+def _mac(key: CachedKey, request: wire.GenerateMacRequest | wire.VerifyMacRequest) -> bytes:
     return hmac.digest(key.secret, request.message, hash_of(request.mac_algorithm).name)

@@ -46,8 +46,8 @@ from keycluster.cluster.wire.errors import (
 from keycluster.node.audit.key_uses import KeyUses
 from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.operations.credential import Credential
-from keycluster.node.operations.hot_key import HotKey, raise_unavailable
-from keycluster.node.operations.rights import HotIdentity, Rights
+from keycluster.node.operations.hot_key import CachedKey, raise_unavailable
+from keycluster.node.operations.rights import Authoriser, CachedIdentity
 from keycluster.node.operations.row_cache import Row, RowCache, oldest_of
 
 CACHE_BYTES_MAX = 40 * 1024 * 1024  # Unless told otherwise: 10,000 keys in use at once.
@@ -93,7 +93,7 @@ class NodeContext:
         self.consensus = consensus
         self.uses = uses or KeyUses()
         self.cache = RowCache(cache_bytes_max)
-        self.rights = Rights(self)
+        self.rights = Authoriser(self)
         # Key ids by account and by the text that named the key. Only an alias ever names another key later.
         self._resolutions: dict[str, KeyId] = {}
         self._resolutions_max = cache_bytes_max // CACHE_BYTES_A_RESOLUTION
@@ -125,7 +125,7 @@ class NodeContext:
             raise KeyUnavailableException("", detail="the region's time isn't known here")
         return now
 
-    def resolve(self, text: str, caller: Caller, *, action: str, request: Any = None) -> HotKey:
+    def resolve(self, text: str, caller: Caller, *, action: str, request: Any = None) -> CachedKey:
         """Returns the key that a key id, key ARN, alias name or alias ARN names, if `caller` may do `action` with it.
 
         `request`: what is asked for, as a wire type. Conditions may ask what it says.
@@ -149,7 +149,7 @@ class NodeContext:
         except KmsError:
             return None
 
-    def _find(self, text: str, caller: Caller, action: str) -> HotKey:
+    def _find(self, text: str, caller: Caller, action: str) -> CachedKey:
         record = resolve(self.view, text, caller, self.region_record, action=action, aliases=True, own_key=self.key)
         if len(text) <= RESOLUTION_CHARS_MAX:
             if len(self._resolutions) >= self._resolutions_max:
@@ -158,23 +158,23 @@ class NodeContext:
             self._resolutions[f"{caller.account} {text}"] = record.key_id
         key = self.hot_key(record.key_id)
         require(key is not None, f"key {record.key_id} was resolved and isn't there")
-        return cast(HotKey, key)
+        return cast(CachedKey, key)
 
-    def claimed_key(self, key_id: KeyId, caller: Caller, *, action: str, request: Any = None) -> HotKey | None:
+    def claimed_key(self, key_id: KeyId, caller: Caller, *, action: str, request: Any = None) -> CachedKey | None:
         """Returns the key that a blob claims, or None if there is no such key or `caller` may not do `action` with it.
 
         If the caller's account has nothing to do with the key, both take the same time: only index rows are looked for,
         and they aren't there. The key's own row is never read, whatever its size, and whether or not its owner has just
-        used it. Where the key's policy had to be asked, the refusal is held back (`Unseen`).
+        used it. Where the key's policy had to be asked, the refusal is held back (`HiddenKeyDenied`).
         """
-        key: HotKey | None = self.cache.get((_KEYS, key_row(key_id)))
+        key: CachedKey | None = self.cache.get((_KEYS, key_row(key_id)))
         if key is None or not names_account(key.record, caller.account):
             is_own, is_known = owns_key(self.view, caller.account, key_id), is_shared(self.view, caller, key_id)
             if not is_own and not is_known:
                 return None
             key = self.hot_key(key_id)
             require(key is not None, f"account {caller.account} knows key {key_id}, which isn't there")
-            key = cast(HotKey, key)
+            key = cast(CachedKey, key)
         if not is_root_by_default(caller, key.record):
             try:
                 self.rights.check(caller, action, key, request)
@@ -187,10 +187,10 @@ class NodeContext:
         key = self.hot_key(key_id)
         return None if key is None else key.record
 
-    def hot_key(self, key_id: KeyId) -> HotKey | None:
+    def hot_key(self, key_id: KeyId) -> CachedKey | None:
         """The key, ready for use, of any account. The caller of this method has to authorise its use."""
         row = (_KEYS, key_row(key_id))
-        kept: HotKey | None = self.cache.get(row)
+        kept: CachedKey | None = self.cache.get(row)
         if kept is not None:
             return kept
         stored = self.view.get(*row)
@@ -198,15 +198,15 @@ class NodeContext:
             return None
         record = decode_record(stored, KeyRecord)
         arn = key_arn(self.region_record, record.account, key_id)
-        key = HotKey(record, arn, self.keyring, weakref.proxy(self.consensus))  # Which refers to this cache.
+        key = CachedKey(record, arn, self.keyring, weakref.proxy(self.consensus))  # Which refers to this cache.
         weight = _ENTRY_BYTES + _BYTES_PER_ROW_BYTE * len(stored) + _BACKING_KEY_BYTES * len(record.backing_keys)
         weight += _BYTES_PER_PUBLIC_KEY_BYTE * len(record.public_key) + key.extra_bytes
         self.cache.keep(row, key, weight, account=record.account)
         return key
 
-    def identity(self, row: Row) -> HotIdentity | None:
+    def identity(self, row: Row) -> CachedIdentity | None:
         """The user or role of a row in its table."""
-        kept: HotIdentity | None = self.cache.get(row)
+        kept: CachedIdentity | None = self.cache.get(row)
         if kept is not None:
             return kept
         stored = self.view.get(*row)
@@ -214,7 +214,7 @@ class NodeContext:
             return None
         of_user = row[0] == Table.USERS
         record = decode_record(stored, UserRecord) if of_user else decode_record(stored, RoleRecord)
-        identity = HotIdentity(record)
+        identity = CachedIdentity(record)
         weight = _ENTRY_BYTES + _BYTES_PER_ROW_BYTE * len(stored) + identity.policy_bytes
         self.cache.keep(row, identity, weight, account=record.account)
         return identity

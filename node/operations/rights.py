@@ -35,9 +35,9 @@ from keycluster.cluster.types import AccountId, KeyId
 from keycluster.cluster.wire.errors import UnrecognizedClientException
 from keycluster.cluster.wire.operations import ReEncryptRequest
 from keycluster.node.audit.record import RoleSession
-from keycluster.node.operations.cached_grants import CachedGrants
-from keycluster.node.operations.hot_key import HotKey
-from keycluster.node.operations.kept_verdicts import KeptVerdicts
+from keycluster.node.operations.cached_grants import GrantCache
+from keycluster.node.operations.hot_key import CachedKey
+from keycluster.node.operations.kept_verdicts import DecisionCache
 from keycluster.node.operations.row_cache import Row
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ _ROOT: Final = 0
 """In the place of a user's or role's number: an account's root has no policies of its own."""
 
 
-class HotIdentity:
+class CachedIdentity:
     """A user or role, ready to be asked for."""
 
     __slots__ = ("number", "policies", "record")
@@ -77,19 +77,19 @@ class HotIdentity:
         return sum(policy.memory_bytes for policy in self.policies)
 
 
-class Rights:
+class Authoriser:
     """One node's."""
 
     def __init__(self, node: "NodeContext") -> None:
         self._node = node
         self._now = node.now
-        self._kept: dict[Permission, KeptVerdicts] = {}
+        self._kept: dict[Permission, DecisionCache] = {}
         self._verdict_bytes = 0
         self._principals: dict[tuple[str, str], Principal] = {}
-        self._grants = CachedGrants(node.cache)
+        self._grants = GrantCache(node.cache)
         self._sessions: dict[str, RoleSession] = {}
 
-    def check(self, caller: Caller, action: str, key: HotKey, request: Any) -> None:
+    def check(self, caller: Caller, action: str, key: CachedKey, request: Any) -> None:
         """Raises AccessDeniedException unless the caller may carry out `action` on `key`.
 
         `request` is what it asks for, as a wire type: conditions may ask what it says.
@@ -115,12 +115,14 @@ class Rights:
             self._kept.clear()
             self._verdict_bytes, kept = 0, None
         if kept is None:
-            kept = KeptVerdicts(action)
+            kept = DecisionCache(action)
         if size := kept.keep(asked, caller, request, self._now, allowed=verdict.reason is not Reason.GRANTED):
             self._kept[permission] = kept
             self._verdict_bytes += size
 
-    def _granted(self, caller: Caller, identity: HotIdentity | None, action: str, key: HotKey, request: Any) -> str:
+    def _granted(
+        self, caller: Caller, identity: CachedIdentity | None, action: str, key: CachedKey, request: Any
+    ) -> str:
         """The id of a grant that allows it, or an empty text."""
         principal = self._principal(caller, identity)
         context = encryption_context_of(action, request)
@@ -132,7 +134,7 @@ class Rights:
             subject = self._subject(caller, self.identity(caller))
             authorise_on(subject, action, resource, self._context(caller, action, request, None))
 
-    def check_command(self, caller: Caller, action: str, key: HotKey | None, body: Body) -> None:
+    def check_command(self, caller: Caller, action: str, key: CachedKey | None, body: Body) -> None:
         """Raises what `apply` would in this node's state, for a command that no grant can allow.
 
         It only saves slow work for those who may not ask for it. `apply` decides.
@@ -155,7 +157,7 @@ class Rights:
         if access_key.expires:
             check_end(access_key, self._now())
 
-    def identity(self, caller: Caller | AccessKeyRecord) -> HotIdentity:
+    def identity(self, caller: Caller | AccessKeyRecord) -> CachedIdentity:
         """The user or role that somebody acts for. Raises UnrecognizedClientException if it is gone."""
         identity = self._node.identity(_row_of(caller.account, caller.principal, caller.identity))
         if identity is None or identity.record.unique_id != caller.identity:
@@ -178,10 +180,10 @@ class Rights:
         self._sessions[caller.access_key_id] = known = RoleSession(role, record.created, issuer)
         return known
 
-    def _subject(self, caller: Caller, identity: HotIdentity | None) -> Subject:
+    def _subject(self, caller: Caller, identity: CachedIdentity | None) -> Subject:
         return Subject(self._principal(caller, identity), () if identity is None else identity.policies)
 
-    def _principal(self, caller: Caller, identity: HotIdentity | None) -> Principal:
+    def _principal(self, caller: Caller, identity: CachedIdentity | None) -> Principal:
         known = self._principals.get((caller.identity, caller.principal))
         if known is None:
             partition = self._node.region_record.partition
@@ -194,7 +196,7 @@ class Rights:
             self._principals[caller.identity, caller.principal] = known
         return known
 
-    def _values(self, caller: Caller, action: str, request: Any, key: HotKey | None) -> Values:
+    def _values(self, caller: Caller, action: str, request: Any, key: CachedKey | None) -> Values:
         values = values_of_request(action, request)
         if key is not None and isinstance(request, ReEncryptRequest):
             is_same = self._other_key(caller, action, request) == key.record.key_id
@@ -215,7 +217,7 @@ class Rights:
         session = self.session(caller) if caller.identity else None
         return Sender(self._node.region, self._now(), caller, None if session is None else session.begun)
 
-    def _context(self, caller: Caller, action: str, request: Any, key: HotKey | None) -> Context:
+    def _context(self, caller: Caller, action: str, request: Any, key: CachedKey | None) -> Context:
         return context_of(
             partial(self._sender, caller),
             of_request=self._values(caller, action, request, key),

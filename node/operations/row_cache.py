@@ -35,7 +35,7 @@ class CacheStatistics:
     bytes_kept: int
 
 
-class _Kept(msgspec.Struct, gc=False):
+class _Entry(msgspec.Struct, gc=False):
     value: Any
     weight: int
     account: AccountId
@@ -67,7 +67,7 @@ class RowCache:
         self.loads = 0
         """How often something was cached, because it wasn't there."""
         self._bytes_kept = 0
-        self._kept: dict[bytes, _Kept] = {}
+        self._kept: dict[bytes, _Entry] = {}
         self._shares: dict[AccountId, _Share] = {}
         self._largest: AccountId | None = None  # The last account that held more than half. It may hold less by now.
 
@@ -90,7 +90,7 @@ class RowCache:
         name = _NAME % row
         self._drop(name)
         self.loads += 1
-        self._kept[name] = _Kept(value, weight, account, self._moves_next_at())
+        self._kept[name] = _Entry(value, weight, account, self._moves_next_at())
         self._bytes_kept += weight
         share = self._shares.get(account)
         if share is None:

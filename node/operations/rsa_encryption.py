@@ -7,7 +7,7 @@ from typing import Final
 from keycluster.cluster.crypto import key_pairs
 from keycluster.cluster.key_specs import KEY_SPECS, Family
 from keycluster.cluster.wire.errors import InvalidCiphertextException, ValidationException
-from keycluster.node.operations.hot_key import HotKey
+from keycluster.node.operations.hot_key import CachedKey
 from keycluster.node.operations.invocation import Invocation
 from keycluster.node.operations.slow import with_key
 from keycluster.node.operations.use_checks import end_dry_run
@@ -21,7 +21,7 @@ def refuse_context(encryption_context: Mapping[str, str] | None) -> None:
         raise ValidationException("EncryptionContext is not supported with asymmetric KMS keys.")
 
 
-def encrypt(call: Invocation, key: HotKey, algorithm: str, plaintext: bytes, *, dry_run: bool | None) -> bytes:
+def encrypt(call: Invocation, key: CachedKey, algorithm: str, plaintext: bytes, *, dry_run: bool | None) -> bytes:
     """The public key's work is quick."""
     most = key_pairs.plaintext_bytes_max(key.spec, algorithm)
     if len(plaintext) > most:
@@ -32,7 +32,7 @@ def encrypt(call: Invocation, key: HotKey, algorithm: str, plaintext: bytes, *, 
     return call.node.entropy.encrypt(key.public, algorithm, plaintext)
 
 
-def decrypt(call: Invocation, key: HotKey, algorithm: str, ciphertext: bytes) -> bytes:
+def decrypt(call: Invocation, key: CachedKey, algorithm: str, ciphertext: bytes) -> bytes:
     """All refusals are one, without a text, and come the same way. In AWS's model no plaintext is empty."""
     plaintext = with_key(call, key, partial(key_pairs.decrypt, key.private, algorithm, ciphertext))
     if not plaintext:

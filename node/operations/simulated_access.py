@@ -9,9 +9,16 @@ from typing import Final
 
 from keycluster.cluster.authorisation.authorise import unseen
 from keycluster.cluster.authorisation.simulated_conditions import Conditions
-from keycluster.cluster.authorisation.simulated_request import Asked, Request, Simulated, Who, bearer, find_principal
+from keycluster.cluster.authorisation.simulated_request import (
+    SimulatedAction,
+    SimulatedCaller,
+    SimulatedRequest,
+    SimulationResult,
+    bearer,
+    find_principal,
+)
 from keycluster.cluster.crypto.encryption_context import ContextInvalid, canonical_context
-from keycluster.cluster.policies import PolicyKind, Reason, Verdict, refusal
+from keycluster.cluster.policies import Decision, PolicyKind, Reason, refusal
 from keycluster.cluster.schema.identities import load_issuer
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire import access
@@ -37,17 +44,17 @@ def simulate_access(call: Invocation, request: access.SimulateAccessRequest) -> 
     except ContextInvalid as error:
         raise ValidationException(str(error)) from None
     who = _who(call, request, now)
-    asked = Asked(
+    asked = SimulatedAction(
         action=request.action_name,
         resource=request.resource,
         encryption_context=request.encryption_context or {},
         conditions=Conditions.read((said.name, said.values) for said in request.conditions or ()),
     )
-    found = Request(call.node.view, call.node.region_record, now, who, asked).simulate()
+    found = SimulatedRequest(call.node.view, call.node.region_record, now, who, asked).simulate()
     return _hidden(found) if found.is_hidden else _explained(call, found, who)
 
 
-def _who(call: Invocation, request: access.SimulateAccessRequest, now: ClusterTime) -> Who:
+def _who(call: Invocation, request: access.SimulateAccessRequest, now: ClusterTime) -> SimulatedCaller:
     """Raises AccessDeniedException unless the caller may ask this about the principal. About the bearer of a token may
     ask who may ask about the role."""
     view, region = call.node.view, call.node.region_record
@@ -69,7 +76,7 @@ def _who(call: Invocation, request: access.SimulateAccessRequest, now: ClusterTi
     return bearer(region, call.caller, token.identity)
 
 
-def _hidden(found: Simulated) -> access.SimulateAccessResponse:
+def _hidden(found: SimulationResult) -> access.SimulateAccessResponse:
     question = found.question
     return access.SimulateAccessResponse(
         allowed=False,
@@ -80,7 +87,7 @@ def _hidden(found: Simulated) -> access.SimulateAccessResponse:
     )
 
 
-def _explained(call: Invocation, found: Simulated, who: Who) -> access.SimulateAccessResponse:
+def _explained(call: Invocation, found: SimulationResult, who: SimulatedCaller) -> access.SimulateAccessResponse:
     question, verdict = found.question, found.verdict
     reads_policy = _may_read(call, found)
     near = (_statement(miss, reads_policy=reads_policy) for miss in found.near_misses)
@@ -98,7 +105,7 @@ def _explained(call: Invocation, found: Simulated, who: Who) -> access.SimulateA
     )
 
 
-def _missing(found: Simulated) -> str | None:
+def _missing(found: SimulationResult) -> str | None:
     """The type of the policy that lacks a statement."""
     if found.verdict.reason is Reason.NO_IDENTITY_POLICY:
         return PolicyKind.IDENTITY.value
@@ -107,7 +114,7 @@ def _missing(found: Simulated) -> str | None:
     return PolicyKind.TRUST.value if found.role else PolicyKind.KEY.value
 
 
-def _may_read(call: Invocation, found: Simulated) -> bool:
+def _may_read(call: Invocation, found: SimulationResult) -> bool:
     """Whether the caller itself may read the policy of the key or role."""
     if not found.role:
         return _may(call, found.key, "kms:GetKeyPolicy")
@@ -126,7 +133,7 @@ def _may(call: Invocation, key: str, action: str) -> bool:
         return False
 
 
-def _statement(verdict: Verdict, *, reads_policy: bool) -> access.Statement | None:
+def _statement(verdict: Decision, *, reads_policy: bool) -> access.Statement | None:
     """Where the statement is that gave the verdict. None if there is none, or the caller may not read its policy."""
     if verdict.kind is None or (verdict.kind is not PolicyKind.IDENTITY and not reads_policy):
         return None

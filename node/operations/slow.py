@@ -12,7 +12,7 @@ from typing import Any, TypeVar, cast
 from keycluster.cluster.crypto.key_pairs import PrivateKey
 from keycluster.cluster.environment import Helpers
 from keycluster.cluster.key_specs import Family, KeySpec
-from keycluster.node.operations.hot_key import HotKey
+from keycluster.node.operations.hot_key import CachedKey
 from keycluster.node.operations.invocation import Invocation
 
 T = TypeVar("T")
@@ -46,7 +46,7 @@ def in_thread(call: Invocation, name: Hashable, cost: Cost, work: Callable[[], T
     return result_of(call, name, cost, lambda helpers: helpers.compute(work))
 
 
-def with_key(call: Invocation, key: HotKey, work: Callable[[], T]) -> T:
+def with_key(call: Invocation, key: CachedKey, work: Callable[[], T]) -> T:
     """The request's one use of a key pair. If an alias has moved meanwhile, the work is done anew."""
     return work() if key.spec.is_quick else in_thread(call, key.arn, Cost.MILLISECONDS, work)
 

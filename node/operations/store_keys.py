@@ -1,6 +1,6 @@
 """What the data plane asks of HSMs, for keys in custom key stores.
 
-Each function returns an `AskStore`. Its `then` gets what the HSM made: a blob, a plaintext or random bytes. The
+Each function returns an `KeyStoreRequest`. Its `then` gets what the HSM made: a blob, a plaintext or random bytes. The
 caller's rights and the states of key and store were checked before.
 """
 
@@ -15,22 +15,24 @@ from keycluster.cluster.wire.errors import (
     InvalidCiphertextException,
 )
 from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, GenerateRandom, HsmMessage
-from keycluster.node.operations.ask_store import AskStore
-from keycluster.node.operations.hot_key import HotKey
+from keycluster.node.operations.ask_store import KeyStoreRequest
+from keycluster.node.operations.hot_key import CachedKey
 from keycluster.node.operations.invocation import Invocation
 
 
-def encrypt_in_store(key: HotKey, plaintext: bytes, context: bytes, then: Callable[[bytes], Any]) -> AskStore:
+def encrypt_in_store(key: CachedKey, plaintext: bytes, context: bytes, then: Callable[[bytes], Any]) -> KeyStoreRequest:
     """Encrypts under the key. `context` is the canonical encryption context."""
     header = key.store_header
 
     def with_blob(answers: Sequence[HsmMessage]) -> Any:
         return then(store_blob(header, _content(answers)))
 
-    return AskStore(key.store, (Encrypt(key.record.current.id, plaintext, header + context),), with_blob)
+    return KeyStoreRequest(key.store, (Encrypt(key.record.current.id, plaintext, header + context),), with_blob)
 
 
-def decrypt_in_store(key: HotKey, blob: Blob | StoreBlob, context: bytes, then: Callable[[bytes], Any]) -> AskStore:
+def decrypt_in_store(
+    key: CachedKey, blob: Blob | StoreBlob, context: bytes, then: Callable[[bytes], Any]
+) -> KeyStoreRequest:
     """Opens a blob that names the key. Raises InvalidCiphertextException if the key can't have made it."""
     if isinstance(blob, Blob) or key.record.backing_key(blob.backing_key_id) is None:
         raise InvalidCiphertextException
@@ -38,10 +40,12 @@ def decrypt_in_store(key: HotKey, blob: Blob | StoreBlob, context: bytes, then: 
     def with_plaintext(answers: Sequence[HsmMessage]) -> Any:
         return then(_content(answers))
 
-    return AskStore(key.store, (Decrypt(blob.backing_key_id, blob.sealed, blob.header + context),), with_plaintext)
+    return KeyStoreRequest(
+        key.store, (Decrypt(blob.backing_key_id, blob.sealed, blob.header + context),), with_plaintext
+    )
 
 
-def random_from_store(call: Invocation, store_id: str, count: int, then: Callable[[bytes], Any]) -> AskStore:
+def random_from_store(call: Invocation, store_id: str, count: int, then: Callable[[bytes], Any]) -> KeyStoreRequest:
     """Random bytes of an HSM. Another account's store is as unknown as one that doesn't exist."""
     store = load_own_key_store(call.node.view, call.caller.account, store_id)
     if store is None:
@@ -54,7 +58,7 @@ def random_from_store(call: Invocation, store_id: str, count: int, then: Callabl
     def with_bytes(answers: Sequence[HsmMessage]) -> Any:
         return then(_content(answers))
 
-    return AskStore(store_id, (GenerateRandom(count),), with_bytes)
+    return KeyStoreRequest(store_id, (GenerateRandom(count),), with_bytes)
 
 
 def _content(answers: Sequence[HsmMessage]) -> bytes:

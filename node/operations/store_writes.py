@@ -44,7 +44,7 @@ from keycluster.node.identity.pki import (
     public_key_of,
     public_key_of_private,
 )
-from keycluster.node.operations.ask_store import AskStore
+from keycluster.node.operations.ask_store import KeyStoreRequest
 from keycluster.node.operations.invocation import Invocation
 
 STORE_ID_BYTES: Final = 9
@@ -177,7 +177,7 @@ def create_key_in_store(
     tags: tuple[tuple[str, str], ...],
     *,
     bypasses_lockout_check: bool = False,
-) -> AskStore | commands.CreateKey:
+) -> KeyStoreRequest | commands.CreateKey:
     """Has the store's HSMs make the key first. A key that they made, and the region then didn't, is the officer's.
 
     The key's id follows from who asks and the request's id. So all attempts at one request make one key.
@@ -204,7 +204,7 @@ def create_key_in_store(
     def made(answers: Sequence[HsmMessage]) -> commands.CreateKey:
         return make(backing=NewBackingKey(name, b""))
 
-    return AskStore(store_id, (MakeKey(name),), made)
+    return KeyStoreRequest(store_id, (MakeKey(name),), made)
 
 
 def _seal_password(call: Invocation, store_id: str, password: str) -> bytes:

@@ -11,13 +11,13 @@ from keycluster.cluster.wire.errors import (
     ValidationException,
 )
 from keycluster.cluster.wire.operations import RecipientInfo
-from keycluster.node.operations.hot_key import HotKey
+from keycluster.node.operations.hot_key import CachedKey
 from keycluster.node.operations.invocation import Invocation
 
 T = TypeVar("T")
 
 
-def usable_key(call: Invocation, reference: str, usage: str, algorithm: str) -> HotKey:
+def usable_key(call: Invocation, reference: str, usage: str, algorithm: str) -> CachedKey:
     """The key that `reference` names, if the caller's rights and the key's state and kind allow this use."""
     key = call.resolve(reference)
     call.check_state(key)
@@ -25,7 +25,7 @@ def usable_key(call: Invocation, reference: str, usage: str, algorithm: str) -> 
     return key
 
 
-def check_algorithm(call: Invocation, key: HotKey, usage: str, algorithm: str) -> None:
+def check_algorithm(call: Invocation, key: CachedKey, usage: str, algorithm: str) -> None:
     record = key.record
     if record.usage != usage:
         raise InvalidKeyUsageException(

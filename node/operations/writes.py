@@ -28,13 +28,13 @@ from keycluster.cluster.wire.errors import (
     ValidationException,
 )
 from keycluster.node.backing_keys import new_backing_key
-from keycluster.node.operations.ask_store import AskStore
+from keycluster.node.operations.ask_store import KeyStoreRequest
 from keycluster.node.operations.invocation import Invocation
 from keycluster.node.operations.slow import new_key_pair
 from keycluster.node.operations.store_writes import create_key_in_store
 
 
-def create_key(call: Invocation, request: wire.CreateKeyRequest) -> commands.CreateKey | AskStore:
+def create_key(call: Invocation, request: wire.CreateKeyRequest) -> commands.CreateKey | KeyStoreRequest:
     spec, usage = _kind(request)
     limits.check_description(request.description or "")
     tags = _tags(request.tags or ())

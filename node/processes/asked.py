@@ -7,27 +7,29 @@ import msgspec
 import trio
 
 from keycluster.cluster.schema.operations import OPERATIONS
-from keycluster.node.consensus.interface import NobodyLeads, ServerConsensus
+from keycluster.node.consensus.interface import NoLeader, ServerConsensus
 from keycluster.node.operations.admin import OperatorCall
 from keycluster.node.operations.handlers import request_type
 from keycluster.node.processes.messages import Administer, Admit, Answered, Asked, Propose, Question, Settle
-from keycluster.node.request_server import MemberDuties, RequestServer
+from keycluster.node.request_server import MemberServices, RequestServer
 
 
 @dataclass(frozen=True, slots=True)
-class Host:
+class RpcTargets:
     """The parts of the member's process that work for the other request servers."""
 
     consensus: ServerConsensus
-    duties: MemberDuties
+    duties: MemberServices
     server: RequestServer
     """The first one. It keeps the counts and the room for audit records of all."""
 
 
-class Questions:
+class MemberRpcServer:
     """One server's, each in a task. The node's quotas of requests in flight bound them."""
 
-    def __init__(self, host: Host, *, server: int, nursery: trio.Nursery, send: Callable[[Answered], None]) -> None:
+    def __init__(
+        self, host: RpcTargets, *, server: int, nursery: trio.Nursery, send: Callable[[Answered], None]
+    ) -> None:
         self._host = host
         self._server = server
         self._nursery = nursery
@@ -50,7 +52,7 @@ class Questions:
             except Exception as error:  # noqa: BLE001  # Becomes an answer, or ends the node.
                 name = asked.question.operation if isinstance(asked.question, Administer) else repr(asked.question)
                 refusal = self._host.server.dispatch.refusal(name, error)
-                answer = Answered(asked.number, None, refusal.code, refusal.message, isinstance(refusal, NobodyLeads))
+                answer = Answered(asked.number, None, refusal.code, refusal.message, isinstance(refusal, NoLeader))
             self._send(answer)
         del self._open[asked.number]
 

@@ -8,8 +8,8 @@ import msgspec
 from keycluster.cluster.schema.commands import Receipt
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.errors import ThrottlingException, error_of
-from keycluster.node.actors import Ask
-from keycluster.node.consensus.interface import NobodyLeads
+from keycluster.node.actors import PendingReply
+from keycluster.node.consensus.interface import NoLeader
 from keycluster.node.operations.admin import OperatorCall
 from keycluster.node.operations.handlers import response_type
 from keycluster.node.processes.link import Link
@@ -20,13 +20,13 @@ BACKLOG_BYTES_MAX: Final = 64 << 20
 """While so much waits for the member's process to read it, callers are throttled. It takes no more under way either."""
 
 
-class Asking:
-    """The `MemberDuties` of one process. Its questions have no deadlines of their own: callers set them."""
+class MemberRpcClient:
+    """The `MemberServices` of one process. Its questions have no deadlines of their own: callers set them."""
 
     def __init__(self, link: Link[ToServer, ToMember]) -> None:
         self._link = link
         self._numbers = count(1)
-        self._open: dict[int, Ask[Answered]] = {}
+        self._open: dict[int, PendingReply[Answered]] = {}
         self._recorded: list[bytes] = []
 
     async def ask(self, question: Question) -> bytes:
@@ -34,7 +34,7 @@ class Asking:
         if self._link.backlog > BACKLOG_BYTES_MAX:
             raise ThrottlingException(THROTTLED_TEXT)
         number = next(self._numbers)
-        waiting = self._open[number] = Ask[Answered]()
+        waiting = self._open[number] = PendingReply[Answered]()
         self._link.send(Asked(number, question))
         try:
             answer = await waiting.wait()
@@ -42,7 +42,7 @@ class Asking:
             if self._open.pop(number, None) is not None:
                 self._link.send(GivenUp(number))
         if answer.value is None:
-            raise NobodyLeads if answer.nobody_leads else error_of(answer.code, answer.message)
+            raise NoLeader if answer.nobody_leads else error_of(answer.code, answer.message)
         return answer.value
 
     def take(self, answer: Answered) -> None:

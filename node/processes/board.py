@@ -10,7 +10,7 @@ follows it by a system call, and so does a request that is answered by it: syste
 
 from typing import Final
 
-from keycluster.node.tally import ROW_COUNTERS, Tally
+from keycluster.node.tally import ROW_COUNTERS, SharedCounters
 
 # The places of words in a server's part. The member writes the first three.
 SERVE_UNTIL: Final = 0
@@ -27,7 +27,7 @@ _WORDS_BYTES: Final = 64
 _PART_BYTES: Final = _WORDS_BYTES + 4 * ROW_COUNTERS
 
 
-class Board:
+class SharedMemory:
     """Has a part for each request server. They are numbered from 1."""
 
     def __init__(self, memory: memoryview) -> None:
@@ -41,9 +41,9 @@ class Board:
     def words(self, number: int) -> memoryview:
         return self._parts[number - 1][:_WORDS_BYTES].cast("q")
 
-    def tally(self, number: int) -> Tally:
+    def tally(self, number: int) -> SharedCounters:
         rows = [part[_WORDS_BYTES:].cast("i") for part in self._parts]
-        return Tally(rows.pop(number - 1), rows)
+        return SharedCounters(rows.pop(number - 1), rows)
 
     def wipe(self, number: int) -> None:
         """The server's process is gone, and with it all that it held."""

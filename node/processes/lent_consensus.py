@@ -12,17 +12,17 @@ from keycluster.cluster.types import ClusterTime, LogIndex, RunningTime
 from keycluster.node.consensus.interface import StateCache
 from keycluster.node.data_folder import STATE_FOLDER
 from keycluster.node.identity.domain_keys import follow_state
-from keycluster.node.processes.asking import Asking
+from keycluster.node.processes.asking import MemberRpcClient
 from keycluster.node.processes.board import ASKED_AT, SERVE_UNTIL, SETTLED, TIME_OFFSET
 from keycluster.node.processes.messages import Begin, Follow, Propose, Settle
 
 _decode_outcome: Final = msgspec.msgpack.Decoder(Outcome).decode
 
 
-class LentConsensus:
+class ConsensusProxy:
     """The `ServerConsensus` of one process, with its keyring. The caller closes `view`."""
 
-    def __init__(self, begin: Begin, *, environment: Environment, words: memoryview, asking: Asking) -> None:
+    def __init__(self, begin: Begin, *, environment: Environment, words: memoryview, asking: MemberRpcClient) -> None:
         """`words`: the server's, on the board. Raises as `SharedView` does."""
         self.secrets = begin.secrets
         self.keyring = self.secrets.keyring()

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.types import LogIndex, RunningTime
-from keycluster.node.api.answer_counts import Counted
+from keycluster.node.api.answer_counts import CountsReport
 from keycluster.node.identity.sealing import NodeSecrets
 from keycluster.node.request_server import ServerConfig
 
@@ -51,7 +51,7 @@ class Answered(Message, frozen=True):
 
 
 class RoomTaken(Message, frozen=True):
-    """`SpoolRoom.sums`, of the whole node."""
+    """`SpoolCapacity.sums`, of the whole node."""
 
     sums: dict[str, int]
 
@@ -153,10 +153,10 @@ class Report(Message, frozen=True):
 
     condition: Condition
     spooled: dict[str, dict[str, int]]
-    """`SpoolRoom.hand_over`. It has all that is in closed segments."""
+    """`SpoolCapacity.hand_over`. It has all that is in closed segments."""
     recorded: list[bytes]
-    """For `MemberDuties.recorded`."""
-    answers: dict[str, Counted]
+    """For `MemberServices.recorded`."""
+    answers: dict[str, CountsReport]
     turned_away: dict[str, int]
     """Connections. Both are by API."""
     cache_loads: int

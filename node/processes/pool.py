@@ -16,10 +16,10 @@ from keycluster.cluster.wire.admin import RequestServerStatus
 from keycluster.node.actors import next_look
 from keycluster.node.consensus.state_work import Touched
 from keycluster.node.identity.sealing import NodeSecrets
-from keycluster.node.processes.asked import Host
-from keycluster.node.processes.board import ASKED_AT, SERVE_UNTIL, SETTLED, TIME_OFFSET, Board
+from keycluster.node.processes.asked import RpcTargets
+from keycluster.node.processes.board import ASKED_AT, SERVE_UNTIL, SETTLED, TIME_OFFSET, SharedMemory
 from keycluster.node.processes.messages import CutSpool, Finish, ReportUses
-from keycluster.node.processes.supervised import Life, ServerState, Shared, SupervisedServer
+from keycluster.node.processes.supervised import ServerProcess, ServerState, SupervisedServer, SupervisorContext
 from keycluster.node.request_server import FIRST_SERVER, LAST_RECORDS_S, ServerConfig
 from keycluster.node.system.suspension import WatchedClock
 
@@ -30,7 +30,7 @@ REPORT_USES_S: Final = 1.0
 
 
 class ServerPool:
-    """One node's `Borrowers`. `run` is an actor."""
+    """One node's `ServerProcesses`. `run` is an actor."""
 
     def __init__(
         self,
@@ -41,7 +41,7 @@ class ServerPool:
         entropy: Entropy,
         secrets: Callable[[], NodeSecrets],
     ) -> None:
-        board = Board(children.share_memory(Board.size(config.processes)))
+        board = SharedMemory(children.share_memory(SharedMemory.size(config.processes)))
         self.tally = board.tally(FIRST_SERVER)
         """For the request server in this process."""
         self._clock = clock
@@ -50,16 +50,16 @@ class ServerPool:
         self._until = 0
         self._retires = False
         self._renewal_wanted, self._resumed = trio.Event(), trio.Event()
-        shared = Shared(config, children, board, clock, entropy, self._secrets, self._want_renewal)
+        shared = SupervisorContext(config, children, board, clock, entropy, self._secrets, self._want_renewal)
         self.servers = [SupervisedServer(number, shared) for number in range(FIRST_SERVER + 1, config.processes + 1)]
 
     async def run(
         self,
-        host: Host,
+        host: RpcTargets,
         renew: Callable[[], Awaitable[None]],
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """`renew`: `StateWork.renew`. Until the processes are ready, the member's serves alone."""
+        """`renew`: `StateApplier.renew`. Until the processes are ready, the member's serves alone."""
         async with trio.open_nursery() as nursery:
             for server in self.servers:
                 nursery.start_soon(self._keep, server, host)
@@ -70,12 +70,12 @@ class ServerPool:
                 self._renewal_wanted = trio.Event()
                 await renew()
 
-    async def _keep(self, server: SupervisedServer, host: Host) -> None:
+    async def _keep(self, server: SupervisedServer, host: RpcTargets) -> None:
         while True:
             await server.run(host)
             await self._resumed.wait()
 
-    async def _watch(self, host: Host) -> None:
+    async def _watch(self, host: RpcTargets) -> None:
         while True:
             await trio.sleep_until(next_look(LOOK_EVERY_S))
             sums = host.server.room.sums()
@@ -89,7 +89,7 @@ class ServerPool:
         """Without what only a member needs."""
         return replace(self._node_secrets(), peer_key=b"", wrap_private=b"")
 
-    # As `Borrowers`.
+    # As `ServerProcesses`.
 
     def lend(self, until: Instant | None, *, settled: LogIndex, time: ClusterTime | None) -> None:
         self._until = 0 if until is None or self._retires else until
@@ -149,7 +149,7 @@ class ServerPool:
         ]
 
     async def report_uses(self) -> None:
-        """As `UseReports.finish`, in all processes."""
+        """As `KeyUseReporter.finish`, in all processes."""
         lives = self._running()
         for life in lives:
             life.link.send(ReportUses())
@@ -185,6 +185,6 @@ class ServerPool:
         self._resumed.set()
         self._resumed = trio.Event()
 
-    def _running(self) -> list[Life]:
+    def _running(self) -> list[ServerProcess]:
         running = (ServerState.READY, ServerState.LATE)
         return [server.life for server in self.servers if server.life is not None and server.state in running]

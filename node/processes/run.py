@@ -13,9 +13,9 @@ from keycluster.cluster.environment import Environment, Parent
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import StoreDamaged, StoreError
 from keycluster.node.actors import Supervisor, next_look
-from keycluster.node.processes.asking import Asking
-from keycluster.node.processes.board import ALIVE_AT, Board
-from keycluster.node.processes.lent_consensus import LentConsensus
+from keycluster.node.processes.asking import MemberRpcClient
+from keycluster.node.processes.board import ALIVE_AT, SharedMemory
+from keycluster.node.processes.lent_consensus import ConsensusProxy
 from keycluster.node.processes.link import Link
 from keycluster.node.processes.messages import (
     Answered,
@@ -56,7 +56,7 @@ async def serve_for(parent: Parent, environment: Environment, wired: Callable[[R
     if not isinstance(begin, Begin):
         return
     try:
-        process = _Process(begin, link, Board(parent.memory), environment)
+        process = _Process(begin, link, SharedMemory(parent.memory), environment)
     except StoreDamaged:  # Or it has moved to a new domain key just now. The member's own view tells which.
         log.info("a request server can't open the state yet", server=begin.number)
         return
@@ -69,14 +69,16 @@ async def serve_for(parent: Parent, environment: Environment, wired: Callable[[R
 
 
 class _Process:
-    def __init__(self, begin: Begin, link: Link[ToServer, ToMember], board: Board, environment: Environment) -> None:
+    def __init__(
+        self, begin: Begin, link: Link[ToServer, ToMember], board: SharedMemory, environment: Environment
+    ) -> None:
         self._clock = WatchedClock(environment.clock)
         environment = replace(environment, clock=self._clock)
         self._link = link
         self._words = board.words(begin.number)
         self._cut_every_s = begin.config.deliver_seconds
-        self._asking = asking = Asking(link)
-        self.consensus = consensus = LentConsensus(begin, environment=environment, words=self._words, asking=asking)
+        self._asking = asking = MemberRpcClient(link)
+        self.consensus = consensus = ConsensusProxy(begin, environment=environment, words=self._words, asking=asking)
         self.server = RequestServer(
             begin.config,
             environment=environment,
@@ -100,7 +102,7 @@ class _Process:
             supervisor = Supervisor(nursery, fatal=(StoreError, InvariantBroken))
             for actor in (*self.server.actors(), *self.server.listeners()):
                 await supervisor.start(actor)
-            nursery.start_soon(self._look)
+            nursery.start_soon(self._heartbeat)
             self._words[ALIVE_AT] = self._clock.now()
             self._link.send(Ready())
             await self._finishes.wait()
@@ -135,7 +137,7 @@ class _Process:
         self._report()
         self._link.send(SpoolCut())
 
-    async def _look(self) -> None:
+    async def _heartbeat(self) -> None:
         cut_at = trio.current_time() + self._cut_every_s
         while True:
             await trio.sleep_until(next_look(LOOK_EVERY_S))

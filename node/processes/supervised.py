@@ -23,8 +23,8 @@ from keycluster.node.actors import HEALTHY_AFTER_S
 from keycluster.node.consensus.state_work import Touched
 from keycluster.node.data_folder import STATE_FOLDER
 from keycluster.node.identity.sealing import NodeSecrets
-from keycluster.node.processes.asked import Host, Questions
-from keycluster.node.processes.board import ALIVE_AT, SERVE_UNTIL, Board
+from keycluster.node.processes.asked import MemberRpcServer, RpcTargets
+from keycluster.node.processes.board import ALIVE_AT, SERVE_UNTIL, SharedMemory
 from keycluster.node.processes.link import Link
 from keycluster.node.processes.messages import (
     Asked,
@@ -78,21 +78,21 @@ class ServerState(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Shared:
+class SupervisorContext:
     """What all supervised servers of a node have alike."""
 
     config: ServerConfig
     children: Children
-    board: Board
+    board: SharedMemory
     clock: WatchedClock
     entropy: Entropy
     secrets: Callable[[], NodeSecrets]
     wants_renewal: Callable[[], None]
-    """Asks for `StateWork.renew`."""
+    """Asks for `StateApplier.renew`."""
 
 
 @dataclass(slots=True, eq=False)
-class Life:
+class ServerProcess:
     """One process."""
 
     child: Child
@@ -120,7 +120,7 @@ class Life:
 class SupervisedServer:
     """`run` keeps a process running."""
 
-    def __init__(self, number: int, shared: Shared) -> None:
+    def __init__(self, number: int, shared: SupervisorContext) -> None:
         self.number = number
         self.words = shared.board.words(number)
         self.restarts = 0
@@ -129,7 +129,7 @@ class SupervisedServer:
         """No further process is started."""
         self.last_end = ""
         """How the last process ended, until another one is ready."""
-        self.life: Life | None = None
+        self.life: ServerProcess | None = None
         self._shared = shared
 
     @property
@@ -140,7 +140,7 @@ class SupervisedServer:
     def condition(self) -> Condition:
         return Condition() if self.life is None else self.life.condition
 
-    async def run(self, host: Host) -> None:
+    async def run(self, host: RpcTargets) -> None:
         """Runs until cancelled, or until a process has ended while `stops` is set. Raises `StoreDamaged`."""
         pause = RESTART_FIRST_S
         while not self.stops:
@@ -155,7 +155,7 @@ class SupervisedServer:
             pause = min(2 * pause, RESTART_LONGEST_S)
             self.restarts += 1
 
-    async def _live(self, host: Host) -> str:
+    async def _live(self, host: RpcTargets) -> str:
         """Starts a process and serves it until it is gone. Returns how it ended."""
         config = self._shared.config
         try:
@@ -163,7 +163,7 @@ class SupervisedServer:
         except OSError as error:
             return f"it can't be started: {error.strerror}"
         incarnation = self._shared.entropy.random_bytes(INCARNATION_BYTES).hex()
-        life = self.life = Life(child, Link(child.stream, _DECODER), incarnation)
+        life = self.life = ServerProcess(child, Link(child.stream, _DECODER), incarnation)
         try:
             await self._listen(life, host)
             with trio.move_on_after(LAST_WORDS_S):
@@ -178,11 +178,11 @@ class SupervisedServer:
             self.life = None
             life.gone.set()
 
-    async def _listen(self, life: Life, host: Host) -> None:
+    async def _listen(self, life: ServerProcess, host: RpcTargets) -> None:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(life.link.run)
-                questions = Questions(host, server=self.number, nursery=nursery, send=life.link.send)
+                questions = MemberRpcServer(host, server=self.number, nursery=nursery, send=life.link.send)
                 while messages := await life.link.receive():
                     for message in messages:
                         self._take(life, message, questions, host)
@@ -193,7 +193,7 @@ class SupervisedServer:
             if life.answered is not None:
                 life.answered.set()
 
-    def _take(self, life: Life, message: ToMember, questions: Questions, host: Host) -> None:
+    def _take(self, life: ServerProcess, message: ToMember, questions: MemberRpcServer, host: RpcTargets) -> None:
         shared = self._shared
         match message:
             case Followed():
@@ -223,7 +223,7 @@ class SupervisedServer:
             case Damaged():
                 raise StoreDamaged(shared.config.data / STATE_FOLDER / FILE_NAME, message.what)
 
-    def _count(self, life: Life, report: Report, host: Host) -> None:
+    def _count(self, life: ServerProcess, report: Report, host: RpcTargets) -> None:
         life.condition = report.condition
         for segment, sizes in report.spooled.items():
             for account, size in sizes.items():
@@ -277,7 +277,7 @@ class SupervisedServer:
         elif not life.owes_answer:
             self._shared.wants_renewal()
 
-    def _recall(self, life: Life, state: ServerState) -> None:
+    def _recall(self, life: ServerProcess, state: ServerState) -> None:
         life.state, self.words[SERVE_UNTIL] = state, 0
 
     # Watching it.
@@ -296,7 +296,7 @@ class SupervisedServer:
             life.room_sums = room_sums
             life.link.send(RoomTaken(room_sums))
 
-    def _kill(self, life: Life) -> None:
+    def _kill(self, life: ServerProcess) -> None:
         _HANGS.hit()
         log.warning("a request server hangs, and is killed", server=self.number)
         self._recall(life, ServerState.DOWN)

@@ -12,12 +12,12 @@ from keycluster.cluster.schema.records import Table, load_authority, load_member
 from keycluster.cluster.schema.rotation_commands import NoteCertificates
 from keycluster.cluster.types import WallTime
 from keycluster.node.config import NodeConfig, node_hosts
-from keycluster.node.consensus.alarm import Alarm
+from keycluster.node.consensus.alarm import TableWatcher
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
 from keycluster.node.consensus.raft_driver import newest_stamp
-from keycluster.node.consensus.state_work import StateWork
-from keycluster.node.consensus.store_work import StoreWork
+from keycluster.node.consensus.state_work import StateApplier
+from keycluster.node.consensus.store_work import StoreExecutor
 from keycluster.node.data_folder import Stores
 from keycluster.node.identity.certificates import certified_for, replacements_missed
 from keycluster.node.identity.pki import AuthorityName, fingerprint
@@ -33,7 +33,13 @@ class CertificateKeeper:
     """Keeps this node's certificates valid. The constructor renews them if needed, however long the node was down."""
 
     def __init__(
-        self, config: NodeConfig, *, stores: Stores, sealed_file: SealedFile, environment: Environment, work: StoreWork
+        self,
+        config: NodeConfig,
+        *,
+        stores: Stores,
+        sealed_file: SealedFile,
+        environment: Environment,
+        work: StoreExecutor,
     ) -> None:
         self._config = config
         self._keyring = stores.keyring
@@ -42,7 +48,7 @@ class CertificateKeeper:
         self._environment = environment
         self._work = work
         self._certified = sealed_file.secrets
-        self.alarm = Alarm(Table.AUTHORITIES, Table.MEMBERS)
+        self.alarm = TableWatcher(Table.AUTHORITIES, Table.MEMBERS)
         self._renew()
 
     def secrets(self) -> NodeSecrets:
@@ -50,7 +56,7 @@ class CertificateKeeper:
         return replace(self._certified, generations=self._keyring.export())
 
     async def run(
-        self, consensus: Consensus, state: StateWork, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+        self, consensus: Consensus, state: StateApplier, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         task_status.started()
         while True:

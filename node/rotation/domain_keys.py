@@ -24,9 +24,9 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.rotation import load_generations, load_rotation
 from keycluster.cluster.store.snapshot import snapshot_generation
 from keycluster.cluster.types import FIRST_GENERATION, LogIndex, NodeId
-from keycluster.node.consensus.alarm import Alarm
-from keycluster.node.consensus.state_work import StateWork
-from keycluster.node.consensus.store_work import StoreWork
+from keycluster.node.consensus.alarm import TableWatcher
+from keycluster.node.consensus.state_work import StateApplier
+from keycluster.node.consensus.store_work import StoreExecutor
 from keycluster.node.data_folder import Stores
 from keycluster.node.identity.domain_keys import follow_state, lacking
 from keycluster.node.identity.sealing import SealedFile
@@ -53,8 +53,8 @@ class DomainKeyKeeper:
         stores: Stores,
         sealed_file: SealedFile,
         environment: Environment,
-        work: StoreWork,
-        state: StateWork,
+        work: StoreExecutor,
+        state: StateApplier,
         exchange: DomainKeyExchange,
         peers: Callable[[], Sequence[NodeId]],
         purge: Callable[[LogIndex], None],
@@ -72,7 +72,7 @@ class DomainKeyKeeper:
         self._purge = purge
         self._purged = LogIndex(0)
         self._purged_at = -inf
-        self._alarm = Alarm(Table.GENERATIONS, Table.ROTATION)
+        self._alarm = TableWatcher(Table.GENERATIONS, Table.ROTATION)
         self._turn = trio.Lock()
 
     def invalidate(self, touched: Iterable[tuple[int, bytes]]) -> None:
@@ -100,9 +100,9 @@ class DomainKeyKeeper:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
         while True:
-            await self._alarm.wait(LOOK_EVERY_S if await self._look() else TRY_AGAIN_S)
+            await self._alarm.wait(LOOK_EVERY_S if await self._reconcile() else TRY_AGAIN_S)
 
-    async def _look(self) -> bool:
+    async def _reconcile(self) -> bool:
         """Performs every rotation step that is possible now. Returns whether this node is fully up to date."""
         in_use = [generation.number for generation in load_generations(self._view)]
         if not in_use:

@@ -12,7 +12,7 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.rotation import load_rotation, voters_without_key
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.consensus.alarm import Alarm
+from keycluster.node.consensus.alarm import TableWatcher
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
 from keycluster.node.rotation.steps import next_command
@@ -32,7 +32,7 @@ class Rotator:
         self._keyring = keyring
         self._entropy = entropy
         self._is_stuck = False
-        self.alarm = Alarm(Table.ROTATION, Table.MEMBERS)
+        self.alarm = TableWatcher(Table.ROTATION, Table.MEMBERS)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()

@@ -28,7 +28,7 @@ Tell = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Shape:
+class LoadShape:
     """A kind of load: connections, units in flight on each, and requests in a unit."""
 
     name: str
@@ -37,9 +37,9 @@ class Shape:
     per_unit: int = 1
 
 
-SHAPES = (Shape("1x64", 1, 64), Shape("64x1", 64, 1), Shape("1x2, 64 a frame", 1, 2, per_unit=64))
+SHAPES = (LoadShape("1x64", 1, 64), LoadShape("64x1", 64, 1), LoadShape("1x2, 64 a frame", 1, 2, per_unit=64))
 FEW_KEYS = 100
-AWS_SHAPE = Shape("16x1", 16, 1)
+AWS_SHAPE = LoadShape("16x1", 16, 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +126,7 @@ def _aws(bare: BareServers, one: Region, key_id: str, options: BenchOptions) -> 
     )
 
 
-def _load(shape: Shape, unit: bytes, options: BenchOptions, *, http: bool = False) -> Load:
+def _load(shape: LoadShape, unit: bytes, options: BenchOptions, *, http: bool = False) -> Load:
     return Load(
         unit=unit,
         count=count_http_responses if http else count_frame_replies,

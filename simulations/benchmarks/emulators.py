@@ -78,7 +78,7 @@ EMULATORS: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class Measurement:
     """Medians of all rounds."""
 
     server: str
@@ -101,7 +101,7 @@ class _Server:
 
 def measure_emulators(
     *, seconds: float, rounds: int, tell: Callable[[str], None], emulators: Sequence[Emulator] | None = None
-) -> list[Measured]:
+) -> list[Measurement]:
     """Keycluster first. Raises `ServerFailed`."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="keycluster-bench-")))
@@ -121,7 +121,7 @@ def measure_emulators(
             tell(f"round {number} of {rounds}")
             taken.append([_load(server, key, seconds) for server, key in zip(servers, keys, strict=True)])
     return [
-        Measured(
+        Measurement(
             server.name,
             statistics.median(one[place][0] for one in taken),
             statistics.median(one[place][1] for one in taken),

@@ -23,14 +23,14 @@ import msgspec
 from keycluster.cluster.types import SECOND
 from keycluster.node.audit import packing
 from keycluster.node.audit.frames import encode_frame
-from keycluster.node.audit.packing import Head
+from keycluster.node.audit.packing import ChainHead
 from keycluster.node.audit.reading.files import TrailFile, list_files
 from keycluster.node.audit.reading.lifecycles import Month
-from keycluster.node.audit.reading.query import Question
+from keycluster.node.audit.reading.query import Query
 from keycluster.node.audit.reading.query import search as search_trail
-from keycluster.node.audit.reading.sources import Folder
+from keycluster.node.audit.reading.sources import DirectorySource
 from keycluster.node.audit.reading.usage import count_usage
-from keycluster.node.audit.record import AuditRecord, Origin
+from keycluster.node.audit.record import AuditRecord, RequestOrigin
 
 ACCOUNT: Final = "111122223333"
 REGION: Final = "us-east-1"
@@ -47,10 +47,10 @@ def deliver(
     node: str = "n1",
     incarnation: str = "a",
     segment: int = 1,
-    heads: Mapping[str, Head] | None = None,
-) -> dict[str, Head]:
+    heads: Mapping[str, ChainHead] | None = None,
+) -> dict[str, ChainHead]:
     """Writes records into a folder as a node delivers them. Returns the heads for the next segment."""
-    question = packing.Question(
+    question = packing.PackRequest(
         REGION, node, incarnation, segment, encode_frame(list(map(msgspec.msgpack.encode, records))), dict(heads or {})
     )
     packed = packing.pack(question)
@@ -70,7 +70,7 @@ def calls(seed: int) -> Iterator[AuditRecord]:
     """Calls of one account without end, ten a second."""
     draw = random.Random(seed)
     agent = "Boto3/1.42.0 md/Botocore#1.42.0"
-    origins = [Origin(f"192.0.2.{host}", agent, "TLSv1.3", "TLS_AES_128_GCM_SHA256") for host in range(50)]
+    origins = [RequestOrigin(f"192.0.2.{host}", agent, "TLSv1.3", "TLS_AES_128_GCM_SHA256") for host in range(50)]
     begin = int(BEGIN.timestamp()) * SECOND
     for number in itertools.count(1):
         key = arn(draw.randrange(KEYS))
@@ -91,7 +91,7 @@ def calls(seed: int) -> Iterator[AuditRecord]:
         )
 
 
-class Quiet:
+class SilentReporter:
     """Nobody hears how the reading goes on."""
 
     def reads(self, file: TrailFile) -> None:
@@ -110,9 +110,9 @@ def decode_all(files: Sequence[TrailFile]) -> int:
         gc.enable()
 
 
-def search(files: Sequence[TrailFile], question: Question) -> int:
+def search(files: Sequence[TrailFile], question: Query) -> int:
     """As the command with --json and its output thrown away."""
-    found = search_trail(files, question, newest_first=True, reporter=Quiet())
+    found = search_trail(files, question, newest_first=True, reporter=SilentReporter())
     with open(os.devnull, "wb") as sink:
         return sum(sink.write(one.text) > 0 for one in found)
 
@@ -120,7 +120,7 @@ def search(files: Sequence[TrailFile], question: Question) -> int:
 def count(files: Sequence[TrailFile]) -> int:
     """As `keycluster usage`."""
     month = Month(BEGIN)
-    usage = count_usage(files, account=ACCOUNT, month=month, now=month.end, reporter=Quiet())
+    usage = count_usage(files, account=ACCOUNT, month=month, now=month.end, reporter=SilentReporter())
     return sum(one.calls for one in usage.calls)
 
 
@@ -135,21 +135,21 @@ def main() -> int:
     parser.add_argument("--records", type=int, default=1_000_000)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
-        folder, heads = Path(name), dict[str, Head]()
+        folder, heads = Path(name), dict[str, ChainHead]()
         made = itertools.islice(calls(1), options.records)
         for segment in itertools.count(1):
             batch = list(itertools.islice(made, RECORDS_PER_FILE))
             if not batch:
                 break
             heads = deliver(folder, batch, segment=segment, heads=heads)
-        files = list_files([Folder(folder)])
+        files = list_files([DirectorySource(folder)])
         yardstick, records = processor_time(lambda: decode_all(files))
         print(f"{records:,} records in {len(files)} files; unpacking and decoding them takes {yardstick:.1f} s")
         for what, work in {
-            "query --key, one of 1,000": lambda: search(files, Question(key=arn(1))),
-            "query --operation Encrypt": lambda: search(files, Question(operation="Encrypt")),
-            "query --error, none": lambda: search(files, Question(error="DisabledException")),
-            "query, everything": lambda: search(files, Question()),
+            "query --key, one of 1,000": lambda: search(files, Query(key=arn(1))),
+            "query --operation Encrypt": lambda: search(files, Query(operation="Encrypt")),
+            "query --error, none": lambda: search(files, Query(error="DisabledException")),
+            "query, everything": lambda: search(files, Query()),
             "usage": lambda: count(files),
         }.items():
             seconds, found = processor_time(work)

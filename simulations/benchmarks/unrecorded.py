@@ -6,10 +6,12 @@ python -m keycluster.simulations.benchmarks.unrecorded dev --dir DIR --nodes 1
 import runpy
 
 from keycluster.node.audit.gate import Gate, Leave, Released
-from keycluster.node.audit.record import Origin
+from keycluster.node.audit.record import RequestOrigin
 
 
-def _pass_out(self: Gate, answers: list[object], _origin: Origin, then: Leave, _request_ids: object = ()) -> None:
+def _pass_out(
+    self: Gate, answers: list[object], _origin: RequestOrigin, then: Leave, _request_ids: object = ()
+) -> None:
     self.passed += len(answers)
     then(Released(answers))  # type: ignore[arg-type]
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from keycluster.cluster.types import SECOND
 from keycluster.simulations.campaign import remote
 from keycluster.simulations.campaign.findings import Findings
-from keycluster.simulations.campaign.pool import Done, Job, Pool
+from keycluster.simulations.campaign.pool import Job, JobResult, Pool
 from keycluster.simulations.campaign.totals import Totals
 from keycluster.simulations.runs import RunSpec, SeedReport
 
@@ -88,7 +88,7 @@ def run_campaign(
         _count(pool.completed(options.jobs()), totals, findings, on_done)
 
 
-def _count(outcomes: Generator[Done], totals: Totals, findings: Findings, on_done: OnDone) -> None:
+def _count(outcomes: Generator[JobResult], totals: Totals, findings: Findings, on_done: OnDone) -> None:
     seen: set[int] = set()
     with contextlib.closing(outcomes):
         for done in outcomes:

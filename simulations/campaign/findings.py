@@ -18,7 +18,7 @@ from pathlib import Path
 
 from keycluster.simulations.campaign.pool import NO_END, Job, Pool
 from keycluster.simulations.campaign.replay_file import ReplayFile
-from keycluster.simulations.campaign.shrink import Shrinking, shrink
+from keycluster.simulations.campaign.shrink import ShrinkResult, shrink
 from keycluster.simulations.runs import RunSpec, SeedReport
 
 SHRUNK_MAX = 3  # The most failures to shrink, one per checker. More would mostly repeat the same bug.
@@ -38,7 +38,7 @@ class Finding:
     report: SeedReport
     path: Path
     """The newest replay file."""
-    shrinking: Shrinking | None = None
+    shrinking: ShrinkResult | None = None
     strays: bool = False
     """Whether repeating the run gave a different trace. Such nondeterminism must be investigated first."""
     text: Path | None = None

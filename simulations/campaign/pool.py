@@ -44,7 +44,7 @@ class Job:
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
+class JobResult:
     job: Job
     report: SeedReport
     marks: dict[str, list[str]] = field(default_factory=dict)
@@ -55,12 +55,12 @@ class Done:
         return json.dumps(result_line(self.report, self.marks))
 
 
-def done_from_line(job: Job, line: str | bytes) -> Done:
+def done_from_line(job: Job, line: str | bytes) -> JobResult:
     """Parses a worker's result line for a job."""
     value: dict[str, Any] = json.loads(line)
     report = SeedReport.from_json(value["report"], job.spec)
     report.drawn = None if value["drawn"] is None else RunSpec.from_json(value["drawn"])
-    return Done(job, report, value["marks"])
+    return JobResult(job, report, value["marks"])
 
 
 class Worker:
@@ -141,7 +141,7 @@ class Pool:
             self._end(worker)
         self._selector.close()
 
-    def completed(self, jobs: Iterable[Job]) -> Generator[Done]:
+    def completed(self, jobs: Iterable[Job]) -> Generator[JobResult]:
         """Yields each job's result as it completes. Jobs are consumed as workers become idle. To stop early, close the
         generator.
 
@@ -154,7 +154,7 @@ class Pool:
                 busy = [worker for worker in self._workers if worker.job is not None]
                 if not busy:
                     return
-                yield from self._look(busy)
+                yield from self._poll(busy)
         finally:
             for worker in [worker for worker in self._workers if worker.job is not None]:
                 self._end(worker)
@@ -168,7 +168,7 @@ class Pool:
                 return
             (idle.pop() if idle else self._start()).begin(job)
 
-    def _look(self, busy: list[Worker]) -> list[Done]:
+    def _poll(self, busy: list[Worker]) -> list[JobResult]:
         ends = min(worker.began for worker in busy) + self._limit_s
         readable = {key.data for key, _ in self._selector.select(max(0.0, ends - time.monotonic()))}
         done = [self._read(worker) for worker in readable]
@@ -176,7 +176,7 @@ class Pool:
         done += [self._overdue(w) for w in busy if w.job is not None and now - w.began >= self._limit_s]
         return [one for one in done if one is not None]
 
-    def _read(self, worker: Worker) -> Done | None:
+    def _read(self, worker: Worker) -> JobResult | None:
         lines = worker.read()
         if lines is None:
             return self._died(worker)
@@ -189,7 +189,7 @@ class Pool:
                 outcome, worker.job = done_from_line(worker.job, line), None
         return outcome
 
-    def _died(self, worker: Worker) -> Done | None:
+    def _died(self, worker: Worker) -> JobResult | None:
         self._end(worker)
         if not self._has_started:  # Once any worker has started, a later death at startup fails only that run.
             raise WorkerWontStart(worker.last_words().rpartition("\n")[2] or "the worker ended without a word")
@@ -197,16 +197,16 @@ class Pool:
         how = f"signal {-status}" if status < 0 else f"status {status}"
         return self._failed(worker, DIED, f"the worker died by {how}: {worker.last_words() or 'without a word'}")
 
-    def _overdue(self, worker: Worker) -> Done | None:
+    def _overdue(self, worker: Worker) -> JobResult | None:
         self._end(worker)
         return self._failed(worker, NO_END, f"the run didn't end within {self._limit_s:g} s of wall time")
 
-    def _failed(self, worker: Worker, checker: str, message: str) -> Done | None:
+    def _failed(self, worker: Worker, checker: str, message: str) -> JobResult | None:
         job, worker.job = worker.job, None
         if job is None:
             return None
         wall_s = time.monotonic() - worker.began
-        return Done(job, SeedReport(spec=job.spec, wall_s=wall_s, failures=[Failure(checker, message)]))
+        return JobResult(job, SeedReport(spec=job.spec, wall_s=wall_s, failures=[Failure(checker, message)]))
 
     def _start(self) -> Worker:
         worker = Worker(self._module, self._compiled)

@@ -22,7 +22,7 @@ from typing import Any
 
 from keycluster.simulations.campaign.compiled import CannotCompile, compiled_code
 from keycluster.simulations.campaign.origin import Origin, origin
-from keycluster.simulations.campaign.pool import DIED, Done, Job, Pool, WorkerWontStart, done_from_line
+from keycluster.simulations.campaign.pool import DIED, Job, JobResult, Pool, WorkerWontStart, done_from_line
 from keycluster.simulations.runs import Failure, RunSpec, SeedReport, Simulator
 
 # Runs per batch: a few seconds of work, to amortise the second that a process takes to start.
@@ -80,7 +80,7 @@ def completed(
     limit_s: float,
     is_compiled: bool = False,
     tell: Callable[[str], None] = lambda text: None,
-) -> Generator[Done]:
+) -> Generator[JobResult]:
     """Yields each job's result as the workers of the scheduler at `address` complete it.
 
     `tell` receives progress messages. Raises `RemoteFailed`.
@@ -127,7 +127,7 @@ class _Submitted:
         self._is_compiled = is_compiled
         self._attempts: Counter[str] = Counter()
 
-    def completed(self) -> Iterator[Done]:
+    def completed(self) -> Iterator[JobResult]:
         try:
             self._client.wait_for_workers(1, timeout=WORKERS_S)
         except TimeoutError:
@@ -166,7 +166,7 @@ class _Submitted:
         )
         self.batches[future] = jobs
 
-    def _received(self, future: Any) -> Iterator[Done]:
+    def _received(self, future: Any) -> Iterator[JobResult]:
         jobs = self.batches.pop(future)
         if future.status == "finished":
             lines: list[str] = future.result()
@@ -180,7 +180,7 @@ class _Submitted:
         for job in jobs:
             yield from self._again(job, error)
 
-    def _again(self, job: Job, error: object) -> Iterator[Done]:
+    def _again(self, job: Job, error: object) -> Iterator[JobResult]:
         """Resubmits the job in a batch of its own, up to `ATTEMPTS` times."""
         spec = job.spec.to_json()
         self._attempts[spec] += 1
@@ -188,6 +188,6 @@ class _Submitted:
             self._submit([job])
             return
         text = f"{type(error).__name__}: {error}"
-        yield Done(
+        yield JobResult(
             job, SeedReport(spec=job.spec, failures=[Failure(DIED, f"lost on every worker it was given to: {text}")])
         )

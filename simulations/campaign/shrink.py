@@ -27,7 +27,7 @@ TryAll = Callable[[Sequence[RunSpec]], list[SeedReport]]
 
 
 @dataclass(slots=True)
-class Shrinking:
+class ShrinkResult:
     """The result of a search so far."""
 
     report: SeedReport
@@ -46,19 +46,19 @@ class Shrinking:
         return self.spec.faults or ()
 
 
-def shrink(report: SeedReport, try_all: TryAll, *, seconds: float, at_once: int = 1) -> Shrinking:
+def shrink(report: SeedReport, try_all: TryAll, *, seconds: float, at_once: int = 1) -> ShrinkResult:
     """Shrinks a failed run for about `seconds`, preserving its first failure. `report.drawn` must be set."""
     return _Search(report, try_all, ends=time.monotonic() + seconds, at_once=at_once).run()
 
 
 class _Search:
     def __init__(self, report: SeedReport, try_all: TryAll, *, ends: float, at_once: int) -> None:
-        self.best = Shrinking(report, report.failures[0].checker)
+        self.best = ShrinkResult(report, report.failures[0].checker)
         self._try_all = try_all
         self._ends = ends
         self._at_once = at_once
 
-    def run(self) -> Shrinking:
+    def run(self) -> ShrinkResult:
         """Tries the most effective steps first, and repeats them all until a whole round changes nothing."""
         changed = True
         while changed and not self._is_late():

@@ -35,7 +35,7 @@ class _Content:
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class IssuedBlob:
     """A ciphertext blob that was returned to a client."""
 
     blob: bytes
@@ -57,7 +57,7 @@ def check_ciphertexts(history: History) -> list[Failure]:
 class _Ciphertexts:
     def __init__(self) -> None:
         self.failures: list[Failure] = []
-        self._known: dict[bytes, Known] = {}
+        self._known: dict[bytes, IssuedBlob] = {}
         self._random: dict[tuple[str, bytes], Call] = {}
 
     def judge(self, call: Call) -> Iterable[str]:
@@ -92,7 +92,7 @@ class _Ciphertexts:
         for part, where in (_RANDOM_PARTS_OF_HSMS if blob.startswith(_OF_HSMS) else _RANDOM_PARTS).items():
             yield from self._fresh(call, part, blob[where], bytes_min=1)
         key = name_of(call.value["KeyId"])
-        self._known[blob] = Known(blob, key, _context(call, context), content, call)
+        self._known[blob] = IssuedBlob(blob, key, _context(call, context), content, call)
 
     def _fresh(self, call: Call, what: str, random: bytes, *, bytes_min: int = _RANDOM_BYTES_MIN) -> Iterable[str]:
         """Yields a problem if these random bytes already appeared in another response."""
@@ -110,7 +110,7 @@ class _Ciphertexts:
             yield f"a data key of {len(data_key)} bytes, not {size}"
 
     @staticmethod
-    def _judge_opened(call: Call, source: Known | None, key: str, context: str) -> Iterable[str]:
+    def _judge_opened(call: Call, source: IssuedBlob | None, key: str, context: str) -> Iterable[str]:
         if source is None:
             yield "opened what nobody was given"
         elif source.context != _context(call, context):
@@ -119,7 +119,7 @@ class _Ciphertexts:
             yield f"opened under {name_of(call.value[key])} what #{source.call.number} made under {source.key}"
 
     @staticmethod
-    def _judge_plaintext(call: Call, source: Known | None) -> Iterable[str]:
+    def _judge_plaintext(call: Call, source: IssuedBlob | None) -> Iterable[str]:
         if source is None:
             return
         content = source.content
@@ -129,7 +129,7 @@ class _Ciphertexts:
             yield f"another plaintext than #{source.call.number} was made from"
 
     @staticmethod
-    def _judge_unopened(call: Call, source: Known | None) -> Iterable[str]:
+    def _judge_unopened(call: Call, source: IssuedBlob | None) -> Iterable[str]:
         context = "EncryptionContext" if call.operation == "Decrypt" else "SourceEncryptionContext"
         if source is not None and source.context == _context(call, context):
             yield f"didn't open what #{source.call.number} made"

@@ -49,7 +49,7 @@ def scalar_of(private_key: bytes) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class Leak:
     """A leaked secret and its location. Holds the secret's name, never its value."""
 
     secret: str
@@ -71,7 +71,7 @@ class SecretSearch:
         self._words: set[int] = set()
         self._longest = 0
         self._tails: dict[str, bytes] = {}
-        self._found: dict[Found, None] = {}
+        self._found: dict[Leak, None] = {}
         for name, secret in (secrets or {}).items():
             self.add(name, secret)
 
@@ -92,7 +92,7 @@ class SecretSearch:
         for start in range(len(form) - _WORD_BYTES + 1):
             self._words.add(int.from_bytes(form[start : start + _WORD_BYTES], sys.byteorder))
 
-    def feed(self, stream: str, chunk: bytes) -> list[Found]:
+    def feed(self, stream: str, chunk: bytes) -> list[Leak]:
         """Appends a chunk to the stream named `stream`, and returns the new findings."""
         content = self._tails.get(stream, b"") + chunk
         self._tails[stream] = content[-(self._longest - 1) :] if self._longest > 1 else b""
@@ -102,19 +102,19 @@ class SecretSearch:
         """Closes a stream. Later chunks under the same name start a new one."""
         self._tails.pop(stream, None)
 
-    def look_in(self, place: str, content: bytes) -> list[Found]:
+    def look_in(self, place: str, content: bytes) -> list[Leak]:
         """Searches a complete content, and returns the new findings."""
         return self._note(place, content)
 
     @property
-    def found(self) -> list[Found]:
+    def found(self) -> list[Leak]:
         """All findings so far, in order."""
         return list(self._found)
 
-    def _note(self, place: str, content: bytes) -> list[Found]:
+    def _note(self, place: str, content: bytes) -> list[Leak]:
         new = []
         for name in self._names_in(content):
-            found = Found(name, place)
+            found = Leak(name, place)
             if found not in self._found:
                 self._found[found] = None
                 new.append(found)

@@ -17,12 +17,12 @@ from keycluster.cluster.types import MILLISECOND, SECOND, NodeId
 from keycluster.simulations.checkers.history import REGISTER, Call, History, Outcome, failed, ok, refused, unknown
 from keycluster.simulations.checkers.linearizability import Verdict, check_linearizable
 from keycluster.simulations.checkers.register_model import RegisterModel
-from keycluster.simulations.core.checks.findings import Found
+from keycluster.simulations.core.checks.findings import Violation
 from keycluster.simulations.core.machine import ANY_LIFE
-from keycluster.simulations.core.server import CONFIRM, READ, USE, WRITE, Answer, Request
+from keycluster.simulations.core.server import CONFIRM, READ, USE, WRITE, Request, Response
 from keycluster.simulations.core.state import ANYTHING, STAMP_BYTES, encode_change
 from keycluster.simulations.core.world import World
-from keycluster.simulations.trace import What
+from keycluster.simulations.trace import EventKind
 
 REGISTERS: Final = 3  # Few, so that clients conflict.
 KINDS: Final = (WRITE, WRITE, USE, USE, READ, CONFIRM)  # A third of all calls are writes.
@@ -115,7 +115,7 @@ class Callers:
         client.call, client.began_at = call, t
         client.gives_up_at = t + rng.randint(*PATIENCE_NS)
         client.request = Request(client.number, call.number, 0, kind, register, command, client.changes)
-        self._world.trace.note(t, client.name, What.CALL, call.number, operation, key)
+        self._world.trace.note(t, client.name, EventKind.CALL, call.number, operation, key)
         if rng.random() > STAYS_CHANCE or (self.know_members and client.node not in self._members()):
             client.node = self._any_node()
         self._send(client, client.request)
@@ -168,7 +168,7 @@ class Callers:
         client.request = replace(request, attempt=request.attempt + 1)
         self._send(client, client.request)
 
-    def answered(self, answer: Answer) -> None:
+    def answered(self, answer: Response) -> None:
         """Handles a response. A success counts even if it belongs to an earlier attempt of the same call."""
         client = self._clients[answer.request.client - 1]
         current = client.request
@@ -181,7 +181,7 @@ class Callers:
             client.node = answer.hint or self._any_node(but=answer.node)
             self._later(self._rng.randint(*PAUSE_NS), self._again, client, current)
 
-    def _outcome(self, client: Client, answer: Answer) -> Outcome:
+    def _outcome(self, client: Client, answer: Response) -> Outcome:
         if answer.request.kind != WRITE:
             client.seen[answer.request.register] = int(answer.value or 0)
             return ok({"Value": answer.value or None})
@@ -192,14 +192,14 @@ class Callers:
         if call is None:
             return
         self.history.end(call, t, outcome, node or None)
-        self._world.trace.note(t, client.name, What.RETURNS, call.number, outcome.kind.value, node)
+        self._world.trace.note(t, client.name, EventKind.RETURNS, call.number, outcome.kind.value, node)
         client.request = None
         think = int(self._rng.expovariate(1) * self._think_ns)
         self._later(max(0, client.began_at + think - t), self._begin, client, call)
 
     # At the end
 
-    def check(self, committed: Iterable[Entry]) -> list[Found]:
+    def check(self, committed: Iterable[Entry]) -> list[Violation]:
         """Checks reads and writes for linearizability, per register. `committed` holds the entries known to be
         committed."""
         for entry in committed:
@@ -211,5 +211,5 @@ class Callers:
             result = check_linearizable([call for call in calls if call.operation != "Use"], RegisterModel())
             if result.verdict is not Verdict.LINEARIZABLE:
                 offending = tuple(call.number for call in result.stuck)
-                found.append(Found(LINEARIZABILITY, f"{key}: {result.describe()}", calls=offending))
+                found.append(Violation(LINEARIZABILITY, f"{key}: {result.describe()}", calls=offending))
         return found

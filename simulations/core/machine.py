@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from keycluster.cluster.replica import Replica, ReplicaPersist
 from keycluster.cluster.types import MILLISECOND, SECOND, ClusterTime, Instant, LogIndex, NodeId, Term, WallTime
-from keycluster.simulations.core.member import Disk, Member
-from keycluster.simulations.core.server import RequestServer
+from keycluster.simulations.core.member import Disk, ReplicaProcess
+from keycluster.simulations.core.server import SimRequestServer
 from keycluster.simulations.faults import FaultKind
 
 WALL_START: Final = 1_800_000_000 * SECOND
@@ -64,7 +64,7 @@ class Machine:
     az: str = ""
     wall_offset_ns: int = 0
     wall_offset_founded_ns: int = 0  # The offset to which its wall clock is corrected.
-    member: Member | None = None
+    member: ReplicaProcess | None = None
     life: int = 0  # The process's incarnation number. Events for an earlier life are dropped.
     lease_until: Instant | None = None  # The lease expiry at the last check.
     quorum_lease_until: Instant | None = None  # The quorum lease expiry at the last check.
@@ -90,7 +90,7 @@ class Machine:
     applying: bool = False
     felt: Callable[[FaultKind], None] | None = None  # Called with the fault's kind when a fault delays work.
 
-    server: RequestServer | None = None  # The request server of this life, in runs with callers.
+    server: SimRequestServer | None = None  # The request server of this life, in runs with callers.
 
     # The values that the checkers last saw in this life.
     leads_in: Term | None = None

@@ -105,7 +105,7 @@ class Disk:
         return Disk(self.log.copy(), self.state, self.hard_state, dict(self.witness))
 
 
-class Member:
+class ReplicaProcess:
     """One incarnation of a node, from a start to a crash."""
 
     def __init__(

@@ -22,17 +22,17 @@ from keycluster.cluster.witness import RolledBack
 from keycluster.simulations.core.checks.calm import require_success
 from keycluster.simulations.core.checks.contract import DIVERGED
 from keycluster.simulations.core.checks.electable import memberships_on
-from keycluster.simulations.core.checks.findings import Found, demand
+from keycluster.simulations.core.checks.findings import Violation, demand
 from keycluster.simulations.core.checks.quiescence import Quiescence
 from keycluster.simulations.core.faults.nemesis import ACTS, Nemesis
 from keycluster.simulations.core.faults.rollback import WITNESS
 from keycluster.simulations.core.machine import Machine
 from keycluster.simulations.core.served import ServedWorld
 from keycluster.simulations.core.server import WRITE
-from keycluster.simulations.core.shape import Shape, draw_shape, drawn
+from keycluster.simulations.core.shape import RunShape, draw_shape, drawn
 from keycluster.simulations.faults import DiskEffect, FaultKind
 from keycluster.simulations.runs import Failure, RunSpec, SeedReport
-from keycluster.simulations.trace import Trace, What
+from keycluster.simulations.trace import EventKind, Trace
 
 SUPPORTED: Final[tuple[FaultKind, ...]] = tuple(ACTS)
 
@@ -90,7 +90,7 @@ def _collected_once() -> Iterator[None]:
 
 
 class CoreRun(ServedWorld):
-    def __init__(self, spec: RunSpec, shape: Shape, trace: Trace) -> None:
+    def __init__(self, spec: RunSpec, shape: RunShape, trace: Trace) -> None:
         self._shape = shape
         super().__init__(
             f"core/{spec.seed}",
@@ -128,8 +128,8 @@ class CoreRun(ServedWorld):
 
     def _failure_of(self, error: Exception, at_ns: int | None) -> Failure:
         failure = failure_of(error, at_ns)
-        calls = error.calls if isinstance(error, Found) else ()
-        self.trace.note(self.t, "nemesis", What.OFFENCE, failure.checker, failure.message, *calls)
+        calls = error.calls if isinstance(error, Violation) else ()
+        self.trace.note(self.t, "nemesis", EventKind.OFFENCE, failure.checker, failure.message, *calls)
         return failure
 
     # Liveness
@@ -217,7 +217,7 @@ class CoreRun(ServedWorld):
         change = self.callers.ask_now(WRITE)
         while self.acknowledged.count == acknowledged or not self._all_serve(healed) or self._members_change():
             if self.t >= deadline:
-                raise Found(LIVENESS, self._what_hangs(healed, acknowledged))
+                raise Violation(LIVENESS, self._what_hangs(healed, acknowledged))
             self.run_for(SECOND // 20)
             if change.outcome is not None and self.acknowledged.count == acknowledged:
                 change = self.callers.ask_now(WRITE)  # The client gave up, as it may if many nodes are dead.
@@ -269,7 +269,7 @@ class CoreRun(ServedWorld):
 def failure_of(error: Exception, at_ns: int | None) -> Failure:
     """Converts the exception that ended a run into a failure."""
     match error:
-        case Found():
+        case Violation():
             return Failure(error.checker, str(error), at_ns)
         case StateDiverged():
             return Failure(DIVERGED, str(error), at_ns)

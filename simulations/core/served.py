@@ -10,7 +10,7 @@ from keycluster.cluster.types import MILLISECOND, Instant, NodeId, Term
 from keycluster.simulations.core.clients import Callers
 from keycluster.simulations.core.machine import ANY_LIFE, Machine
 from keycluster.simulations.core.network import Effect, Network
-from keycluster.simulations.core.server import Acknowledged, Answer, Request, RequestServer
+from keycluster.simulations.core.server import AcknowledgedWrites, Request, Response, SimRequestServer
 from keycluster.simulations.core.world import World
 from keycluster.simulations.trace import Trace
 
@@ -33,13 +33,13 @@ class ServedWorld(World):
         trace: Trace,
     ) -> None:
         super().__init__(seed, voters=voters, learners=learners, raft=raft, network=network, trace=trace)
-        self.acknowledged = Acknowledged()
+        self.acknowledged = AcknowledgedWrites()
         self.callers = Callers(self, seed, count=clients, operations_per_s=operations_per_s, ask=self._ask)
 
     def start(self, node: NodeId) -> None:
         machine = self.machines[node]
         if machine.member is None:
-            machine.server = RequestServer(machine, self.safety, self.acknowledged)
+            machine.server = SimRequestServer(machine, self.safety, self.acknowledged)
         super().start(node)
 
     # Messages between clients and servers
@@ -53,7 +53,7 @@ class ServedWorld(World):
 
     def _reached(self, machine: Machine, request: Request) -> None:
         if machine.member is None:
-            self._answer(Answer(request, machine.node, None), REFUSED_NS)
+            self._answer(Response(request, machine.node, None), REFUSED_NS)
         elif machine.paused:
             machine.waiting.append((self._requested, request, None))
         else:
@@ -63,18 +63,18 @@ class ServedWorld(World):
         if machine.server is not None:
             machine.server.take(request, now, machine.wall(self.t))
 
-    def _answer(self, answer: Answer, delay: int) -> None:
+    def _answer(self, answer: Response, delay: int) -> None:
         if self.network.loss and self.draw() < self.network.loss:
             self.network.had(Effect.LOST)
         else:
             self.push(self.t + delay, None, ANY_LIFE, self._answered, answer, None)
 
-    def _answered(self, answer: Answer, _: None) -> None:
+    def _answered(self, answer: Response, _: None) -> None:
         self.callers.answered(answer)
 
     # Responses from servers
 
-    def _at_server(self, server: RequestServer, now: Instant) -> None:
+    def _at_server(self, server: SimRequestServer, now: Instant) -> None:
         server.stepped(now)
         if server.answers:
             answers, server.answers = server.answers, []

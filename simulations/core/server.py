@@ -63,7 +63,7 @@ class Request:
     """A write's sequence number among its client's writes."""
 
 
-class Answer(msgspec.Struct, frozen=True):
+class Response(msgspec.Struct, frozen=True):
     """A response to a client.
 
     `value` is the register's value for a read, and whether it took effect for a write. None means that the client
@@ -78,14 +78,14 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 @dataclass(slots=True)
-class Acknowledged:
+class AcknowledgedWrites:
     """The highest index and the total number of the writes acknowledged to any client in the run."""
 
     index: LogIndex = NOTHING
     count: int = 0
 
 
-class RequestServer:
+class SimRequestServer:
     """The request server of one incarnation of a node."""
 
     __slots__ = (
@@ -100,14 +100,14 @@ class RequestServer:
         "unsettled",
     )
 
-    def __init__(self, machine: "Machine", safety: RaftSafety, acknowledged: Acknowledged) -> None:
+    def __init__(self, machine: "Machine", safety: RaftSafety, acknowledged: AcknowledgedWrites) -> None:
         self._machine = machine
         self._safety = safety
         self._acknowledged = acknowledged
-        self.answers: list[Answer] = []
+        self.answers: list[Response] = []
         """Responses waiting to be sent by the code that stepped this node."""
         self.in_log: PendingProposals[Request, bool] = PendingProposals()
-        self.unsettled: PendingReads[list[Answer]] = PendingReads(list)
+        self.unsettled: PendingReads[list[Response]] = PendingReads(list)
         # Pending ReadIndex reads, each with the commit index and the time at which it began.
         self._asked: dict[int, tuple[Request, int, Instant]] = {}
         self._numbers = 0
@@ -180,15 +180,15 @@ class RequestServer:
 
     def _refuse(self, request: Request, hint: NodeId | None) -> None:
         node = self._machine.node
-        self.answers.append(Answer(request, node, None, hint=None if hint == node else hint))
+        self.answers.append(Response(request, node, None, hint=None if hint == node else hint))
 
     def _answer(self, request: Request, value: int | bool, index: LogIndex) -> None:
-        self.answers.append(Answer(request, self._machine.node, value, index))
+        self.answers.append(Response(request, self._machine.node, value, index))
 
     def _read(self, request: Request) -> None:
         state = self._machine.disk.state
         value = state.registers.get(request.register, 0)
-        self.unsettled.waiter_at(state.index).append(Answer(request, self._machine.node, value, state.index))
+        self.unsettled.waiter_at(state.index).append(Response(request, self._machine.node, value, state.index))
 
     def confirmed(self, answers: Sequence[ReadAnswer]) -> None:
         """Handles the results of ReadIndex requests."""

@@ -39,7 +39,7 @@ class Clock:
 
 
 @dataclass(frozen=True, slots=True)
-class Shape:
+class RunShape:
     seed: int
     voters: int
     learners: int
@@ -72,7 +72,7 @@ class Shape:
         )
 
 
-def draw_shape(spec: RunSpec, supported: tuple[FaultKind, ...]) -> Shape:
+def draw_shape(spec: RunSpec, supported: tuple[FaultKind, ...]) -> RunShape:
     """Draws the shape of a run. Values set in the spec don't affect the other draws."""
     rng = random.Random(f"shape/{spec.seed}")
     voters, learners, azs = rng.choice(VOTERS), rng.choice(LEARNERS), rng.choice(AZS)
@@ -84,7 +84,7 @@ def draw_shape(spec: RunSpec, supported: tuple[FaultKind, ...]) -> Shape:
     faults = spec.faults
     if faults is None:
         faults = draw_schedule(spec.seed, time_ns=spec.time_ns, kinds=kinds, nodes=nodes)
-    return Shape(
+    return RunShape(
         seed=spec.seed,
         voters=voters if spec.nodes is None else spec.nodes,
         learners=learners,
@@ -99,7 +99,7 @@ def draw_shape(spec: RunSpec, supported: tuple[FaultKind, ...]) -> Shape:
     )
 
 
-def drawn(spec: RunSpec, shape: Shape) -> RunSpec:
+def drawn(spec: RunSpec, shape: RunShape) -> RunSpec:
     """Returns the spec with the drawn values filled in. Values without a field in the spec still come from the seed."""
     return replace(
         spec,

@@ -16,10 +16,10 @@ from keycluster.cluster.types import MILLISECOND, Instant, LogIndex, NodeId
 from keycluster.simulations.core.checks.electable import require_unelectable
 from keycluster.simulations.core.checks.findings import demand
 from keycluster.simulations.core.machine import ANY_LIFE, WRITE_NS, Machine, TrapKind
-from keycluster.simulations.core.member import Member
+from keycluster.simulations.core.member import ReplicaProcess
 from keycluster.simulations.core.state import AppliedState
 from keycluster.simulations.faults import FaultKind
-from keycluster.simulations.trace import What
+from keycluster.simulations.trace import EventKind
 
 if TYPE_CHECKING:
     from keycluster.simulations.core.world import World
@@ -108,7 +108,7 @@ class Storage:
 
     # Applying
 
-    def apply(self, machine: Machine, member: Member, entries: Sequence[Entry]) -> None:
+    def apply(self, machine: Machine, member: ReplicaProcess, entries: Sequence[Entry]) -> None:
         """Checks newly committed entries and queues them to be applied in batches."""
         leading = [(m.node, m.leads_in, m.disk.log) for m in self._world.contract.leading.values() if m.leads_in]
         known = len(self._world.safety.committed)
@@ -144,7 +144,7 @@ class Storage:
         entries = machine.member.apply_some(count, now)
         for entry in entries:
             self._world.contract.reached(machine.node, entry.index, machine.member.digests[entry.index])
-        self._world.trace.note(self._world.t, machine.node, What.APPLIES, entries[-1].index)
+        self._world.trace.note(self._world.t, machine.node, EventKind.APPLIES, entries[-1].index)
         self._world.applied(machine, entries)
         self._begin_apply(machine)
 
@@ -214,7 +214,7 @@ class Storage:
         return None
 
 
-def _require_bounded(node: NodeId, member: Member) -> None:
+def _require_bounded(node: NodeId, member: ReplicaProcess) -> None:
     """Checks the limit on unapplied bytes. It doesn't apply to a single entry, which is released whatever its size."""
     waiting, most = sum(map(entry_bytes, member.unapplied[:-1])), member.core.config.apply_bytes_max
     demand(waiting <= most, APPLYING, f"{node} has {waiting} bytes and an entry more to apply, of {most} at most")

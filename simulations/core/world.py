@@ -29,16 +29,16 @@ from keycluster.simulations.core.checks.membership_checks import MembershipCheck
 from keycluster.simulations.core.checks.promises import require_kept
 from keycluster.simulations.core.checks.safety import RaftSafety
 from keycluster.simulations.core.machine import ANY_LIFE, NO_TICK, PPM, Give, Machine, Trap, TrapKind
-from keycluster.simulations.core.member import Disk, DurableLog, Member
+from keycluster.simulations.core.member import Disk, DurableLog, ReplicaProcess
 from keycluster.simulations.core.network import Network
-from keycluster.simulations.core.server import RequestServer
+from keycluster.simulations.core.server import SimRequestServer
 from keycluster.simulations.core.state import AppliedState, stamp
 from keycluster.simulations.core.storage import Storage
-from keycluster.simulations.trace import Trace, What
+from keycluster.simulations.trace import EventKind, Trace
 
 ANSWERS: Final = frozenset({AppendReply, LeaseAnswer, VoteReply})
 
-Input = Callable[[Member, Instant], object]
+Input = Callable[[ReplicaProcess, Instant], object]
 Meddle = Callable[[NodeId, NodeId, ReplicaMessage], int | None]
 """A hook for scenarios: (sender, receiver, message) -> extra delay in nanoseconds, or None to drop the message."""
 Stops = Callable[[Machine, NodeId, ReplicaMessage], bool]
@@ -114,7 +114,7 @@ class World:
             self.contract.stamps(machine, time, running_ns, ns_max=self.t * (PPM + self.raft.drift_ppm) // PPM)
             return stamp(command, time, running_ns)
 
-        machine.member = Member(
+        machine.member = ReplicaProcess(
             node,
             machine.disk,
             raft=self.raft,
@@ -123,7 +123,7 @@ class World:
             stamp=stamp_and_look,
             now=now,
         )
-        self.trace.note(self.t, node, What.STARTS)
+        self.trace.note(self.t, node, EventKind.STARTS)
         for other in list(self.machines.values()):
             if other is not machine and (other.node, node) not in self.network.cut:
                 self.greet(other, machine)
@@ -161,7 +161,7 @@ class World:
         machine = self.machines[node]
         if machine.member is not None:
             self._look_at_failure(machine)
-            self.trace.note(self.t, node, What.CRASHES)
+            self.trace.note(self.t, node, EventKind.CRASHES)
         self.contract.crashed(machine)
         self.storage.crashed(machine)
         machine.lose_memory()
@@ -172,7 +172,7 @@ class World:
         if not machine.paused and machine.member is not None:
             self._look_at_failure(machine)
             machine.paused = True
-            self.trace.note(self.t, node, What.PAUSES)
+            self.trace.note(self.t, node, EventKind.PAUSES)
 
     def _look_at_failure(self, machine: Machine) -> None:
         """Hits a coverage mark if a second voter fails during a membership change. Called before a machine crashes or
@@ -191,7 +191,7 @@ class World:
         if machine.member is None or not machine.paused:
             return
         machine.paused = False
-        self.trace.note(self.t, node, What.RESUMES)
+        self.trace.note(self.t, node, EventKind.RESUMES)
         now = machine.now(self.t)
         self.contract.require_current(machine, now)  # A request may be the first thing that it handles.
         if machine.drain_waits:
@@ -269,7 +269,7 @@ class World:
         if server is not None and (server.in_log.by_index or server.unsettled.by_index or server.answers):
             self._at_server(server, now)
 
-    def _work_off(self, machine: Machine, member: Member, ready: ReplicaReady) -> None:
+    def _work_off(self, machine: Machine, member: ReplicaProcess, ready: ReplicaReady) -> None:
         if ready.messages:
             self._send_all(machine, ready.messages)
         if ready.persist is not None:
@@ -281,7 +281,7 @@ class World:
         if ready.snapshot_chunk or ready.snapshot_install or ready.snapshots_wanted or ready.snapshot_reads:
             self.storage.take_snapshots(machine, ready)
 
-    def _at_server(self, server: RequestServer, now: Instant) -> None:
+    def _at_server(self, server: SimRequestServer, now: Instant) -> None:
         """A hook called after each input of a machine whose request server has pending work."""
 
     def _spring(self, machine: Machine, trap: Trap, now: Instant) -> None:
@@ -336,7 +336,7 @@ class World:
         serves = replica.may_serve(now)
         if serves is not machine.serves:
             machine.serves = serves
-            self.trace.note(self.t, machine.node, What.SERVES if serves else What.SERVES_NOT)
+            self.trace.note(self.t, machine.node, EventKind.SERVES if serves else EventKind.SERVES_NOT)
             if not serves and machine.server is not None:
                 if machine.server.in_log.by_index:
                     moments.CHANGE_OUTLIVES_LEASE.hit()
@@ -516,9 +516,9 @@ class World:
 
     def _role_changed(self, machine: Machine, term: Term | None) -> None:
         if term is None:
-            self.trace.note(self.t, machine.node, What.FOLLOWS)
+            self.trace.note(self.t, machine.node, EventKind.FOLLOWS)
         else:
-            self.trace.note(self.t, machine.node, What.LEADS, term)
+            self.trace.note(self.t, machine.node, EventKind.LEADS, term)
             self.safety.led(machine.node, term, machine.disk.log)
 
 

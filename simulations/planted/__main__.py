@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 
 from keycluster.simulations.planted.bugs import PatchMalformed, PlantedBug, all_bugs
 from keycluster.simulations.planted.copies import PatchFails, package_copy
-from keycluster.simulations.planted.hunt import Controls, Found, HuntFails, hunt
+from keycluster.simulations.planted.hunt import Controls, HuntFails, HuntResult, hunt
 from keycluster.simulations.planted.report import as_text
 
 
@@ -31,7 +31,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 2
     status = 0
     for found in _hunt_all(bugs, seeds_max=chosen.seeds_max, jobs=chosen.jobs):
-        if isinstance(found, Found):
+        if isinstance(found, HuntResult):
             print(json.dumps(found.to_json()) if chosen.json else as_text(found), flush=True)
             status = max(status, 0 if found.as_expected else 1)
         else:
@@ -49,7 +49,7 @@ def _choose(names: Sequence[str] | None, simulator: str | None) -> list[PlantedB
     return [bug for bug in chosen if simulator in (None, bug.simulator)]
 
 
-def _hunt_all(bugs: Sequence[PlantedBug], *, seeds_max: int | None, jobs: int) -> Iterator[Found | Exception]:
+def _hunt_all(bugs: Sequence[PlantedBug], *, seeds_max: int | None, jobs: int) -> Iterator[HuntResult | Exception]:
     """Yields each bug's result. A search that can't be run yields its exception, and the others continue."""
     with package_copy() as original, ThreadPoolExecutor(jobs) as threads:
         controls = Controls(original)

@@ -25,7 +25,7 @@ class HuntFails(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class HuntResult:
     """The result of a search. If `seed` is None, the bug wasn't found."""
 
     bug: PlantedBug
@@ -85,7 +85,7 @@ class Controls:
         return run.result()
 
 
-def hunt(bug: PlantedBug, controls: Controls, *, seeds_max: int | None = None) -> Found:
+def hunt(bug: PlantedBug, controls: Controls, *, seeds_max: int | None = None) -> HuntResult:
     """Runs seeds on a patched copy until one finds the bug. Raises `HuntFails` or `PatchFails`."""
     original = controls.original
     begun = time.monotonic()
@@ -103,8 +103,8 @@ def hunt(bug: PlantedBug, controls: Controls, *, seeds_max: int | None = None) -
                 continue
             failure = next((f for f in failures if f["checker"] in bug.checkers), failures[0])
             wall_s = time.monotonic() - begun
-            return Found(bug, done, wall_s, done, failure["checker"], failure["message"], tuple(also_without))
-    return Found(bug, done, time.monotonic() - begun, also_without=tuple(also_without))
+            return HuntResult(bug, done, wall_s, done, failure["checker"], failure["message"], tuple(also_without))
+    return HuntResult(bug, done, time.monotonic() - begun, also_without=tuple(also_without))
 
 
 def run_seeds(name: str, first: RunSpec, folder: Path, *, count: int) -> list[dict[str, Any]]:

@@ -1,9 +1,9 @@
 """The line that is printed for each planted bug."""
 
-from keycluster.simulations.planted.hunt import Found
+from keycluster.simulations.planted.hunt import HuntResult
 
 
-def as_text(found: Found) -> str:
+def as_text(found: HuntResult) -> str:
     """The bug's name, its simulator, the seeds and seconds that it took, and the checker that found it."""
     bug = found.bug
     seeds = str(found.seeds) if found.seed is not None else f"not in {found.seeds}"

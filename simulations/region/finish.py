@@ -27,7 +27,7 @@ from keycluster.node.release import THIS_RELEASE
 from keycluster.simulations.checkers.key_model import NOT_FOUND
 from keycluster.simulations.region.faults.nemesis import Nemesis, names
 from keycluster.simulations.region.faults.node_faults import stop_and_start
-from keycluster.simulations.region.node import Excuse, NodeState, SimNode
+from keycluster.simulations.region.node import ExpectedExit, NodeState, SimNode
 from keycluster.simulations.region.region import TOO_LATE, SimRegion
 from keycluster.simulations.region.workload import VISITOR
 
@@ -167,7 +167,7 @@ async def _finish_removals(nemesis: Nemesis) -> None:
         is_broken = node is not None and node.state is NodeState.BROKEN
         if row.state is not MemberState.REMOVING and (is_broken or name in region.asked_to_leave):
             if node is not None:
-                node.excuses.add(Excuse.REMOVED)
+                node.excuses.add(ExpectedExit.REMOVED)
             region.removed.add(name)
             try:
                 await region.operate("RemoveNode", node_id=name)

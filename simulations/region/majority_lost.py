@@ -18,7 +18,7 @@ from keycluster.node.data_folder import Stores, lock_data, open_stores
 from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.identity.sealing import NodeSecrets, SealedFile, open_secrets
 from keycluster.node.membership.recovery import go_on_alone, look_at_survivor
-from keycluster.simulations.region.node import Excuse, NodeState, SimNode
+from keycluster.simulations.region.node import ExpectedExit, NodeState, SimNode
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.region.workload import SimWorkload
 
@@ -67,7 +67,7 @@ def _is_amid_a_write(nodes: list[SimNode]) -> bool:
 
 async def _bring_back(region: SimRegion, forgotten: list[SimNode]) -> None:
     for node in forgotten:
-        node.excuses.add(Excuse.REMOVED)
+        node.excuses.add(ExpectedExit.REMOVED)
         region.removed.add(node.name)
         region.frozen.discard(node.name)
         region.start_now(node)

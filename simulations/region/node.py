@@ -28,7 +28,7 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.witness import RolledBack
 from keycluster.node.actors import describe
 from keycluster.node.config import NodeConfig
-from keycluster.node.consensus.peers import TurnedAway
+from keycluster.node.consensus.peers import RejectedByPeer
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION
 from keycluster.node.consensus.state_work import Touched
 from keycluster.node.data_folder import lock_data, open_stores
@@ -60,7 +60,7 @@ class NodeState(StrEnum):
     BROKEN = "broken"  # Must not be started from its disk again: the node is replaced.
 
 
-class Excuse(StrEnum):
+class ExpectedExit(StrEnum):
     """Faults that may explain why a node ends by itself."""
 
     DISK_FAILS = "its disk fails"
@@ -69,24 +69,24 @@ class Excuse(StrEnum):
     REMOVED = "it is removed"
 
 
-_EXCUSES: tuple[tuple[type[Exception], frozenset[Excuse]], ...] = (
-    (StoreFailed, frozenset({Excuse.DISK_FAILS})),
-    (RolledBack, frozenset({Excuse.OLD_DISK})),
-    (SealError, frozenset({Excuse.NO_SEAL})),
-    (TurnedAway, frozenset({Excuse.REMOVED})),
-    (OSError, frozenset({Excuse.DISK_FAILS})),
+_EXCUSES: tuple[tuple[type[Exception], frozenset[ExpectedExit]], ...] = (
+    (StoreFailed, frozenset({ExpectedExit.DISK_FAILS})),
+    (RolledBack, frozenset({ExpectedExit.OLD_DISK})),
+    (SealError, frozenset({ExpectedExit.NO_SEAL})),
+    (RejectedByPeer, frozenset({ExpectedExit.REMOVED})),
+    (OSError, frozenset({ExpectedExit.DISK_FAILS})),
 )
 """For each error that may end a node: the faults that explain it, besides changed bytes (`SimNode.rotten`). An error
 that isn't listed is a finding, whatever happened before."""
 
-_BREAKS = (StoreDamaged, RolledBack, TurnedAway)
+_BREAKS = (StoreDamaged, RolledBack, RejectedByPeer)
 """A node that ended by one of these must not be started from the same disk."""
 
 _WAL = "-wal"
 
 
 @dataclass(frozen=True, slots=True)
-class Ending:
+class NodeExit:
     """The error by which a node ended itself."""
 
     text: str
@@ -103,7 +103,7 @@ class NodeWatch(Protocol):
         """A request server in another process is about to run."""
         ...
 
-    def server_failed(self, node: "SimNode", ending: Ending) -> None:
+    def server_failed(self, node: "SimNode", ending: NodeExit) -> None:
         """The process of a request server ended by an error."""
         ...
 
@@ -135,7 +135,7 @@ class NodeWatch(Protocol):
         """The node crashed or was told to stop."""
         ...
 
-    def ended(self, node: "SimNode", ending: Ending) -> None:
+    def ended(self, node: "SimNode", ending: NodeExit) -> None:
         """The node ended by itself."""
         ...
 
@@ -167,7 +167,7 @@ class WatchedNode(Node):
 
 
 @dataclass(slots=True, eq=False)
-class Life:
+class NodeIncarnation:
     """One process of a node."""
 
     number: int
@@ -202,14 +202,14 @@ class SimNode:
         self.disk = disk
         self.clock = clock
         self.state = NodeState.DOWN
-        self.excuses: set[Excuse] = set()
+        self.excuses: set[ExpectedExit] = set()
         self.rotten: set[Path] = set()
         """Files with changed bytes that may still be noticed."""
         self.release = THIS_RELEASE
         """What is installed: the node runs it from its next start on."""
         self.retention = DEFAULT_RETENTION
         self.wal_pages_large: int | None = None
-        self.life: Life | None = None
+        self.life: NodeIncarnation | None = None
         self.lives = 0
         self._delays_s: dict[int, float] = {}
         self.disk.delay_s = DISK_S
@@ -271,11 +271,11 @@ class SimNode:
         if self.state is not NodeState.DOWN:
             return
         if self.disk.is_well:
-            self.excuses.discard(Excuse.DISK_FAILS)
+            self.excuses.discard(ExpectedExit.DISK_FAILS)
         self._network.up(self.name)
         self.lives += 1
         name = f"{self.name}/{self.lives}"
-        life = Life(self.lives, Process(name), self._children(name))
+        life = NodeIncarnation(self.lives, Process(name), self._children(name))
         self.life, self.state = life, NodeState.UP
         self._remains.append(life.gone)
         self._nursery.start_soon(self._live, life)
@@ -298,10 +298,10 @@ class SimNode:
         that it hasn't reached yet may still tell it that its disk is an old copy.
         """
         if not may_be_told:
-            self.excuses.discard(Excuse.OLD_DISK)
+            self.excuses.discard(ExpectedExit.OLD_DISK)
         self.rotten = {path for path in self.rotten if path.name in (LOG_NAME, STATE_NAME)}
         if self.disk.is_well and self._failed_in != self.lives:  # Otherwise it may be about to end because of that.
-            self.excuses.discard(Excuse.DISK_FAILS)
+            self.excuses.discard(ExpectedExit.DISK_FAILS)
 
     def has_new_state(self) -> None:
         """A snapshot has replaced its state."""
@@ -351,7 +351,7 @@ class SimNode:
         self._wire.after(0, self.crash, "crash at a write")
         self._wire.after(0, then)
 
-    def kill_life(self, life: Life) -> None:
+    def kill_life(self, life: NodeIncarnation) -> None:
         """Kills the process if it is still the one of that life."""
         if self.life is life:
             self.kill("it did not stop")
@@ -390,7 +390,7 @@ class SimNode:
             life.children.kill()
             self._watch.stopped(self, why)
 
-    async def _live(self, life: Life) -> None:
+    async def _live(self, life: NodeIncarnation) -> None:
         failure: Exception | None = None
         try:
             await life.process.run(partial(self._run, life))
@@ -410,14 +410,14 @@ class SimNode:
             self._watch.stopped(self, "stop")
             return
         ending = self._judge(failure)
-        if self.release is not THIS_RELEASE and any(isinstance(leaf, TurnedAway) for leaf in _leaves(failure)):
+        if self.release is not THIS_RELEASE and any(isinstance(leaf, RejectedByPeer) for leaf in _leaves(failure)):
             ending = replace(ending, excused=True, broken=False)  # Its operator reads why, and installs this one.
             self.release = THIS_RELEASE
         if ending.broken:
             self.state = NodeState.BROKEN
         self._watch.ended(self, ending)
 
-    async def _run(self, life: Life) -> None:
+    async def _run(self, life: NodeIncarnation) -> None:
         environment = replace(self.environment(f"life {life.number}"), children=life.children)
         node, close = await environment.disk.run(partial(self._open, environment))
         try:
@@ -467,9 +467,9 @@ class SimNode:
         self._watch.opened(self, secrets)
         return node, close
 
-    def _judge(self, failure: Exception) -> Ending:
+    def _judge(self, failure: Exception) -> NodeExit:
         leaves = list(_leaves(failure))
-        return Ending(
+        return NodeExit(
             text=describe(failure),
             excused=all(self._is_excused(leaf) for leaf in leaves),
             broken=any(isinstance(leaf, _BREAKS) or self._is_of_rot(leaf) for leaf in leaves),

@@ -41,7 +41,7 @@ Live = Callable[[Callable[[Caller], Awaitable[object]]], Awaitable[None]]
 Records = Mapping[KeyId, KeyRecord]
 
 
-class PassingTime:
+class FastForward:
     """The time after one run."""
 
     def __init__(self, region: SimRegion, workload: Workload, history: History, live: Live) -> None:

@@ -33,7 +33,7 @@ from keycluster.simulations.region.calm import demand_success
 from keycluster.simulations.region.checks.at_rest import demand_rest
 from keycluster.simulations.region.checks.digests import demand_digests
 from keycluster.simulations.region.checks.key_stores import look_at_copies
-from keycluster.simulations.region.checks.unanswered import Unanswered
+from keycluster.simulations.region.checks.unanswered import UnansweredWrites
 from keycluster.simulations.region.environment.deterministic import run_deterministically
 from keycluster.simulations.region.faults.amid_change import draw_survivors
 from keycluster.simulations.region.faults.client_faults import CLIENT_STRIKES
@@ -60,7 +60,7 @@ from keycluster.simulations.region.scarcity import demand_ways_out
 from keycluster.simulations.region.template import Template, template_of
 from keycluster.simulations.region.workload import SimWorkload
 from keycluster.simulations.runs import Failure, RunSpec, SeedReport
-from keycluster.simulations.trace import Trace, What
+from keycluster.simulations.trace import EventKind, Trace
 from keycluster.simulations.workload.plan import Plan, draw_plan
 
 STRIKES: Final[dict[FaultKind, Strike]] = {
@@ -114,7 +114,7 @@ keys, or one or more periods of rotation."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Drawn:
+class _RunPlan:
     """Everything that the seed decides before the run begins."""
 
     shape: RegionShape
@@ -154,7 +154,7 @@ def run(spec: RunSpec, *, trace: Trace | None = None) -> SeedReport:
     return report
 
 
-def _draw(spec: RunSpec) -> _Drawn:
+def _draw(spec: RunSpec) -> _RunPlan:
     rng = random.Random(f"shape/{spec.seed}")
     voters, learners, azs = rng.choice(VOTERS), rng.choice(LEARNERS), rng.choice(AZS)
     shape = RegionShape(voters=spec.nodes or voters, learners=learners, azs=azs)
@@ -166,7 +166,7 @@ def _draw(spec: RunSpec) -> _Drawn:
     hsm_azs = _draw_hsm_azs(spec.seed, faults)
     has_rights = not _is_upgraded(faults) and random.Random(f"right/{spec.seed}").random() < RIGHTS_CHANCE
     has_key_kinds = not _is_upgraded(faults) and random.Random(f"kinds/{spec.seed}").random() < KEY_KINDS_CHANCE
-    return _Drawn(
+    return _RunPlan(
         shape=shape,
         retention=rng.choice(RETENTIONS),
         wal_pages_large=rng.choice(WAL_PAGES),
@@ -236,14 +236,14 @@ async def _set_quota(region: SimRegion, account: AccountId, *, keys_max: int) ->
 class _Run:
     """One run, inside `run_deterministically`. It is judged afterwards."""
 
-    def __init__(self, spec: RunSpec, drawn: _Drawn, template: Template, *, trace: Trace, report: SeedReport) -> None:
+    def __init__(self, spec: RunSpec, drawn: _RunPlan, template: Template, *, trace: Trace, report: SeedReport) -> None:
         self._spec = spec
         self._drawn = drawn
         self._template = template
         self._trace = trace
         self._report = report
         self._history = History()
-        self._unanswered = Unanswered(self._history)
+        self._unanswered = UnansweredWrites(self._history)
 
     async def run(self) -> None:
         report = self._report
@@ -362,5 +362,5 @@ class _Run:
         self._report.operations.update(self._history.counts())
         self._unanswered.resolve()
         for failure in check_all(self._history):
-            self._trace.note(failure.at_ns or self._report.simulated_ns, "checks", What.OFFENCE, failure.checker)
+            self._trace.note(failure.at_ns or self._report.simulated_ns, "checks", EventKind.OFFENCE, failure.checker)
             self._report.failures.append(failure)

@@ -22,7 +22,7 @@ from keycluster.client.endpoints import Credentials
 from keycluster.node.config import NodeConfig
 from keycluster.simulations.checkers.history import Call, History
 from keycluster.simulations.region.clients import ClientWorld, SimClient
-from keycluster.simulations.region.passing_time import PassingTime
+from keycluster.simulations.region.passing_time import FastForward
 from keycluster.simulations.region.region import REGION, SimRegion
 from keycluster.simulations.runs import Failure
 from keycluster.simulations.trace import Trace
@@ -71,7 +71,7 @@ class SimWorkload:
             for number in range(plan.clients)
         ]
         self._visitors = [SimClient(VISITOR, world) for world in self._worlds]
-        self._time = PassingTime(region, self.workload, history, self._visitors[0].live)
+        self._time = FastForward(region, self.workload, history, self._visitors[0].live)
         self._ended = trio.Event()
 
     @property

@@ -11,7 +11,7 @@ from enum import StrEnum
 
 from keycluster.cluster.types import MILLISECOND, SECOND
 from keycluster.simulations.runs import SeedReport
-from keycluster.simulations.trace import Detail, Record, What
+from keycluster.simulations.trace import Detail, EventKind, Record
 
 BYTES_SHOWN = 8
 _CALLS_NAMED = re.compile(r"\bcalls? #?(\d+)((?:(?:,| and|, and) #?\d+)*)", re.IGNORECASE)
@@ -119,7 +119,7 @@ def _natural(name: str) -> list[tuple[int, str]]:
 
 
 def _offences(report: SeedReport, records: Sequence[Record], ends_ns: int) -> list[Offence]:
-    found = [_recorded(record) for record in records if record.what == What.OFFENCE]
+    found = [_recorded(record) for record in records if record.what == EventKind.OFFENCE]
     checkers = {failure.checker for failure in report.failures}
     found = [offence for offence in found if offence.message or offence.checker not in checkers]
     told = {(offence.checker, offence.message) for offence in found}
@@ -174,7 +174,7 @@ class _Drawing:
             kind = LaneKind.NODE
             if record.lane in (LaneKind.NEMESIS, LaneKind.NETWORK):
                 kind = LaneKind(record.lane)
-            elif record.what in (What.CALL, What.RETURNS):
+            elif record.what in (EventKind.CALL, EventKind.RETURNS):
                 kind = LaneKind.CLIENT
             lane = self.lanes[record.lane] = Lane(record.lane, kind)
         return lane
@@ -194,13 +194,13 @@ class _Drawing:
         pauses don't."""
         at_ns, what = record.at_ns, record.what
         self._close(lane, SpanKind.PAUSED, at_ns)
-        if what == What.PAUSES:
+        if what == EventKind.PAUSES:
             self._begin(lane, SpanKind.PAUSED, at_ns, "paused")
-        elif what != What.RESUMES:
+        elif what != EventKind.RESUMES:
             for kind in (SpanKind.UP, SpanKind.DOWN, SpanKind.LEADS, SpanKind.SERVES):
                 self._close(lane, kind, at_ns)
             words = " ".join(filter(None, [what, in_words(record.detail)]))
-            self._begin(lane, SpanKind.UP if what == What.STARTS else SpanKind.DOWN, at_ns, words)
+            self._begin(lane, SpanKind.UP if what == EventKind.STARTS else SpanKind.DOWN, at_ns, words)
 
     def _leads(self, lane: Lane, record: Record) -> None:
         self._close(lane, SpanKind.LEADS, record.at_ns)
@@ -261,20 +261,20 @@ class _Drawing:
 
 
 _DRAWN_BY: dict[str, Callable[[_Drawing, Lane, Record], None]] = {
-    What.STARTS: _Drawing._live,
-    What.CRASHES: _Drawing._live,
-    What.STOPS: _Drawing._live,
-    What.PAUSES: _Drawing._live,
-    What.RESUMES: _Drawing._live,
-    What.LEADS: _Drawing._leads,
-    What.FOLLOWS: _Drawing._follows,
-    What.SERVES: _Drawing._serves,
-    What.SERVES_NOT: _Drawing._serves_not,
-    What.CUT: _Drawing._cut,
-    What.HEALED: _Drawing._heal,
-    What.FAULT: _Drawing._fault,
-    What.CALL: _Drawing._call,
-    What.RETURNS: _Drawing._return,
-    What.OFFENCE: _Drawing._offends,
+    EventKind.STARTS: _Drawing._live,
+    EventKind.CRASHES: _Drawing._live,
+    EventKind.STOPS: _Drawing._live,
+    EventKind.PAUSES: _Drawing._live,
+    EventKind.RESUMES: _Drawing._live,
+    EventKind.LEADS: _Drawing._leads,
+    EventKind.FOLLOWS: _Drawing._follows,
+    EventKind.SERVES: _Drawing._serves,
+    EventKind.SERVES_NOT: _Drawing._serves_not,
+    EventKind.CUT: _Drawing._cut,
+    EventKind.HEALED: _Drawing._heal,
+    EventKind.FAULT: _Drawing._fault,
+    EventKind.CALL: _Drawing._call,
+    EventKind.RETURNS: _Drawing._return,
+    EventKind.OFFENCE: _Drawing._offends,
 }
 """The handler for each kind of record. Other kinds become moments in their lane."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from keycluster.cluster.types import SECOND
 from keycluster.simulations.timeline.model import Lane, LaneKind, Span, SpanKind, Timeline, duration, seconds
-from keycluster.simulations.trace import What
+from keycluster.simulations.trace import EventKind
 
 WIDTH = 132
 SIDE_WIDTH = 26  # The width of the faults column and of the calls column.
@@ -21,7 +21,7 @@ ROWS_MAX = 400
 ROWS_AT_START = 60
 ROWS_BEFORE, ROWS_AFTER = 260, 60  # The rows kept before and after the first finding.
 FEW = 30  # A kind of record gets rows if it occurs at most this often.
-QUIET = {What.APPLIES, What.SETTLED, "info"}  # These never get rows, since they only show normal progress.
+QUIET = {EventKind.APPLIES, EventKind.SETTLED, "info"}  # These never get rows, since they only show normal progress.
 
 OUTCOMES = ("ok", "refused", "failed", "unknown")  # In display order.
 

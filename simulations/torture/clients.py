@@ -24,7 +24,7 @@ from keycluster.cluster.wire.frames import REQUEST_ID_BYTES
 from keycluster.cluster.wire.operations import Shape
 from keycluster.node.addresses import split_address
 from keycluster.node.system.streams import PlainStream
-from keycluster.simulations.torture.on_record import Answers
+from keycluster.simulations.torture.on_record import ReceivedResponses
 from keycluster.simulations.torture.region import HOST, NodePorts, TortureRegion
 from keycluster.simulations.workload.api_client import (
     Answered,
@@ -60,7 +60,7 @@ async def dial(address: str) -> ByteStream:
 class _HeardClient(NativeApiClient):
     """A native client that records its responses, so that they can be checked against the audit trail."""
 
-    def __init__(self, key_client: KeyClient, answers: Answers) -> None:
+    def __init__(self, key_client: KeyClient, answers: ReceivedResponses) -> None:
         super().__init__(key_client)
         self._answers = answers
 
@@ -85,7 +85,7 @@ class TortureClient:
     name: str
     region: TortureRegion
     ports: dict[str, NodePorts]
-    answers: Answers
+    answers: ReceivedResponses
     seed: str
     aws: bool = False
     rng: random.Random = field(init=False)

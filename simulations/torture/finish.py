@@ -13,7 +13,7 @@ import trio
 from keycluster.simulations.torture.links import LinkName
 from keycluster.simulations.torture.processes import NodeProcess
 from keycluster.simulations.torture.region import TortureRegion
-from keycluster.simulations.torture.watch import Watch
+from keycluster.simulations.torture.watch import StatusPoller
 
 LIVENESS_S_MAX: Final = 60.0
 """The time limit for recovery. Elections, leases and starts take seconds; the rest allows for a busy machine."""
@@ -23,7 +23,7 @@ Prove = Callable[[], Awaitable[bool]]
 
 
 async def demand_liveness(
-    region: TortureRegion, watch: Watch, rng: random.Random, *, clients: Iterable[str], prove: Prove
+    region: TortureRegion, watch: StatusPoller, rng: random.Random, *, clients: Iterable[str], prove: Prove
 ) -> None:
     """Takes out all nodes but a random majority, which must serve again. Failures go into the region's report."""
     voters = watch.voters()
@@ -41,14 +41,14 @@ async def demand_liveness(
         node.start()
 
 
-async def quiesce(region: TortureRegion, watch: Watch, *, prove: Prove) -> None:
+async def quiesce(region: TortureRegion, watch: StatusPoller, *, prove: Prove) -> None:
     """Requires that all nodes serve and a write succeeds. Failures go into the region's report."""
     region.note("nemesis", "detail", "peace", "everybody returns")
     if not await _come_back(watch, list(region.nodes), prove):
         region.found("liveness", f"all is healed, and {watch.describe()}")
 
 
-async def _come_back(watch: Watch, names: list[str], prove: Prove) -> bool:
+async def _come_back(watch: StatusPoller, names: list[str], prove: Prove) -> bool:
     with trio.move_on_after(LIVENESS_S_MAX):
         await watch.until(lambda: all(watch.serves(name) for name in names))
         return await prove()

@@ -19,8 +19,8 @@ from keycluster.simulations.sides import draw_sides, links_between
 from keycluster.simulations.torture.links import LinkConditions, LinkName
 from keycluster.simulations.torture.processes import NodeProcess
 from keycluster.simulations.torture.region import TortureRegion
-from keycluster.simulations.torture.watch import Watch
-from keycluster.simulations.trace import What
+from keycluster.simulations.torture.watch import StatusPoller
+from keycluster.simulations.trace import EventKind
 
 LEADER_CHANCE: Final = 0.5
 """Half of the faults hit the leader."""
@@ -40,7 +40,7 @@ Strike = Callable[["Nemesis", Fault, random.Random], str | None]
 class Nemesis:
     """The fault injector of one run. `clients` names the clients that may end up on either side of a partition."""
 
-    def __init__(self, region: TortureRegion, watch: Watch, *, clients: Iterable[str]) -> None:
+    def __init__(self, region: TortureRegion, watch: StatusPoller, *, clients: Iterable[str]) -> None:
         self.region = region
         self.watch = watch
         self.clients = list(clients)
@@ -66,7 +66,7 @@ class Nemesis:
         if done is not None:
             if fault.kind not in SPRINGS_LATER:
                 self.count(fault.kind)
-            self.region.note("nemesis", What.FAULT, fault.kind.value, done, fault.for_ns)
+            self.region.note("nemesis", EventKind.FAULT, fault.kind.value, done, fault.for_ns)
 
     # Called by strikes
 
@@ -296,12 +296,12 @@ def _cut(nemesis: Nemesis, fault: Fault, links: list[LinkName], what: str) -> st
     if not links:
         return None
     nemesis.region.links.stop(links)
-    nemesis.region.note("network", What.CUT, what)
+    nemesis.region.note("network", EventKind.CUT, what)
 
     async def heal() -> None:
         await nemesis.for_its_time(fault.for_ns)
         nemesis.region.links.go_on(links)
-        nemesis.region.note("network", What.HEALED, what)
+        nemesis.region.note("network", EventKind.HEALED, what)
 
     nemesis.in_background(heal)
     return what

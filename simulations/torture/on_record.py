@@ -41,7 +41,7 @@ _Kind = tuple[str, str, str]
 """Operation, key and error of a call without an id."""
 
 
-class Answers:
+class ReceivedResponses:
     """The responses that the clients of one run received. Each with an id takes about 150 bytes; the others are only
     counted."""
 

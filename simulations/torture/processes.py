@@ -16,7 +16,7 @@ import trio
 
 from keycluster.node.system.descriptors import wait_for_end
 from keycluster.node.system.hardening import child_environment
-from keycluster.simulations.trace import What
+from keycluster.simulations.trace import EventKind
 
 STOP_S_MAX: Final = 15.0
 """The time limit for a graceful stop, in which a leader first transfers leadership. Closing connections takes half a
@@ -77,7 +77,7 @@ class NodeProcess:
                 start_new_session=True,  # Ctrl-C then reaches only this process, which stops the nodes.
             )  # fmt: skip
         self.is_paused = False
-        self.told(self, What.STARTS, f"pid {self.process.pid}")
+        self.told(self, EventKind.STARTS, f"pid {self.process.pid}")
 
     async def wait(self) -> int:
         """Waits for the process to exit, and returns its exit status."""
@@ -89,7 +89,7 @@ class NodeProcess:
         if self.process is not None and self.is_running:
             self.process.kill()
             self.process.wait()
-            self.told(self, What.CRASHES, why)
+            self.told(self, EventKind.CRASHES, why)
         self.is_paused = False
 
     async def stop(self) -> str | None:
@@ -107,7 +107,7 @@ class NodeProcess:
         if status is None:
             self.kill("it didn't stop when told to")
             return f"didn't end within {STOP_S_MAX:g} s"
-        self.told(self, What.STOPS, f"status {status}")
+        self.told(self, EventKind.STOPS, f"status {status}")
         if status == 0 or (status == -signal.SIGTERM and not self._was_up()):
             return None
         return f"ended with status {status}: {self.last_words()}"
@@ -122,12 +122,12 @@ class NodeProcess:
         if self.process is not None and self.is_running and not self.is_paused:
             self.process.send_signal(signal.SIGSTOP)
             self.is_paused = True
-            self.told(self, What.PAUSES, "")
+            self.told(self, EventKind.PAUSES, "")
 
     def resume(self) -> None:
         if self.process is not None and self.is_running and self.is_paused:
             self.process.send_signal(signal.SIGCONT)
-            self.told(self, What.RESUMES, "")
+            self.told(self, EventKind.RESUMES, "")
         self.is_paused = False
 
     def last_words(self) -> str:

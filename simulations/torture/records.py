@@ -16,11 +16,11 @@ import msgspec
 
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.store.state import FILE_NAME
-from keycluster.node.audit.cloudtrail import FIRST_LINK, Writer, render
+from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
 from keycluster.node.audit.frames import Damage, parse_segment_name, read_segment
 from keycluster.node.audit.reading.events import Event
 from keycluster.node.audit.reading.files import DamagedFile, TrailFile, list_files, read_each
-from keycluster.node.audit.reading.sources import Folder
+from keycluster.node.audit.reading.sources import DirectorySource
 from keycluster.node.audit.stores import OBJECTS_FOLDER
 from keycluster.node.config import NodeConfig
 from keycluster.node.data_folder import STATE_FOLDER
@@ -68,7 +68,7 @@ def read_records(nodes: Sequence[NodeConfig]) -> Iterator[Record]:
 
 def _all_records(nodes: Sequence[NodeConfig]) -> Iterator[Record]:
     folders = {node.audit.objects or node.data / OBJECTS_FOLDER for node in nodes}
-    files = list_files(Folder(folder) for folder in folders if isinstance(folder, Path))
+    files = list_files(DirectorySource(folder) for folder in folders if isinstance(folder, Path))
     for _, records in read_each(files, lambda _, content: _FILE.decode(content).records, _Strict()):
         yield from records
     for node in nodes:
@@ -80,7 +80,7 @@ def _spooled(node: NodeConfig) -> Iterator[Record]:
         segment = parse_segment_name(path.name)
         if segment is None:
             continue
-        writer = Writer(node.region, node.node, segment[0])
+        writer = CloudTrailWriter(node.region, node.node, segment[0])
         for part in read_segment(path.read_bytes()):
             if isinstance(part, Damage):
                 raise DamagedFile(f"{path}: bytes {part.begin} to {part.end} are no records")

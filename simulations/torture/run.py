@@ -35,12 +35,12 @@ from keycluster.simulations.torture.folder import locked
 from keycluster.simulations.torture.load import put_load
 from keycluster.simulations.torture.nemesis import STRIKES, Nemesis
 from keycluster.simulations.torture.on_record import CHECKER as AUDIT
-from keycluster.simulations.torture.on_record import Answers, shown_keys
+from keycluster.simulations.torture.on_record import ReceivedResponses, shown_keys
 from keycluster.simulations.torture.records import read_journals, read_records
 from keycluster.simulations.torture.region import TortureRegion, make_region
 from keycluster.simulations.torture.store import LinkedStore
-from keycluster.simulations.torture.watch import Watch
-from keycluster.simulations.trace import Trace, What
+from keycluster.simulations.torture.watch import StatusPoller
+from keycluster.simulations.trace import EventKind, Trace
 from keycluster.simulations.workload.api_client import CHANGES
 from keycluster.simulations.workload.plan import draw_plan
 from keycluster.simulations.workload.step_context import Caller, Record
@@ -164,7 +164,7 @@ def demand_something_shown(history: History, faults: Counter[str], *, is_asked_f
 def _note_offences(torture: Torture) -> None:
     for failure in torture.report.failures:
         at_ns = torture.report.simulated_ns if failure.at_ns is None else failure.at_ns
-        torture.trace.note(at_ns, "checks", What.OFFENCE, failure.checker, failure.message)
+        torture.trace.note(at_ns, "checks", EventKind.OFFENCE, failure.checker, failure.message)
 
 
 class _Run:
@@ -176,7 +176,7 @@ class _Run:
         self._history = torture.history
         self._progress = progress
         self._doing = "starting"
-        self._answers = Answers()
+        self._answers = ReceivedResponses()
 
     async def run(self) -> None:
         spec, report = self._report.spec, self._report
@@ -207,7 +207,7 @@ class _Run:
         self, region: TortureRegion, workload: Workload, faults: Sequence[Fault], nursery: trio.Nursery
     ) -> None:
         spec, plan = self._report.spec, workload.shared.plan
-        watch = Watch(region)
+        watch = StatusPoller(region)
         nursery.start_soon(watch.run)
         await self._begin(region, watch)
         clients = [
@@ -250,7 +250,7 @@ class _Run:
             self._history, self._report.faults, is_asked_for_faults=is_asked_for_faults
         )
 
-    async def _begin(self, region: TortureRegion, watch: Watch) -> None:
+    async def _begin(self, region: TortureRegion, watch: StatusPoller) -> None:
         with trio.move_on_after(BEGIN_S_MAX) as beginning:
             await watch.until(lambda: all(watch.serves(name) for name in region.nodes))
         if beginning.cancelled_caught:

@@ -11,13 +11,13 @@ from keycluster.client.errors import KeyclusterError
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.wire.admin import NodeStatusResponse
 from keycluster.simulations.torture.region import TortureRegion
-from keycluster.simulations.trace import What
+from keycluster.simulations.trace import EventKind
 
 LOOK_EVERY_S: Final = 0.25
 ANSWER_S_MAX: Final = 0.5
 
 
-class Watch:
+class StatusPoller:
     """Tracks the latest status of each node, which is None if the node didn't respond."""
 
     def __init__(self, region: TortureRegion) -> None:
@@ -52,11 +52,11 @@ class Watch:
     def _learn(self, name: str, status: NodeStatusResponse | None) -> None:
         before, self.statuses[name] = self.statuses[name], status
         for had, has, begins, ends in (
-            (_leads(before), _leads(status), What.LEADS, What.FOLLOWS),
-            (_serves(before), _serves(status), What.SERVES, What.SERVES_NOT),
+            (_leads(before), _leads(status), EventKind.LEADS, EventKind.FOLLOWS),
+            (_serves(before), _serves(status), EventKind.SERVES, EventKind.SERVES_NOT),
         ):
             if had != has:
-                self._region.note(name, begins if has else ends, *([has] if has and begins == What.LEADS else []))
+                self._region.note(name, begins if has else ends, *([has] if has and begins == EventKind.LEADS else []))
         self.version.set()
         self.version = trio.Event()
 

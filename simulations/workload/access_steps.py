@@ -15,7 +15,7 @@ from keycluster.cluster.wire.operations import Shape, Tag
 from keycluster.simulations.runs import Failure
 from keycluster.simulations.workload.api_client import ApiClient
 from keycluster.simulations.workload.bursts import LOOK_SECONDS, look_everywhere
-from keycluster.simulations.workload.pool import Belief, KnownKey
+from keycluster.simulations.workload.pool import KnownKey, LastKnownState
 from keycluster.simulations.workload.step_context import Caller, StepContext, StepFunction
 
 USES: Final = 3
@@ -23,7 +23,7 @@ USES: Final = 3
 
 
 async def access_key(step: StepContext) -> None:
-    key = step.pool.key(step.rng, Belief.ENABLED)
+    key = step.pool.key(step.rng, LastKnownState.ENABLED)
     if key is None:
         return
     operator = step.by(step.caller.operator or step.caller)

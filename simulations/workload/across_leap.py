@@ -15,7 +15,7 @@ from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.operations import Shape
 from keycluster.simulations.workload.bursts import LOOK_SECONDS
 from keycluster.simulations.workload.control_steps import CHANGES
-from keycluster.simulations.workload.pool import Belief
+from keycluster.simulations.workload.pool import LastKnownState
 from keycluster.simulations.workload.step_context import StepContext
 
 CHANGE_SECONDS: Final = 4.0
@@ -77,7 +77,7 @@ async def _leap_while_unanswered(step: StepContext, ask: Callable[[], Awaitable[
 
 
 def _draw(step: StepContext) -> Shape | None:
-    key = step.pool.key(step.rng, Belief.ENABLED)
+    key = step.pool.key(step.rng, LastKnownState.ENABLED)
     if key is not None and step.rng.random() < DISABLE_CHANCE:
         return wire.DisableKeyRequest(key_id=key.key_id)
     names = [name for name in CHANGES if step.plan.weights.get(name)]

@@ -15,7 +15,7 @@ import trio
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.operations import Shape, Tag
 from keycluster.simulations.workload.bursts import LOOK_SECONDS
-from keycluster.simulations.workload.pool import Belief, KnownKey
+from keycluster.simulations.workload.pool import KnownKey, LastKnownState
 from keycluster.simulations.workload.step_context import StepContext
 
 CHANGE_SECONDS: Final = 4.0
@@ -33,7 +33,7 @@ _PLAINTEXT: Final = b"by one who may have missed something"
 
 
 @dataclass(frozen=True, slots=True)
-class Behind:
+class LaggingMember:
     """The member to cut off, and the leader. `begin` cuts the member off and returns whether it did."""
 
     node: str
@@ -41,8 +41,8 @@ class Behind:
     begin: Callable[[], bool]
 
 
-async def miss_a_change(step: StepContext, behind: Behind) -> None:
-    key = step.pool.key(step.rng, Belief.ENABLED)
+async def miss_a_change(step: StepContext, behind: LaggingMember) -> None:
+    key = step.pool.key(step.rng, LastKnownState.ENABLED)
     if not {behind.node, behind.leader} <= set(step.caller.client.nodes):
         return  # One of them is about to leave.
     if key is None or await step.ask(_using(key), at=behind.node, seconds=LOOK_SECONDS) is None:
@@ -71,7 +71,7 @@ def _draw(step: StepContext, key: KnownKey) -> Shape:
 
 
 async def _change_and_use(
-    step: StepContext, behind: Behind, change: Shape, key: KnownKey, *, request_id: bytes | None, wait_s: float
+    step: StepContext, behind: LaggingMember, change: Shape, key: KnownKey, *, request_id: bytes | None, wait_s: float
 ) -> None:
     await trio.sleep(wait_s)
     if await step.ask(change, at=behind.leader, request_id=request_id, seconds=CHANGE_SECONDS) is None:
@@ -84,7 +84,7 @@ def _looks(change: Shape, key: KnownKey) -> Sequence[Shape]:
     return [_using(key)] * USES if isinstance(change, wire.DisableKeyRequest) else [_reading(key, change)]
 
 
-async def _read_in_turns(step: StepContext, behind: Behind, read: Shape) -> None:
+async def _read_in_turns(step: StepContext, behind: LaggingMember, read: Shape) -> None:
     """Reads from both nodes alternately. No response may show an older state than an earlier one did."""
     ends = trio.current_time() + READS_SECONDS
     while trio.current_time() < ends:

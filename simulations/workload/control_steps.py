@@ -11,7 +11,7 @@ from keycluster.cluster.schema.key_stores import AWS_CLOUDHSM
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.operations import Shape, Tag
-from keycluster.simulations.workload.pool import Belief, KnownKey
+from keycluster.simulations.workload.pool import KnownKey, LastKnownState
 from keycluster.simulations.workload.step_context import StepContext, StepFunction
 
 TAG_KEYS: Final = ("tenant", "cost centre", "stage", "ü")
@@ -49,7 +49,7 @@ def _tags(step: StepContext) -> tuple[Tag, ...]:
     return tuple(Tag(tag_key=key, tag_value=str(step.rng.randrange(100))) for key in keys)
 
 
-def _on_key(make: Callable[[StepContext, str], Shape], *beliefs: Belief) -> Draw:
+def _on_key(make: Callable[[StepContext, str], Shape], *beliefs: LastKnownState) -> Draw:
     """Returns a `Draw` that picks a key, usually one believed to be in one of these states, and names it by id or
     ARN."""
 
@@ -60,15 +60,15 @@ def _on_key(make: Callable[[StepContext, str], Shape], *beliefs: Belief) -> Draw
     return draw
 
 
-draw_enable_key = _on_key(lambda step, key: wire.EnableKeyRequest(key_id=key), Belief.DISABLED)
-draw_disable_key = _on_key(lambda step, key: wire.DisableKeyRequest(key_id=key), Belief.ENABLED)
+draw_enable_key = _on_key(lambda step, key: wire.EnableKeyRequest(key_id=key), LastKnownState.DISABLED)
+draw_disable_key = _on_key(lambda step, key: wire.DisableKeyRequest(key_id=key), LastKnownState.ENABLED)
 _draw_any_deletion = _on_key(
     lambda step, key: wire.ScheduleKeyDeletionRequest(
         key_id=key, pending_window_in_days=step.rng.choice(DELETION_WINDOW_DAYS)
     ),
-    Belief.DISABLED,
+    LastKnownState.DISABLED,
 )
-draw_cancel_deletion = _on_key(lambda step, key: wire.CancelKeyDeletionRequest(key_id=key), Belief.PENDING)
+draw_cancel_deletion = _on_key(lambda step, key: wire.CancelKeyDeletionRequest(key_id=key), LastKnownState.PENDING)
 draw_update_description = _on_key(
     lambda step, key: wire.UpdateKeyDescriptionRequest(key_id=key, description=_description(step))
 )
@@ -76,15 +76,15 @@ draw_tag = _on_key(lambda step, key: wire.TagResourceRequest(key_id=key, tags=_t
 draw_untag = _on_key(lambda step, key: wire.UntagResourceRequest(key_id=key, tag_keys=(step.rng.choice(TAG_KEYS),)))
 draw_enable_rotation = _on_key(
     lambda step, key: wire.EnableKeyRotationRequest(key_id=key, rotation_period_in_days=step.rng.choice(ROTATION_DAYS)),
-    Belief.ENABLED,
+    LastKnownState.ENABLED,
 )
-draw_disable_rotation = _on_key(lambda step, key: wire.DisableKeyRotationRequest(key_id=key), Belief.ENABLED)
-draw_rotate_on_demand = _on_key(lambda step, key: wire.RotateKeyOnDemandRequest(key_id=key), Belief.ENABLED)
+draw_disable_rotation = _on_key(lambda step, key: wire.DisableKeyRotationRequest(key_id=key), LastKnownState.ENABLED)
+draw_rotate_on_demand = _on_key(lambda step, key: wire.RotateKeyOnDemandRequest(key_id=key), LastKnownState.ENABLED)
 
 
 def draw_schedule_deletion(step: StepContext) -> Shape | None:
     """Draws a ScheduleKeyDeletion, or returns None if too few usable keys would remain."""
-    pending = sum(key.belief is Belief.PENDING for key in step.pool.keys)
+    pending = sum(key.belief is LastKnownState.PENDING for key in step.pool.keys)
     return _draw_any_deletion(step) if 2 * (pending + 1) <= len(step.pool.keys) else None
 
 
@@ -111,7 +111,7 @@ def draw_update_alias(step: StepContext) -> Shape | None:
 def _aliasing(
     step: StepContext, likely: list[str], request: type[wire.CreateAliasRequest | wire.UpdateAliasRequest]
 ) -> Shape | None:
-    key = step.pool.key(step.rng, Belief.ENABLED)
+    key = step.pool.key(step.rng, LastKnownState.ENABLED)
     alias = step.rng.choice(likely if likely and step.rng.random() < 0.85 else step.pool.aliases)
     return None if key is None else request(alias_name=alias, target_key_id=step.rng.choice((key.key_id, key.arn)))
 

@@ -7,7 +7,7 @@ from keycluster.client.envelope.format import Suite
 from keycluster.client.errors import KeyclusterError
 from keycluster.cluster.wire import operations as wire
 from keycluster.simulations.runs import Failure
-from keycluster.simulations.workload.pool import Belief, KnownBlob, bare
+from keycluster.simulations.workload.pool import KnownBlob, LastKnownState, bare
 from keycluster.simulations.workload.step_context import StepContext, StepFunction
 
 PLAINTEXT_BYTES: Final = (1, 16, 32, 200, 4_096)
@@ -27,7 +27,9 @@ def _context(step: StepContext) -> dict[str, str] | None:
 
 def _usable_key(step: StepContext) -> str | None:
     """Picks a key, occasionally a disabled one, and returns its id, ARN or alias."""
-    beliefs = (Belief.ENABLED,) if step.rng.random() < 0.85 else (Belief.DISABLED, Belief.PENDING)
+    beliefs = (
+        (LastKnownState.ENABLED,) if step.rng.random() < 0.85 else (LastKnownState.DISABLED, LastKnownState.PENDING)
+    )
     key = step.pool.key(step.rng, *beliefs)
     return None if key is None else step.pool.reference(step.rng, key, aliases=True)
 

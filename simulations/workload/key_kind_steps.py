@@ -19,7 +19,7 @@ from keycluster.cluster.schema.records import AWS_KMS, EXTERNAL
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.operations import Shape
 from keycluster.simulations.workload.bursts import look_everywhere
-from keycluster.simulations.workload.step_context import StepContext, StepFunction, Stopped
+from keycluster.simulations.workload.step_context import StepAborted, StepContext, StepFunction
 
 MADE: Final = ("ECC_NIST_P256", "ECC_SECG_P256K1", "ECC_NIST_EDWARDS25519", "RSA_3072", "HMAC_512")
 IMPORTED: Final = (SYMMETRIC_DEFAULT, "HMAC_256", "ECC_NIST_P256", "ECC_NIST_P384")
@@ -127,7 +127,7 @@ def _material(step: StepContext, spec: KeySpec) -> bytes:
 
 
 async def key_kind(step: StepContext) -> None:
-    with suppress(Stopped):
+    with suppress(StepAborted):
         await step.rng.choice((_of_a_made_key, _of_an_imported_key))(step)
 
 

@@ -23,7 +23,7 @@ REPEATS_KEPT: Final = 24
 younger."""
 
 
-class Belief(Enum):
+class LastKnownState(Enum):
     """A key's last reported state."""
 
     ENABLED = "enabled"
@@ -37,7 +37,7 @@ class KnownKey:
 
     key_id: str
     arn: str
-    belief: Belief = Belief.ENABLED
+    belief: LastKnownState = LastKnownState.ENABLED
     store: str | None = None
     """The id of the key's custom key store, if any."""
 
@@ -118,7 +118,7 @@ class AccountPool:
 
     # Choices
 
-    def key(self, rng: random.Random, *beliefs: Belief) -> KnownKey | None:
+    def key(self, rng: random.Random, *beliefs: LastKnownState) -> KnownKey | None:
         """Picks a key believed to be in one of these states, or any key if there is none. Returns None if there are no
         keys yet."""
         fit = [key for key in self.keys if key.belief in beliefs]
@@ -136,7 +136,7 @@ class AccountPool:
         if usable:
             for _ in range(4):
                 key = self._by_id.get(chosen.key_id)
-                if key is not None and key.belief is Belief.ENABLED:
+                if key is not None and key.belief is LastKnownState.ENABLED:
                     break
                 chosen = rng.choice(self.blobs)
         return chosen
@@ -195,11 +195,11 @@ class AccountPool:
             case wire.DeleteAliasRequest(), _:
                 self.targets.pop(request.alias_name, None)
             case wire.EnableKeyRequest(), _:
-                self._believe(request.key_id, Belief.ENABLED)
+                self._believe(request.key_id, LastKnownState.ENABLED)
             case wire.DisableKeyRequest() | wire.CancelKeyDeletionRequest(), _:
-                self._believe(request.key_id, Belief.DISABLED)
+                self._believe(request.key_id, LastKnownState.DISABLED)
             case wire.ScheduleKeyDeletionRequest(), _:
-                self._believe(request.key_id, Belief.PENDING)
+                self._believe(request.key_id, LastKnownState.PENDING)
         return None
 
     def _learn_key(self, metadata: wire.KeyMetadata) -> str:
@@ -213,14 +213,14 @@ class AccountPool:
 
     def _learn_state(self, metadata: wire.KeyMetadata) -> None:
         beliefs = {
-            "Enabled": Belief.ENABLED,
-            "Disabled": Belief.DISABLED,
-            "PendingDeletion": Belief.PENDING,
+            "Enabled": LastKnownState.ENABLED,
+            "Disabled": LastKnownState.DISABLED,
+            "PendingDeletion": LastKnownState.PENDING,
         }
         if metadata.key_state in beliefs:  # A key in a disconnected store doesn't report its own state.
             self._believe(metadata.key_id, beliefs[metadata.key_state])
 
-    def _believe(self, key_id: str, belief: Belief) -> None:
+    def _believe(self, key_id: str, belief: LastKnownState) -> None:
         known = self._by_id.get(bare(key_id) or "")
         if known is not None:
             known.belief = belief

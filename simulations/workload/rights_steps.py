@@ -26,8 +26,8 @@ from keycluster.simulations.checkers.rights import date_text
 from keycluster.simulations.runs import Failure
 from keycluster.simulations.workload.access_steps import holder_of
 from keycluster.simulations.workload.bursts import look_everywhere
-from keycluster.simulations.workload.pool import Belief, KnownKey
-from keycluster.simulations.workload.step_context import StepContext, StepFunction, Stopped
+from keycluster.simulations.workload.pool import KnownKey, LastKnownState
+from keycluster.simulations.workload.step_context import StepAborted, StepContext, StepFunction
 
 OPERATIONS: Final = ("Encrypt", "DescribeKey")
 """The operations that a permission covers. It allows all of them or none."""
@@ -194,7 +194,7 @@ async def _of_a_name(life: _Life) -> None:
 async def _of_another_account(life: _Life) -> None:
     """Lets another account's root use one key, which it knows only by an alias, and then points the alias at another
     key."""
-    others = [key for key in life.step.pool.keys if key is not life.key and key.belief is Belief.ENABLED]
+    others = [key for key in life.step.pool.keys if key is not life.key and key.belief is LastKnownState.ENABLED]
     if not others:
         return
     alias = f"alias/lent-{life.name}"
@@ -259,13 +259,13 @@ async def service(step: StepContext) -> None:
 
 
 async def _live(step: StepContext, through: Callable[[_Life], Awaitable[None]]) -> None:
-    key = step.pool.key(step.rng, Belief.ENABLED)
+    key = step.pool.key(step.rng, LastKnownState.ENABLED)
     if key is None:
         return
     life = _Life(step, key)
     try:
         await through(life)
-    except Stopped:
+    except StepAborted:
         return
     except KmsError as refusal:  # A login failed, although no access key is revoked before its login.
         if not refusal.retryable:

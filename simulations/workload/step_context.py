@@ -20,7 +20,7 @@ from keycluster.simulations.checkers.history import (
     plain,
 )
 from keycluster.simulations.runs import Failure
-from keycluster.simulations.trace import Trace, What
+from keycluster.simulations.trace import EventKind, Trace
 from keycluster.simulations.workload.api_client import CHANGES, ApiClient, OpenApiClient, operation_of
 from keycluster.simulations.workload.plan import Plan
 from keycluster.simulations.workload.pool import AccountPool, Change, Pool
@@ -28,7 +28,7 @@ from keycluster.simulations.workload.pool import AccountPool, Change, Pool
 REQUEST_ID_BYTES = 16
 
 
-class Stopped(Exception):
+class StepAborted(Exception):
     """Ends a step because a write failed or its outcome is unknown."""
 
 
@@ -45,14 +45,14 @@ class Record:
             self.now_ns(), client, operation_of(request), about.pop("key"), plain(request), **about
         )
         if self.trace is not None:
-            self.trace.note(call.invoked_ns, client, What.CALL, call.number, call.operation, call.key)
+            self.trace.note(call.invoked_ns, client, EventKind.CALL, call.number, call.operation, call.key)
         return call
 
     def end(self, call: Call, outcome: Outcome, node: str | None, *, key: str | None = None) -> None:
         self.history.end(call, self.now_ns(), outcome, node, key=key)
         if self.trace is not None:
             said = " ".join(filter(None, (outcome.kind.value, outcome.code)))
-            self.trace.note(call.returned_ns or 0, call.client, What.RETURNS, call.number, said, node)
+            self.trace.note(call.returned_ns or 0, call.client, EventKind.RETURNS, call.number, said, node)
 
 
 @dataclass(slots=True)
@@ -75,7 +75,7 @@ class Caller:
 
 
 @dataclass(slots=True)
-class Shared:
+class WorkloadState:
     """The state that all clients of a run share."""
 
     plan: Plan
@@ -92,7 +92,7 @@ class StepContext:
     """The context of one step. It has its own `rng`, so that its draws don't depend on other steps."""
 
     caller: Caller
-    shared: Shared
+    shared: WorkloadState
     rng: random.Random
 
     @property
@@ -117,13 +117,13 @@ class StepContext:
         return self.rng.randbytes(REQUEST_ID_BYTES) if self.caller.client.sends_ids else None
 
     async def change(self, request: Shape) -> Any:
-        """Performs a write and returns its response, or raises `Stopped`.
+        """Performs a write and returns its response, or raises `StepAborted`.
 
         The write isn't offered to other steps for repeating, since a repeat could undo a later write.
         """
         response = await self.ask(request, at=self.node(), request_id=self.request_id())
         if response is None:
-            raise Stopped
+            raise StepAborted
         return response
 
     async def ask(

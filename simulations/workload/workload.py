@@ -20,7 +20,7 @@ from keycluster.simulations.workload.key_store_steps import KEY_STORE_STEPS
 from keycluster.simulations.workload.plan import KEY_STORE, RIGHT, SERVICE, STEPS, Plan
 from keycluster.simulations.workload.pool import Pool
 from keycluster.simulations.workload.rights_steps import RIGHTS_STEPS
-from keycluster.simulations.workload.step_context import Caller, Record, Shared, StepContext, StepFunction
+from keycluster.simulations.workload.step_context import Caller, Record, StepContext, StepFunction, WorkloadState
 from keycluster.simulations.workload.trespasses import TRESPASSES
 
 ALL_STEPS: Final[dict[str, StepFunction]] = {
@@ -49,7 +49,7 @@ class Workload:
         if STEPS.keys() != ALL_STEPS.keys():
             raise ValueError(f"steps without a weight or without code: {STEPS.keys() ^ ALL_STEPS.keys()}")
         pool = Pool(tuple(f"alias/sim-{number}" for number in range(plan.aliases)))
-        self.shared = Shared(plan, pool, record)
+        self.shared = WorkloadState(plan, pool, record)
         self._seed = seed
         self._stops = trio.Event()
         self._numbers: dict[str, int] = {}  # Each client's last step number, counted across its restarts.

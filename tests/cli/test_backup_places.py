@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from keycluster.cli import backup_places
-from keycluster.cli.backup_places import BucketPlace, FolderPlace, backups_of, keep_backups, local_copy
+from keycluster.cli.backup_places import BucketDestination, DirectoryDestination, backups_of, keep_backups, local_copy
 from keycluster.cli.output import CommandFailed, Output
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.versions import encode
@@ -55,7 +55,7 @@ def test_the_oldest_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         (tmp_path / name).touch()
     clock = Clock(monkeypatch, days=5)
     with pytest.raises(EndOfTest):
-        keep_backups(FolderPlace(tmp_path), "on-prem-1", write, keep=3, every=DAY, output=OUTPUT)
+        keep_backups(DirectoryDestination(tmp_path), "on-prem-1", write, keep=3, every=DAY, output=OUTPUT)
     left = {path.name for path in tmp_path.iterdir()} - set(others)
     assert left == {f"on-prem-1-202612{day}T030000Z.kcbackup" for day in (22, 23, 24)}
     assert all((tmp_path / name).exists() for name in others)
@@ -67,7 +67,7 @@ def test_a_restart_makes_no_backup_before_its_time(tmp_path: Path, monkeypatch: 
     write(tmp_path / "r-20261219T200000Z.kcbackup")
     clock = Clock(monkeypatch, days=1)
     with pytest.raises(EndOfTest):
-        keep_backups(FolderPlace(tmp_path), "r", write, keep=1, every=DAY, output=OUTPUT)
+        keep_backups(DirectoryDestination(tmp_path), "r", write, keep=1, every=DAY, output=OUTPUT)
     assert clock.slept == [timedelta(hours=17), DAY]
 
 
@@ -88,14 +88,14 @@ def test_a_failure_removes_nothing_and_is_tried_again(
 
     clock = Clock(monkeypatch, days=1)
     with pytest.raises(EndOfTest):
-        keep_backups(FolderPlace(tmp_path), "r", fail_once, keep=1, every=DAY, output=OUTPUT)
+        keep_backups(DirectoryDestination(tmp_path), "r", fail_once, keep=1, every=DAY, output=OUTPUT)
     assert capsys.readouterr().err == "keycluster: no node answers\n"
     assert clock.slept[1] == timedelta(minutes=10)
     assert not old.exists()
     tries = 0
     with pytest.raises(CommandFailed):
-        keep_backups(FolderPlace(tmp_path), "r", fail_once, keep=1, every=None, output=OUTPUT)
-    assert len(backups_of("r", FolderPlace(tmp_path).names())) == 1
+        keep_backups(DirectoryDestination(tmp_path), "r", fail_once, keep=1, every=None, output=OUTPUT)
+    assert len(backups_of("r", DirectoryDestination(tmp_path).names())) == 1
 
 
 def test_only_backups_that_are_provably_this_regions_are_removed(
@@ -111,7 +111,7 @@ def test_only_backups_that_are_provably_this_regions_are_removed(
     paths[5].write_bytes(b"not a backup")
     paths[6].write_bytes(MAGIC + bytes([0, 0, 1, 0]))
     paths[7].mkdir()
-    keep_backups(FolderPlace(tmp_path), "r", write, keep=2, every=None, output=OUTPUT)
+    keep_backups(DirectoryDestination(tmp_path), "r", write, keep=2, every=None, output=OUTPUT)
     assert [path.exists() for path in paths] == [False, False, *[True] * 6]
     warnings = capsys.readouterr().err
     assert [path.name in warnings for path in paths[3:7]] == [True] * 4
@@ -123,15 +123,18 @@ def test_the_new_backup_stays_and_replaces_none(tmp_path: Path, monkeypatch: pyt
     Clock(monkeypatch, days=1)
     write(tmp_path / "r-20990101T000000Z.kcbackup")
     write(tmp_path / "r-20261220T030000Z.kcbackup", region_id="theirs")
-    keep_backups(FolderPlace(tmp_path), "r", write, keep=1, every=None, output=OUTPUT)
-    assert sorted(FolderPlace(tmp_path).names()) == ["r-20261220T030000Z.kcbackup", "r-20261220T030001Z.kcbackup"]
+    keep_backups(DirectoryDestination(tmp_path), "r", write, keep=1, every=None, output=OUTPUT)
+    assert sorted(DirectoryDestination(tmp_path).names()) == [
+        "r-20261220T030000Z.kcbackup",
+        "r-20261220T030001Z.kcbackup",
+    ]
 
 
 def test_another_regions_backup_does_not_postpone_ours(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write(tmp_path / "r-20261220T020000Z.kcbackup", region_id="theirs")
     clock, ours = Clock(monkeypatch, days=1), BackupOrigin("r", "ours", "key")
     with pytest.raises(EndOfTest):
-        keep_backups(FolderPlace(tmp_path), "r", write, keep=1, every=DAY, output=OUTPUT, origin=lambda: ours)
+        keep_backups(DirectoryDestination(tmp_path), "r", write, keep=1, every=DAY, output=OUTPUT, origin=lambda: ours)
     assert clock.slept == [timedelta(), DAY]
 
 
@@ -152,7 +155,7 @@ def test_a_bucket_keeps_backups_like_a_directory(
     address: str, bucket: str, padding: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """And says so if removed ones remain as versions."""
-    place, clock = BucketPlace(Bucket(bucket, f"kms/{padding}")), Clock(monkeypatch, days=9)
+    place, clock = BucketDestination(Bucket(bucket, f"kms/{padding}")), Clock(monkeypatch, days=9)
     for _ in range(2):
         keep_backups(place, "r", partial(write, padding=padding), keep=1, every=None, output=OUTPUT)
         clock.sleep(DAY)
@@ -175,4 +178,4 @@ def test_a_bucket_keeps_backups_like_a_directory(
 @pytest.mark.usefixtures("address")
 def test_a_missing_bucket_is_named() -> None:
     with pytest.raises(CommandFailed, match="s3://none"):
-        BucketPlace(Bucket("none")).names()
+        BucketDestination(Bucket("none")).names()

@@ -10,7 +10,7 @@ from keycluster.cli.output import CommandFailed
 from keycluster.cluster.environment import FolderInUse
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import DiskFull, StoreDamaged, StoreFailed
-from keycluster.node.consensus.peers import TurnedAway
+from keycluster.node.consensus.peers import RejectedByPeer
 from keycluster.node.identity.sealing import SealError
 from tests.region.unit_sandbox import settings
 
@@ -43,7 +43,7 @@ def fail_after(error: Exception) -> None:
         (SealError("another seal"), False),
         (StoreDamaged(Path("log"), "changed"), False),
         (StoreFailed(Path("log"), "a sync failed"), False),
-        (ExceptionGroup("", [BUSY, TurnedAway("removed")]), False),
+        (ExceptionGroup("", [BUSY, RejectedByPeer("removed")]), False),
     ],
     ids=repr,
 )

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keycluster.cli.saved_signatures import Saved, read_saved
+from keycluster.cli.saved_signatures import SavedSignature, read_saved
 
 
-def read(content: bytes) -> Saved:
+def read(content: bytes) -> SavedSignature:
     return read_saved(content, member="Signature", algorithm_member="SigningAlgorithm")
 
 
@@ -21,20 +21,20 @@ def test_every_form_gives_the_same_bytes(length: int) -> None:
     """Bytes, Base64 folded, quoted or for URLs, hex and JSON, in what editors and PowerShell write."""
     signature = os.urandom(length)
     text, folded = base64.b64encode(signature).decode(), base64.encodebytes(signature).decode()
-    assert read(signature) == Saved(signature)
+    assert read(signature) == SavedSignature(signature)
     for form in (text, folded, f'"{text}"\n', base64.urlsafe_b64encode(signature).decode().rstrip("="),
                  signature.hex(), f"0x{signature.hex().upper()}\n"):  # fmt: skip
         for encoding in ("utf-8", "utf-8-sig", "utf-16"):
-            assert read(form.replace("\n", "\r\n").encode(encoding)) == Saved(signature)
+            assert read(form.replace("\n", "\r\n").encode(encoding)) == SavedSignature(signature)
     answer = json.dumps({"KeyId": "any", "Signature": text, "SigningAlgorithm": "ECDSA_SHA_256"})
-    assert read(answer.encode("utf-16")) == Saved(signature, "ECDSA_SHA_256")
+    assert read(answer.encode("utf-16")) == SavedSignature(signature, "ECDSA_SHA_256")
 
 
 @pytest.mark.parametrize("edge", [b"{", b" ", b"\n", b"\xff\xfe", b"\xef\xbb\xbf", b"\0\0"])
 def test_bytes_that_begin_and_end_like_text_stay_whole(edge: bytes) -> None:
     """One signature in some hundred does."""
     signature = edge + bytes(range(128, 190)) + edge
-    assert read(signature) == Saved(signature)
+    assert read(signature) == SavedSignature(signature)
 
 
 @pytest.mark.parametrize("content", [b"{}", b'{"Signature": 1}', b'{"Signature": "?"}', b'{"Mac": "eA=="}'])

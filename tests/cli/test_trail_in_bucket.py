@@ -10,7 +10,7 @@ import trio
 
 from keycluster.cli.main import main
 from keycluster.cluster.environment import Bucket
-from keycluster.node.audit.reading.sources import Folder, Span
+from keycluster.node.audit.reading.sources import DirectorySource, Span
 from keycluster.node.system.bucket import S3Bucket
 from tests.context_on_memory import ACCOUNT
 from tests.node.audit.checking.aws_cli import assert_valid, serving
@@ -22,7 +22,7 @@ PLACE = Bucket("trail", "kms")
 
 async def deliver(folder: Path, address: str) -> None:
     """As nodes do, with signatures as metadata."""
-    store, source = S3Bucket(PLACE, {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": address}), Folder(folder)
+    store, source = S3Bucket(PLACE, {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": address}), DirectorySource(folder)
     for name in source.names([Span("")]):
         if not name.endswith(".metadata.json"):
             await store.create(name, source.read(name, 1 << 20), metadata=source.metadata(name))

@@ -9,10 +9,10 @@ import trio.testing
 from keycluster.node.actors import (
     RESTART_FIRST_S,
     ActorSpec,
-    Ask,
     Mailbox,
     MailboxFull,
     OnFailure,
+    PendingReply,
     Supervisor,
     describe,
 )
@@ -53,7 +53,7 @@ async def test_mailbox_wakes_who_waits(autojump_clock: trio.testing.MockClock) -
 
 async def test_ask_keeps_the_first_answer() -> None:
     """A forwarded command may be answered twice: the first answer counts."""
-    ask: Ask[int] = Ask()
+    ask: PendingReply[int] = PendingReply()
     ask.answer(1)
     ask.answer(2)
     assert await ask.wait() == 1

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from keycluster.cluster.wire import hsm_clusters
 from keycluster.cluster.wire import operations as wire
-from keycluster.node.api.route import Terms, Waiting
-from keycluster.node.audit.record import Origin
+from keycluster.node.api.route import PendingRequest, RequestOptions
+from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.hsm import passwords
 from keycluster.node.hsm.tenant import certify
 from keycluster.node.identity.pki import to_pem
@@ -45,9 +45,9 @@ async def ask(region: RegionInProcess, name: str, operation: str, request: Any) 
         caller=caller,
         serving=dispatch.enter(native.clock.suspensions),
     )
-    if isinstance(answer, Waiting):
-        answer = await dispatch.perform(answer, Terms(trio.current_time() + 20, dispatch.running_time, None))
-    [released] = await pass_out(native.gate, [answer], Origin())
+    if isinstance(answer, PendingRequest):
+        answer = await dispatch.perform(answer, RequestOptions(trio.current_time() + 20, dispatch.running_time, None))
+    [released] = await pass_out(native.gate, [answer], RequestOrigin())
     return released.response if released.error is None else released.error.code
 
 

@@ -15,7 +15,7 @@ from keycluster.cluster.types import NodeId
 from keycluster.node.backup.file import BackupFile
 from keycluster.node.backup.opened import OpenedBackup
 from keycluster.node.config import NodeConfig
-from keycluster.node.data_folder import FolderTaken
+from keycluster.node.data_folder import DirectoryTaken
 from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.identity.pki import AuthorityName, to_pem
 from keycluster.node.identity.recovery_key import derive_recovery_key
@@ -92,7 +92,7 @@ async def test_old_ciphertexts_open_in_a_restored_region(tmp_path: Path) -> None
         backup = open_backup(tmp_path / "backup")
         restored = await restore(config, backup)
         assert restored.last_change > 0
-        with pytest.raises(FolderTaken):
+        with pytest.raises(DirectoryTaken):
             await restore(config, backup)
         await region.start("m0")
         await region.until(region.node("m0").member.consensus.may_serve)

@@ -20,7 +20,7 @@ from keycluster.cluster.schema.key_stores import KEY_STORES_MAX
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.consensus.interface import NobodyLeads
+from keycluster.node.consensus.interface import NoLeader
 from tests.context_on_memory import REGION
 from tests.kinds_region import KindsRegion
 from tests.node.api.aws_clients import served
@@ -64,7 +64,7 @@ def cut_off(requests: dict[str, Members]) -> Iterator[Pair]:
     region = newest_region()
 
     async def unled(_command: bytes) -> NoReturn:
-        raise NobodyLeads
+        raise NoLeader
 
     region.applied.serving = False
     region.applied.propose = unled

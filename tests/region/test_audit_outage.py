@@ -14,7 +14,7 @@ import trio
 from keycluster import KeyClient, errors
 from keycluster.node.audit.reading.events import decode_events
 from keycluster.node.audit.reading.files import list_files
-from keycluster.node.audit.reading.sources import Folder
+from keycluster.node.audit.reading.sources import DirectorySource
 from keycluster.node.audit.room import SPOOL_BYTES_MAX
 from tests.full import FULL
 from tests.region.machines import Machines
@@ -68,7 +68,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 def delivered(objects: Path) -> int:
     """How many Encrypts are on record in files."""
-    files = list_files([Folder(objects)])
+    files = list_files([DirectorySource(objects)])
     found = {event.event_id for file in files for event in decode_events(file.read()) if event.event_name == "Encrypt"}
     return len(found)
 

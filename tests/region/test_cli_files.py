@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import keycluster.cli
-from keycluster.cli.file_kinds import IRREPLACEABLE, Kind, kind_of
+from keycluster.cli.file_kinds import IRREPLACEABLE, FileKind, kind_of
 from keycluster.cli.main import build_parser
 from tests.cli.test_parser import arguments
 from tests.region.cli_shell import CommandLine
@@ -19,24 +19,24 @@ from tests.region.dev_region import DevRegion, dev_region
 from tests.token_issuer import URL, TokenIssuer, key_set
 
 OUTPUTS = {
-    "init --endpoints": ("init --config new.toml --endpoints {}", Kind.EMPTY),
-    "restore --endpoints": ("restore region.backup --config new.toml --endpoints {} {shares}", Kind.EMPTY),
-    "init --shares-to": ("init --config new.toml --endpoints new.json --shares-to {}", Kind.EMPTY),
-    "recovery-key create --shares-to": ("recovery-key create --replace --shares-to {}", Kind.EMPTY),
-    "access-key create --save": ("access-key create --account 123456789012 --save {}", Kind.EMPTY),
-    "access-key create --save-env": ("access-key create --account 123456789012 --save-env {}", Kind.EMPTY),
-    "access-key recover --save": ("access-key recover --config old.toml --save {}", Kind.EMPTY),
-    "iam access-key create --save": ("iam access-key create --user alice --save {}", Kind.EMPTY),
-    "iam access-key create --save-env": ("iam access-key create --user alice --save-env {}", Kind.EMPTY),
-    "iam assume-role --save": ("iam assume-role deploy --save {}", Kind.EMPTY),
-    "iam assume-role --save-env": ("iam assume-role deploy --save-env {}", Kind.EMPTY),
-    "service create --save": ("service create objects --save {}", Kind.EMPTY),
-    "service create --save-env": ("service create objects --save-env {}", Kind.EMPTY),
-    "sign --out": ("sign --key alias/p256 --in notes.txt --out {}", Kind.EMPTY),
-    "public-key --out": ("public-key --key alias/p256 --out {}", Kind.EMPTY),
-    "backup [verify] FILE": ("backup {}", Kind.BACKUP),
-    "encrypt-file TO": ("encrypt-file --key alias/aes policy.json {}", Kind.ENCRYPTED),
-    "decrypt-file TO": ("decrypt-file policy.enc {}", Kind.OTHER),
+    "init --endpoints": ("init --config new.toml --endpoints {}", FileKind.EMPTY),
+    "restore --endpoints": ("restore region.backup --config new.toml --endpoints {} {shares}", FileKind.EMPTY),
+    "init --shares-to": ("init --config new.toml --endpoints new.json --shares-to {}", FileKind.EMPTY),
+    "recovery-key create --shares-to": ("recovery-key create --replace --shares-to {}", FileKind.EMPTY),
+    "access-key create --save": ("access-key create --account 123456789012 --save {}", FileKind.EMPTY),
+    "access-key create --save-env": ("access-key create --account 123456789012 --save-env {}", FileKind.EMPTY),
+    "access-key recover --save": ("access-key recover --config old.toml --save {}", FileKind.EMPTY),
+    "iam access-key create --save": ("iam access-key create --user alice --save {}", FileKind.EMPTY),
+    "iam access-key create --save-env": ("iam access-key create --user alice --save-env {}", FileKind.EMPTY),
+    "iam assume-role --save": ("iam assume-role deploy --save {}", FileKind.EMPTY),
+    "iam assume-role --save-env": ("iam assume-role deploy --save-env {}", FileKind.EMPTY),
+    "service create --save": ("service create objects --save {}", FileKind.EMPTY),
+    "service create --save-env": ("service create objects --save-env {}", FileKind.EMPTY),
+    "sign --out": ("sign --key alias/p256 --in notes.txt --out {}", FileKind.EMPTY),
+    "public-key --out": ("public-key --key alias/p256 --out {}", FileKind.EMPTY),
+    "backup [verify] FILE": ("backup {}", FileKind.BACKUP),
+    "encrypt-file TO": ("encrypt-file --key alias/aes policy.json {}", FileKind.ENCRYPTED),
+    "decrypt-file TO": ("decrypt-file policy.enc {}", FileKind.OTHER),
 }
 """For each path that a command writes: a command line, and the kind of file that it may replace."""
 WITH_FORCE = ("sign --out", "public-key --out", "backup [verify] FILE", "encrypt-file TO", "decrypt-file TO")
@@ -89,17 +89,17 @@ SHARED |= {"--so-pin-file", "--tenant", "--user-pin-file"}
 """Options that many commands read by the same code."""
 
 VICTIMS = {
-    "old.json": Kind.ENDPOINTS,
-    "alice.env": Kind.VARIABLES,
-    "old.ca.pem": Kind.AUTHORITY,
-    "old.toml": Kind.CONFIG,
-    "old.key": Kind.SEAL_KEY,
-    "old-data/node.sealed": Kind.NODE_DATA,
-    "old-data/lock": Kind.NODE_DATA,
-    "shares/share-1.txt": Kind.SHARE,
-    "region.backup": Kind.BACKUP,
-    "notes.enc": Kind.ENCRYPTED,
-    "letter.txt": Kind.OTHER,
+    "old.json": FileKind.ENDPOINTS,
+    "alice.env": FileKind.VARIABLES,
+    "old.ca.pem": FileKind.AUTHORITY,
+    "old.toml": FileKind.CONFIG,
+    "old.key": FileKind.SEAL_KEY,
+    "old-data/node.sealed": FileKind.NODE_DATA,
+    "old-data/lock": FileKind.NODE_DATA,
+    "shares/share-1.txt": FileKind.SHARE,
+    "region.backup": FileKind.BACKUP,
+    "notes.enc": FileKind.ENCRYPTED,
+    "letter.txt": FileKind.OTHER,
 }
 ENCODINGS = ("utf-8-sig", "utf-16", "utf-16-be")
 CONFIG = """region = "us-east-1"
@@ -237,7 +237,7 @@ def test_an_output_replaces_only_its_own_kind(cli: CommandLine, region: DevRegio
         assert Path(name).read_bytes() == before
     if argument in WITH_FORCE:
         cli.ok(filled(template, "old.toml", region) + " --force")
-        assert kind_of(Path("old.toml")) is not Kind.CONFIG
+        assert kind_of(Path("old.toml")) is not FileKind.CONFIG
 
 
 @pytest.mark.parametrize("argument", OUTPUT_DIRECTORIES)

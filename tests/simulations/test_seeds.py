@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 import pytest
 
 from keycluster.cluster.types import SECOND
-from keycluster.simulations.campaign.pool import Done, Job, Pool
+from keycluster.simulations.campaign.pool import Job, JobResult, Pool
 from keycluster.simulations.campaign.totals import USES, WRITES
 from keycluster.simulations.campaign.worker import MODULES
 from keycluster.simulations.runs import RunSpec, SeedReport, Simulator
@@ -31,7 +31,7 @@ class Set:
 SETS = [Set(Simulator.CORE, 20, fixed=8, fresh=8), Set(Simulator.REGION, 3, fixed=2, fresh=2)]
 
 
-def runs(simulator: Simulator, *, first: int, count: int, time_s: int) -> list[Done]:
+def runs(simulator: Simulator, *, first: int, count: int, time_s: int) -> list[JobResult]:
     """On all cores."""
     spec = RunSpec(simulator, first, time_s * SECOND)
     jobs = [Job(replace(spec, seed=first + number)) for number in range(count)]
@@ -43,7 +43,7 @@ def succeeded(report: SeedReport, operations: Iterable[str]) -> int:
     return sum(report.operations[f"{operation} ok"] for operation in operations)
 
 
-def demand_nothing_found(done: list[Done]) -> None:
+def demand_nothing_found(done: list[JobResult]) -> None:
     """In runs that have shown something: writes come of what is asked for when all are well again, at the latest."""
     for one in done:
         spec, failures = one.report.spec, one.report.failures

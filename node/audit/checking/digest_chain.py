@@ -9,8 +9,8 @@ from typing import Final
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
 from keycluster.node.audit.checking.digest_files import (
-    Damaged,
     DigestFile,
+    FileDamaged,
     decode_digest,
     hash_of,
     is_signed,
@@ -63,7 +63,7 @@ def check_digests(
     keys: Mapping[str, RSAPublicKey],
     noted: NotedDigest | None,
 ) -> DigestChain:
-    """`names`: oldest first. `read` returns an unpacked file, or raises `Damaged`. Raises OSError."""
+    """`names`: oldest first. `read` returns an unpacked file, or raises `FileDamaged`. Raises OSError."""
     chain = DigestChain()
     head = "" if noted is None else name_in_trail(noted.name)
     if head and head not in files:
@@ -78,7 +78,7 @@ def check_digests(
         try:
             content = read(name)
             digest = decode_digest(content)
-        except Damaged as error:
+        except FileDamaged as error:
             chain.findings.append(Finding(name, str(error)))
             breaks.append(name)
             continue

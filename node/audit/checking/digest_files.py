@@ -25,11 +25,11 @@ FILE_BYTES_MAX: Final = 1 << 30
 _GZIP: Final = zlib.MAX_WBITS | 16
 
 
-class Damaged(Exception):
+class FileDamaged(Exception):
     """The file isn't what was delivered. The text says what it is or has instead."""
 
 
-class KeyUnfit(Exception):
+class InvalidPublicKey(Exception):
     """This is no public key that could have signed digests."""
 
 
@@ -69,39 +69,39 @@ def name_in_trail(name: str) -> str:
 
 
 def unpack(content: bytes) -> bytes:
-    """The one gzip member that the file consists of. Raises `Damaged`."""
+    """The one gzip member that the file consists of. Raises `FileDamaged`."""
     member = zlib.decompressobj(_GZIP)
     try:
         unpacked = member.decompress(content, FILE_BYTES_MAX + 1)
     except zlib.error:
-        raise Damaged("can't be unpacked") from None
+        raise FileDamaged("can't be unpacked") from None
     if len(unpacked) > FILE_BYTES_MAX:
-        raise Damaged(f"has more than {FILE_BYTES_MAX:,} bytes when unpacked")
+        raise FileDamaged(f"has more than {FILE_BYTES_MAX:,} bytes when unpacked")
     if not member.eof:
-        raise Damaged("was cut off")
+        raise FileDamaged("was cut off")
     if member.unused_data:
-        raise Damaged("was changed: something was added at its end")
+        raise FileDamaged("was changed: something was added at its end")
     return unpacked
 
 
 def decode_digest(content: bytes) -> DigestFile:
-    """Decodes an unpacked digest. Raises `Damaged`."""
+    """Decodes an unpacked digest. Raises `FileDamaged`."""
     try:
         return _DIGEST.decode(content)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        raise Damaged("isn't a digest") from None
+        raise FileDamaged("isn't a digest") from None
 
 
 def load_public_keys(files: Iterable[bytes]) -> dict[str, RSAPublicKey]:
-    """The RSA keys in PEM files, by their fingerprints. Raises `KeyUnfit`."""
+    """The RSA keys in PEM files, by their fingerprints. Raises `InvalidPublicKey`."""
     keys = {}
     for content in files:
         try:
             key = load_pem_public_key(content)
         except ValueError:
-            raise KeyUnfit("this is no public key in PEM form") from None
+            raise InvalidPublicKey("this is no public key in PEM form") from None
         if not isinstance(key, RSAPublicKey):
-            raise KeyUnfit("this is no RSA key")
+            raise InvalidPublicKey("this is no RSA key")
         keys[fingerprint_of(encode_public_key(key))] = key
     return keys
 

@@ -26,7 +26,7 @@ class NotedDigest(Struct, frozen=True):
     signature: str
 
 
-class Head(Struct, frozen=True, rename="camel"):
+class TrailHead(Struct, frozen=True, rename="camel"):
     """What `keycluster audit head` prints."""
 
     region: str
@@ -35,10 +35,10 @@ class Head(Struct, frozen=True, rename="camel"):
     digests: tuple[NotedDigest, ...]
 
 
-_DECODER: Final = msgspec.json.Decoder(Head)
+_DECODER: Final = msgspec.json.Decoder(TrailHead)
 
 
-def decode_head(content: bytes) -> Head:
+def decode_head(content: bytes) -> TrailHead:
     """Raises `HeadMalformed`."""
     try:
         return _DECODER.decode(content)

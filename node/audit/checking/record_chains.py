@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec import Raw, Struct
 
-from keycluster.node.audit.checking.digest_files import Damaged
+from keycluster.node.audit.checking.digest_files import FileDamaged
 from keycluster.node.audit.cloudtrail import FIRST_LINK
 
 
@@ -42,7 +42,7 @@ _FILE: Final = msgspec.json.Decoder(_File)
 _RECORD: Final = msgspec.json.Decoder(_Record)
 
 
-class Piece(NamedTuple):
+class ChainSegment(NamedTuple):
     """Records of one chain that follow each other in one file. Pieces sort by their place in the chain."""
 
     incarnation: str
@@ -56,12 +56,12 @@ class Piece(NamedTuple):
     file: str
 
 
-def pieces_in(name: str, content: bytes) -> tuple[list[Piece], int]:
-    """The pieces in an unpacked file, and the number of its records. Raises `Damaged`.
+def pieces_in(name: str, content: bytes) -> tuple[list[ChainSegment], int]:
+    """The pieces in an unpacked file, and the number of its records. Raises `FileDamaged`.
 
     A file that was delivered whole has one piece.
     """
-    pieces: list[Piece] = []
+    pieces: list[ChainSegment] = []
     try:
         records = _FILE.decode(content).records
         for text in records:
@@ -75,9 +75,9 @@ def pieces_in(name: str, content: bytes) -> tuple[list[Piece], int]:
             ):
                 pieces[-1] = before._replace(last=at.number, link=link)
             else:
-                pieces.append(Piece(at.incarnation, at.number, at.number, at.previous, link, at.node, name))
+                pieces.append(ChainSegment(at.incarnation, at.number, at.number, at.previous, link, at.node, name))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        raise Damaged("has something else than records") from None
+        raise FileDamaged("has something else than records") from None
     return pieces, len(records)
 
 
@@ -90,16 +90,16 @@ def is_timeless(content: bytes) -> bool:
         return False
 
 
-def breaks_in(pieces: Iterable[Piece], *, is_whole: bool = True) -> Iterator[tuple[str, str]]:
+def breaks_in(pieces: Iterable[ChainSegment], *, is_whole: bool = True) -> Iterator[tuple[str, str]]:
     """What is wrong in one account's chains: the file at whose beginning it shows, and a text.
 
     Without `is_whole` older files are left out, so a chain may begin at any number.
     """
-    before: Piece | None = None
+    before: ChainSegment | None = None
     for piece in sorted(set(pieces)):
         if before is None or before.incarnation != piece.incarnation:
             last, link = (0, FIRST_LINK) if is_whole else (piece.first - 1, piece.previous)
-            before = Piece(piece.incarnation, last, last, "", link, piece.node, "")
+            before = ChainSegment(piece.incarnation, last, last, "", link, piece.node, "")
         elif piece.last <= before.last:
             # The same file under two names, or delivered to two folders.
             if (piece.first, piece.last, piece.link) != (before.first, before.last, before.link):

@@ -29,7 +29,7 @@ class LostNode:
 
 
 @dataclass(slots=True)
-class Restore:
+class ConfirmedRestore:
     """A confirmed restore, and the traces that it left in the trail."""
 
     region: str
@@ -57,7 +57,7 @@ class Report:
     left_out: list[str] = field(default_factory=list)
     """Files that can't be checked, because retention has removed their digests."""
     lost: list[LostNode] = field(default_factory=list)
-    restores: list[Restore] = field(default_factory=list)
+    restores: list[ConfirmedRestore] = field(default_factory=list)
 
     @property
     def verdict(self) -> str:

@@ -22,7 +22,13 @@ from xml.sax.saxutils import escape
 
 import msgspec
 
-from keycluster.node.audit.checking.digest_files import FILE_BYTES_MAX, Damaged, decode_digest, name_in_trail, unpack
+from keycluster.node.audit.checking.digest_files import (
+    FILE_BYTES_MAX,
+    FileDamaged,
+    decode_digest,
+    name_in_trail,
+    unpack,
+)
 from keycluster.node.audit.digests.cloudtrail_api import (
     TARGET_PREFIX,
     DescribeTrailsResponse,
@@ -79,7 +85,7 @@ class TrailServer(HTTPServer):
         """The bucket and prefix that a digest says it is in: validate-logs wants to find it there."""
         try:
             digest = decode_digest(unpack(self.read(name)[0]))
-        except Damaged:
+        except FileDamaged:
             return FOLDERS
         return TrailPlace(digest.digest_s3_bucket, digest.digest_s3_object.removesuffix(name))
 

@@ -23,13 +23,13 @@ from typing import Final
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
 from keycluster.node.audit.checking.digest_chain import DIGEST, check_digests, time_of
-from keycluster.node.audit.checking.digest_files import FILE_BYTES_MAX, Damaged, hash_of, name_in_trail, unpack
+from keycluster.node.audit.checking.digest_files import FILE_BYTES_MAX, FileDamaged, hash_of, name_in_trail, unpack
 from keycluster.node.audit.checking.files import TrailFiles
-from keycluster.node.audit.checking.head import Head, NotedDigest
+from keycluster.node.audit.checking.head import NotedDigest, TrailHead
 from keycluster.node.audit.checking.incidents import Incidents
-from keycluster.node.audit.checking.record_chains import Piece, breaks_in, is_timeless, pieces_in
+from keycluster.node.audit.checking.record_chains import ChainSegment, breaks_in, is_timeless, pieces_in
 from keycluster.node.audit.checking.removal_notes import EARLIEST, Removals, check_notes
-from keycluster.node.audit.checking.report import Finding, LostNode, Report, Restore
+from keycluster.node.audit.checking.report import ConfirmedRestore, Finding, LostNode, Report
 from keycluster.node.audit.reading.files import DATED
 from keycluster.node.audit.reading.sources import FileTooLarge
 
@@ -77,7 +77,7 @@ def check_trail(
     files: TrailFiles,
     *,
     keys: Mapping[str, RSAPublicKey],
-    head: Head | None = None,
+    head: TrailHead | None = None,
     since: datetime | None = None,
     progress: Callable[[int, int], object] = lambda done, total: None,
     region: str | None = None,
@@ -105,7 +105,7 @@ def check_trail(
     return check.report
 
 
-def _chains_in(files: TrailFiles, head: Head | None, since: datetime) -> tuple[list[_Chain], list[str]]:
+def _chains_in(files: TrailFiles, head: TrailHead | None, since: datetime) -> tuple[list[_Chain], list[str]]:
     """All chains, and the files that belong to none although readers of the trail may take them for records."""
     chains: dict[tuple[str, str], _Chain] = {}
     strays = []
@@ -149,7 +149,7 @@ class _Check:
         self._checked = checked
         self._progress = progress
         self._incidents = defaultdict[str, Incidents](Incidents)
-        self._restores: dict[tuple[str, datetime], Restore] = {}
+        self._restores: dict[tuple[str, datetime], ConfirmedRestore] = {}
         self._timeless: set[str] = set()
         """Unsigned files of 1970. Nothing tells whether their digest is overdue."""
         self._claimed = Counter[str]()
@@ -185,13 +185,13 @@ class _Check:
     def _read_logs(self, chain: _Chain, named: Mapping[str, str]) -> None:
         removals, region = self._removals, chain.region
         whole_from = max(self._since, removals.signed_until(region, chain.account), removals.claimed_until(region))
-        pieces: list[Piece] = []
+        pieces: list[ChainSegment] = []
         self._files.expect(chain.logs)
         for name in chain.logs:
             self.report.logs += 1
             try:
                 inside = self._read_log(region, name, named.get(name))
-            except Damaged as error:
+            except FileDamaged as error:
                 self._find(name, str(error))
                 continue
             if not _is_before(name, whole_from):
@@ -201,11 +201,11 @@ class _Check:
         for name, problem in breaks_in(pieces, is_whole=whole_from == EARLIEST):
             self._find(name, problem)
 
-    def _read_log(self, region: str, name: str, expected: str | None) -> list[Piece]:
-        """`expected`: its hash, if a trusted digest names it. Raises `Damaged` or OSError."""
+    def _read_log(self, region: str, name: str, expected: str | None) -> list[ChainSegment]:
+        """`expected`: its hash, if a trusted digest names it. Raises `FileDamaged` or OSError."""
         content = self._read(name)
         if expected is not None and hash_of(content) != expected:
-            raise Damaged("was changed: it isn't the file that was signed")
+            raise FileDamaged("was changed: it isn't the file that was signed")
         pieces, count = pieces_in(name, content)
         self.report.records += count
         self._incidents[region].read(name, content, is_signed=expected is not None)
@@ -242,8 +242,8 @@ class _Check:
                 unproven.append(name)
         self._tell_unproven(unproven, chain.digest_findings)
 
-    def _restore(self, region: str, time: datetime) -> Restore:
-        return self._restores.setdefault((region, time), Restore(region, time))
+    def _restore(self, region: str, time: datetime) -> ConfirmedRestore:
+        return self._restores.setdefault((region, time), ConfirmedRestore(region, time))
 
     def _tell_unproven(self, names: Sequence[str], causes: Sequence[Finding]) -> None:
         """`causes`: what is wrong with the chain's digests."""
@@ -280,12 +280,12 @@ class _Check:
         return self._read(name)
 
     def _read(self, name: str) -> bytes:
-        """The unpacked file. Raises `Damaged` or OSError."""
+        """The unpacked file. Raises `FileDamaged` or OSError."""
         self._progress(self.report.digests + self.report.logs)
         try:
             content = self._files.read(name, bytes_max=FILE_BYTES_MAX)
         except FileTooLarge:
-            raise Damaged(f"has more than {FILE_BYTES_MAX:,} bytes") from None
+            raise FileDamaged(f"has more than {FILE_BYTES_MAX:,} bytes") from None
         for copy in self._files.others(name, content):
             self._find(copy, "differs from another copy of the same file")
         return unpack(content)

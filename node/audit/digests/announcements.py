@@ -35,7 +35,7 @@ _DECODER: Final = msgspec.msgpack.Decoder(tuple[AnnouncedFile, ...])
 log = structlog.get_logger(__name__)
 
 
-class Announcements:
+class FileAnnouncer:
     """One node's. `folder` is the spool's."""
 
     def __init__(self, *, folder: Path, disk: Disk, place: TrailPlace, node: NodeId, consensus: Consensus) -> None:

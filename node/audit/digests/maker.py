@@ -55,11 +55,11 @@ _LAST_ROW: Final = b"\xff" * 10
 log = structlog.get_logger(__name__)
 
 
-class _Later(Exception):
+class _RetryLater(Exception):
     """No digest can be made now. The next look tries again."""
 
 
-class DigestMaker:
+class DigestWriter:
     """Runs at every node, acts at the leader. It keeps no state but the open key, so restarting it loses nothing."""
 
     def __init__(
@@ -107,7 +107,7 @@ class DigestMaker:
                         pass
                 account = self._next_account(account)
             await self._copy_head_signatures()
-        except _Later as reason:
+        except _RetryLater as reason:
             log.info("digests of the audit trail have to wait", reason=str(reason))
 
     async def sign_now(self, account: AccountId) -> bool:
@@ -116,7 +116,7 @@ class DigestMaker:
             async with self._turn:
                 while self._leads() and self._oldest_waiting(account) is not None and await self._make(account):
                     pass
-        except _Later as reason:
+        except _RetryLater as reason:
             log.info("digests of the audit trail have to wait", reason=str(reason))
         return self._oldest_waiting(account) is None
 
@@ -124,7 +124,7 @@ class DigestMaker:
         """The region's key, which is created if there is none. None if that isn't possible now. Works at any node."""
         try:
             return await self._open_key()
-        except (_Later, KMSInternalException):
+        except (_RetryLater, KMSInternalException):
             return None
 
     def _leads(self) -> bool:
@@ -156,7 +156,7 @@ class DigestMaker:
         region, chain = load_region(view), load_audit_chain(view, account)
         begun = chain.begun
         if region is None or begun is None:
-            raise _Later("another node leads")
+            raise _RetryLater("another node leads")
         files = [file for _, file in files_of(view, account, begun)]
         digest = await self._disk.run(
             partial(make_digest, region.region, account, begun, files, previous=chain.newest, key=key)
@@ -185,7 +185,7 @@ class DigestMaker:
             with trio.fail_after(STORE_S):
                 await self._store.create(name, content, metadata=metadata)
         except (ObjectStoreFailed, trio.TooSlowError) as failure:
-            raise _Later(str(failure) or "the store doesn't answer") from None
+            raise _RetryLater(str(failure) or "the store doesn't answer") from None
 
     async def _put_signature(self, name: str, signature: bytes) -> None:
         if self._place != FOLDERS:  # A folder writes this file by itself.
@@ -211,7 +211,7 @@ class DigestMaker:
     def _region(self) -> RegionRecord:
         region = load_region(self._consensus.view)
         if region is None or region.version < CreateDigestKey.since:
-            raise _Later("the region has no digests yet")
+            raise _RetryLater("the region has no digests yet")
         return region
 
     async def _open_key(self) -> DigestKey:
@@ -222,7 +222,7 @@ class DigestMaker:
                     await self._propose(await self._disk.run(make))
                 record = load_digest_key(self._consensus.view)
                 if record is None:
-                    raise _Later("this node hasn't applied the new key yet")
+                    raise _RetryLater("this node hasn't applied the new key yet")
                 self._key = await self._disk.run(partial(open_digest_key, self._keyring, record))
             return self._key
 
@@ -238,4 +238,4 @@ class DigestMaker:
 
     async def _propose(self, body: CommandBody) -> None:
         if not await carry_out(self._consensus, self._node, body):
-            raise _Later("the region doesn't take commands now")
+            raise _RetryLater("the region doesn't take commands now")

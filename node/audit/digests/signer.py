@@ -7,9 +7,9 @@ import trio
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Environment, ObjectStore
 from keycluster.cluster.types import NodeId
-from keycluster.node.audit.digests.announcements import Announcements
+from keycluster.node.audit.digests.announcements import FileAnnouncer
 from keycluster.node.audit.digests.content import TrailPlace
-from keycluster.node.audit.digests.maker import DigestMaker
+from keycluster.node.audit.digests.maker import DigestWriter
 from keycluster.node.consensus.interface import Consensus
 
 
@@ -30,8 +30,8 @@ class TrailSigner:
     ) -> None:
         """`folder`: the spool's. `store` is what `place` names."""
         disk = environment.audit_disk
-        self.announcements = Announcements(folder=folder, disk=disk, place=place, node=node, consensus=consensus)
-        self.digests = DigestMaker(
+        self.announcements = FileAnnouncer(folder=folder, disk=disk, place=place, node=node, consensus=consensus)
+        self.digests = DigestWriter(
             node=node,
             consensus=consensus,
             keyring=keyring,

@@ -29,7 +29,7 @@ CHOICES_MAX: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class Query:
     """A search's filters. A record must match all that aren't empty.
 
     Names are read as `filters.py` does, in any letter case. A name that it rejects matches only itself.
@@ -62,7 +62,7 @@ class Question:
 class _Filter:
     """A question with its names parsed."""
 
-    def __init__(self, question: Question) -> None:
+    def __init__(self, question: Query) -> None:
         self._question = question
         self._operations = _parsed(operations_named, question.operation)
         if question.writes:
@@ -78,7 +78,7 @@ class _Filter:
 
     @staticmethod
     @lru_cache(maxsize=8)
-    def of(question: Question) -> "_Filter":
+    def of(question: Query) -> "_Filter":
         return _Filter(question)
 
     def _exact_words(self) -> Iterator[tuple[bytes, ...]]:
@@ -157,7 +157,7 @@ def _short(name: str) -> str:
     return parts[5].removeprefix("key/") if parts[0] == "arn" and len(parts) == 6 else name
 
 
-class Found(NamedTuple):
+class MatchedRecord(NamedTuple):
     """A record that was asked for."""
 
     time: datetime
@@ -168,15 +168,15 @@ class Found(NamedTuple):
 
 
 def search(
-    files: Sequence[TrailFile], question: Question, *, newest_first: bool, reporter: Reporter
-) -> Iterator[Found]:
+    files: Sequence[TrailFile], question: Query, *, newest_first: bool, reporter: Reporter
+) -> Iterator[MatchedRecord]:
     """Yields the records in order of time. `files` are sorted as `list_files` does.
 
     Newest first, a record leaves memory as soon as the next file can have no newer ones. Oldest first, the records of a
     day are held: a file's name doesn't tell its oldest one.
     """
     seen = SeenEvents()
-    waiting: dict[int, list[Found]] = {}
+    waiting: dict[int, list[MatchedRecord]] = {}
     """By minute since 1970."""
     ordered = files[::-1] if newest_first else files
     for file, matching in read_each(ordered, partial(matching_records, question), reporter):
@@ -194,18 +194,20 @@ def _minute(time: datetime) -> int:
     return int(time.timestamp()) // 60
 
 
-def _take(waiting: dict[int, list[Found]], minutes: Iterable[int], *, newest_first: bool) -> Iterator[Found]:
+def _take(
+    waiting: dict[int, list[MatchedRecord]], minutes: Iterable[int], *, newest_first: bool
+) -> Iterator[MatchedRecord]:
     for minute in sorted(minutes, reverse=newest_first):
         yield from sorted(waiting.pop(minute), key=_place, reverse=newest_first)
 
 
-def _place(found: Found) -> tuple[datetime, str, int]:
+def _place(found: MatchedRecord) -> tuple[datetime, str, int]:
     """Within a second, records of one writer are in the order in which it wrote them."""
     chain = found.event.chain
     return found.time, chain.incarnation, chain.number
 
 
-def matching_records(question: Question, file: TrailFile, content: bytes) -> list[Found]:
+def matching_records(question: Query, file: TrailFile, content: bytes) -> list[MatchedRecord]:
     """A file's records that are asked for. Raises `DamagedFile`."""
     wanted = _Filter.of(question)
     has_words = bool(wanted.words or wanted.folded_words) and is_plain(content)
@@ -221,5 +223,5 @@ def matching_records(question: Question, file: TrailFile, content: bytes) -> lis
     for event, text in zip(events, texts, strict=True):
         time = file.time_of(event.event_time)
         if wanted.matches(event, time):
-            found.append(Found(time, event, bytes(text)))
+            found.append(MatchedRecord(time, event, bytes(text)))
     return found

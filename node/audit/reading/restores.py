@@ -7,7 +7,7 @@ from typing import Final
 
 from keycluster.node.audit.reading.events import Event
 from keycluster.node.audit.reading.files import ALWAYS, DATED, Period, Reporter, list_files
-from keycluster.node.audit.reading.query import Question, search
+from keycluster.node.audit.reading.query import Query, search
 from keycluster.node.audit.reading.sources import Source
 
 REGION_ACCOUNT: Final = "000000000000"
@@ -31,7 +31,7 @@ class Restore:
 def find_restores(sources: Sequence[Source], reporter: Reporter) -> list[Restore]:
     """All restores, the oldest first. Raises OSError."""
     files = list_files(sources, account=REGION_ACCOUNT, period=Period(DATED, ALWAYS.end))
-    records = list(search(files, Question(operation="RestoreRegion"), newest_first=False, reporter=reporter))
+    records = list(search(files, Query(operation="RestoreRegion"), newest_first=False, reporter=reporter))
     restores = []
     for event in (record.event for record in records):
         stated = None if event.response_elements is None else event.response_elements.backup_time
@@ -42,7 +42,7 @@ def find_restores(sources: Sequence[Source], reporter: Reporter) -> list[Restore
 
 def _last_backup(sources: Sequence[Source], restore: Event, reporter: Reporter) -> datetime:
     """The time of the last backup before the restore. If there is none, a node's disk was restored: nothing is lost."""
-    question = Question(period=Period(DATED, restore.event_time + timedelta(seconds=1)), operation="CreateBackup")
+    question = Query(period=Period(DATED, restore.event_time + timedelta(seconds=1)), operation="CreateBackup")
     for record in search(list_files(sources, period=question.period), question, newest_first=True, reporter=reporter):
         if record.event.aws_region == restore.aws_region and not record.event.error_code:
             return record.time

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 from keycluster.cluster.schema.identities import SESSION_KEY_PREFIX
 from keycluster.node.audit.reading.files import Reporter, TrailFile, read_each
-from keycluster.node.audit.reading.query import Question, matching_records
+from keycluster.node.audit.reading.query import Query, matching_records
 
-_ASSUME_ROLE = Question(operation="sts:AssumeRole")
+_ASSUME_ROLE = Query(operation="sts:AssumeRole")
 
 
 def sessions_started_by(access_key_id: str, files: Sequence[TrailFile], reporter: Reporter) -> frozenset[str]:

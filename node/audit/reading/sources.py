@@ -101,7 +101,7 @@ def _folder_of(day: date) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Folder:
+class DirectorySource:
     """A folder, with the trail's root in it or as it was copied from a bucket."""
 
     root: Path
@@ -158,10 +158,10 @@ def metadata_beside(source: Source, name: str) -> Mapping[str, str]:
         return NO_METADATA
 
 
-def folders_in(place: Path) -> Sequence[Folder]:
+def folders_in(place: Path) -> Sequence[DirectorySource]:
     """The folders with a trail that are meant by the one that a user names: several if each node has its own."""
     for pattern in PLACES:
         found = sorted(place.glob(pattern)) if pattern else [place]
         if roots := [folder for folder in found if (folder / ROOT).is_dir()]:
-            return [Folder(root.resolve()) for root in roots]
+            return [DirectorySource(root.resolve()) for root in roots]
     return []

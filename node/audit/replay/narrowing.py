@@ -10,9 +10,9 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from keycluster.cluster.policies import (
+    AccessRequest,
     PolicyKind,
     Principal,
-    Question,
     compile_policy,
     decide,
     read_policy,
@@ -91,7 +91,7 @@ class Narrowing:
         policy = compile_policy(document, unique_ids)
         own = [compile_policy(read_policy(_ADMINISTRATOR, PolicyKind.IDENTITY), {})]
         questions = (
-            Question(principal, PUT_KEY_POLICY, self.key_arn, self._account, lambda _key, _part: ())
+            AccessRequest(principal, PUT_KEY_POLICY, self.key_arn, self._account, lambda _key, _part: ())
             for principal in self._principals(unique_ids)
         )
         return any(decide(question, resource_policy=policy, identity_policies=own).allowed for question in questions)

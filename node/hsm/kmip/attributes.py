@@ -22,7 +22,7 @@ ATTRIBUTE_BYTES_MAX: Final = 4_096
 NAME_CHARS_MAX: Final = 256
 
 
-class Client(Enum):
+class ClientPermission(Enum):
     """The access that a client has to an attribute."""
 
     CHANGES = auto()
@@ -39,7 +39,7 @@ class Client(Enum):
 @dataclass(frozen=True, slots=True)
 class Rule:
     kind: Kind
-    client: Client
+    client: ClientPermission
     many: bool = False
     """Whether an object may have several instances of the attribute."""
     since: int = 0
@@ -85,56 +85,58 @@ class Name:
 
 
 RULES: Final[dict[str, Rule]] = {
-    Name.UNIQUE_IDENTIFIER: Rule(Kind.TEXT, Client.READS),
-    Name.NAME: Rule(Kind.STRUCTURE, Client.CHANGES, many=True),
-    Name.OBJECT_TYPE: Rule(Kind.ENUMERATION, Client.READS),
-    Name.ALGORITHM: Rule(Kind.ENUMERATION, Client.GIVES),
-    Name.LENGTH: Rule(Kind.INTEGER, Client.GIVES),
-    Name.PARAMETERS: Rule(Kind.STRUCTURE, Client.CHANGES, many=True),
-    Name.DIGEST: Rule(Kind.STRUCTURE, Client.READS),
+    Name.UNIQUE_IDENTIFIER: Rule(Kind.TEXT, ClientPermission.READS),
+    Name.NAME: Rule(Kind.STRUCTURE, ClientPermission.CHANGES, many=True),
+    Name.OBJECT_TYPE: Rule(Kind.ENUMERATION, ClientPermission.READS),
+    Name.ALGORITHM: Rule(Kind.ENUMERATION, ClientPermission.GIVES),
+    Name.LENGTH: Rule(Kind.INTEGER, ClientPermission.GIVES),
+    Name.PARAMETERS: Rule(Kind.STRUCTURE, ClientPermission.CHANGES, many=True),
+    Name.DIGEST: Rule(Kind.STRUCTURE, ClientPermission.READS),
     # A client may supply these with a certificate, but values derived from the certificate take precedence.
-    Name.CERTIFICATE_TYPE: Rule(Kind.ENUMERATION, Client.GIVES),
-    Name.CERTIFICATE_LENGTH: Rule(Kind.INTEGER, Client.GIVES, since=1),
-    Name.SIGNATURE_ALGORITHM: Rule(Kind.ENUMERATION, Client.GIVES, many=True, since=1),
-    Name.X509_IDENTIFIER: Rule(Kind.STRUCTURE, Client.GIVES, since=1),
-    Name.X509_SUBJECT: Rule(Kind.STRUCTURE, Client.GIVES, since=1),
-    Name.X509_ISSUER: Rule(Kind.STRUCTURE, Client.GIVES, since=1),
-    Name.CERTIFICATE_IDENTIFIER: Rule(Kind.STRUCTURE, Client.GIVES),
-    Name.CERTIFICATE_SUBJECT: Rule(Kind.STRUCTURE, Client.GIVES),
-    Name.CERTIFICATE_ISSUER: Rule(Kind.STRUCTURE, Client.GIVES),
-    "Cryptographic Domain Parameters": Rule(Kind.STRUCTURE, Client.GIVES),
-    "Operation Policy Name": Rule(Kind.TEXT, Client.CHANGES),  # VAST and Synology set it. It has no effect.
-    Name.USAGE_MASK: Rule(Kind.INTEGER, Client.GIVES),
-    Name.STATE: Rule(Kind.ENUMERATION, Client.READS),
-    Name.INITIAL_DATE: Rule(Kind.DATE, Client.READS),
-    Name.ACTIVATION_DATE: Rule(Kind.DATE, Client.SCHEDULES),
-    Name.PROCESS_START_DATE: Rule(Kind.DATE, Client.SCHEDULES),
-    Name.PROTECT_STOP_DATE: Rule(Kind.DATE, Client.SCHEDULES),
-    Name.DEACTIVATION_DATE: Rule(Kind.DATE, Client.SCHEDULES),
-    Name.DESTROY_DATE: Rule(Kind.DATE, Client.READS),
-    Name.COMPROMISE_OCCURRENCE_DATE: Rule(Kind.DATE, Client.READS),
-    Name.COMPROMISE_DATE: Rule(Kind.DATE, Client.READS),
-    Name.REVOCATION_REASON: Rule(Kind.STRUCTURE, Client.READS),
-    "Object Group": Rule(Kind.TEXT, Client.CHANGES, many=True),
-    "Link": Rule(Kind.STRUCTURE, Client.CHANGES, many=True),
-    "Application Specific Information": Rule(Kind.STRUCTURE, Client.CHANGES, many=True),
-    "Contact Information": Rule(Kind.TEXT, Client.CHANGES),
-    Name.LAST_CHANGE_DATE: Rule(Kind.DATE, Client.READS),
-    "Alternative Name": Rule(Kind.STRUCTURE, Client.CHANGES, many=True, since=2),
-    Name.ORIGINAL_CREATION_DATE: Rule(Kind.DATE, Client.GIVES, since=2),
-    "Description": Rule(Kind.TEXT, Client.CHANGES, since=4),
-    "Comment": Rule(Kind.TEXT, Client.CHANGES, since=4),
-    Name.SENSITIVE: Rule(Kind.BOOLEAN, Client.TIGHTENS, since=4),
-    Name.ALWAYS_SENSITIVE: Rule(Kind.BOOLEAN, Client.READS, since=4),
-    Name.EXTRACTABLE: Rule(Kind.BOOLEAN, Client.TIGHTENS, since=4),
-    Name.NEVER_EXTRACTABLE: Rule(Kind.BOOLEAN, Client.READS, since=4),
+    Name.CERTIFICATE_TYPE: Rule(Kind.ENUMERATION, ClientPermission.GIVES),
+    Name.CERTIFICATE_LENGTH: Rule(Kind.INTEGER, ClientPermission.GIVES, since=1),
+    Name.SIGNATURE_ALGORITHM: Rule(Kind.ENUMERATION, ClientPermission.GIVES, many=True, since=1),
+    Name.X509_IDENTIFIER: Rule(Kind.STRUCTURE, ClientPermission.GIVES, since=1),
+    Name.X509_SUBJECT: Rule(Kind.STRUCTURE, ClientPermission.GIVES, since=1),
+    Name.X509_ISSUER: Rule(Kind.STRUCTURE, ClientPermission.GIVES, since=1),
+    Name.CERTIFICATE_IDENTIFIER: Rule(Kind.STRUCTURE, ClientPermission.GIVES),
+    Name.CERTIFICATE_SUBJECT: Rule(Kind.STRUCTURE, ClientPermission.GIVES),
+    Name.CERTIFICATE_ISSUER: Rule(Kind.STRUCTURE, ClientPermission.GIVES),
+    "Cryptographic Domain Parameters": Rule(Kind.STRUCTURE, ClientPermission.GIVES),
+    "Operation Policy Name": Rule(
+        Kind.TEXT, ClientPermission.CHANGES
+    ),  # VAST and Synology set it. It has no effect.
+    Name.USAGE_MASK: Rule(Kind.INTEGER, ClientPermission.GIVES),
+    Name.STATE: Rule(Kind.ENUMERATION, ClientPermission.READS),
+    Name.INITIAL_DATE: Rule(Kind.DATE, ClientPermission.READS),
+    Name.ACTIVATION_DATE: Rule(Kind.DATE, ClientPermission.SCHEDULES),
+    Name.PROCESS_START_DATE: Rule(Kind.DATE, ClientPermission.SCHEDULES),
+    Name.PROTECT_STOP_DATE: Rule(Kind.DATE, ClientPermission.SCHEDULES),
+    Name.DEACTIVATION_DATE: Rule(Kind.DATE, ClientPermission.SCHEDULES),
+    Name.DESTROY_DATE: Rule(Kind.DATE, ClientPermission.READS),
+    Name.COMPROMISE_OCCURRENCE_DATE: Rule(Kind.DATE, ClientPermission.READS),
+    Name.COMPROMISE_DATE: Rule(Kind.DATE, ClientPermission.READS),
+    Name.REVOCATION_REASON: Rule(Kind.STRUCTURE, ClientPermission.READS),
+    "Object Group": Rule(Kind.TEXT, ClientPermission.CHANGES, many=True),
+    "Link": Rule(Kind.STRUCTURE, ClientPermission.CHANGES, many=True),
+    "Application Specific Information": Rule(Kind.STRUCTURE, ClientPermission.CHANGES, many=True),
+    "Contact Information": Rule(Kind.TEXT, ClientPermission.CHANGES),
+    Name.LAST_CHANGE_DATE: Rule(Kind.DATE, ClientPermission.READS),
+    "Alternative Name": Rule(Kind.STRUCTURE, ClientPermission.CHANGES, many=True, since=2),
+    Name.ORIGINAL_CREATION_DATE: Rule(Kind.DATE, ClientPermission.GIVES, since=2),
+    "Description": Rule(Kind.TEXT, ClientPermission.CHANGES, since=4),
+    "Comment": Rule(Kind.TEXT, ClientPermission.CHANGES, since=4),
+    Name.SENSITIVE: Rule(Kind.BOOLEAN, ClientPermission.TIGHTENS, since=4),
+    Name.ALWAYS_SENSITIVE: Rule(Kind.BOOLEAN, ClientPermission.READS, since=4),
+    Name.EXTRACTABLE: Rule(Kind.BOOLEAN, ClientPermission.TIGHTENS, since=4),
+    Name.NEVER_EXTRACTABLE: Rule(Kind.BOOLEAN, ClientPermission.READS, since=4),
     # The server doesn't enforce these, so clients must not be able to set them and rely on them.
-    "Usage Limits": Rule(Kind.STRUCTURE, Client.READS),
-    "Lease Time": Rule(Kind.INTERVAL, Client.READS),
-    "Archive Date": Rule(Kind.DATE, Client.READS),
+    "Usage Limits": Rule(Kind.STRUCTURE, ClientPermission.READS),
+    "Lease Time": Rule(Kind.INTERVAL, ClientPermission.READS),
+    "Archive Date": Rule(Kind.DATE, ClientPermission.READS),
 }
 
-OWN: Final = Rule(Kind.STRUCTURE, Client.CHANGES, many=True)
+OWN: Final = Rule(Kind.STRUCTURE, ClientPermission.CHANGES, many=True)
 """The rule for custom attributes (those not in `RULES`). They may have any type."""
 
 SCHEDULED_IN: Final = {
@@ -169,7 +171,7 @@ def attribute(name: str, value: Item, index: int = 0) -> Attribute:
     return Attribute(name, index, encode(Item(Tag.ATTRIBUTE_VALUE, value.kind, value.value)))
 
 
-class Shown(Struct, frozen=True):
+class AttributeInstance(Struct, frozen=True):
     """One instance of an attribute, as returned to clients."""
 
     name: str
@@ -178,7 +180,7 @@ class Shown(Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Given:
+class RequestAttribute:
     """An attribute as supplied in a request."""
 
     name: str
@@ -186,7 +188,7 @@ class Given:
     value: Item | None
 
 
-def read_attribute(item: Item) -> Given:
+def read_attribute(item: Item) -> RequestAttribute:
     """Parses an attribute, and raises `KmipRefusal` if it is invalid. Doesn't check that the client may set it."""
     fields = Fields(item)
     name = needed(fields.text(Tag.ATTRIBUTE_NAME), Tag.ATTRIBUTE_NAME)
@@ -202,10 +204,10 @@ def read_attribute(item: Item) -> Given:
         raise KmipRefusal(ResultReason.INVALID_FIELD, f"{name} is longer than {ATTRIBUTE_BYTES_MAX} bytes")
     if name == Name.NAME and value is not None:
         needed(Fields(value).text(Tag.NAME_VALUE), Tag.NAME_VALUE)
-    return Given(name, index, value)
+    return RequestAttribute(name, index, value)
 
 
-def write_attribute(shown: Attribute | Shown) -> Item:
+def write_attribute(shown: Attribute | AttributeInstance) -> Item:
     return structure(
         Tag.ATTRIBUTE,
         text(Tag.ATTRIBUTE_NAME, shown.name),
@@ -219,13 +221,13 @@ def at_creation(template: Sequence[Item]) -> tuple[Attribute, ...]:
     attributes: tuple[Attribute, ...] = ()
     for item in template:
         given = read_attribute(item)
-        if RULES.get(given.name, OWN).client is Client.READS:
+        if RULES.get(given.name, OWN).client is ClientPermission.READS:
             raise KmipRefusal(ResultReason.INVALID_FIELD, f"{given.name} can't be set")
         attributes = _with(attributes, given, ResultReason.INVALID_FIELD)
     return attributes
 
 
-def added(attributes: tuple[Attribute, ...], given: Given, state: State) -> tuple[Attribute, ...]:
+def added(attributes: tuple[Attribute, ...], given: RequestAttribute, state: State) -> tuple[Attribute, ...]:
     """Returns the attributes after Add Attribute, with the new one last."""
     _check_may_set(given, state, "added")
     if given.index:
@@ -233,11 +235,11 @@ def added(attributes: tuple[Attribute, ...], given: Given, state: State) -> tupl
     return _with(attributes, given, ResultReason.ILLEGAL_OPERATION)
 
 
-def modified(attributes: tuple[Attribute, ...], given: Given, state: State) -> tuple[Attribute, ...]:
+def modified(attributes: tuple[Attribute, ...], given: RequestAttribute, state: State) -> tuple[Attribute, ...]:
     """Returns the attributes after Modify Attribute, which may also set a date for the first time."""
     _check_may_set(given, state, "modified")
     old = find(attributes, given.name, given.index or 0)
-    if old is None and RULES.get(given.name, OWN).client is Client.CHANGES:
+    if old is None and RULES.get(given.name, OWN).client is ClientPermission.CHANGES:
         reason = ResultReason.ITEM_NOT_FOUND if find(attributes, given.name) else ResultReason.INVALID_FIELD
         raise KmipRefusal(reason, f"the object has no such {given.name}")
     new = attribute(given.name, needed(given.value, Tag.ATTRIBUTE_VALUE), given.index or 0)
@@ -246,7 +248,7 @@ def modified(attributes: tuple[Attribute, ...], given: Given, state: State) -> t
 
 def deleted(attributes: tuple[Attribute, ...], name: str, index: int | None) -> tuple[Attribute, ...]:
     """Returns the attributes after Delete Attribute."""
-    if RULES.get(name, OWN).client is not Client.CHANGES:
+    if RULES.get(name, OWN).client is not ClientPermission.CHANGES:
         raise KmipRefusal(ResultReason.PERMISSION_DENIED, f"{name} can't be deleted")
     old = find(attributes, name, index or 0)
     if old is None:
@@ -263,7 +265,7 @@ def with_value(attributes: tuple[Attribute, ...], name: str, value: Item) -> tup
     return (*(each for each in attributes if each.name != name), attribute(name, value))
 
 
-def _with(attributes: tuple[Attribute, ...], given: Given, if_taken: ResultReason) -> tuple[Attribute, ...]:
+def _with(attributes: tuple[Attribute, ...], given: RequestAttribute, if_taken: ResultReason) -> tuple[Attribute, ...]:
     value = needed(given.value, Tag.ATTRIBUTE_VALUE)
     others = [each.index for each in attributes if each.name == given.name]
     if others and not RULES.get(given.name, OWN).many:
@@ -273,11 +275,11 @@ def _with(attributes: tuple[Attribute, ...], given: Given, if_taken: ResultReaso
     return (*attributes, attribute(given.name, value, max(others, default=-1) + 1))
 
 
-def _check_may_set(given: Given, state: State, done: str) -> None:
+def _check_may_set(given: RequestAttribute, state: State, done: str) -> None:
     value, client = needed(given.value, Tag.ATTRIBUTE_VALUE), RULES.get(given.name, OWN).client
     if not (
-        client is Client.CHANGES
-        or (client is Client.SCHEDULES and state in SCHEDULED_IN[given.name])
-        or (client is Client.TIGHTENS and value.value is STRICTER[given.name])
+        client is ClientPermission.CHANGES
+        or (client is ClientPermission.SCHEDULES and state in SCHEDULED_IN[given.name])
+        or (client is ClientPermission.TIGHTENS and value.value is STRICTER[given.name])
     ):
         raise KmipRefusal(ResultReason.PERMISSION_DENIED, f"{given.name} can't be {done} so, or not any more")

@@ -7,7 +7,7 @@ from typing import Final
 from keycluster.cluster.types import SECOND, WallTime
 from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal
-from keycluster.node.hsm.kmip.keeper import Keeper
+from keycluster.node.hsm.kmip.keeper import ManagedObjectStore
 from keycluster.node.hsm.kmip.messages import Version
 from keycluster.node.hsm.kmip.objects import ManagedObject
 from keycluster.node.hsm.kmip.spec import ResultReason, Tag
@@ -22,7 +22,7 @@ Payload = tuple[Item, ...]
 class Call:
     """The state of one request, shared by the operations of its batch, which run in sequence."""
 
-    keeper: Keeper
+    keeper: ManagedObjectStore
     client: KmipClient
     version: Version
     now: WallTime

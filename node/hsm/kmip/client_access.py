@@ -23,8 +23,8 @@ from keycluster.node.hsm.kmip.certificates import (
 )
 from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.member_reports import members_older_than
-from keycluster.node.hsm.others import Others
-from keycluster.node.hsm.sharing import Sharing
+from keycluster.node.hsm.others import PeerConnections
+from keycluster.node.hsm.sharing import ReplicatedState
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 from keycluster.node.hsm.users import Users
 
@@ -32,7 +32,7 @@ from keycluster.node.hsm.users import Users
 class ClientAccess:
     """Checks and manages the access of KMIP clients. All methods may raise `HsmRefusal`."""
 
-    def __init__(self, sharing: Sharing, others: Others, users: Users, *, clock: Clock) -> None:
+    def __init__(self, sharing: ReplicatedState, others: PeerConnections, users: Users, *, clock: Clock) -> None:
         self._sharing = sharing
         self._store = sharing.store
         self._others = others

@@ -18,7 +18,7 @@ from keycluster.node.hsm.kmip.attributes import Attribute
 from keycluster.node.hsm.kmip.fields import KmipRefusal
 from keycluster.node.hsm.kmip.host import KmipHost
 from keycluster.node.hsm.kmip.objects import ManagedObject, marks
-from keycluster.node.hsm.kmip.shared_objects import SharedObjects, Weight, all_marks
+from keycluster.node.hsm.kmip.shared_objects import SharedObjects, VersionStep, all_marks
 from keycluster.node.hsm.kmip.spec import ResultReason
 from keycluster.node.hsm.kmip.ttlv import Item, decode, encode
 
@@ -43,7 +43,7 @@ class _Sealed(Struct, frozen=True, array_like=True):
 _sealed: msgspec.msgpack.Decoder[_Sealed] = msgspec.msgpack.Decoder(_Sealed)
 
 
-class Keeper:
+class ManagedObjectStore:
     """The store of managed objects. All methods may raise `HsmRefusal`."""
 
     def __init__(self, host: KmipHost, shared: SharedObjects, entropy: Entropy) -> None:
@@ -63,7 +63,7 @@ class Keeper:
             raise KmipRefusal(ResultReason.ITEM_NOT_FOUND, "there is no such object")
         return found
 
-    async def store(self, kept: ManagedObject, weight: Weight = Weight.CHANGE) -> None:
+    async def store(self, kept: ManagedObject, weight: VersionStep = VersionStep.CHANGE) -> None:
         """Stores the object, and returns once it is on disk in two AZs."""
         await self._shared.put(kept, weight)
 

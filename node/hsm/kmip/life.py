@@ -9,7 +9,7 @@ from keycluster.node.hsm.kmip.attributes import Attribute, Name, at_creation, fi
 from keycluster.node.hsm.kmip.call import Call, Payload
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, needed
 from keycluster.node.hsm.kmip.objects import TAGS, ManagedObject, implied_attributes, marks, new_key, with_inherent
-from keycluster.node.hsm.kmip.shared_objects import Weight
+from keycluster.node.hsm.kmip.shared_objects import VersionStep
 from keycluster.node.hsm.kmip.spec import COMPROMISES, Algorithm, ObjectType, ResultReason, RevocationReason, State, Tag
 from keycluster.node.hsm.kmip.ttlv import Item, date, enumeration, integer
 
@@ -159,7 +159,7 @@ async def revoke(call: Call, fields: Fields) -> Payload:
         else:
             state = _words(kept.state(call.now_s))
             raise KmipRefusal(ResultReason.ILLEGAL_OPERATION, f"the object is {state}: only a compromise changes that")
-        await _change(call, kept, *changes, weight=Weight.REVOCATION)
+        await _change(call, kept, *changes, weight=VersionStep.REVOCATION)
     return (call.identifier(),)
 
 
@@ -173,11 +173,13 @@ async def destroy(call: Call, fields: Fields) -> Payload:
         if state is State.ACTIVE or not kept.sealed:
             raise KmipRefusal(ResultReason.PERMISSION_DENIED, f"the object is {_words(state)}")
         destroyed = Name.DESTROY_DATE, date(Tag.ATTRIBUTE_VALUE, call.now_s)
-        await _change(call, replace(kept, sealed=b""), destroyed, weight=Weight.DESTRUCTION)
+        await _change(call, replace(kept, sealed=b""), destroyed, weight=VersionStep.DESTRUCTION)
     return (call.identifier(),)
 
 
-async def _change(call: Call, kept: ManagedObject, *changes: tuple[str, Item], weight: Weight = Weight.CHANGE) -> None:
+async def _change(
+    call: Call, kept: ManagedObject, *changes: tuple[str, Item], weight: VersionStep = VersionStep.CHANGE
+) -> None:
     attributes = kept.attributes
     for name, value in changes:
         attributes = with_value(attributes, name, value)

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from keycluster.node.hsm.kmip.attributes import (
     Attribute,
-    Given,
     Name,
+    RequestAttribute,
     added,
     attribute,
     deleted,
@@ -55,7 +55,7 @@ async def locate(call: Call, fields: Fields) -> Payload:
     return *located, *(text(Tag.UNIQUE_IDENTIFIER, uid) for uid in uids)
 
 
-def _wanted(given: Given) -> Attribute:
+def _wanted(given: RequestAttribute) -> Attribute:
     return attribute(given.name, needed(given.value, Tag.ATTRIBUTE_VALUE))
 
 

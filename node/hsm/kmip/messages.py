@@ -35,7 +35,7 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Response:
     """The result of one operation."""
 
     payload: tuple[Item, ...] = ()
@@ -122,7 +122,7 @@ def _check_version(version: Version, items: Sequence[RequestItem]) -> None:
 
 def write_answers(
     version: Version,
-    answers: Sequence[Answer],
+    answers: Sequence[Response],
     *,
     now_s: int,
     bytes_max: int | None = None,
@@ -140,10 +140,10 @@ def write_answers(
     if bytes_max is None or len(message) <= bytes_max:
         return message
     refusal = KmipRefusal(ResultReason.RESPONSE_TOO_LARGE, f"the answer has {len(message)} bytes")
-    return write_answers(version, [Answer(refusal=refusal, item=answers[0].item)], now_s=now_s)
+    return write_answers(version, [Response(refusal=refusal, item=answers[0].item)], now_s=now_s)
 
 
-def _write_answer(answer: Answer) -> Item:
+def _write_answer(answer: Response) -> Item:
     item, refusal = answer.item, answer.refusal
     return structure(
         Tag.BATCH_ITEM,

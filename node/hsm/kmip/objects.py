@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from keycluster.cluster.types import SECOND
-from keycluster.node.hsm.kmip.attributes import RULES, Attribute, Name, Shown, attribute, find, with_value
+from keycluster.node.hsm.kmip.attributes import RULES, Attribute, AttributeInstance, Name, attribute, find, with_value
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, needed, value_of
 from keycluster.node.hsm.kmip.spec import SHA_256, KeyFormat, ObjectType, ResultReason, State, Tag
 from keycluster.node.hsm.kmip.ttlv import (
@@ -93,10 +93,14 @@ class ManagedObject(Struct, frozen=True, array_like=True):
             return [_FOLLOWING[name](self, now_s)]
         return [each.value for each in self.attributes if each.name == name]
 
-    def described(self, now_s: int, *, minor: int) -> list[Shown]:
+    def described(self, now_s: int, *, minor: int) -> list[AttributeInstance]:
         """Returns all the object's attributes that exist in KMIP 1.`minor`."""
-        following = (Shown(name, 0, value(self, now_s)) for name, value in _FOLLOWING.items())
-        stored = (Shown(each.name, each.index, each.value) for each in self.attributes if _is_known(each.name, minor))
+        following = (AttributeInstance(name, 0, value(self, now_s)) for name, value in _FOLLOWING.items())
+        stored = (
+            AttributeInstance(each.name, each.index, each.value)
+            for each in self.attributes
+            if _is_known(each.name, minor)
+        )
         return [*following, *stored]
 
 

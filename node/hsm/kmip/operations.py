@@ -15,8 +15,8 @@ from keycluster.node.hsm.kmip.call import Call, Handler, Payload
 from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, value_of, words_of
 from keycluster.node.hsm.kmip.host import KmipHost
-from keycluster.node.hsm.kmip.keeper import Keeper
-from keycluster.node.hsm.kmip.messages import Answer, Request, RequestItem, read_version, write_version
+from keycluster.node.hsm.kmip.keeper import ManagedObjectStore
+from keycluster.node.hsm.kmip.messages import Request, RequestItem, Response, read_version, write_version
 from keycluster.node.hsm.kmip.objects import TAGS
 from keycluster.node.hsm.kmip.shared_objects import SharedObjects
 from keycluster.node.hsm.kmip.spec import VERSIONS, Operation, QueryFunction, ResultReason, Tag
@@ -78,13 +78,13 @@ class KmipOperations:
     """Executes KMIP operations on an HSM node."""
 
     def __init__(self, host: KmipHost, shared: SharedObjects, *, clock: Clock, entropy: Entropy) -> None:
-        self._keeper = Keeper(host, shared, entropy)
+        self._keeper = ManagedObjectStore(host, shared, entropy)
         self._clock = clock
 
     def now_s(self) -> int:
         return self._clock.wall() // SECOND
 
-    async def carry_out(self, client: KmipClient, request: Request) -> list[Answer]:
+    async def carry_out(self, client: KmipClient, request: Request) -> list[Response]:
         """Returns the result of each operation that ran. The batch may stop at the first error."""
         call = Call(self._keeper, client, request.version, self._clock.wall())
         answers = []
@@ -95,7 +95,7 @@ class KmipOperations:
                 break
         return answers
 
-    async def _carry_out(self, call: Call, item: RequestItem) -> Answer:
+    async def _carry_out(self, call: Call, item: RequestItem) -> Response:
         """Runs one operation, and logs it before returning the result, even if that is an error."""
         call.uid, call.now = "", self._clock.wall()
         payload, refusal = await _attempt(call, item)
@@ -105,8 +105,8 @@ class KmipOperations:
             try:
                 await self._keeper.host.record(call.client, f"KMIP {name}", call.uid, outcome)
             except HsmRefusal as failure:
-                return Answer(refusal=_translated(failure), item=item)
-        return Answer(payload, refusal, item)
+                return Response(refusal=_translated(failure), item=item)
+        return Response(payload, refusal, item)
 
 
 async def _attempt(call: Call, item: RequestItem) -> tuple[Payload, KmipRefusal | None]:

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from keycluster.node.hsm.kmip.attributes import Name, attribute, find
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, needed
-from keycluster.node.hsm.kmip.keeper import Keeper
+from keycluster.node.hsm.kmip.keeper import ManagedObjectStore
 from keycluster.node.hsm.kmip.objects import GUESSABLE, ManagedObject, digest, key_material
 from keycluster.node.hsm.kmip.spec import ObjectType, Tag
 from keycluster.node.hsm.kmip.ttlv import Item, enumeration, integer, octets, structure, text
@@ -41,7 +41,9 @@ OF_KEYS: Final = frozenset({Name.ALGORITHM, Name.LENGTH})
 _MALFORMED: Final = (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion, KmipRefusal)
 
 
-async def completed(keeper: Keeper, kept: ManagedObject, names: Collection[str] | None = None) -> ManagedObject:
+async def completed(
+    keeper: ManagedObjectStore, kept: ManagedObject, names: Collection[str] | None = None
+) -> ManagedObject:
     """Returns the object with all required attributes, or at least those in `names`. The result is never stored.
 
     Decrypts the object only if one of them needs its content. Raises `HsmRefusal` or `KmipRefusal`.

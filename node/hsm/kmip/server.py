@@ -10,7 +10,7 @@ import trio
 from keycluster.cluster.environment import ByteStream
 from keycluster.node.hsm.kmip.clients import KmipClient, NoKmipClient, client_of
 from keycluster.node.hsm.kmip.fields import KmipRefusal
-from keycluster.node.hsm.kmip.messages import Answer, Version, read_request, requested_version, write_answers
+from keycluster.node.hsm.kmip.messages import Response, Version, read_request, requested_version, write_answers
 from keycluster.node.hsm.kmip.operations import KmipOperations
 from keycluster.node.hsm.kmip.spec import VERSIONS, ResultReason, Tag
 from keycluster.node.hsm.kmip.ttlv import HEADER_BYTES, CutOff, TtlvError, decode, item_bytes
@@ -69,7 +69,7 @@ class KmipServer:
             raise KmipRefusal(ResultReason.AUTHENTICATION_NOT_SUCCESSFUL, str(error)) from None
 
     def _refuse(self, refusal: KmipRefusal, version: Version = VERSIONS[0]) -> bytes:
-        return write_answers(version, [Answer(refusal=refusal)], now_s=self._operations.now_s())
+        return write_answers(version, [Response(refusal=refusal)], now_s=self._operations.now_s())
 
 
 async def _next_message(stream: ByteStream) -> bytes:

@@ -24,8 +24,8 @@ from keycluster.node.hsm.kmip.fields import KmipRefusal
 from keycluster.node.hsm.kmip.objects import ManagedObject, marks
 from keycluster.node.hsm.kmip.spec import ResultReason
 from keycluster.node.hsm.member_reports import write_report
-from keycluster.node.hsm.others import Others
-from keycluster.node.hsm.sharing import Sharing
+from keycluster.node.hsm.others import PeerConnections
+from keycluster.node.hsm.sharing import ReplicatedState
 from keycluster.node.hsm.token.interface import TokenError
 
 OVERTAKEN_TEXT: Final = "another member has just changed the object: try again"
@@ -33,7 +33,7 @@ INDEXED_AT_ONCE: Final = 64
 """Number of records to index before yielding to other tasks. Takes a few milliseconds."""
 
 
-class Weight(IntEnum):
+class VersionStep(IntEnum):
     """The amount by which each kind of update raises an object's version."""
 
     CHANGE = 1
@@ -44,7 +44,7 @@ class Weight(IntEnum):
 class SharedObjects:
     """The replicated KMIP objects and their search index. Use it only on the event loop."""
 
-    def __init__(self, sharing: Sharing, others: Others) -> None:
+    def __init__(self, sharing: ReplicatedState, others: PeerConnections) -> None:
         self._sharing = sharing
         self._others = others
         self._place = 0
@@ -67,7 +67,7 @@ class SharedObjects:
             kept.uid in self._unacknowledged or _name(kept.uid) in self._sharing.store.withheld
         )
 
-    async def put(self, kept: ManagedObject, weight: Weight = Weight.CHANGE) -> None:
+    async def put(self, kept: ManagedObject, weight: VersionStep = VersionStep.CHANGE) -> None:
         """Writes the object, and returns once it is on disk in two AZs and on all reachable members.
 
         Raises `KmipRefusal` if the object was modified since it was read, or is too large. Raises `HsmRefusal` if no
@@ -97,11 +97,11 @@ class SharedObjects:
 
     async def forget(self, kept: ManagedObject) -> None:
         """Replaces the object with a tombstone that has only its identifier."""
-        await self._say(kept.uid, kept.version, b"", Weight.CHANGE)
+        await self._say(kept.uid, kept.version, b"", VersionStep.CHANGE)
 
-    async def _say(self, uid: str, version: int, content: bytes, weight: Weight) -> None:
+    async def _say(self, uid: str, version: int, content: bytes, weight: VersionStep) -> None:
         name, sharing = _name(uid), self._sharing
-        if weight is not Weight.REVOCATION:  # Revoking a compromised key on one member is better than on none.
+        if weight is not VersionStep.REVOCATION:  # Revoking a compromised key on one member is better than on none.
             await self._probe()
         known = sharing.store.get(FactKind.OBJECT, name)
         if (0 if known is None else known.version) != version:

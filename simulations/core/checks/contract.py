@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from keycluster.cluster.types import MILLISECOND, ClusterTime, Instant, LogIndex, NodeId, Term
-from keycluster.simulations.core.checks.findings import Found
+from keycluster.simulations.core.checks.findings import Violation
 from keycluster.simulations.core.checks.lease_checks import (
     require_counted,
     require_members_counted,
@@ -28,7 +28,7 @@ from keycluster.simulations.core.checks.lease_checks import (
 )
 from keycluster.simulations.core.checks.membership_checks import MEMBERSHIP
 from keycluster.simulations.core.machine import Machine
-from keycluster.simulations.core.member import Member
+from keycluster.simulations.core.member import ReplicaProcess
 
 CURRENCY: Final = "currency"
 ONE_LEADER: Final = "one-leader-serves"
@@ -52,9 +52,9 @@ class Contract:
         self._newest_term = Term(0)  # The highest term that has had a leader.
         self._digests: dict[LogIndex, bytes] = {}
 
-    def stepped(self, machine: Machine, member: Member, t: int, now: Instant) -> None:
+    def stepped(self, machine: Machine, member: ReplicaProcess, t: int, now: Instant) -> None:
         """Checks the machine after a step. `member` runs on it, and `now` is its clock at real time `t`. Raises
-        `Found`."""
+        `Violation`."""
         replica, core = member.replica, member.core
         term = core.term if core.is_leader else None
         if term != machine.leads_in:
@@ -63,13 +63,15 @@ class Contract:
                 self._leads(machine, t)
         self._look_at_leases(machine, member, t)
         if term is not None and core.commit_index > machine.commit_at_election and not core.own_term_committed:
-            raise Found(COMMITMENT, f"{machine.node} commits {core.commit_index} without an entry of its term {term}")
+            raise Violation(
+                COMMITMENT, f"{machine.node} commits {core.commit_index} without an entry of its term {term}"
+            )
         if core.membership_index <= core.commit_index and core.committed_membership is not core.membership:
-            raise Found(MEMBERSHIP, f"{machine.node} takes an older membership for the newest committed")
+            raise Violation(MEMBERSHIP, f"{machine.node} takes an older membership for the newest committed")
         settled = replica.settled_index
         if settled != machine.settled:
             if settled < machine.settled:
-                raise Found(SETTLED_FALLS, f"{machine.node}: from {machine.settled} to {settled}")
+                raise Violation(SETTLED_FALLS, f"{machine.node}: from {machine.settled} to {settled}")
             machine.settled = settled
             if settled > self.settled:
                 self.settled = settled
@@ -79,11 +81,11 @@ class Contract:
         if machine.disk.state.index < self.settled:
             self.require_current(machine, now)
         if term is not None and term == machine.gave_up_in and replica.may_serve(now):
-            raise Found(GIVEN_UP, f"{machine.node} serves in term {term}, in which it has told another one to lead")
+            raise Violation(GIVEN_UP, f"{machine.node} serves in term {term}, in which it has told another one to lead")
         if term is not None and len(self.leading) > 1:
             self._require_one_leader(t)
 
-    def _look_at_leases(self, machine: Machine, member: Member, t: int) -> None:
+    def _look_at_leases(self, machine: Machine, member: ReplicaProcess, t: int) -> None:
         """Checks the member's serving lease and quorum lease when they begin or are renewed."""
         lease, quorum_lease = member.replica._holder.serve_until, None
         if machine.leads_in is not None:
@@ -98,11 +100,11 @@ class Contract:
             require_quorum_bound(machine, self._machines, t)
 
     def require_current(self, machine: Machine, now: Instant) -> None:
-        """Raises `Found` if the member may serve without having applied the settled index."""
+        """Raises `Violation` if the member may serve without having applied the settled index."""
         replica = machine.replica
         applied = machine.disk.state.index
         if replica is not None and applied < self.settled and replica.may_serve(now):
-            raise Found(CURRENCY, f"{machine.node} may serve with {applied} applied, {self.settled} is settled")
+            raise Violation(CURRENCY, f"{machine.node} may serve with {applied} applied, {self.settled} is settled")
 
     def _require_one_leader(self, t: int) -> None:
         serving = [
@@ -111,7 +113,7 @@ class Contract:
             if machine.replica is not None and machine.replica.may_serve(machine.now(t))
         ]
         if len(serving) > 1:
-            raise Found(ONE_LEADER, f"two leaders serve: {serving}")
+            raise Violation(ONE_LEADER, f"two leaders serve: {serving}")
 
     def _role_changed(self, machine: Machine, term: Term | None) -> None:
         machine.leads_in = term
@@ -149,20 +151,22 @@ class Contract:
         if time is None:
             return
         if time < machine.time:
-            raise Found(TIME_FALLS, f"{machine.node}: from {machine.time} back to {time}")
+            raise Violation(TIME_FALLS, f"{machine.node}: from {machine.time} back to {time}")
         machine.time = time
 
     def stamps(self, machine: Machine, time: ClusterTime, running_ns: int, *, ns_max: int) -> None:
         """Checks a command's timestamps. `ns_max` is the time since the start of the run, by the fastest possible
         clock."""
         if running_ns > ns_max + ROUNDING_NS_MAX:
-            raise Found(RUNNING_TIME, f"{machine.node} says {running_ns} ns of no more than {ns_max}")
+            raise Violation(RUNNING_TIME, f"{machine.node} says {running_ns} ns of no more than {ns_max}")
         if time < machine.stamped:
-            raise Found(TIME_FALLS, f"{machine.node} stamped a command with {machine.stamped}, and then with {time}")
+            raise Violation(
+                TIME_FALLS, f"{machine.node} stamped a command with {machine.stamped}, and then with {time}"
+            )
         machine.stamped = time
 
     def reached(self, node: NodeId, index: LogIndex, digest: bytes) -> None:
         """Records a member's state digest at `index`, and checks that it equals the other members' digests."""
         known = self._digests.setdefault(index, digest)
         if known != digest:
-            raise Found(DIVERGED, f"{node} applied another entry at {index} than others did, or before it")
+            raise Violation(DIVERGED, f"{node} applied another entry at {index} than others did, or before it")

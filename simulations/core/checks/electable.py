@@ -8,7 +8,7 @@ is less up to date than those of a majority. Only disks are compared, since a cr
 from collections.abc import Iterable
 
 from keycluster.cluster.raft.messages import Entry, EntryKind, Membership, decode_membership_entry
-from keycluster.simulations.core.checks.findings import Found
+from keycluster.simulations.core.checks.findings import Violation
 from keycluster.simulations.core.checks.safety import LEADER_COMPLETENESS
 from keycluster.simulations.core.machine import Machine
 from keycluster.simulations.core.member import Disk
@@ -25,7 +25,7 @@ def memberships_on(disk: Disk) -> list[Membership]:
 
 
 def require_unelectable(entry: Entry, machines: Iterable[Machine]) -> None:
-    """Raises `Found` if a machine without `entry` could be elected. Ignores machines with a rolled-back disk, which
+    """Raises `Violation` if a machine without `entry` could be elected. Ignores machines with a rolled-back disk, which
     neither vote nor campaign."""
     whole = [machine for machine in machines if not machine.is_rolled_back]
     logs = {machine.node: machine.disk.log for machine in whole}
@@ -37,7 +37,7 @@ def require_unelectable(entry: Entry, machines: Iterable[Machine]) -> None:
         votes = [node for node, other in ends.items() if other <= end]
         membership = memberships_on(machine.disk)[-1]
         if membership.is_voter(machine.node) and membership.has_quorum(votes):
-            raise Found(
+            raise Violation(
                 LEADER_COMPLETENESS,
                 f"{machine.node} lacks the committed {entry}, and could be elected by {' '.join(sorted(votes))}",
             )

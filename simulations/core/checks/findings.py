@@ -5,7 +5,7 @@ from typing import Final
 from keycluster.cluster.invariant import InvariantBroken
 
 
-class Found(InvariantBroken):
+class Violation(InvariantBroken):
     """A checker found a violation. `checker` is its name, as used in reports and in the headers of planted bugs."""
 
     def __init__(self, checker: str, message: str, *, calls: tuple[int, ...] = ()) -> None:
@@ -16,7 +16,7 @@ class Found(InvariantBroken):
 
 
 def demand(condition: bool, checker: str, message: str, *, calls: tuple[int, ...] = ()) -> None:
-    """Raises `Found` unless `condition` holds. Use it only in infrequent checks, because the message is always
+    """Raises `Violation` unless `condition` holds. Use it only in infrequent checks, because the message is always
     built."""
     if not condition:
-        raise Found(checker, message, calls=calls)
+        raise Violation(checker, message, calls=calls)

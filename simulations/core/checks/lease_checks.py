@@ -16,7 +16,7 @@ from typing import Final
 
 from keycluster.cluster.types import Instant, NodeId, Term
 from keycluster.simulations.core.checks.electable import memberships_on
-from keycluster.simulations.core.checks.findings import Found
+from keycluster.simulations.core.checks.findings import Violation
 from keycluster.simulations.core.machine import Machine
 
 QUORUM_LEASE: Final = "quorum-lease"
@@ -29,7 +29,7 @@ def require_old_leases_over(new: Machine, leading: Iterable[Machine], t: int) ->
         until = machine.member.core.quorum_lease_until if machine is not new and machine.member is not None else None
         if until is not None and machine.real(until) > t:
             left = machine.real(until) - t
-            raise Found(
+            raise Violation(
                 QUORUM_LEASE, f"{new.node} comes to lead, and {machine.node}'s quorum lease lasts {left} ns more"
             )
 
@@ -45,7 +45,7 @@ def require_members_counted(leader: Machine, t: int) -> None:
     newest = memberships_on(leader.disk)[-1]
     for node in sorted({*newest.members, *core.committed_membership.members} - {leader.node, core.last_term_leader}):
         if leadership.book.counted_until(node, now) is None:
-            raise Found(COUNTED, f"{leader.node} comes to lead, and doesn't count {node}, a member until now")
+            raise Violation(COUNTED, f"{leader.node} comes to lead, and doesn't count {node}, a member until now")
 
 
 def require_quorum_bound(leader: Machine, machines: Mapping[NodeId, Machine], t: int) -> None:
@@ -64,7 +64,9 @@ def require_quorum_bound(leader: Machine, machines: Mapping[NodeId, Machine], t:
         if node != leader.node and _sticks_until(machines[node], core.term, core.config.election_ns, t) < ends
     ]
     if core.membership.has_quorum(free):
-        raise Found(QUORUM_LEASE, f"{leader.node}'s quorum lease lasts {ends - t} ns more, {' '.join(free)} may vote")
+        raise Violation(
+            QUORUM_LEASE, f"{leader.node}'s quorum lease lasts {ends - t} ns more, {' '.join(free)} may vote"
+        )
 
 
 def _sticks_until(voter: Machine, term: Term, election_ns: int, t: int) -> int:
@@ -91,7 +93,7 @@ def require_counted(holder: Machine, leader: Machine, t: int) -> None:
     counted = leadership.book.counted_until(holder.node, Instant(leader.now(t)))
     if counted is None or leader.real(counted) < holder.real(until):
         left = holder.real(until) - t
-        raise Found(
+        raise Violation(
             COUNTED,
             f"{holder.node} holds a lease for {left} ns more, {leader.node} counts it for "
             f"{leader.real(counted) - t if counted is not None else 0}",

@@ -25,7 +25,7 @@ from keycluster.cluster.raft.messages import (
 from keycluster.cluster.raft.progress import REPLICATE
 from keycluster.cluster.types import NodeId
 from keycluster.simulations.core.checks.electable import memberships_on
-from keycluster.simulations.core.checks.findings import Found
+from keycluster.simulations.core.checks.findings import Violation
 from keycluster.simulations.core.checks.membership_checks import MEMBERSHIP
 from keycluster.simulations.core.machine import Machine
 from keycluster.simulations.core.server import HAND_OVER, READ_INDEX
@@ -36,7 +36,7 @@ LEASES: Final = "lease-granted-too-soon"
 
 
 def require_kept(machine: Machine, messages: Sequence[tuple[NodeId, ReplicaMessage]]) -> None:
-    """Checks the messages that the machine is about to send. Raises `Found`."""
+    """Checks the messages that the machine is about to send. Raises `Violation`."""
     gives_up_in = machine.gave_up_in
     for receiver, message in messages:
         look = _LOOKS.get(type(message))
@@ -94,7 +94,7 @@ _LOOKS: Final[dict[type, Callable[[Machine, NodeId, Any], None]]] = {
 def _require_term(machine: Machine, message: AppendReply | VoteReply | VoteRequest | AppendEntries) -> None:
     durable = machine.disk.hard_state.term
     if message.term > durable:
-        raise Found(PROMISES, f"{machine.node} speaks in term {message.term}, its disk knows {durable}")
+        raise Violation(PROMISES, f"{machine.node} speaks in term {message.term}, its disk knows {durable}")
 
 
 def _require_voter(machine: Machine) -> None:
@@ -108,13 +108,13 @@ def _require_voter(machine: Machine) -> None:
         return
     memberships = [*memberships_on(machine.disk), machine.member.core.membership]
     if not any(membership.is_voter(machine.node) for membership in memberships):
-        raise Found(MEMBERSHIP, f"{machine.node} stands for election, and is no voter")
+        raise Violation(MEMBERSHIP, f"{machine.node} stands for election, and is no voter")
 
 
 def _require_vote(machine: Machine, receiver: NodeId, message: VoteReply) -> None:
     hard_state = machine.disk.hard_state
     if message.granted and message.term == hard_state.term and hard_state.vote != receiver:
-        raise Found(PROMISES, f"{machine.node} votes for {receiver}, its disk says {hard_state.vote}")
+        raise Violation(PROMISES, f"{machine.node} votes for {receiver}, its disk says {hard_state.vote}")
 
 
 def _require_own_term(machine: Machine, message: LeaseAnswer | ReadIndexReply, checker: str) -> None:
@@ -122,7 +122,7 @@ def _require_own_term(machine: Machine, message: LeaseAnswer | ReadIndexReply, c
     its responses must wait."""
     core = machine.member.core if machine.member is not None else None
     if core is not None and core.is_leader and core.term == message.term and not core.own_term_committed:
-        raise Found(
+        raise Violation(
             checker, f"{machine.node} sends {type(message).__name__} without a committed entry of its term {core.term}"
         )
 
@@ -142,7 +142,7 @@ def _require_grantable(machine: Machine, holder: NodeId, message: LeaseAnswer) -
     else:
         wrong = None if core.committed_membership.is_member(holder) else "which is no committed member"
     if wrong is not None:
-        raise Found(LEASES, f"{machine.node} grants a lease to {holder}, {wrong}")
+        raise Violation(LEASES, f"{machine.node} grants a lease to {holder}, {wrong}")
 
 
 def _require_successor_ready(machine: Machine, receiver: NodeId) -> None:
@@ -155,12 +155,12 @@ def _require_successor_ready(machine: Machine, receiver: NodeId) -> None:
     if core is None:
         return
     if receiver not in core.membership.voters:
-        raise Found(HAND_OVER, f"{machine.node} has {receiver} lead, which is no voter")
+        raise Violation(HAND_OVER, f"{machine.node} has {receiver} lead, which is no voter")
     if not core.is_leader:
         return
     view = core.progress.get(receiver)
     if view is None or view.match != core.last_index:
-        raise Found(HAND_OVER, f"{machine.node}, whose log ends at {core.last_index}, has {receiver} lead: {view}")
+        raise Violation(HAND_OVER, f"{machine.node}, whose log ends at {core.last_index}, has {receiver} lead: {view}")
 
 
 def _require_stored(machine: Machine, message: AppendReply) -> None:
@@ -174,7 +174,7 @@ def _require_stored(machine: Machine, message: AppendReply) -> None:
         return
     meant = member.core._member.log.term(message.match)
     if meant is not None and not log.has(message.match, meant):
-        raise Found(
+        raise Violation(
             PROMISES,
             f"{machine.node} acknowledges {message.match} of term {meant}, its disk ends at {log.last_index} "
             "or has another entry there",
@@ -193,7 +193,7 @@ def _require_window(machine: Machine, receiver: NodeId) -> None:
     core = machine.member.core
     config, count, size = core.config, progress.inflight_messages, progress.inflight_bytes
     if count > config.inflight_messages_max or size > config.inflight_bytes_max + config.append_bytes_max:
-        raise Found(WINDOW, f"{machine.node} has {count} appends, {size} bytes, on way to {receiver}")
+        raise Violation(WINDOW, f"{machine.node} has {count} appends, {size} bytes, on way to {receiver}")
     is_behind = progress.state is REPLICATE and progress.next <= core.last_index
     if is_behind and core.is_leader and progress.may_send(config):
-        raise Found(WINDOW, f"{machine.node} has not sent {progress.next} to {receiver}, whose window has room")
+        raise Violation(WINDOW, f"{machine.node} has not sent {progress.next} to {receiver}, whose window has room")

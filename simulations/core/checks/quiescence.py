@@ -19,10 +19,10 @@ from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.raft.progress import REPLICATE
 from keycluster.cluster.replica import ReplicaConfig
 from keycluster.cluster.types import MILLISECOND, SECOND, NodeId
-from keycluster.simulations.core.checks.findings import Found, demand
+from keycluster.simulations.core.checks.findings import Violation, demand
 from keycluster.simulations.core.faults import changes
 from keycluster.simulations.core.machine import Machine
-from keycluster.simulations.core.member import Member
+from keycluster.simulations.core.member import ReplicaProcess
 from keycluster.simulations.core.served import ServedWorld
 from keycluster.simulations.core.server import WRITE
 
@@ -61,7 +61,7 @@ class Quiescence:
     # Operator requests
 
     def require_obeyed(self) -> None:
-        """Checks that a leadership transfer, a demotion and a removal all complete. Raises `Found`."""
+        """Checks that a leadership transfer, a demotion and a removal all complete. Raises `Violation`."""
         others = self._other_voters()
         if not others:
             return
@@ -75,10 +75,10 @@ class Quiescence:
         leader = self._leader()
         return [node for node in leader.core.committed_membership.voters if node != leader.node]
 
-    def _leader(self) -> Member:
+    def _leader(self) -> ReplicaProcess:
         machine = self._world.leader()
         if machine is None or machine.member is None:
-            raise Found(QUIESCENCE, "nobody leads")
+            raise Violation(QUIESCENCE, "nobody leads")
         return machine.member
 
     def _require_handed_over(self, target: NodeId) -> None:
@@ -144,7 +144,7 @@ class Quiescence:
     # No leftover work or state
 
     def require_quiet(self) -> None:
-        """Checks that no work or state is left over while the clients are idle. Raises `Found`."""
+        """Checks that no work or state is left over while the clients are idle. Raises `Violation`."""
         self._world.run_for(SETTLE_NS)
         heard = self._listen()
         members = list(self._members())
@@ -173,14 +173,14 @@ class Quiescence:
         self._world.on_message = None
         return heard
 
-    def _members(self) -> Iterator[tuple[Machine, Member]]:
+    def _members(self) -> Iterator[tuple[Machine, ReplicaProcess]]:
         membership = self._leader().core.committed_membership
         for node in membership.members:
             machine = self._world.machines[node]
             if machine.member is not None:
                 yield machine, machine.member
 
-    def _require_serves(self, machine: Machine, member: Member) -> None:
+    def _require_serves(self, machine: Machine, member: ReplicaProcess) -> None:
         now = machine.now(self._world.t)
         demand(member.replica.may_serve(now), QUIESCENCE, f"{machine.node} serves no more, though all is quiet")
         shown, time = member.replica.cluster_time(now), member.replica._clock.time(member.core.membership, now)
@@ -200,7 +200,7 @@ def _without(current: Membership, node: NodeId) -> Membership:
     return Membership(voters=current.voters, learners=tuple(each for each in current.learners if each != node))
 
 
-def _require_caught_up(machine: Machine, member: Member, leader: Member) -> None:
+def _require_caught_up(machine: Machine, member: ReplicaProcess, leader: ReplicaProcess) -> None:
     core, end = member.core, leader.core.last_index
     stands = {
         "has": core.last_index,
@@ -226,7 +226,7 @@ def _require_nothing_asked(machine: Machine) -> None:
     demand(waiting == 0, QUIESCENCE, f"{waiting} reads asked of {machine.node} by ReadIndex have got no answer")
 
 
-def _require_nothing_kept(machine: Machine, member: Member) -> None:
+def _require_nothing_kept(machine: Machine, member: ReplicaProcess) -> None:
     """Checks for leaked state, which would accumulate."""
     replica, core = member.replica, member.core
     kept: dict[str, Sized] = {
@@ -244,13 +244,13 @@ def _require_nothing_kept(machine: Machine, member: Member) -> None:
         demand(not held, QUIESCENCE, f"all is quiet, and {machine.node} keeps {len(held)} {what}")
 
 
-def _require_windows_closed(leader: Member) -> None:
+def _require_windows_closed(leader: ReplicaProcess) -> None:
     for node, view in leader.core.progress.items():
         is_whole = view.state is REPLICATE and view.match == leader.core.last_index and view.inflight_bytes == 0
         demand(is_whole, QUIESCENCE, f"all is quiet, and {leader.node} takes {node} to stand so: {view}")
 
 
-def _require_told(members: list[tuple[Machine, Member]]) -> None:
+def _require_told(members: list[tuple[Machine, ReplicaProcess]]) -> None:
     """Checks that each member knows an acknowledgement of the current term from every member. Witness tables travel
     with entries, and some were written in this term."""
     for machine, member in members:

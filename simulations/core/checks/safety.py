@@ -18,7 +18,7 @@ from typing import Final
 
 from keycluster.cluster.raft.messages import Entry, EntryKind, SnapshotMeta
 from keycluster.cluster.types import LogIndex, NodeId, Term
-from keycluster.simulations.core.checks.findings import Found, demand
+from keycluster.simulations.core.checks.findings import Violation, demand
 from keycluster.simulations.core.member import DurableLog
 
 ELECTION_SAFETY: Final = "election-safety"
@@ -55,19 +55,19 @@ class RaftSafety:
     def leader_takes_back(self, node: NodeId, truncate_from: LogIndex) -> None:
         """Reports that a member wants to truncate its log although it was leader both before and after its latest
         input."""
-        raise Found(APPEND_ONLY, f"{node} leads, and takes back its own entries from {truncate_from} on")
+        raise Violation(APPEND_ONLY, f"{node} leads, and takes back its own entries from {truncate_from} on")
 
     def written(self, node: NodeId, before: Term, entries: Sequence[Entry]) -> None:
         """Checks `entries`, which `node` has written to disk after an entry of term `before`."""
         for entry in entries:
             known, known_before = self._written.setdefault((entry.index, entry.term), (entry, before))
             if known_before != before or (known is not entry and known != entry):
-                raise Found(
+                raise Violation(
                     LOG_MATCHING,
                     f"{node} wrote {entry} behind term {before}, another member {known} behind {known_before}",
                 )
             if before != entry.term and entry.kind is not EntryKind.LEADER:
-                raise Found(LEADER_ENTRY, f"{node} wrote {entry} behind term {before}: its leader didn't begin")
+                raise Violation(LEADER_ENTRY, f"{node} wrote {entry} behind term {before}: its leader didn't begin")
             before = entry.term
 
     def handed_out(
@@ -83,7 +83,7 @@ class RaftSafety:
             if entry.index <= len(self.committed):
                 known = self.committed[entry.index - 1]
                 if known is not entry and known != entry:
-                    raise Found(STATE_MACHINE_SAFETY, f"{node} applies {entry}, another member {known}")
+                    raise Violation(STATE_MACHINE_SAFETY, f"{node} applies {entry}, another member {known}")
                 continue
             demand(
                 entry.index == len(self.committed) + 1,

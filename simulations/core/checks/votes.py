@@ -12,15 +12,15 @@ from typing import Final, NamedTuple
 
 from keycluster.cluster.raft.messages import AppendEntries, InstallSnapshot, VoteReply, VoteRequest
 from keycluster.cluster.types import Instant, LogIndex, NodeId, Term
-from keycluster.simulations.core.checks.findings import Found
+from keycluster.simulations.core.checks.findings import Violation
 from keycluster.simulations.core.machine import Machine
-from keycluster.simulations.core.member import Member
+from keycluster.simulations.core.member import ReplicaProcess
 
 STICKINESS: Final = "stickiness"
 UP_TO_DATE: Final = "log-up-to-date"
 
 
-class Stand(NamedTuple):
+class VoterState(NamedTuple):
     """A voter's state just before it handles a vote request."""
 
     term: Term
@@ -40,33 +40,37 @@ def started(machine: Machine, now: Instant) -> None:
     machine.heard_at, machine.heard_term = now, machine.disk.hard_state.term
 
 
-def heard(machine: Machine, member: Member, sender: NodeId, term: Term, now: Instant) -> None:
+def heard(machine: Machine, member: ReplicaProcess, sender: NodeId, term: Term, now: Instant) -> None:
     """Records that the machine has handled a `LEADERS_OWN` message of this term."""
     if member.core.term == term and member.core.leader == sender:
         machine.heard_at, machine.heard_term = now, term
 
 
-def took(machine: Machine, sender: NodeId, message: VoteRequest, before: Stand, now: Instant) -> None:
-    """Checks a vote request that the machine has just handled. `before` is its previous state. Raises `Found`."""
+def took(machine: Machine, sender: NodeId, message: VoteRequest, before: VoterState, now: Instant) -> None:
+    """Checks a vote request that the machine has just handled. `before` is its previous state. Raises `Violation`."""
     if _is_granted(machine, sender, message, before):
         _require_unbound(machine, sender, message, now)
         if before.leads_until is not None and now < before.leads_until:
-            raise Found(STICKINESS, f"{machine.node} leads for {before.leads_until - now} ns more and helps {sender}")
+            raise Violation(
+                STICKINESS, f"{machine.node} leads for {before.leads_until - now} ns more and helps {sender}"
+            )
         own, its = before.log_end, (message.last_term, message.last_index)
         if own > its:
-            raise Found(UP_TO_DATE, f"{machine.node}, whose log ends with {own}, would have {sender} lead with {its}")
+            raise Violation(
+                UP_TO_DATE, f"{machine.node}, whose log ends with {own}, would have {sender} lead with {its}"
+            )
 
 
-def stand_of(machine: Machine) -> Stand:
+def stand_of(machine: Machine) -> VoterState:
     """Captures the voter's state. Call this before the request is handled, since the request may change it."""
     if machine.member is None:
         hard_state, log = machine.disk.hard_state, machine.disk.log
-        return Stand(hard_state.term, hard_state.vote, (log.term(log.last_index), log.last_index))
+        return VoterState(hard_state.term, hard_state.vote, (log.term(log.last_index), log.last_index))
     core = machine.member.core
-    return Stand(core.term, core.vote, (core.last_term, core.last_index), core.quorum_lease_until)
+    return VoterState(core.term, core.vote, (core.last_term, core.last_index), core.quorum_lease_until)
 
 
-def _is_granted(machine: Machine, sender: NodeId, message: VoteRequest, before: Stand) -> bool:
+def _is_granted(machine: Machine, sender: NodeId, message: VoteRequest, before: VoterState) -> bool:
     if machine.member is None:
         return False
     if message.pre:
@@ -82,7 +86,7 @@ def _require_unbound(machine: Machine, sender: NodeId, message: VoteRequest, now
     is_handed_over = message.hand_over and message.term == machine.heard_term + 1
     ago = now - machine.heard_at
     if ago < machine.member.core.config.election_ns and not is_handed_over:
-        raise Found(
+        raise Violation(
             STICKINESS,
             f"{machine.node} helps {sender} to lead in term {message.term}{', by a hand-over' * message.hand_over}, "
             f"{ago} ns after it was started or heard a leader, of term {machine.heard_term} at most",

@@ -11,7 +11,7 @@ from keycluster.cluster.raft.errors import RaftError
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.types import Instant, LogIndex, NodeId
 from keycluster.simulations.core.machine import Machine
-from keycluster.simulations.core.member import Member
+from keycluster.simulations.core.member import ReplicaProcess
 from keycluster.simulations.core.world import World
 from keycluster.simulations.faults import FaultKind
 
@@ -82,7 +82,7 @@ def propose(world: World, machine: Machine, target: Membership) -> bool:
     """Proposes this membership to the leader. Returns whether the change has started."""
     accepted: list[bool] = []
 
-    def propose(member: Member, now: Instant) -> None:
+    def propose(member: ReplicaProcess, now: Instant) -> None:
         try:
             member.replica.propose_membership(target, now)
         except RaftError:
@@ -156,7 +156,7 @@ def hand_over_to(world: World, machine: Machine, target: NodeId) -> bool:
     """Transfers leadership to `target`. Returns whether the transfer has started."""
     accepted: list[bool] = []
 
-    def give(member: Member, now: Instant) -> None:
+    def give(member: ReplicaProcess, now: Instant) -> None:
         try:
             member.replica.transfer_leadership(target, now)
         except RaftError:

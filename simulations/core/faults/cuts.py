@@ -8,7 +8,7 @@ from typing import NewType
 from keycluster.simulations.core.faults import links
 from keycluster.simulations.core.network import Link, Then
 from keycluster.simulations.core.world import World
-from keycluster.simulations.trace import What
+from keycluster.simulations.trace import EventKind
 
 Cut = NewType("Cut", int)
 Later = Callable[[int, Callable[[], None]], None]
@@ -28,7 +28,7 @@ class Cuts:
         number = Cut(self._count)
         self._texts[number] = links.describe(cut)
         self._world.network.begin_cut(number, cut, then)
-        self._world.trace.note(self._world.t, "network", What.CUT, self._texts[number])
+        self._world.trace.note(self._world.t, "network", EventKind.CUT, self._texts[number])
         self._later(ns, partial(self.end, number))
         return number
 
@@ -39,4 +39,4 @@ class Cuts:
             return
         for sender, receiver in sorted(self._world.network.end_cut(number)):
             self._world.machines[receiver].greeted.pop(sender, None)  # A new stream begins with a hello.
-        self._world.trace.note(self._world.t, "network", What.HEALED, text)
+        self._world.trace.note(self._world.t, "network", EventKind.HEALED, text)

@@ -22,8 +22,8 @@ from keycluster.simulations.core.machine import WRITE_NS, Machine, Trap, TrapKin
 from keycluster.simulations.core.member import Disk
 from keycluster.simulations.core.network import Effect, Link, LinkConditions
 from keycluster.simulations.core.served import ServedWorld
-from keycluster.simulations.faults import Effective, Fault, FaultKind, Leap, draw_leap
-from keycluster.simulations.trace import What
+from keycluster.simulations.faults import ClockJump, EffectiveFaults, Fault, FaultKind, draw_leap
+from keycluster.simulations.trace import EventKind
 
 SEEKS_LEADER = 0.5
 SEEKS_MEMBER = 0.9
@@ -46,7 +46,7 @@ Act = Callable[["Nemesis", Fault, random.Random], str | None]
 
 class Nemesis:
     def __init__(self, world: ServedWorld, schedule: Sequence[Fault], *, drift_ppm: int) -> None:
-        self._effective = Effective()
+        self._effective = EffectiveFaults()
         self.counts = self._effective.counts
         self.took_effect = self._effective.add
         self._world = world
@@ -96,7 +96,7 @@ class Nemesis:
             self._happened(fault, whom)
 
     def _happened(self, fault: Fault, whom: str) -> None:
-        self._world.trace.note(self._world.t, "nemesis", What.FAULT, fault.kind.value, whom, fault.for_ns)
+        self._world.trace.note(self._world.t, "nemesis", EventKind.FAULT, fault.kind.value, whom, fault.for_ns)
 
     def _later(self, ns: int, act: Callable[[], None]) -> None:
         self._world.after(ns, partial(self._unless_ended, act))
@@ -341,7 +341,7 @@ class Nemesis:
         self._leap(fault, leap)
         return f"by {leap.by_ns}"
 
-    def _leap(self, fault: Fault, leap: Leap) -> None:
+    def _leap(self, fault: Fault, leap: ClockJump) -> None:
         self.took_effect(fault)
         self._world.leap(leap.by_ns)
         if leap.is_taken_back:

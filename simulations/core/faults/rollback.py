@@ -16,7 +16,7 @@ from keycluster.simulations.core.faults import changes
 from keycluster.simulations.core.machine import Machine
 from keycluster.simulations.core.member import Disk
 from keycluster.simulations.core.served import ServedWorld
-from keycluster.simulations.trace import What
+from keycluster.simulations.trace import EventKind
 
 WITNESS = "witness"
 OUT_NS_MIN = 100 * MILLISECOND
@@ -65,7 +65,7 @@ class RollBacks:
         if not self.keeps_out(machine.node):
             raise noticed
         self._world.crash(machine.node)
-        self._world.trace.note(self._world.t, machine.node, What.STOPS, str(noticed))
+        self._world.trace.note(self._world.t, machine.node, EventKind.STOPS, str(noticed))
 
     def _plan(self, machine: Machine, rng: random.Random) -> None:
         after = rng.randint(OUT_NS_MIN, OUT_NS_MAX)

@@ -70,13 +70,13 @@ class TriggeredFaults:
         ns_max: int = WAIT_NS_MAX,
         look_ns: int = LOOK_NS,
     ) -> None:
-        self._look(has_come, act, look_ns, self._world.t + ns_max)
+        self._poll(has_come, act, look_ns, self._world.t + ns_max)
 
-    def _look(self, has_come: Callable[[], bool], act: Callable[[], None], look_ns: int, until: int) -> None:
+    def _poll(self, has_come: Callable[[], bool], act: Callable[[], None], look_ns: int, until: int) -> None:
         if has_come():
             act()
         elif self._world.t < until:
-            self._later(look_ns, partial(self._look, has_come, act, look_ns, until))
+            self._later(look_ns, partial(self._poll, has_come, act, look_ns, until))
 
     def _leads_in(self) -> tuple[Machine, Term] | None:
         leader = self._world.leader()

@@ -20,7 +20,7 @@ LOOK_AGAIN_S: Final = 0.25
 
 ONE_A_PEER: Final = ("Peers._keep_dialling", "Peers._watch_for_end", "SimNetwork._connection")
 """Tasks of which an idle node has one for each other member."""
-ONE_AN_HSM: Final = ("MemberLink.run", "HsmLink.read", "Others._keep")
+ONE_AN_HSM: Final = ("MemberLink.run", "HsmLink.read", "PeerConnections._keep")
 """Tasks of which a node has one for each HSM, if a custom key store is connected."""
 ONE_A_SERVER: Final = ("ServerPool._keep", "link.Link.run", "SimChildren._live", "Process._kill_when_cancelled")
 """Tasks of which a node has one for each request server in another process."""

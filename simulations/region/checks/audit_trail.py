@@ -16,14 +16,14 @@ from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.schema.commands import NO_REQUEST_ID, Caller, CommandMalformed, Outcome, decode_payload
 from keycluster.cluster.schema.records import StateReader, Table
 from keycluster.cluster.state_machine.journal import REGIONS_CHANGES, SINCE, event_at, event_of
-from keycluster.node.audit.answer import Answer
-from keycluster.node.audit.cloudtrail import Writer, event_id
+from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.cloudtrail import CloudTrailWriter, event_id
 from keycluster.node.audit.frames import Damage, parse_segment_name, read_segment
 from keycluster.node.audit.gate import Leave, Released
-from keycluster.node.audit.record import Origin
+from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.audit.spool import Judged
 from keycluster.node.request_server import RequestServer
-from keycluster.simulations.region.node import Excuse, SimNode
+from keycluster.simulations.region.node import ExpectedExit, SimNode
 
 CHECKER: Final = "audit"
 
@@ -44,7 +44,7 @@ class AuditWatch:
 
     def started(self, node: SimNode, server: RequestServer) -> None:
         """Watches what leaves a request server that has just started."""
-        if node.rotten or Excuse.OLD_DISK in node.excuses:
+        if node.rotten or ExpectedExit.OLD_DISK in node.excuses:
             self._lossy.add(node.name)
         gate, trail = server.gate, server.trail
         pass_out, record, note, when_kept = gate.pass_out, gate.record, trail.note, trail.when_kept
@@ -60,13 +60,13 @@ class AuditWatch:
 
             when_kept(judged)
 
-        def watched_note(answer: Answer, caller: Caller, origin: Origin, request_id: str) -> bytes:
+        def watched_note(answer: CallResult, caller: Caller, origin: RequestOrigin, request_id: str) -> bytes:
             event = note(answer, caller, origin, request_id)
             noted.append((caller.account, trail._numbers[caller.account]))
             return event
 
         def watched_pass_out(
-            answers: Sequence[Answer], origin: Origin, then: Leave, request_ids: Sequence[str] = ()
+            answers: Sequence[CallResult], origin: RequestOrigin, then: Leave, request_ids: Sequence[str] = ()
         ) -> None:
             nonlocal noted
             mine = noted = []  # The gate notes all answers before any leaves.
@@ -78,7 +78,7 @@ class AuditWatch:
 
             pass_out(answers, origin, leave, request_ids)
 
-        async def watched_record(event: str, caller: Caller, origin: Origin) -> None:
+        async def watched_record(event: str, caller: Caller, origin: RequestOrigin) -> None:
             nonlocal noted
             mine = noted = []
             await record(event, caller, origin)
@@ -139,7 +139,7 @@ class AuditWatch:
 
 
 def _is_lossy(node: SimNode) -> bool:
-    return bool(node.rotten or node.excuses & {Excuse.OLD_DISK, Excuse.DISK_FAILS})
+    return bool(node.rotten or node.excuses & {ExpectedExit.OLD_DISK, ExpectedExit.DISK_FAILS})
 
 
 _Found = tuple[str, str, int, str]
@@ -151,7 +151,7 @@ def _spooled(nodes: Iterable[SimNode]) -> Iterator[_Found]:
         for path, content in node.disk.files().items():
             segment = parse_segment_name(path.name)
             if segment is not None:
-                writer = Writer("", node.name, segment[0])
+                writer = CloudTrailWriter("", node.name, segment[0])
                 for part in read_segment(content):
                     if not isinstance(part, Damage):
                         yield from ((segment[0], one.account, one.number, event_id(one, writer)) for one in part)

@@ -12,7 +12,7 @@ from pathlib import Path
 from keycluster.cluster.store.log import FILE_NAME as LOG_NAME
 from keycluster.cluster.store.state import FILE_NAME as STATE_NAME
 from keycluster.cluster.types import SECOND, NodeId
-from keycluster.simulations.region.node import Life, SimNode
+from keycluster.simulations.region.node import NodeIncarnation, SimNode
 
 ENDS_NS_MAX = 3 * SECOND
 """The node must have ended within this time, unless it was stopped meanwhile: its actors first finish their current
@@ -21,7 +21,7 @@ work."""
 
 @dataclass(frozen=True, slots=True)
 class _Failed:
-    life: Life
+    life: NodeIncarnation
     log_ended: int
     applied: int
 
@@ -61,7 +61,7 @@ class FailedDisks:
         ):
             self._complain(node, "its state moved")
 
-    def _look_for_end(self, node: SimNode, life: Life) -> None:
+    def _look_for_end(self, node: SimNode, life: NodeIncarnation) -> None:
         if node.life is not life:
             return
         if node.is_paused or node.disk.is_stalled:

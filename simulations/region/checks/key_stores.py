@@ -9,9 +9,9 @@ from keycluster.cluster.schema.commands import CommandMalformed, Outcome, decode
 from keycluster.cluster.schema.key_store_commands import DisconnectCustomKeyStore
 from keycluster.cluster.schema.key_stores import AZS_MIN, ConnectionState, load_key_store
 from keycluster.cluster.types import LogIndex
-from keycluster.node.audit.answer import Answer
+from keycluster.node.audit.answer import CallResult
 from keycluster.node.audit.gate import Leave, Released
-from keycluster.node.audit.record import Origin
+from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.request_server import RequestServer
 from keycluster.simulations.checkers.history import History
 from keycluster.simulations.region.node import SimNode
@@ -50,18 +50,20 @@ class KeyStoreWatch:
         gate = server.gate
         pass_out = gate.pass_out
 
-        def watched(answers: Sequence[Answer], origin: Origin, then: Leave, request_ids: Sequence[str] = ()) -> None:
+        def watched(
+            answers: Sequence[CallResult], origin: RequestOrigin, then: Leave, request_ids: Sequence[str] = ()
+        ) -> None:
             def leave(released: Released) -> None:
                 for answer in released:
                     if answer.stores and answer.error is None:
-                        self._look(node, server, answer)
+                        self._check(node, server, answer)
                 then(released)
 
             pass_out(answers, origin, leave, request_ids)
 
         gate.pass_out = watched  # type: ignore[method-assign]
 
-    def _look(self, node: SimNode, server: RequestServer, answer: Answer) -> None:
+    def _check(self, node: SimNode, server: RequestServer, answer: CallResult) -> None:
         for store in answer.stores:
             disconnected = self._disconnected.get(store)
             if disconnected is None or disconnected > self.settled or node.running is None:

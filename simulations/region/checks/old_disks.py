@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.witness import Acknowledged
-from keycluster.simulations.region.node import Excuse, SimNode
+from keycluster.simulations.region.node import ExpectedExit, SimNode
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +37,7 @@ class OldDisks:
         """The node's process has opened its disk and hasn't heard from any peer yet."""
         self._old.pop(node.name, None)
         running = node.running
-        if running is None or Excuse.OLD_DISK not in node.excuses:
+        if running is None or ExpectedExit.OLD_DISK not in node.excuses:
             return
         core = running.member.replica.core
         has = (core.term, core.last_index)

@@ -14,7 +14,7 @@ from keycluster.cluster.schema.records import KeyRecord, Table, load_key
 from keycluster.cluster.state_machine.sealed_rows import token_meta
 from keycluster.cluster.types import KeyId, NodeId
 from keycluster.node.identity.sealing import NodeSecrets
-from keycluster.simulations.checkers.secrets import Found, SecretSearch, scalar_of
+from keycluster.simulations.checkers.secrets import Leak, SecretSearch, scalar_of
 from keycluster.simulations.region.node import SimNode
 
 
@@ -80,7 +80,7 @@ class SecrecyWatch:
             self._known.add(name)
             self._search.add(name, secret)
 
-    def _tell(self, found: list[Found]) -> None:
+    def _tell(self, found: list[Leak]) -> None:
         for one in found:
             failure = one.failure()
             self._found(failure.checker, failure.message)

@@ -30,7 +30,7 @@ from keycluster.cluster.types import FIRST_GENERATION, LogIndex, NodeId, Term
 from keycluster.node.consensus.state_work import Touched
 from keycluster.node.identity.sealing import NodeSecrets
 from keycluster.node.processes.board import SERVE_UNTIL
-from keycluster.node.processes.lent_consensus import LentConsensus
+from keycluster.node.processes.lent_consensus import ConsensusProxy
 from keycluster.node.request_server import RequestServer
 from keycluster.simulations import moments
 from keycluster.simulations.region.checks.accounts import look_at_accounts
@@ -44,9 +44,9 @@ from keycluster.simulations.region.checks.secrecy import SecrecyWatch
 from keycluster.simulations.region.checks.server_kills import KILLED, check_kill
 from keycluster.simulations.region.checks.voter_steps import VoterSteps
 from keycluster.simulations.region.checks.withdrawals import look_at_connections
-from keycluster.simulations.region.node import Ending, NodeState, SimNode
+from keycluster.simulations.region.node import NodeExit, NodeState, SimNode
 from keycluster.simulations.runs import Failure
-from keycluster.simulations.trace import Trace, What
+from keycluster.simulations.trace import EventKind, Trace
 
 FAILURES_MAX = 20  # A run that goes wrong would report the same failures again and again.
 HASH_BYTES = 8
@@ -102,7 +102,7 @@ class StateChecks:
 
     def found(self, checker: str, message: str) -> None:
         """Something is wrong."""
-        self._trace.note(self._now_ns(), "checks", What.OFFENCE, checker, message)
+        self._trace.note(self._now_ns(), "checks", EventKind.OFFENCE, checker, message)
         if len(self.failures) < FAILURES_MAX:
             self.failures.append(Failure(checker, message, self._now_ns()))
 
@@ -150,7 +150,7 @@ class StateChecks:
     # As a `NodeWatch`
 
     def started(self, node: SimNode) -> None:
-        self.note(node, What.STARTS, node.lives)
+        self.note(node, EventKind.STARTS, node.lives)
         self.old_disks.started(node, self.nodes)
         for server in node.servers:
             self.wired(node, server)
@@ -160,7 +160,7 @@ class StateChecks:
         self.audit.started(node, server)
         self.key_stores.started(node, server)
 
-    def server_failed(self, node: SimNode, ending: Ending) -> None:
+    def server_failed(self, node: SimNode, ending: NodeExit) -> None:
         self.note(node, "server ends", ending.text)
         if not ending.excused and node.life is not None and not node.life.killed:
             self.found(_ENDINGS, f"a request server of {node.name} ended by itself: {ending.text}")
@@ -191,7 +191,7 @@ class StateChecks:
                 look_at_connections(server, server.context.view, self.found)
         if entries:
             last = entries[-1]
-            self.note(node, What.APPLIES, last.index, last.term, self._entries[last.index][2])
+            self.note(node, EventKind.APPLIES, last.index, last.term, self._entries[last.index][2])
 
     def replaced(self, node: SimNode) -> None:
         node.has_new_state()
@@ -211,10 +211,10 @@ class StateChecks:
                 self._look_at_leader(node, core.term)
         elif node.name in self._leads:
             del self._leads[node.name]
-            self.note(node, What.FOLLOWS, core.term)
+            self.note(node, EventKind.FOLLOWS, core.term)
         if replica.settled_index > self.settled:
             self.settled = self.key_stores.settled = replica.settled_index
-            self._trace.note(self._now_ns(), node.name, What.SETTLED, self.settled)
+            self._trace.note(self._now_ns(), node.name, EventKind.SETTLED, self.settled)
             for other in self.nodes.values():
                 self._look_at_serving(other)
             self.on_settled(self.settled)
@@ -228,23 +228,23 @@ class StateChecks:
 
     def paused(self, node: SimNode) -> None:
         self._look_at_failure(node)
-        self.note(node, What.PAUSES)
+        self.note(node, EventKind.PAUSES)
 
     def resumed(self, node: SimNode) -> None:
-        self.note(node, What.RESUMES)
+        self.note(node, EventKind.RESUMES)
 
     def stopped(self, node: SimNode, why: str) -> None:
         self._look_at_failure(node)
         was_told = why == "stop"
-        self.note(node, What.STOPS if was_told else What.CRASHES, why)
+        self.note(node, EventKind.STOPS if was_told else EventKind.CRASHES, why)
         self._forget(node)
         if was_told:
             self.on_end(node)
         self.on_move()
 
-    def ended(self, node: SimNode, ending: Ending) -> None:
+    def ended(self, node: SimNode, ending: NodeExit) -> None:
         self._look_at_failure(node)
-        self.note(node, What.STOPS, ending.text)
+        self.note(node, EventKind.STOPS, ending.text)
         self._forget(node)
         if not ending.excused:
             self.found(_ENDINGS, f"{node.name} ended by itself: {ending.text}")
@@ -278,7 +278,7 @@ class StateChecks:
 
     def _look_at_leader(self, node: SimNode, term: Term) -> None:
         self._leads[node.name] = term
-        self.note(node, What.LEADS, term)
+        self.note(node, EventKind.LEADS, term)
         known = self.leaders.setdefault(term, node.name)
         if known != node.name:
             self.found(_LEADERS, f"term {term} has two leaders: {known} and {node.name}")
@@ -292,10 +292,10 @@ class StateChecks:
             if serves:
                 self._serves.add(node.name)
                 node.has_served(may_be_told=self.old_disks.may_be_told(node))
-                self.note(node, What.SERVES)
+                self.note(node, EventKind.SERVES)
             else:
                 self._serves.discard(node.name)
-                self.note(node, What.SERVES_NOT)
+                self.note(node, EventKind.SERVES_NOT)
                 waiting = running.member.consensus.statistics()
                 if waiting.under_way:
                     moments.CHANGE_OUTLIVES_LEASE.hit()
@@ -330,9 +330,9 @@ class StateChecks:
         self._trace.note(self._now_ns(), node.name, what, *detail)
 
 
-def _borrowers(node: SimNode) -> list[LentConsensus]:
+def _borrowers(node: SimNode) -> list[ConsensusProxy]:
     """Those that may serve now, by the board. To ask them would keep their node from resting."""
-    lent = [cast(LentConsensus, server.context.consensus) for server in node.servers[1:]]
+    lent = [cast(ConsensusProxy, server.context.consensus) for server in node.servers[1:]]
     return [consensus for consensus in lent if node.clock.now() < consensus._words[SERVE_UNTIL]]
 
 

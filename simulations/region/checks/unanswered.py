@@ -33,7 +33,7 @@ class _Request(NamedTuple):
     request_id: str
 
 
-class Unanswered:
+class UnansweredWrites:
     """The unanswered changes of one run."""
 
     def __init__(self, history: History) -> None:

@@ -15,7 +15,7 @@ from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.schema.records import MemberRole, MemberState
 from keycluster.cluster.types import NodeId
 from keycluster.simulations.region.faults.nemesis import Nemesis
-from keycluster.simulations.region.node import Excuse, SimNode
+from keycluster.simulations.region.node import ExpectedExit, SimNode
 from keycluster.simulations.region.region import SimRegion
 
 
@@ -41,7 +41,7 @@ def draw_survivors(nemesis: Nemesis, rng: random.Random) -> list[SimNode] | None
 
 
 def _is_whole(node: SimNode) -> bool:
-    return node.running is not None and Excuse.OLD_DISK not in node.excuses and not node.rotten
+    return node.running is not None and ExpectedExit.OLD_DISK not in node.excuses and not node.rotten
 
 
 def _suffice(names: Collection[NodeId], configurations: Collection[Membership]) -> bool:

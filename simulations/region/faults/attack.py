@@ -17,7 +17,7 @@ Then = Callable[[], object]
 
 
 @dataclass(frozen=True, slots=True)
-class _Unfelt:
+class _PendingEffect:
     """A fault that nothing has felt so far."""
 
     effect: Effect
@@ -26,7 +26,7 @@ class _Unfelt:
 
 
 @dataclass
-class Attack:
+class LinkFaults:
     """The attacks of one run."""
 
     links: Links
@@ -35,7 +35,7 @@ class Attack:
     _clogs: Counter[LinkName] = field(default_factory=Counter)
     _conditions: dict[int, LinkConditions] = field(default_factory=dict)
     _now: LinkConditions = FAIR
-    _unfelt: dict[int, _Unfelt] = field(default_factory=dict)
+    _unfelt: dict[int, _PendingEffect] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.links.felt = self._felt
@@ -46,7 +46,7 @@ class Attack:
             self._cuts[link] += 1
             if self._cuts[link] == 1:
                 self.links.cut(*link)
-        self._unfelt[number] = _Unfelt(Effect.CUT, frozenset(self._cut_by[number]), then)
+        self._unfelt[number] = _PendingEffect(Effect.CUT, frozenset(self._cut_by[number]), then)
 
     def heal(self, number: int) -> None:
         self._unfelt.pop(number, None)
@@ -60,7 +60,7 @@ class Attack:
         self._clogs[link] += 1
         if self._clogs[link] == 1:
             self.links.clog(*link)
-        self._unfelt[number] = _Unfelt(Effect.CLOGGED, self._unfelt_links(number) | {link}, then)
+        self._unfelt[number] = _PendingEffect(Effect.CLOGGED, self._unfelt_links(number) | {link}, then)
 
     def unclog(self, number: int, link: LinkName) -> None:
         if number in self._unfelt:
@@ -72,7 +72,7 @@ class Attack:
     def begin_conditions(self, number: int, conditions: LinkConditions, effect: Effect, then: Then) -> None:
         """`then` is called when a segment first feels this effect."""
         self._conditions[number] = conditions
-        self._unfelt[number] = _Unfelt(effect, conditions, then)
+        self._unfelt[number] = _PendingEffect(effect, conditions, then)
         self._set_conditions()
 
     def end_conditions(self, number: int) -> None:

@@ -18,7 +18,7 @@ from keycluster.simulations.faults import Fault, FaultKind
 from keycluster.simulations.region.faults.nemesis import Nemesis, Strike
 from keycluster.simulations.region.faults.node_faults import NO_LOG_KEPT
 from keycluster.simulations.region.node import SimNode
-from keycluster.simulations.workload.behind import Behind, miss_a_change
+from keycluster.simulations.workload.behind import LaggingMember, miss_a_change
 
 OVERTAKEN_CHANCE = 0.4
 OVERTAKEN_NS_MIN = 1_300 * MILLISECOND  # Longer than its lease, so that the others go on meanwhile.
@@ -39,7 +39,7 @@ def lag(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
         (_overtake if is_overtaken else _clog)(nemesis, fault, node)
         return True
 
-    step = partial(miss_a_change, behind=Behind(node.name, leader.name, begin))
+    step = partial(miss_a_change, behind=LaggingMember(node.name, leader.name, begin))
     nemesis.in_background(partial(_watch, partial(nemesis.one_off, f"w{fault.number}", step)))
     return f"{node.name} behind {leader.name}{', overtaken' if is_overtaken else ''}"
 

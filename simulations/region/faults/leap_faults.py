@@ -10,7 +10,7 @@ from functools import partial
 import trio
 
 from keycluster.cluster.types import SECOND
-from keycluster.simulations.faults import Fault, FaultKind, Leap, draw_leap
+from keycluster.simulations.faults import ClockJump, Fault, FaultKind, draw_leap
 from keycluster.simulations.region.faults.nemesis import Nemesis, Strike
 from keycluster.simulations.workload.across_leap import LeapAhead, ask_across
 
@@ -29,7 +29,7 @@ def wall_leap(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
     return f"by {leap.by_ns / SECOND:+.0f} s{', for a while' if leap.is_taken_back else ''}"
 
 
-async def _with_client(nemesis: Nemesis, fault: Fault, leap: Leap) -> None:
+async def _with_client(nemesis: Nemesis, fault: Fault, leap: ClockJump) -> None:
     if nemesis.one_off is None:
         return
     name = f"l{fault.number}"
@@ -47,7 +47,7 @@ async def _with_client(nemesis: Nemesis, fault: Fault, leap: Leap) -> None:
         await nemesis.one_off(name, partial(ask_across, leap=LeapAhead(begin, break_connections)))
 
 
-def _leap(nemesis: Nemesis, fault: Fault, leap: Leap) -> None:
+def _leap(nemesis: Nemesis, fault: Fault, leap: ClockJump) -> None:
     wire = nemesis.wire
     wire.leapt_ns += leap.by_ns
     nemesis.took_effect(fault)

@@ -21,7 +21,7 @@ from keycluster.simulations.region.checks.rot import commits_lost
 from keycluster.simulations.region.faults.member_faults import VOTERS_MIN, replace
 from keycluster.simulations.region.faults.nemesis import Nemesis, Strike
 from keycluster.simulations.region.faults.node_faults import NO_LOG_KEPT
-from keycluster.simulations.region.node import Excuse, NodeState, SimNode
+from keycluster.simulations.region.node import ExpectedExit, NodeState, SimNode
 from keycluster.simulations.region.region import SimRegion
 
 CALM_S_MAX = 8.0
@@ -111,7 +111,7 @@ async def _roll_back(nemesis: Nemesis, fault: Fault, node: SimNode, rng: random.
     if is_older:
         nemesis.took_effect(fault)
     nemesis.note("rolled-back", node.name)
-    node.excuses.add(Excuse.OLD_DISK)
+    node.excuses.add(ExpectedExit.OLD_DISK)
     await until_clear(nemesis, node, fault.for_ns)
 
 

@@ -16,7 +16,7 @@ from keycluster.node.membership.joining import JoinFailed
 from keycluster.simulations.checkers.key_model import NOT_FOUND
 from keycluster.simulations.faults import Fault, FaultKind
 from keycluster.simulations.region.faults.nemesis import LEADER_CHANCE, Nemesis, Strike
-from keycluster.simulations.region.node import Excuse, SimNode
+from keycluster.simulations.region.node import ExpectedExit, SimNode
 from keycluster.simulations.region.region import TOO_LATE, az_name
 
 JOINS_FIRST_CHANCE = 0.5  # Chance that an operator adds the new node before removing the old one.
@@ -119,7 +119,7 @@ async def take_out(nemesis: Nemesis, node: SimNode) -> bool:
     region.members_move = True
     region.removed.add(node.name)
     region.asked_to_leave.add(node.name)  # It may be under way even if the request fails.
-    node.excuses.add(Excuse.REMOVED)
+    node.excuses.add(ExpectedExit.REMOVED)
     if nemesis.far_off is not None and not nemesis.outvotes_a_clock:
         nemesis.end(nemesis.far_off)
     try:
@@ -127,7 +127,7 @@ async def take_out(nemesis: Nemesis, node: SimNode) -> bool:
     except KmsError as refusal:
         if refusal.code != NOT_FOUND:  # Otherwise it has gone already.
             region.removed.discard(node.name)  # The placement doesn't allow it now.
-            node.excuses.discard(Excuse.REMOVED)
+            node.excuses.discard(ExpectedExit.REMOVED)
     except TOO_LATE:
         return False
     region.asked_to_leave.discard(node.name)

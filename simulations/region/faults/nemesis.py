@@ -18,12 +18,12 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 import trio
 
-from keycluster.simulations.faults import Effective, Fault, FaultKind
+from keycluster.simulations.faults import EffectiveFaults, Fault, FaultKind
 from keycluster.simulations.region.clients import SimClient
-from keycluster.simulations.region.faults.attack import Attack
+from keycluster.simulations.region.faults.attack import LinkFaults
 from keycluster.simulations.region.node import SimNode
 from keycluster.simulations.region.region import SimRegion
-from keycluster.simulations.trace import Trace, What
+from keycluster.simulations.trace import EventKind, Trace
 from keycluster.simulations.workload.step_context import StepFunction
 
 Strike = Callable[["Nemesis", Fault, random.Random], str | None]
@@ -52,7 +52,7 @@ class Nemesis:
     def __init__(self, region: SimRegion, *, strikes: Mapping[FaultKind, Strike], trace: Trace) -> None:
         self.region = region
         self.wire = region.wire
-        self._effective = Effective()
+        self._effective = EffectiveFaults()
         self.counts = self._effective.counts
         """Faults that had an effect, by kind."""
         self.clients: list[str] = []
@@ -66,7 +66,7 @@ class Nemesis:
         """The node whose disk has lost data. Nothing else happens until its fate is clear."""
         self.far_off: Fault | None = None
         """By which one node's wall clock is hours off."""
-        self.attack = Attack(region.network.links)
+        self.attack = LinkFaults(region.network.links)
         self._strikes = strikes
         self._trace = trace
         self._lasting: dict[int, Callable[[], None]] = {}
@@ -104,7 +104,7 @@ class Nemesis:
         if done is not None:
             if fault.kind in AT_ONCE:
                 self.took_effect(fault)
-            self._trace.note(self.wire.now_ns, "nemesis", What.FAULT, fault.kind.value, done, fault.for_ns)
+            self._trace.note(self.wire.now_ns, "nemesis", EventKind.FAULT, fault.kind.value, done, fault.for_ns)
 
     def stop(self) -> None:
         """Ends all faults that still last, in the order in which they began. No new one begins."""

@@ -11,7 +11,7 @@ from keycluster.node.release import THIS_RELEASE
 from keycluster.simulations.faults import Fault, FaultKind
 from keycluster.simulations.region.environment.clock import DRIFT_PPM_MAX
 from keycluster.simulations.region.faults.nemesis import Nemesis, Strike, names
-from keycluster.simulations.region.node import Excuse, SimNode, WatchedNode
+from keycluster.simulations.region.node import ExpectedExit, SimNode, WatchedNode
 
 STEPS_MAX = 600  # The process crashes or stops within this many steps: half a second's work.
 WRITES_MAX = 60  # The machine crashes within this many operations of its disk: some ten commits.
@@ -83,11 +83,11 @@ def sealed_restart(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | 
     node.crash()
     content = node.disk.files()[path]
     node.disk.remove(path)
-    node.excuses.add(Excuse.NO_SEAL)
+    node.excuses.add(ExpectedExit.NO_SEAL)
 
     def bring_back() -> None:
         node.disk.put(path, content)
-        node.excuses.discard(Excuse.NO_SEAL)
+        node.excuses.discard(ExpectedExit.NO_SEAL)
         nemesis.region.start(node)
 
     nemesis.region.start(node)
@@ -239,8 +239,8 @@ def disk_error(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None
 def _excuse(node: SimNode) -> int | None:
     """Excuses the node for its disk's errors. Returns how many there have been so far, or None if the node was excused
     already and may be about to end."""
-    refused = None if Excuse.DISK_FAILS in node.excuses else node.disk.counts.refused
-    node.excuses.add(Excuse.DISK_FAILS)
+    refused = None if ExpectedExit.DISK_FAILS in node.excuses else node.disk.counts.refused
+    node.excuses.add(ExpectedExit.DISK_FAILS)
     return refused
 
 
@@ -248,7 +248,7 @@ def _excuse_no_more(node: SimNode, refused: int | None) -> None:
     """Takes the excuse back if the fault had no effect. Otherwise the node may be about to end, and is excused until
     its next start."""
     if node.disk.is_well and node.disk.counts.refused == refused:
-        node.excuses.discard(Excuse.DISK_FAILS)
+        node.excuses.discard(ExpectedExit.DISK_FAILS)
 
 
 def compact(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:

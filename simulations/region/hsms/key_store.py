@@ -7,7 +7,7 @@ from keycluster.cluster.wire import operations as wire
 from keycluster.simulations.region.hsms.cluster import CHECKER, TenantCluster
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.region.workload import SimWorkload
-from keycluster.simulations.workload.pool import Belief, KnownKey
+from keycluster.simulations.workload.pool import KnownKey, LastKnownState
 from keycluster.simulations.workload.step_context import StepContext
 
 ASK_S: Final = 5.0
@@ -59,6 +59,6 @@ async def _is_usable(step: StepContext, key: KnownKey) -> bool:
     described = await step.ask(wire.DescribeKeyRequest(key_id=key.key_id), seconds=ASK_S)
     if not isinstance(described, wire.DescribeKeyResponse):
         return False
-    if key.belief is Belief.DISABLED:
+    if key.belief is LastKnownState.DISABLED:
         return await step.ask(wire.EnableKeyRequest(key_id=key.key_id), seconds=ASK_S) is not None
-    return key.belief is Belief.ENABLED
+    return key.belief is LastKnownState.ENABLED

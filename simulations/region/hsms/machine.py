@@ -17,7 +17,7 @@ from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_facts import FactKind, KeyFact
 from keycluster.node.actors import describe
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.fact_store import Change, FactStore
+from keycluster.node.hsm.fact_store import FactStore, StoreUpdate
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.secrets import FACTS_FOLDER, LOCK_NAME, open_hsm_secrets
@@ -31,7 +31,7 @@ from keycluster.simulations.region.environment.helpers import SimHelpers
 from keycluster.simulations.region.environment.network import SimNetwork
 from keycluster.simulations.region.environment.process import Process
 from keycluster.simulations.region.environment.wire import Wire
-from keycluster.simulations.trace import What
+from keycluster.simulations.trace import EventKind
 
 CHECKER: Final = "hsm-endings"
 
@@ -39,9 +39,9 @@ CHECKER: Final = "hsm-endings"
 class WatchedFacts(FactStore):
     """The product's store, which tells of what has reached the disk."""
 
-    written: Callable[[Change], None]
+    written: Callable[[StoreUpdate], None]
 
-    def write(self, change: Change) -> None:
+    def write(self, change: StoreUpdate) -> None:
         super().write(change)
         self.written(change)
 
@@ -137,12 +137,12 @@ class SimHsm:
     def pause(self) -> None:
         if self._process is not None:
             self._process.pause()
-            self._checks.note(self, What.PAUSES)
+            self._checks.note(self, EventKind.PAUSES)
 
     def resume(self) -> None:
         if self._process is not None and self.is_paused:
             self._process.resume()
-            self._checks.note(self, What.RESUMES)
+            self._checks.note(self, EventKind.RESUMES)
 
     async def is_gone(self) -> None:
         """Returns once no task of any life is left."""
@@ -153,10 +153,10 @@ class SimHsm:
         if self._process is not None:
             process, self._process, self.running = self._process, None, None
             process.kill()
-            self._checks.note(self, What.CRASHES, how)
+            self._checks.note(self, EventKind.CRASHES, how)
 
     async def _live(self, process: Process, gone: trio.Event) -> None:
-        self._checks.note(self, What.STARTS, self.lives)
+        self._checks.note(self, EventKind.STARTS, self.lives)
         try:
             await process.run(self._run)
         except Exception as error:  # noqa: BLE001  # Whatever it is, the node shouldn't have ended.
@@ -194,7 +194,7 @@ class SimHsm:
 
         return node, close
 
-    def _has_written(self, token: SoftwareToken, change: Change) -> None:
+    def _has_written(self, token: SoftwareToken, change: StoreUpdate) -> None:
         for fact in change.facts:
             if fact.kind is FactKind.KEY:
                 key = fact.name[:KEY_NAME_BYTES]

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from keycluster.cluster.policies import PolicyKind, Verdict, decide
+from keycluster.cluster.policies import Decision, PolicyKind, decide
 from tests.cluster.policies.context import DEFAULT, ISSUER, KEY, ROLE, cases, identity, policy, question
 
 
@@ -23,7 +23,7 @@ class Case:
     version: str = "2012-10-17"
     grant: str = ""
 
-    def decide(self) -> Verdict:
+    def decide(self) -> Decision:
         on_resource = self.on_resource
         return decide(
             question(self.who, self.action, self.resource, **self.context),

@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 from keycluster.cluster.policies import (
+    AccessRequest,
     Context,
     Policy,
     PolicyKind,
-    Question,
     compile_policy,
     fold,
     read_policy,
@@ -72,8 +72,8 @@ def context(values: Mapping[str, Any]) -> Context:
     return lambda name, part: found.get((name, part), ())
 
 
-def question(who: str, action: str, resource: str = KEY, **values: Any) -> Question:
+def question(who: str, action: str, resource: str = KEY, **values: Any) -> AccessRequest:
     """`values` has the context, with `_` for names that aren't Python's."""
     principal = WHO[who]
     account = principal.account if resource == "*" else resource.split(":", 5)[4]
-    return Question(principal, action, resource, account, context(values))
+    return AccessRequest(principal, action, resource, account, context(values))

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from keycluster.cluster.authorisation.request_context import values_of_request
 from keycluster.cluster.policies import (
+    AccessRequest,
     Policy,
     PolicyKind,
-    Question,
     Reason,
     compile_policy,
     decide,
@@ -46,10 +46,10 @@ DECISION_BYTES_MAX = 16 << 20
 searching = settings(derandomize=True, max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
 
 
-def asking(context: dict[str, str]) -> Question:
+def asking(context: dict[str, str]) -> AccessRequest:
     values = values_of_request("kms:Encrypt", EncryptRequest(key_id=KEY, plaintext=b"x", encryption_context=context))
     values["aws:CurrentTime", ""] = ("2026-12-20T13:51:33Z",)
-    return Question(WHO["alice"], "kms:Encrypt", KEY, ACCOUNT, lambda name, part: values.get((name, part), ()))
+    return AccessRequest(WHO["alice"], "kms:Encrypt", KEY, ACCOUNT, lambda name, part: values.get((name, part), ()))
 
 
 def compiled(statements: list[dict[str, Any]]) -> Policy:

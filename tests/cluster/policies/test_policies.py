@@ -18,7 +18,7 @@ from keycluster.cluster.policies import (
     user,
 )
 from keycluster.cluster.policies.operators import parse_date
-from keycluster.cluster.policies.question import Question
+from keycluster.cluster.policies.question import AccessRequest
 from tests.cluster.policies.context import ACCOUNT, DEFAULT, KEY, ROLE, identity, policy, question
 
 ALICE, APP = f"arn:aws:iam::{ACCOUNT}:user/ops/alice", f"arn:aws:iam::{ACCOUNT}:role/app"
@@ -42,7 +42,7 @@ def test_a_new_user_or_role_of_an_old_name_gets_nothing() -> None:
 
     def allows(unique_id: str, action: str) -> bool:
         principal = user(ALICE, unique_id) if unique_id.startswith("AIDA") else session(APP, unique_id, "s1")
-        asked = Question(principal, action, KEY, ACCOUNT, lambda *_: ())
+        asked = AccessRequest(principal, action, KEY, ACCOUNT, lambda *_: ())
         return decide(asked, resource_policy=old).allowed
 
     assert allows("AIDAOLD", "kms:Encrypt")
@@ -55,7 +55,7 @@ def test_a_new_user_or_role_of_an_old_name_gets_nothing() -> None:
 
 def test_a_name_without_a_unique_id_is_nobodys() -> None:
     gone = compile_policy(read_policy(NAMING, PolicyKind.KEY), {})
-    asked = Question(user(ALICE, ""), "kms:Encrypt", KEY, ACCOUNT, lambda *_: ())
+    asked = AccessRequest(user(ALICE, ""), "kms:Encrypt", KEY, ACCOUNT, lambda *_: ())
     assert not decide(asked, resource_policy=gone).allowed
 
 

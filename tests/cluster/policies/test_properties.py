@@ -6,7 +6,7 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keycluster.cluster.policies import Policy, PolicyKind, Question, Reason, Verdict, decide, read_policy
+from keycluster.cluster.policies import AccessRequest, Decision, Policy, PolicyKind, Reason, decide, read_policy
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
 from tests.cluster.policies.context import ACCOUNT, KEY, OTHER, WHO, identity, policy, question
 
@@ -84,14 +84,14 @@ KEY_STATEMENTS = st.lists(statements(), min_size=1, max_size=4)
 OWN_STATEMENTS = st.lists(statements(on_key=False), max_size=3)
 
 
-def ask(asked: Question, on_key: list[dict[str, Any]], own: list[dict[str, Any]]) -> Verdict:
+def ask(asked: AccessRequest, on_key: list[dict[str, Any]], own: list[dict[str, Any]]) -> Decision:
     return decide(asked, resource_policy=policy(on_key, PolicyKind.KEY), identity_policies=identity(*own))
 
 
 @quick
 @given(QUESTIONS, KEY_STATEMENTS, OWN_STATEMENTS, statements("Deny"), statements("Deny", on_key=False), st.integers(0))
 def test_a_deny_that_holds_always_wins(
-    asked: Question,
+    asked: AccessRequest,
     on_key: list[dict[str, Any]],
     own: list[dict[str, Any]],
     deny: dict[str, Any],
@@ -112,7 +112,7 @@ def test_a_deny_that_holds_always_wins(
 @quick
 @given(QUESTIONS, KEY_STATEMENTS, OWN_STATEMENTS, statements("Allow"), statements("Allow", on_key=False))
 def test_removing_an_allow_never_allows(
-    asked: Question,
+    asked: AccessRequest,
     on_key: list[dict[str, Any]],
     own: list[dict[str, Any]],
     allow: dict[str, Any],
@@ -126,7 +126,7 @@ def test_removing_an_allow_never_allows(
 @quick
 @given(QUESTIONS, KEY_STATEMENTS, OWN_STATEMENTS, st.randoms(use_true_random=False))
 def test_the_order_of_statements_changes_no_verdict(
-    asked: Question, on_key: list[dict[str, Any]], own: list[dict[str, Any]], random: Any
+    asked: AccessRequest, on_key: list[dict[str, Any]], own: list[dict[str, Any]], random: Any
 ) -> None:
     shuffled = random.sample(on_key, len(on_key)), random.sample(own, len(own))
     assert ask(asked, *shuffled).allowed is ask(asked, on_key, own).allowed
@@ -135,12 +135,12 @@ def test_the_order_of_statements_changes_no_verdict(
 @quick
 @given(QUESTIONS, KEY_STATEMENTS, OWN_STATEMENTS)
 def test_a_static_policy_asks_nothing_of_the_request(
-    asked: Question, on_key: list[dict[str, Any]], own: list[dict[str, Any]]
+    asked: AccessRequest, on_key: list[dict[str, Any]], own: list[dict[str, Any]]
 ) -> None:
     """So its verdicts can be kept."""
     policies: list[Policy] = [policy(on_key, PolicyKind.KEY), *identity(*own)]
     if all(one.is_static for one in policies):
-        with_nothing = Question(asked.principal, asked.action, asked.resource, asked.account, _must_not_be_asked)
+        with_nothing = AccessRequest(asked.principal, asked.action, asked.resource, asked.account, _must_not_be_asked)
         verdict = decide(with_nothing, resource_policy=policies[0], identity_policies=policies[1:])
         assert verdict == ask(asked, on_key, own)
 

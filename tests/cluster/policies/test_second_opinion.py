@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from keycluster.cluster.policies import PolicyKind, Reason, Verdict
+from keycluster.cluster.policies import Decision, PolicyKind, Reason
 from tests.cluster.policies.case import Case, documented
 from tests.cluster.policies.context import WHO
 from tests.cluster.policies.generated_cases import generated
@@ -61,7 +61,7 @@ def test_generated_cases_have_a_second_opinion() -> None:
     print(f"{GENERATED:,} generated cases:", dict(kinds))
 
 
-def _difference(case: Case, verdict: Verdict) -> str:
+def _difference(case: Case, verdict: Decision) -> str:
     """The documented rule by which the simulator differs. Empty if there is none."""
     statements = [*case.on_resource, *case.own]
     decided = case.on_resource[verdict.statement - 1] if verdict.kind is PolicyKind.KEY else {}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from keycluster.cluster.raft.member import Member
+from keycluster.cluster.raft.member import RaftState
 from keycluster.cluster.raft.outbox import Outbox
 from keycluster.cluster.types import MILLISECOND
 from tests.cluster.raft.simulated import Faults, SimulatedRegion
@@ -48,7 +48,7 @@ def test_liveness_after_faults(seed: int) -> None:
 
 def test_missing_stickiness_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
     """The checks can fail: without L7 a member that can't hear the leader deposes it while its lease lives."""
-    monkeypatch.setattr(Member, "is_sticky", property(lambda _: False))
+    monkeypatch.setattr(RaftState, "is_sticky", property(lambda _: False))
     region = SimulatedRegion("abc", seed=1)
     region.run(2_000)
     leader = region.leader

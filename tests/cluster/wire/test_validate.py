@@ -21,7 +21,7 @@ from keycluster.cluster.wire.operations import (
     Tag,
     UntagResourceRequest,
 )
-from keycluster.cluster.wire.validate import Member, Rule, Validator, members_of
+from keycluster.cluster.wire.validate import FieldSpec, Rule, Validator, members_of
 from tests.full import FULL
 
 DETECTED = "1 validation error detected: "
@@ -188,7 +188,7 @@ def test_members_have_the_model_s_names_and_rules() -> None:
     assert tag is not None
     assert tag.structure is not None
     assert [(member.attribute, member.required) for member in tag.structure] == [("tag_key", True), ("tag_value", True)]
-    assert isinstance(tag.structure[0], Member)
+    assert isinstance(tag.structure[0], FieldSpec)
 
 
 def test_missing_required_member_of_a_twin_is_told() -> None:

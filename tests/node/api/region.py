@@ -48,12 +48,12 @@ from keycluster.node.api.aws import AwsServer
 from keycluster.node.api.dispatch import Dispatch, Serving
 from keycluster.node.api.limits import DEFAULT_LIMITS, ServerLimits
 from keycluster.node.api.native import NativeServer
-from keycluster.node.api.route import Terms, Waiting
-from keycluster.node.audit.answer import Answer
+from keycluster.node.api.route import PendingRequest, RequestOptions
+from keycluster.node.audit.answer import CallResult
 from keycluster.node.audit.gate import Gate, Released
-from keycluster.node.audit.record import AuditRecord, Origin
+from keycluster.node.audit.record import AuditRecord, RequestOrigin
 from keycluster.node.audit.spool import Judged
-from keycluster.node.audit.trail import Trail
+from keycluster.node.audit.trail import AuditRecorder
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.system.environment import real_environment
 from keycluster.node.system.helpers import RealHelpers
@@ -152,7 +152,7 @@ class KeptByHand(KeptAtOnce):
             then("")
 
 
-async def pass_out(gate: Gate, answers: Sequence[Answer], origin: Origin) -> Released:
+async def pass_out(gate: Gate, answers: Sequence[CallResult], origin: RequestOrigin) -> Released:
     """What the gate lets go of the answers, once it does."""
     send, receive = trio.open_memory_channel[Released](1)
     gate.pass_out(answers, origin, send.send_nowait)
@@ -183,7 +183,7 @@ class Region(ContextOnMemory):
             self.context, clock=self.watched, helpers=RealHelpers(), sessions=self.key_stores, operators=operators
         )
         self.spool = spool or KeptAtOnce()
-        trail = Trail(self.spool, cluster_time=self.applied.cluster_time, uses=self.context.uses)  # type: ignore[arg-type]
+        trail = AuditRecorder(self.spool, cluster_time=self.applied.cluster_time, uses=self.context.uses)  # type: ignore[arg-type]
         self.gate = Gate(trail, store_refusal=self.context.store_refusal)
         self.native_server = NativeServer(
             context=self.context,
@@ -199,7 +199,7 @@ class Region(ContextOnMemory):
         )
         self.add_access_key(ACCESS_KEY, SECRET.encode())
 
-    def begin(self, operation: str, request: object, *, serving: bool = True) -> Answer | Waiting:
+    def begin(self, operation: str, request: object, *, serving: bool = True) -> CallResult | PendingRequest:
         """Passes a request to dispatch as the native server does."""
         content = msgspec.msgpack.encode(request)
         caller, routes = self.caller(), self.dispatch.native_routes
@@ -207,14 +207,14 @@ class Region(ContextOnMemory):
 
     def waiting(
         self, operation: str, request: object, *, request_id: bytes | None = None, seconds: float = 5
-    ) -> tuple[Waiting, Terms]:
+    ) -> tuple[PendingRequest, RequestOptions]:
         """The arguments with which dispatch carries out a waiting request of a logged-in caller."""
         credential = self.context.credential(ACCESS_KEY)
         assert credential is not None
-        waiting = Waiting(self.dispatch.native_routes[operation], credential.caller("192.0.2.1"), request, 7)
-        return waiting, Terms(trio.current_time() + seconds, self.dispatch.running_time, request_id)
+        waiting = PendingRequest(self.dispatch.native_routes[operation], credential.caller("192.0.2.1"), request, 7)
+        return waiting, RequestOptions(trio.current_time() + seconds, self.dispatch.running_time, request_id)
 
-    async def perform(self, operation: str, request: object, **terms: Any) -> Answer:
+    async def perform(self, operation: str, request: object, **terms: Any) -> CallResult:
         return await self.dispatch.perform(*self.waiting(operation, request, **terms))
 
     def change_access_key(self, **fields: Any) -> None:

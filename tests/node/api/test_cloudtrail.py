@@ -16,7 +16,7 @@ from keycluster.cluster.schema.records import (
     account_row,
 )
 from keycluster.cluster.types import SECOND, LogIndex
-from keycluster.node.audit.cloudtrail import Writer, render
+from keycluster.node.audit.cloudtrail import CloudTrailWriter, render
 from tests.context_on_memory import ACCOUNT, NOW, OTHER_ACCOUNT, REGION
 from tests.node.api.aws_clients import connected, real_time, served
 from tests.node.api.region import ACCESS_KEY, SECRET, Region
@@ -84,6 +84,6 @@ async def test_its_records_are_cloudtrails() -> None:
     real_time(region)
     async with served(region) as url:
         await trio.to_thread.run_sync(cloudtrail(url).describe_trails)
-    text = render(region.spool.records[0], Writer(REGION, "n1", "life"), "")
+    text = render(region.spool.records[0], CloudTrailWriter(REGION, "n1", "life"), "")
     assert b'"eventSource":"cloudtrail.amazonaws.com"' in text
     assert b'"readOnly":true' in text

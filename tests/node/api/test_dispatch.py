@@ -42,13 +42,13 @@ from keycluster.cluster.wire.operations import (
 )
 from keycluster.node.api import dispatch
 from keycluster.node.api.dispatch import HELD_BACK_NS, SETTLES_SECONDS
-from keycluster.node.api.route import Terms, Waiting
-from keycluster.node.audit.answer import Answer
-from keycluster.node.audit.record import Origin
-from keycluster.node.consensus.interface import NobodyLeads
-from keycluster.node.operations.hot_key import HotKey
+from keycluster.node.api.route import PendingRequest, RequestOptions
+from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.record import RequestOrigin
+from keycluster.node.consensus.interface import NoLeader
+from keycluster.node.operations.hot_key import CachedKey
 from keycluster.node.operations.identities import IDENTITY_HANDLERS
-from keycluster.node.operations.invocation import Invocation, NotCleared, carry_out
+from keycluster.node.operations.invocation import AuthorisationSkipped, Invocation, carry_out
 from tests.context_on_memory import OTHER_ACCOUNT
 from tests.node.api.region import ACCESS_KEY, KeptByHand, Region, pass_out
 
@@ -76,12 +76,12 @@ def test_node_without_a_lease_reads_no_state(region: Region) -> None:
     """Rule L3: the check comes first."""
     region.state.reads.clear()
     answer = region.begin("Encrypt", EncryptRequest(key_id="k", plaintext=b"x"), serving=False)
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, CallResult)
     assert type(answer.error) is OPERATIONS["Encrypt"].unavailable
     assert region.state.reads == []
 
 
-def _hot_key(call: Invocation) -> HotKey:
+def _hot_key(call: Invocation) -> CachedKey:
     """Any account's key, past all checks."""
     key = call.node.hot_key(KeyId(call.caller.source))
     assert key is not None
@@ -108,12 +108,12 @@ async def test_handler_that_forgets_a_check_gives_no_answer(region: Region, what
         checks(call)
         return GenerateRandomResponse(plaintext=b"secret")
 
-    with pytest.raises(NotCleared):
+    with pytest.raises(AuthorisationSkipped):
         carry_out(OPERATIONS[name], handler, caller, region.context, None)
     region.dispatch.native_routes["GenerateRandom"].handler = handler
     if name == "GenerateRandom":
         answer = region.begin("GenerateRandom", GenerateRandomRequest())
-        assert isinstance(answer, Answer)
+        assert isinstance(answer, CallResult)
         assert isinstance(answer.error, KMSInternalException)
 
 
@@ -148,7 +148,7 @@ async def test_write_that_knows_no_leader_is_for_another_node(
     """The error is the retryable one that AWS lists for the operation."""
 
     async def propose(command: bytes) -> Outcome:
-        raise NobodyLeads
+        raise NoLeader
 
     monkeypatch.setattr(region.applied, "propose", propose)
     answer = await region.perform(name, request_made)
@@ -219,7 +219,7 @@ async def test_read_settles_what_it_saw(region: Region) -> None:
 async def test_refused_read_settles_what_it_saw_too(region: Region) -> None:
     """Rule L10: who was told that a key isn't there must not find it at another node afterwards."""
     region.applied.settle = trio.Event()
-    answers: list[Answer] = []
+    answers: list[CallResult] = []
 
     async def ask() -> None:
         unknown = DescribeKeyRequest(key_id="alias/gone")
@@ -233,13 +233,13 @@ async def test_refused_read_settles_what_it_saw_too(region: Region) -> None:
     assert isinstance(answers[0].error, NotFoundException)
 
 
-def inline(region: Region, monkeypatch: pytest.MonkeyPatch, raised: BaseException) -> Answer:
+def inline(region: Region, monkeypatch: pytest.MonkeyPatch, raised: BaseException) -> CallResult:
     def handler(*_: object) -> None:
         raise raised
 
     monkeypatch.setattr(region.dispatch.native_routes["GenerateRandom"], "handler", handler)
     answer = region.begin("GenerateRandom", GenerateRandomRequest())
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, CallResult)
     return answer
 
 
@@ -296,10 +296,10 @@ async def test_gate_counts_what_passes(region: Region) -> None:
     """Answers, and refusals by code. Each has its record."""
     gate = region.gate
     answers = [
-        Answer(1, "GenerateRandom", region.caller(), msgspec.Struct(), None),
-        Answer(2, "Encrypt", region.caller(), None, DisabledException("off")),
+        CallResult(1, "GenerateRandom", region.caller(), msgspec.Struct(), None),
+        CallResult(2, "Encrypt", region.caller(), None, DisabledException("off")),
     ]
-    assert list(await pass_out(gate, answers, Origin())) == answers
+    assert list(await pass_out(gate, answers, RequestOrigin())) == answers
     assert (gate.passed, gate.refusals) == (2, {"DisabledException": 1})
     assert [(record.number, record.error) for record in region.spool.records] == [(1, ""), (2, "DisabledException")]
 
@@ -353,7 +353,7 @@ def test_what_is_encrypted_is_decrypted_while_a_rotation_is_not_settled(region: 
     region.rotate(key.key_id, index=LogIndex(5))
     request = DecryptRequest(ciphertext_blob=blob)
     answer = region.begin("Decrypt", request)
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, CallResult)
     assert isinstance(answer.response, DecryptResponse)
     assert answer.response.plaintext == b"x"
 
@@ -373,7 +373,7 @@ def encrypted(region: Region, key_id: str) -> bytes | None:
     """What Encrypt answers at once; None where it waits."""
     request = EncryptRequest(key_id=key_id, plaintext=b"x")
     answer = region.begin("Encrypt", request)
-    if isinstance(answer, Waiting):
+    if isinstance(answer, PendingRequest):
         return None
     assert isinstance(answer.response, EncryptResponse)
     return answer.response.ciphertext_blob
@@ -386,11 +386,11 @@ async def test_refusal_that_hides_a_key_always_comes_at_the_same_time(
     absent = f"arn:aws:kms:us-east-1:{OTHER_ACCOUNT}:key/{NO_KEY}"
     for took_ns in (0, 4_000_000, HELD_BACK_NS + 1):
         begun = region.begin("Encrypt", EncryptRequest(key_id=absent, plaintext=b"x"))
-        assert isinstance(begun, Waiting)
+        assert isinstance(begun, PendingRequest)
         assert begun.held_back is not None
         region.clock.move(took_ns)
         start = trio.current_time()
-        answer = await region.dispatch.perform(begun, Terms(start + 5, region.dispatch.running_time, None))
+        answer = await region.dispatch.perform(begun, RequestOptions(start + 5, region.dispatch.running_time, None))
         assert isinstance(answer.error, AccessDeniedException)
         assert trio.current_time() - start == pytest.approx(max(HELD_BACK_NS - took_ns, 0) / 1e9)
 

@@ -10,7 +10,7 @@ from botocore.exceptions import ClientError
 
 from keycluster.cluster.schema.records import ONLY_ROW, Table, load_region
 from keycluster.cluster.versions import KNOWN
-from keycluster.node.audit.cloudtrail import FIRST_LINK, Writer, render
+from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
 from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
 from tests.node.api.aws_clients import boto, real_time, served
 from tests.node.api.region import Region
@@ -186,7 +186,7 @@ async def test_the_audit_record_shows_the_grant() -> None:
 
     made = await with_boto(region, use)
     [record] = region.spool.records
-    event = msgspec.json.decode(render(record, Writer(REGION, "node-a", "1"), FIRST_LINK))
+    event = msgspec.json.decode(render(record, CloudTrailWriter(REGION, "node-a", "1"), FIRST_LINK))
     assert event["requestParameters"] == {
         "keyId": key.key_id,
         "granteePrincipal": ROOT,

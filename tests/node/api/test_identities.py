@@ -28,7 +28,7 @@ from keycluster.node.api.limits import DEFAULT_LIMITS
 from keycluster.node.api.query_protocol import FormDecoder
 from keycluster.node.api.route import Route
 from keycluster.node.api.unsigned import ANONYMOUS
-from keycluster.node.audit.cloudtrail import Writer, render
+from keycluster.node.audit.cloudtrail import CloudTrailWriter, render
 from keycluster.node.identity.session_token import session_token
 from keycluster.node.operations.handlers import request_type
 from keycluster.node.operations.invocation import Invocation
@@ -86,7 +86,7 @@ async def test_boto3_finds_out_whose_access_key_it_has(region: Region) -> None:
         found = await trio.to_thread.run_sync(client("sts", url).get_caller_identity)
     assert (found["UserId"], found["Account"], found["Arn"]) == (ACCOUNT, ACCOUNT, ROOT)
     assert len(found["ResponseMetadata"]["RequestId"]) == 36
-    record = msgspec.json.decode(render(region.spool.records[0], Writer(REGION, "n1", "life"), ""))
+    record = msgspec.json.decode(render(region.spool.records[0], CloudTrailWriter(REGION, "n1", "life"), ""))
     assert (record["eventSource"], record["eventName"]) == ("sts.amazonaws.com", "GetCallerIdentity")
     assert record["readOnly"]
     assert record["requestID"] == found["ResponseMetadata"]["RequestId"]

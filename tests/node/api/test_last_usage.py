@@ -15,8 +15,8 @@ from botocore.exceptions import ClientError
 from keycluster.cluster.schema.records import MemberRole, region_version
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire import operations as wire
-from keycluster.node.audit.cloudtrail import Writer, event_id
-from keycluster.node.audit.use_reports import UseReports
+from keycluster.node.audit.cloudtrail import CloudTrailWriter, event_id
+from keycluster.node.audit.use_reports import KeyUseReporter
 from keycluster.node.system.environment import real_environment
 from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.context_on_memory import REGION
@@ -47,7 +47,7 @@ async def test_both_apis_name_the_very_record() -> None:
     [record] = [record for record in region.spool.records if record.operation == "Encrypt"]
     last = used["KeyLastUsage"]
     assert (last["Operation"], last["KmsRequestId"]) == ("Encrypt", request)
-    assert last["CloudTrailEventId"] == event_id(record, Writer("", "", ""))
+    assert last["CloudTrailEventId"] == event_id(record, CloudTrailWriter("", "", ""))
 
     async with region.native() as client:
         await client.ask_for("GenerateDataKey", {"KeyId": key.key_id, "NumberOfBytes": 1}, wire.GenerateDataKeyResponse)
@@ -66,13 +66,13 @@ def kms_at(region: RegionInProcess, name: str) -> Any:
     )
 
 
-async def _look_away(_reports: UseReports) -> None:
+async def _look_away(_reports: KeyUseReporter) -> None:
     return
 
 
 async def test_all_nodes_know_what_a_stopped_one_did(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """So does the node itself when it starts again. The event is in the trail that it delivers."""
-    monkeypatch.setattr(UseReports, "look", _look_away)  # What is reported is reported at the end.
+    monkeypatch.setattr(KeyUseReporter, "look", _look_away)  # What is reported is reported at the end.
     async with region_in_process(tmp_path) as region:
         region.environments["n1"] = replace(real_environment(), helpers=SimHelpers())
         await region.found("n0")

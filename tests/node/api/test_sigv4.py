@@ -390,8 +390,8 @@ def test_what_is_kept_is_bounded() -> None:
     assert len(one._forms) == 0
     assert len(one._keys) == 1
     for number in range(sigv4.SIGNING_KEYS_MAX + 10):
-        one._derived(sigv4._Form(f"AKIA{number}", b"20150830", b"", b"", (), b"", tuple), KNOWN)
-        one._keep_form((str(number).encode(),), sigv4._Form("", b"", b"", b"", (), b"", tuple))
+        one._derived(sigv4._AuthorizationHeader(f"AKIA{number}", b"20150830", b"", b"", (), b"", tuple), KNOWN)
+        one._keep_form((str(number).encode(),), sigv4._AuthorizationHeader("", b"", b"", b"", (), b"", tuple))
     assert len(one._keys) <= sigv4.SIGNING_KEYS_MAX
     assert len(one._forms) <= sigv4.FORMS_MAX
 

@@ -8,7 +8,7 @@ import trio.testing
 from keycluster.cluster.schema.records import ONLY_ROW, KeyState, Table
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import ThrottlingException
-from keycluster.node.api.slow_work import LINE_MAX, THREADS_MAX, SlowWork
+from keycluster.node.api.slow_work import LINE_MAX, THREADS_MAX, SlowWorkPool
 from keycluster.node.operations.slow import Cost, NotComputedYet
 from keycluster.node.system.helpers import RealHelpers
 from keycluster.simulations.region.environment.helpers import SimHelpers
@@ -29,7 +29,7 @@ def a_second(cost: Cost = Cost.SECONDS) -> NotComputedYet:
 async def test_work_waits_for_one_turn_of_each_busy_account_at_most(
     autojump_clock, busy, account, cost, done_at
 ) -> None:
-    slow = SlowWork(SimHelpers())
+    slow = SlowWorkPool(SimHelpers())
     async with trio.open_nursery() as nursery:
         for each in busy * LINE_MAX[Cost.SECONDS]:
             nursery.start_soon(slow.run, each, a_second())
@@ -44,7 +44,7 @@ async def test_work_waits_for_one_turn_of_each_busy_account_at_most(
 async def test_a_full_line_throttles_until_its_callers_have_gone(autojump_clock, cores, share, cost) -> None:
     helpers = SimHelpers()
     helpers.cores = cores
-    slow = SlowWork(helpers)
+    slow = SlowWorkPool(helpers)
     async with trio.open_nursery() as nursery:
         for _ in range(share * LINE_MAX[cost]):
             nursery.start_soon(slow.run, "a", a_second(cost))

@@ -15,10 +15,10 @@ from keycluster.cluster.types import AccountId, LogIndex, NodeId
 from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, HsmCode, HsmMessage, HsmRefusal, HsmRequest
 from keycluster.cluster.wire.operations import EncryptRequest, ReEncryptRequest
 from keycluster.node.api.dispatch import Dispatch
-from keycluster.node.api.route import Terms, Waiting
-from keycluster.node.audit.answer import Answer
+from keycluster.node.api.route import PendingRequest, RequestOptions
+from keycluster.node.audit.answer import CallResult
 from keycluster.node.key_stores.refusals import UNREACHABLE_TEXT
-from keycluster.node.key_stores.sessions import KeyStoreSessions, NobodyReady, NotAnswered
+from keycluster.node.key_stores.sessions import KeyStoreSessions, NoHsmReady, NoHsmResponse
 from keycluster.node.system.helpers import RealHelpers
 from tests.context_on_memory import ACCOUNT, NOW
 from tests.node.api.region import ACCESS_KEY, Region
@@ -39,7 +39,7 @@ class Hsms(KeyStoreSessions):
         return bool({A, B} - set(avoided))
 
     async def until_ready(self, store: str, avoided: Collection[NodeId] = (), *, deadline: float) -> None:
-        raise NobodyReady("both have failed")
+        raise NoHsmReady("both have failed")
 
     async def ask_all(
         self,
@@ -55,7 +55,7 @@ class Hsms(KeyStoreSessions):
         with trio.move_on_at(deadline):
             await trio.sleep(self.takes[member])
             return member, [self._answer(member, request) for request in requests]
-        raise NotAnswered(member, "it is slow")
+        raise NoHsmResponse(member, "it is slow")
 
     def _answer(self, member: NodeId, request: HsmRequest) -> HsmMessage | HsmRefusal:
         code = self.refuses.get((member, type(request)))
@@ -80,14 +80,14 @@ class StoreRegion(Region):
         assert credential is not None
         return credential.caller("192.0.2.1")
 
-    async def answer(self, operation: str, request: Any, *, seconds: float = 20) -> Answer:
+    async def answer(self, operation: str, request: Any, *, seconds: float = 20) -> CallResult:
         waiting = self.begin(operation, request)
-        assert isinstance(waiting, Waiting)
+        assert isinstance(waiting, PendingRequest)
         return await self.dispatch.perform(
-            waiting, Terms(trio.current_time() + seconds, self.dispatch.running_time, None)
+            waiting, RequestOptions(trio.current_time() + seconds, self.dispatch.running_time, None)
         )
 
-    async def encrypt(self, **fields: Any) -> Answer:
+    async def encrypt(self, **fields: Any) -> CallResult:
         return await self.answer("Encrypt", EncryptRequest(key_id=self.key.key_id, plaintext=b"x"), **fields)
 
 

@@ -27,7 +27,7 @@ from keycluster.cluster.wire.operations import (
     ListKeysRequest,
     ReEncryptRequest,
 )
-from keycluster.node.api.withdrawals import Withdrawals
+from keycluster.node.api.withdrawals import RevokedConnectionCloser
 from keycluster.node.identity.session_token import session_token
 from tests.context_on_memory import ACCOUNT, NOW, REGION, ContextOnMemory
 from tests.identity_machine import MAY_TAKE_ROLES, trust_policy, web_trust_policy
@@ -104,7 +104,7 @@ async def test_session_ends_while_it_is_used() -> None:
 async def test_sessions_go_with_their_role() -> None:
     """With the next request, and their connections a moment later."""
     region = region_of_a_session()
-    withdrawals = Withdrawals(region.consensus, (region.native_server.connections,))
+    withdrawals = RevokedConnectionCloser(region.consensus, (region.native_server.connections,))
     async with region.native() as client:
         withdrawals.invalidate([(Table.IDENTITIES, ROLE.encode())])  # It was made.
         assert (await client.fail("ListKeys", ListKeysRequest())).code == "AccessDeniedException"

@@ -11,7 +11,7 @@ import trio
 from keycluster.cluster.schema.records import Table, access_key_row
 from keycluster.cluster.wire.frames import Refused, Welcome
 from keycluster.node.api.limits import DEFAULT_LIMITS
-from keycluster.node.api.withdrawals import Withdrawals
+from keycluster.node.api.withdrawals import RevokedConnectionCloser
 from tests.node.api.aws_clients import HttpClient, http, sign
 from tests.node.api.region import ACCESS_KEY, SECRET, Client, Region
 
@@ -21,13 +21,13 @@ LIMITS = replace(DEFAULT_LIMITS, connections_max=4 * SHARE, unauthenticated_max=
 OPERATOR, NEW_KEY = "AKIAOPERATOREXAMPLE1", "AKIANEWKEYEXAMPLE001"
 
 
-def region_with_an_operator() -> tuple[Region, Withdrawals]:
+def region_with_an_operator() -> tuple[Region, RevokedConnectionCloser]:
     region = Region(limits=LIMITS)
     region.add_access_key(NEW_KEY, SECRET.encode())
     record = region.add_access_key(OPERATOR, SECRET.encode())
     region.put(Table.ACCESS_KEYS, access_key_row(OPERATOR), msgspec.structs.replace(record, operator=True))
     servers = (region.native_server.connections, region.aws_server.connections)
-    return region, Withdrawals(region.consensus, servers)
+    return region, RevokedConnectionCloser(region.consensus, servers)
 
 
 async def native(region: Region, stack: AsyncExitStack, access_key_id: str) -> Client | None:

@@ -23,21 +23,21 @@ from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.records import load_change, region_version
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.api.dispatch import Serving
-from keycluster.node.api.route import Terms, Waiting
+from keycluster.node.api.route import PendingRequest, RequestOptions
 from keycluster.node.api.unsigned import on_record
-from keycluster.node.audit.answer import Answer
-from keycluster.node.audit.cloudtrail import FIRST_LINK, Writer, render
+from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
 from keycluster.node.audit.gate import Gate
-from keycluster.node.audit.record import Origin
-from keycluster.node.audit.room import SpoolRoom
-from keycluster.node.audit.trail import Trail
+from keycluster.node.audit.record import RequestOrigin
+from keycluster.node.audit.room import SpoolCapacity
+from keycluster.node.audit.trail import AuditRecorder
 from tests.node.api.region import KeptAtOnce, pass_out
 from tests.node.region_in_process import ACCESS_KEY, ACCOUNT, RegionInProcess, region_in_process
 from tests.policy_region import allow, policy
 
 OWNER, GUEST, THIRD = ACCOUNT, "210987654321", "333333333333"
 SOURCE = "192.0.2.1"
-WRITER = Writer("us-east-1", "n0", "life")
+WRITER = CloudTrailWriter("us-east-1", "n0", "life")
 Event = dict[str, Any]
 
 
@@ -57,7 +57,7 @@ class ChargingSpool(KeptAtOnce):
 class Call:
     """A call's answer, and the records that it caused."""
 
-    answer: Answer
+    answer: CallResult
     records: dict[str, Event]
     """By the account whose trail gets it."""
     from_journal: dict[str, Event]
@@ -91,10 +91,12 @@ class AuditedNode:
         self.operator = self._caller(ACCESS_KEY.access_key_id)
         self.begin_trail()
 
-    def begin_trail(self, room: SpoolRoom | None = None) -> None:
+    def begin_trail(self, room: SpoolCapacity | None = None) -> None:
         self.spool = ChargingSpool()
         context = self.server.context
-        self.trail = Trail(self.spool, cluster_time=context.consensus.cluster_time, session_of=context.rights.session)
+        self.trail = AuditRecorder(
+            self.spool, cluster_time=context.consensus.cluster_time, session_of=context.rights.session
+        )
         self.gate = Gate(self.trail, room=room)
 
     def run(self, function: Any, *arguments: Any) -> Any:
@@ -118,12 +120,12 @@ class AuditedNode:
         answer = dispatch.begin(
             dispatch.native_routes, operation, content, number=1, caller=caller, serving=Serving(True)
         )
-        if isinstance(answer, Waiting):
-            terms = Terms(trio.current_time() + 20, dispatch.running_time, request_id or os.urandom(16))
+        if isinstance(answer, PendingRequest):
+            terms = RequestOptions(trio.current_time() + 20, dispatch.running_time, request_id or os.urandom(16))
             answer = await dispatch.perform(answer, terms)
         if answer.error is None:
             self.last_responses[operation] = answer.response
-        await pass_out(self.gate, [on_record(answer)], Origin(caller.source))
+        await pass_out(self.gate, [on_record(answer)], RequestOrigin(caller.source))
         charges, records = list(self.spool.charges), self.take()
         receipt = answer.details and answer.details.receipt
         if receipt and (change := load_change(consensus.view, receipt.event)):

@@ -14,9 +14,9 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.audit import changes
-from keycluster.node.audit.changes import STAND_IN_AFTER_S, Changes
+from keycluster.node.audit.changes import STAND_IN_AFTER_S, WriteAuditor
 from keycluster.node.audit.record import AuditRecord
-from keycluster.node.audit.trail import Trail
+from keycluster.node.audit.trail import AuditRecorder
 from tests.applying_context import ApplyingContext
 from tests.node.api.region import KeptAtOnce
 
@@ -28,8 +28,8 @@ class Region(ApplyingContext):
         super().__init__()
         self.machine.apply_payload(encode_version(KNOWN.newest), EntryKind.VERSION)
         self.spool = KeptAtOnce()
-        trail = Trail(self.spool, cluster_time=self.consensus.cluster_time)  # type: ignore[arg-type]
-        self.changes = Changes(node=self.context.node, consensus=self.consensus, trail=trail)
+        trail = AuditRecorder(self.spool, cluster_time=self.consensus.cluster_time)  # type: ignore[arg-type]
+        self.changes = WriteAuditor(node=self.context.node, consensus=self.consensus, trail=trail)
 
     def change(self, **members: Any) -> bytes:
         """Makes a key. Returns its event id."""

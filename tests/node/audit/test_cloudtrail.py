@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from keycluster.node.audit.cloudtrail import FIRST_LINK, Writer, render
+from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
 from tests.node.audit.reading.delivered import arn, record
 
 KEY = "12345678-12ab-34cd-56ef-1234567890ab"
@@ -25,5 +25,5 @@ KEY = "12345678-12ab-34cd-56ef-1234567890ab"
 def test_key_is_named_by_its_arn(operation: str, parameters: tuple[Any, ...], resource: str | None) -> None:
     """However the request named it, except by an alias: whoever searches or counts by key has one name for it."""
     made = record(1, "2026-12-20T04:00", operation, parameters=parameters)
-    event = json.loads(render(made, Writer("us-east-1", "n1", "a"), FIRST_LINK))
+    event = json.loads(render(made, CloudTrailWriter("us-east-1", "n1", "a"), FIRST_LINK))
     assert [one["ARN"] for one in event.get("resources", [])] == ([] if resource is None else [resource])

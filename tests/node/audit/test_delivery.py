@@ -32,11 +32,11 @@ from keycluster.node.audit.delivery import (
     Delivery,
     DeliveryStatus,
 )
-from keycluster.node.audit.folder import FolderStore
+from keycluster.node.audit.folder import DirectoryStore
 from keycluster.node.audit.frames import encode_frame, segment_name
-from keycluster.node.audit.packing import PackedFile, Question
-from keycluster.node.audit.record import AuditRecord, Origin
-from keycluster.node.audit.spool import SEGMENT_BYTES_MAX, NotKept, Spool
+from keycluster.node.audit.packing import PackedFile, PackRequest
+from keycluster.node.audit.record import AuditRecord, RequestOrigin
+from keycluster.node.audit.spool import SEGMENT_BYTES_MAX, RecordNotDurable, Spool
 from keycluster.node.system.helpers import SMALL_QUESTION_BYTES, RealHelpers
 from keycluster.simulations.disk import CrashDisk, DiskGone, MountedDisk
 from keycluster.simulations.region.environment.helpers import SimHelpers
@@ -56,7 +56,7 @@ def record(number: int, account: str) -> AuditRecord:
         "Encrypt",
         "",
         "AKIA",
-        Origin("192.0.2.1"),
+        RequestOrigin("192.0.2.1"),
         ("alias/a", None, {"É\x00": "ü"}),
     )
 
@@ -83,7 +83,7 @@ class Life:
             region="us-east-1",
             node="n1",
             folder=SPOOL,
-            store=store or FolderStore(OBJECTS, mounted),
+            store=store or DirectoryStore(OBJECTS, mounted),
             disk=mounted,
             helpers=helpers or SimHelpers(),
             announce=announce or self.tell,
@@ -175,7 +175,7 @@ async def test_nothing_is_lost_or_told_apart_by_a_crash_at_any_step(autojump_clo
 
         try:
             await live()
-        except* (DiskGone, NotKept):
+        except* (DiskGone, RecordNotDurable):
             crashes += 1
         was_gone = disk.is_gone
         disk.crash()
@@ -211,7 +211,7 @@ async def test_other_process_gives_the_same(autojump_clock: Any) -> None:
         nursery.cancel_scope.cancel()
     segment = next(path for path in disk.files() if path.name.endswith(".spool"))
     torn = disk.files()[segment] + bytes(SMALL_QUESTION_BYTES)  # Less would be packed by a thread.
-    question = packing.Question("us-east-1", "n1", "a", 1, torn, {})
+    question = packing.PackRequest("us-east-1", "n1", "a", 1, torn, {})
     asked = packing.encode_question(question)
     assert await RealHelpers().run(packing.__name__, asked) == packing.answer(asked)
     assert await RealHelpers().run_when_idle(packing.__name__, asked) == packing.answer(asked)
@@ -221,13 +221,15 @@ async def test_other_process_gives_the_same(autojump_clock: Any) -> None:
 
 @pytest.mark.parametrize("size", [0, 1, 70_000])
 def test_question_for_the_packer_is_plain_msgpack(size: int) -> None:
-    question = packing.Question("us-east-1", "n1", "a", 300, size * b"x", {ACCOUNTS[0]: packing.Head(7, 64 * "f")})
-    assert msgspec.msgpack.decode(packing.encode_question(question), type=packing.Question) == question
+    question = packing.PackRequest(
+        "us-east-1", "n1", "a", 300, size * b"x", {ACCOUNTS[0]: packing.ChainHead(7, 64 * "f")}
+    )
+    assert msgspec.msgpack.decode(packing.encode_question(question), type=packing.PackRequest) == question
 
 
 def test_other_threads_run_while_a_segment_is_copied() -> None:
     """With this switch interval a thread gets the interpreter only if the other one lets go of it."""
-    question = packing.Question("us-east-1", "n1", "a", 1, bytes(4 * SEGMENT_BYTES_MAX), {})
+    question = packing.PackRequest("us-east-1", "n1", "a", 1, bytes(4 * SEGMENT_BYTES_MAX), {})
     begun, asked, interval = threading.Event(), [], sys.getswitchinterval()
 
     def encode_some() -> None:
@@ -397,7 +399,7 @@ async def test_segment_that_cannot_be_packed_waits(nursery: trio.Nursery, autoju
         refuses = True
 
         async def run(self, module: str, question: bytes) -> bytes:
-            if self.refuses and msgspec.msgpack.decode(question, type=Question).incarnation == "a":
+            if self.refuses and msgspec.msgpack.decode(question, type=PackRequest).incarnation == "a":
                 raise HelperFailed("it was killed")
             return await super().run(module, question)
 

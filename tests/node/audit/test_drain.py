@@ -11,13 +11,13 @@ from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.records import MemberState, Table, load_member, region_version
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import KNOWN
-from keycluster.node.audit.answer import Answer
+from keycluster.node.audit.answer import CallResult
 from keycluster.node.audit.checking.digest_files import load_public_keys
 from keycluster.node.audit.checking.files import TrailFiles, public_keys
 from keycluster.node.audit.checking.report import Report
 from keycluster.node.audit.checking.trail import check_trail
 from keycluster.node.audit.reading.sources import folders_in
-from keycluster.node.audit.record import Origin
+from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.membership import departures
 from keycluster.node.system.environment import real_environment
 from keycluster.simulations.region.environment.helpers import SimHelpers
@@ -45,8 +45,8 @@ def view_of(region: RegionInProcess, name: str):
 async def answer(region: RegionInProcess, name: str, count: int) -> None:
     """The records stay in the spool: they aren't due for five minutes."""
     for number in range(count):
-        answers = [Answer(number, "GenerateRandom", CALLER, None, None)]
-        await pass_out(region.node(name).request_server.gate, answers, Origin())
+        answers = [CallResult(number, "GenerateRandom", CALLER, None, None)]
+        await pass_out(region.node(name).request_server.gate, answers, RequestOrigin())
 
 
 async def remove(region: RegionInProcess, name: str, *, at: str) -> None:

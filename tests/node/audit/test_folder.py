@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from keycluster.cluster.environment import ObjectStoreFailed, ObjectTaken
-from keycluster.node.audit.folder import FolderStore, metadata_path
+from keycluster.node.audit.folder import DirectoryStore, metadata_path
 from keycluster.node.system.environment import RealDisk
 from keycluster.simulations.disk import CrashDisk
 
@@ -19,7 +19,7 @@ SIGNED = {"signature": "ab12", "signature-algorithm": "SHA256withRSA"}
 
 async def test_objects_are_files(tmp_path: Path) -> None:
     """Private ones, with nothing else beside them but their metadata."""
-    store = FolderStore(tmp_path, RealDisk())
+    store = DirectoryStore(tmp_path, RealDisk())
     await store.create(NAME, b"content")
     await store.create(f"{NAME}2", b"signed", metadata=SIGNED)
     path = tmp_path / NAME
@@ -33,9 +33,9 @@ async def test_objects_are_files(tmp_path: Path) -> None:
 
 async def test_the_same_again_is_fine_and_another_is_refused(tmp_path: Path) -> None:
     """A node that died before it forgot a segment delivers it again."""
-    store = FolderStore(tmp_path, RealDisk())
+    store = DirectoryStore(tmp_path, RealDisk())
     await store.create(NAME, b"content", metadata=SIGNED)
-    await FolderStore(tmp_path, RealDisk()).create(NAME, b"content", metadata=SIGNED)
+    await DirectoryStore(tmp_path, RealDisk()).create(NAME, b"content", metadata=SIGNED)
     for content, metadata in ((b"another", SIGNED), (b"CONTENT", SIGNED), (b"content", {}), (b"content", {"a": "b"})):
         with pytest.raises(ObjectTaken):
             await store.create(NAME, content, metadata=metadata)
@@ -49,7 +49,7 @@ async def test_one_of_many_creates_it(tmp_path: Path) -> None:
 
     async def create(number: int) -> None:
         try:
-            await FolderStore(tmp_path, RealDisk()).create(NAME, b"%d" % number)
+            await DirectoryStore(tmp_path, RealDisk()).create(NAME, b"%d" % number)
         except ObjectTaken:
             taken.append(number)
 
@@ -63,7 +63,7 @@ async def test_one_of_many_creates_it(tmp_path: Path) -> None:
 
 async def test_folder_that_was_removed_is_made_again(tmp_path: Path) -> None:
     """Retention removes empty ones."""
-    store = FolderStore(tmp_path, RealDisk())
+    store = DirectoryStore(tmp_path, RealDisk())
     await store.create(NAME, b"content")
     (tmp_path / NAME).unlink()
     (tmp_path / NAME).parent.rmdir()
@@ -75,11 +75,11 @@ async def test_disk_s_refusal_is_told(tmp_path: Path) -> None:
     """In words, without the traceback."""
     (tmp_path / "AWSLogs").write_bytes(b"a file where a folder should be")
     with pytest.raises(ObjectStoreFailed, match="Not a directory"):
-        await FolderStore(tmp_path, RealDisk()).create(NAME, b"content")
+        await DirectoryStore(tmp_path, RealDisk()).create(NAME, b"content")
     disk = CrashDisk(1)
     disk.bytes_max = 3
     with pytest.raises(ObjectStoreFailed, match="No space left"):
-        await FolderStore(Path("/objects"), disk).create(NAME, b"content")
+        await DirectoryStore(Path("/objects"), disk).create(NAME, b"content")
 
 
 async def test_what_was_created_outlives_a_crash(autojump_clock: Any) -> None:
@@ -89,13 +89,13 @@ async def test_what_was_created_outlives_a_crash(autojump_clock: Any) -> None:
         disk.crash_after(operations)
         created = True
         try:
-            await FolderStore(Path("/objects"), disk).create(NAME, b"content" * 1000, metadata=SIGNED)
+            await DirectoryStore(Path("/objects"), disk).create(NAME, b"content" * 1000, metadata=SIGNED)
         except ObjectStoreFailed:
             created = False
         disk.crash()
         found = disk.read(Path("/objects") / NAME)
         assert found in ((b"content" * 1000,) if created else (None, b"content" * 1000))
-        await FolderStore(Path("/objects"), disk).create(NAME, b"content" * 1000, metadata=SIGNED)
+        await DirectoryStore(Path("/objects"), disk).create(NAME, b"content" * 1000, metadata=SIGNED)
         disk.close()
 
 

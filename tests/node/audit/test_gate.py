@@ -9,12 +9,12 @@ import trio
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.errors import InvalidSignatureException, KeyUnavailableException, ThrottlingException
-from keycluster.node.audit.answer import Answer
+from keycluster.node.audit.answer import CallResult
 from keycluster.node.audit.gate import Gate
-from keycluster.node.audit.record import REFUSALS, Origin
+from keycluster.node.audit.record import REFUSALS, RequestOrigin
 from keycluster.node.audit.refusals import EVERY_S, KINDS_MAX
-from keycluster.node.audit.spool import Judged, NotKept
-from keycluster.node.audit.trail import Trail
+from keycluster.node.audit.spool import Judged, RecordNotDurable
+from keycluster.node.audit.trail import AuditRecorder
 from tests.node.api.region import KeptAtOnce, pass_out
 
 CALLER = Caller(AccountId("111122223333"), "arn:aws:iam::111122223333:root", "AKIA", 1, "192.0.2.1")
@@ -23,24 +23,24 @@ RESPONSE = msgspec.Struct()
 
 class Refusing(KeptAtOnce):
     async def kept(self) -> None:
-        raise NotKept("the disk is full")
+        raise RecordNotDurable("the disk is full")
 
     def when_kept(self, then: Judged) -> None:
         then("the disk is full")
 
 
 def gate_of(spool: KeptAtOnce) -> Gate:
-    return Gate(Trail(spool, cluster_time=lambda: None))  # type: ignore[arg-type]
+    return Gate(AuditRecorder(spool, cluster_time=lambda: None))  # type: ignore[arg-type]
 
 
 async def test_answer_is_held_back_if_its_record_is() -> None:
     """The caller is told to ask another node, with the operation's own error. Operators still see what is wrong."""
     answers = [
-        Answer(1, "Decrypt", CALLER, RESPONSE, None),
-        Answer(2, "NodeStatus", CALLER, RESPONSE, None),
-        Answer(3, "Decrypt", CALLER, None, KeyUnavailableException("gone")),
+        CallResult(1, "Decrypt", CALLER, RESPONSE, None),
+        CallResult(2, "NodeStatus", CALLER, RESPONSE, None),
+        CallResult(3, "Decrypt", CALLER, None, KeyUnavailableException("gone")),
     ]
-    held, status, refused = await pass_out(gate_of(Refusing()), answers, Origin())
+    held, status, refused = await pass_out(gate_of(Refusing()), answers, RequestOrigin())
     assert held.response is None
     assert held.error is not None
     assert (held.error.message, held.error.retryable) == ("the disk is full", True)
@@ -55,7 +55,9 @@ async def test_floods_of_refusals_are_one_record_a_minute(caller: Caller | None,
     spool = Refusing()
     gate = gate_of(spool)
     for host in range(100):
-        [left] = await pass_out(gate, [Answer(1, "Decrypt", caller, None, refusal)], Origin(f"192.0.2.{host}"))
+        [left] = await pass_out(
+            gate, [CallResult(1, "Decrypt", caller, None, refusal)], RequestOrigin(f"192.0.2.{host}")
+        )
         assert left.error is refusal
     assert spool.records == []
     await gate.small.record()
@@ -70,7 +72,7 @@ async def test_kinds_of_refusals_are_bounded(autojump_clock: Any, nursery: trio.
     gate = gate_of(spool)
     await nursery.start(gate.small.run)
     for network in range(KINDS_MAX + 10):
-        gate.count_refusal(Origin(f"2001:db8:{network:x}::1"), InvalidSignatureException("no"))
+        gate.count_refusal(RequestOrigin(f"2001:db8:{network:x}::1"), InvalidSignatureException("no"))
     await trio.sleep(EVERY_S + 1)
     assert len(spool.records) == KINDS_MAX + 1
     assert sum(record.count for record in spool.records) == KINDS_MAX + 10

@@ -5,10 +5,10 @@ from typing import Any
 
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.records import Table, load_change
-from keycluster.node.audit.answer import Answer
-from keycluster.node.audit.cloudtrail import FIRST_LINK, Writer, render
-from keycluster.node.audit.record import Origin
-from keycluster.node.audit.trail import Trail
+from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
+from keycluster.node.audit.record import RequestOrigin
+from keycluster.node.audit.trail import AuditRecorder
 from tests.node.api.region import KeptAtOnce
 from tests.node.operations.test_store_writes import PASSWORD, TenantContext
 
@@ -19,7 +19,7 @@ class Recorded(TenantContext):
     def __init__(self) -> None:
         super().__init__()
         self.spool = KeptAtOnce()
-        self.trail = Trail(self.spool, cluster_time=self.consensus.cluster_time)  # type: ignore[arg-type]
+        self.trail = AuditRecorder(self.spool, cluster_time=self.consensus.cluster_time)  # type: ignore[arg-type]
         self.events: dict[str, list[dict[str, Any]]] = {}
 
     def write(self, operation: str, request: Any, *, caller: Caller | None = None) -> Any:
@@ -29,10 +29,15 @@ class Recorded(TenantContext):
         change = load_change(self.machine.state, event)
         assert change is not None
         self.trail.note(
-            Answer(1, operation, self.machine.caller, response, None, request), self.machine.caller, Origin(), ""
+            CallResult(1, operation, self.machine.caller, response, None, request),
+            self.machine.caller,
+            RequestOrigin(),
+            "",
         )
         self.trail.note_change(event, change)
-        texts = [render(record, Writer("us-east-1", "n1", "a"), FIRST_LINK) for record in self.spool.records[-2:]]
+        texts = [
+            render(record, CloudTrailWriter("us-east-1", "n1", "a"), FIRST_LINK) for record in self.spool.records[-2:]
+        ]
         assert not any(PASSWORD.encode() in text for text in texts)
         self.events[operation] = [json.loads(text) for text in texts]
         return response

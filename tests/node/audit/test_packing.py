@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.audit.checking.record_chains import breaks_in, pieces_in
 from keycluster.node.audit.frames import encode_frame
-from keycluster.node.audit.packing import Packed, Question, pack
+from keycluster.node.audit.packing import PackRequest, PackResult, pack
 from keycluster.node.audit.reading.events import decode_events
-from keycluster.node.audit.record import VERSION, AuditRecord, Origin, RecordedCaller
-from keycluster.node.audit.trail import Trail
+from keycluster.node.audit.record import VERSION, AuditRecord, RecordedCaller, RequestOrigin
+from keycluster.node.audit.trail import AuditRecorder
 from tests.node.api.region import KeptAtOnce
 
 ACCOUNT = "111122223333"
@@ -30,11 +30,11 @@ VALUES = st.recursive(
 
 
 def record(number: int, operation: str = "DescribeKey", **fields) -> AuditRecord:
-    return AuditRecord(ACCOUNT, number, 18 * 10**17, operation, "", "AKIA", Origin("192.0.2.1"), **fields)
+    return AuditRecord(ACCOUNT, number, 18 * 10**17, operation, "", "AKIA", RequestOrigin("192.0.2.1"), **fields)
 
 
-def packed(segment: bytes) -> Packed:
-    return pack(Question("us-east-1", "n1", "life", 1, segment, {}))
+def packed(segment: bytes) -> PackResult:
+    return pack(PackRequest("us-east-1", "n1", "life", 1, segment, {}))
 
 
 def delivered(*records: AuditRecord) -> tuple[list[dict], int]:
@@ -79,7 +79,9 @@ def test_record_that_cannot_be_decoded_does_not_take_its_frame_along() -> None:
 
 def test_record_that_cannot_be_encoded_is_minimal() -> None:
     spool = KeptAtOnce()
-    Trail(spool, cluster_time=lambda: None).note_region_event("Event", event=bytes(16), time=1, shown={"N": 2**70})
+    AuditRecorder(spool, cluster_time=lambda: None).note_region_event(
+        "Event", event=bytes(16), time=1, shown={"N": 2**70}
+    )
     assert [one.is_minimal for one in spool.records] == [True]
 
 

@@ -13,8 +13,8 @@ from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.node.api.unsigned import anonymous_caller
 from keycluster.node.audit import copies
 from keycluster.node.audit.reading.events import decode_event
-from keycluster.node.audit.record import LOG_IN, Origin
-from keycluster.node.audit.room import SpoolRoom
+from keycluster.node.audit.record import LOG_IN, RequestOrigin
+from keycluster.node.audit.room import SpoolCapacity
 from keycluster.node.operations.handlers import request_type
 from tests.identity_machine import trust_policy
 from tests.node.audit.audited_node import GUEST, OWNER, SOURCE, THIRD, arns, audited_node
@@ -278,14 +278,14 @@ def test_stranger_cannot_flood_the_trail_of_an_owner(node, monkeypatch) -> None:
 
 
 def test_account_beyond_its_share_adds_only_counts(node, monkeypatch) -> None:
-    caller, other, room = node.nobody(GUEST), node.nobody(OWNER), SpoolRoom(4_000)
+    caller, other, room = node.nobody(GUEST), node.nobody(OWNER), SpoolCapacity(4_000)
     room.take("segment", GUEST, 1_001)
     monkeypatch.setattr(node.server.dispatch, "_room", room)
     node.begin_trail(room)
     for operation in ("ListKeys", "CreateKey", "GenerateRandom", "NodeStatus", "MadeUp"):
         call = node.call(caller, operation)
         assert (bool(call.code), call.records) == (True, {})
-    node.run(node.gate.record, LOG_IN, caller, Origin(SOURCE))
+    node.run(node.gate.record, LOG_IN, caller, RequestOrigin(SOURCE))
     assert node.spool.records == []
     assert node.call(other, "ListKeys").records.keys() == {OWNER}
     node.run(node.gate.small.record)

@@ -1,13 +1,13 @@
 """No account fills the spool, and the last of it is for changes."""
 
-from keycluster.node.audit.room import ACCOUNT_PART, ACCOUNT_TEXT, CONTROL_PART, FULL_TEXT, SpoolRoom
+from keycluster.node.audit.room import ACCOUNT_PART, ACCOUNT_TEXT, CONTROL_PART, FULL_TEXT, SpoolCapacity
 
 BYTES = 4_000
 
 
 def test_account_has_a_share() -> None:
     """Others go on, and the account does as soon as its records are delivered."""
-    room = SpoolRoom(BYTES)
+    room = SpoolCapacity(BYTES)
     room.take("1", "greedy", BYTES // ACCOUNT_PART)
     assert not room.is_tight
     room.take("2", "greedy", 1)
@@ -20,7 +20,7 @@ def test_account_has_a_share() -> None:
 
 
 def test_the_last_tenth_is_for_changes() -> None:
-    room = SpoolRoom(BYTES)
+    room = SpoolCapacity(BYTES)
     for number in range(10):
         room.take("1", f"{number}", BYTES // 10)
     assert room.total == BYTES > BYTES - BYTES // CONTROL_PART
@@ -33,7 +33,7 @@ def test_the_last_tenth_is_for_changes() -> None:
 
 
 def test_trouble_stops_everybody() -> None:
-    room = SpoolRoom(BYTES)
+    room = SpoolCapacity(BYTES)
     room.report("the disk burns")
     assert room.is_tight
     assert room.refusal("any", is_change=True) == "the disk burns"
@@ -42,7 +42,7 @@ def test_trouble_stops_everybody() -> None:
 
 
 def test_another_process_refuses_as_the_member_s_does() -> None:
-    first, other = SpoolRoom(BYTES), SpoolRoom(BYTES)
+    first, other = SpoolCapacity(BYTES), SpoolCapacity(BYTES)
 
     def exchange() -> None:
         for segment, sizes in other.hand_over().items():
@@ -50,7 +50,7 @@ def test_another_process_refuses_as_the_member_s_does() -> None:
                 first.take(segment, account, size)
         other.be_told(first.sums())
 
-    def refusals(room: SpoolRoom) -> list[str]:
+    def refusals(room: SpoolCapacity) -> list[str]:
         return [room.refusal(account, is_change=False) if room.is_tight else "" for account in ("greedy", "new")]
 
     first.take("1", "greedy", BYTES // ACCOUNT_PART)

@@ -11,15 +11,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keycluster.node.audit.frames import Damage, encode_frame, parse_segment_name, read_segment, segment_name
-from keycluster.node.audit.record import AuditRecord, Origin
-from keycluster.node.audit.spool import AGAIN_S, FREE_BYTES_MIN, HUNG_TEXT, KEPT_S_MAX, NotKept, Spool
+from keycluster.node.audit.record import AuditRecord, RequestOrigin
+from keycluster.node.audit.spool import AGAIN_S, FREE_BYTES_MIN, HUNG_TEXT, KEPT_S_MAX, RecordNotDurable, Spool
 from keycluster.simulations.disk import CrashDisk
 
 FOLDER = Path("/audit")
 
 
 def record(number: int, account: str = "111122223333") -> AuditRecord:
-    return AuditRecord(account, number, number, "Encrypt", "", "AKIA", Origin("192.0.2.1"))
+    return AuditRecord(account, number, number, "Encrypt", "", "AKIA", RequestOrigin("192.0.2.1"))
 
 
 def put(spool: Spool, number: int, account: str = "111122223333") -> None:
@@ -141,7 +141,7 @@ async def test_no_answer_leaves_while_the_disk_refuses(nursery: trio.Nursery, au
     disk.bytes_max = 0
     for number in (1, 2):
         put(spool, number)
-        with trio.fail_after(KEPT_S_MAX * 2), pytest.raises(NotKept):
+        with trio.fail_after(KEPT_S_MAX * 2), pytest.raises(RecordNotDurable):
             await spool.kept()
     assert spool.room.refusal("111122223333", is_change=True)
     disk.bytes_max = None
@@ -158,7 +158,7 @@ async def test_hung_disk_holds_up_nobody(nursery: trio.Nursery, autojump_clock: 
     await nursery.start(spool.run)
     disk.delay_s = 60.0
     put(spool, 1)
-    with trio.fail_after(KEPT_S_MAX * 2), pytest.raises(NotKept):
+    with trio.fail_after(KEPT_S_MAX * 2), pytest.raises(RecordNotDurable):
         await spool.kept()
     disk.delay_s = 0.0
     await trio.sleep(61.0)
@@ -189,7 +189,7 @@ async def test_deleted_file_is_noticed(nursery: trio.Nursery, autojump_clock: An
     await spool.kept()
     disk.remove(FOLDER / segment_name("a", 1))
     put(spool, 2)
-    with pytest.raises(NotKept):
+    with pytest.raises(RecordNotDurable):
         await spool.kept()
     await trio.sleep(AGAIN_S * 2)
     assert on_disk(disk) == [2]

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keycluster.cluster.environment import Bucket, Environment, ObjectStoreUnfit
-from keycluster.node.audit.folder import FolderStore
+from keycluster.node.audit.folder import DirectoryStore
 from keycluster.node.audit.stores import object_store
 from keycluster.node.config import NodeConfig, parse_config
 from keycluster.node.system.environment import real_environment
@@ -40,7 +40,7 @@ def environment() -> Environment:
 )
 def test_folders_are_kept_in_order(environment: Environment, audit: str, place: str) -> None:
     store, actors = object_store(node(audit), environment)
-    assert isinstance(store, FolderStore)
+    assert isinstance(store, DirectoryStore)
     assert str(store) == place
     assert [actor.name for actor in actors] == ["audit retention"]
 

@@ -13,13 +13,13 @@ from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import DisabledException, ThrottlingException
 from keycluster.node.audit import use_reports
-from keycluster.node.audit.answer import Answer
-from keycluster.node.audit.cloudtrail import Writer, event_id, uuid_text
+from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.cloudtrail import CloudTrailWriter, event_id, uuid_text
 from keycluster.node.audit.key_uses import KeyUses
-from keycluster.node.audit.record import Origin
-from keycluster.node.audit.room import SpoolRoom
-from keycluster.node.audit.trail import Trail
-from keycluster.node.audit.use_reports import UseReports
+from keycluster.node.audit.record import RequestOrigin
+from keycluster.node.audit.room import SpoolCapacity
+from keycluster.node.audit.trail import AuditRecorder
+from keycluster.node.audit.use_reports import KeyUseReporter
 from tests.applying_context import ApplyingContext
 from tests.node.api.region import KeptAtOnce
 
@@ -30,7 +30,7 @@ REQUEST_ID = "040cce3e-9ef3-4651-b8cf-e47c9bafdc9b"
 class Spool(KeptAtOnce):
     def __init__(self) -> None:
         super().__init__()
-        self.room = SpoolRoom()
+        self.room = SpoolCapacity()
 
     async def finish(self) -> None:
         await trio.lowlevel.checkpoint()
@@ -42,8 +42,8 @@ class Node:
     def __init__(self, region: "Region", name: str) -> None:
         self.region, self.name = region, name
         self.spool, self.uses = Spool(), KeyUses(name)
-        self.trail = Trail(self.spool, cluster_time=region.consensus.cluster_time, uses=self.uses)  # type: ignore[arg-type]
-        self.reports = UseReports(
+        self.trail = AuditRecorder(self.spool, cluster_time=region.consensus.cluster_time, uses=self.uses)  # type: ignore[arg-type]
+        self.reports = KeyUseReporter(
             self.uses,
             node=region.context.node,
             consensus=region.consensus,
@@ -53,7 +53,7 @@ class Node:
 
     def answers(self, operation: str, response: Any, error: Any = None) -> None:
         caller: Caller = self.region.machine.caller
-        self.trail.note(Answer(1, operation, caller, response, error), caller, Origin(), REQUEST_ID)
+        self.trail.note(CallResult(1, operation, caller, response, error), caller, RequestOrigin(), REQUEST_ID)
 
     def encrypts(self, *keys: str) -> None:
         for key in keys:
@@ -84,7 +84,7 @@ async def test_first_use_is_reported_with_the_event_of_its_record() -> None:
     used, record = region.use_of(key), node.spool.records[-1]
     assert used is not None
     assert (used.time, used.operation) == (record.time, "Encrypt")
-    assert uuid_text(used.event) == event_id(record, Writer("", "", "life"))
+    assert uuid_text(used.event) == event_id(record, CloudTrailWriter("", "", "life"))
     assert uuid_text(used.request) == REQUEST_ID
     assert node.uses.noted == {}, "the region knows it"
 

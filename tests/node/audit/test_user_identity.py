@@ -10,14 +10,14 @@ from keycluster.cluster.schema.commands import Caller, web_identity_caller
 from keycluster.cluster.schema.records import WebIdentity
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime
 from keycluster.cluster.wire.operations import EncryptResponse
-from keycluster.node.audit.answer import Answer
-from keycluster.node.audit.cloudtrail import FIRST_LINK, Writer, render
-from keycluster.node.audit.record import AuditRecord, Origin, RecordedCaller, RoleSession
-from keycluster.node.audit.trail import Trail
+from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
+from keycluster.node.audit.record import AuditRecord, RecordedCaller, RequestOrigin, RoleSession
+from keycluster.node.audit.trail import AuditRecorder
 from tests.node.audit.reading.delivered import ACCESS_KEY, ACCOUNT, OTHER, arn, record
 
 BEGUN = ClusterTime(1_766_203_413 * SECOND)
-WRITER = Writer("us-east-1", "n1", "a")
+WRITER = CloudTrailWriter("us-east-1", "n1", "a")
 ISSUER = "oidc.example.com:8443/id/EXAMPLE"
 ROLE = f"arn:aws:iam::{ACCOUNT}:role/team/app"
 OF_SESSION = {
@@ -113,13 +113,13 @@ class Spool:
 def test_use_of_a_shared_key_is_on_record_in_both_accounts() -> None:
     """The key's account sees who it was, and not their access key. One id joins the two events."""
     spool = Spool()
-    trail = Trail(spool, cluster_time=lambda: BEGUN)  # type: ignore[arg-type]
+    trail = AuditRecorder(spool, cluster_time=lambda: BEGUN)  # type: ignore[arg-type]
     caller = Caller(
         AccountId(OTHER), f"arn:aws:iam::{OTHER}:user/carol", "AKIACAROL", 1, "192.0.2.1", identity="AIDACAROL"
     )
     key = arn("12345678-12ab-34cd-56ef-1234567890ab")
     response = EncryptResponse(ciphertext_blob=bytes(100), key_id=key, encryption_algorithm="SYMMETRIC_DEFAULT")
-    trail.note(Answer(1, "Encrypt", caller, response, None), caller, Origin("192.0.2.1"), "")
+    trail.note(CallResult(1, "Encrypt", caller, response, None), caller, RequestOrigin("192.0.2.1"), "")
     of_caller, of_owner = (rendered(spool.records[account]) for account in (OTHER, ACCOUNT))
     assert of_caller["userIdentity"]["userName"] == "carol"
     assert of_owner["userIdentity"] == {"type": "AWSAccount", "principalId": "AIDACAROL", "accountId": OTHER}

@@ -18,8 +18,8 @@ from keycluster.cluster.wire.errors import (
     LimitExceededException,
     NotFoundException,
 )
-from keycluster.node.backup.maker import BackupMaker
-from keycluster.node.consensus.interface import NoRoomForCopy
+from keycluster.node.backup.maker import BackupProducer
+from keycluster.node.consensus.interface import NoSpaceForCopy
 from keycluster.node.identity.recovery_key import derive_recovery_key, seal_recovery_key
 from keycluster.node.system.environment import RealDisk, RealEntropy
 from tests.context_on_memory import NOW, REGION, MemoryState, StillConsensus
@@ -36,7 +36,7 @@ class CopyingConsensus(StillConsensus):
 
     async def copy_state(self, path: Path) -> SnapshotMeta:
         if not self.has_room:
-            raise NoRoomForCopy
+            raise NoSpaceForCopy
         RealDisk().write_at(path, 0, bytes(1_000_000))
         return SnapshotMeta(self.view.applied_index, Term(1), Membership((NodeId("node-a"),)), None)
 
@@ -62,8 +62,8 @@ def consensus() -> CopyingConsensus:
 
 
 @pytest.fixture
-def maker(tmp_path: Path, consensus: CopyingConsensus) -> BackupMaker:
-    return BackupMaker(
+def maker(tmp_path: Path, consensus: CopyingConsensus) -> BackupProducer:
+    return BackupProducer(
         region=REGION,
         path=tmp_path / "copy",
         consensus=consensus,
@@ -74,7 +74,7 @@ def maker(tmp_path: Path, consensus: CopyingConsensus) -> BackupMaker:
 
 
 async def test_a_copy_goes_once_nobody_reads_it(
-    maker: BackupMaker, tmp_path: Path, autojump_clock: trio.testing.MockClock
+    maker: BackupProducer, tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
     """Soon after its last part was read, or a minute after its reader has gone away."""
     async with trio.open_nursery() as nursery:
@@ -100,7 +100,7 @@ async def test_a_copy_goes_once_nobody_reads_it(
         nursery.cancel_scope.cancel()
 
 
-async def test_the_next_backup_needn_t_wait_for_one_that_is_done(maker: BackupMaker) -> None:
+async def test_the_next_backup_needn_t_wait_for_one_that_is_done(maker: BackupProducer) -> None:
     first = await maker.begin()
     for number in range(first.parts):
         await maker.read(first.id, number)
@@ -132,7 +132,7 @@ def no_recovery_key(consensus: CopyingConsensus) -> None:
     ],
 )
 async def test_no_backup_is_better_than_a_bad_one(
-    maker: BackupMaker,
+    maker: BackupProducer,
     consensus: CopyingConsensus,
     trouble: Callable[[CopyingConsensus], None],
     refusal: type[Exception],

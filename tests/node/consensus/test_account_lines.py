@@ -5,13 +5,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
-from keycluster.node.consensus.account_lines import BURST_S, IDLE_LINES_MAX, UNITS_A_SECOND, AccountLines
+from keycluster.node.consensus.account_lines import BURST_S, IDLE_LINES_MAX, UNITS_A_SECOND, AccountWriteQueues
 
 
 async def test_a_busy_account_waits_for_itself_alone() -> None:
     """In order: a small command doesn't overtake a large one of the same account."""
     gone: list[str] = []
-    lines = AccountLines[str](gone.append, units_max=4)
+    lines = AccountWriteQueues[str](gone.append, units_max=4)
     for units, item in ((3, "a1"), (3, "a2"), (1, "a3")):
         lines.enter("a", units, item)
     lines.enter("b", 9, "b1")  # Larger than the bound: it goes alone.
@@ -27,7 +27,7 @@ async def test_large_items_keep_a_pace(autojump_clock: MockClock) -> None:
     """Small ones, and those of others, go at once. After a leader's fall nobody waits."""
     gone: list[tuple[str, float]] = []
     leads = True
-    lines = AccountLines[str](lambda item: gone.append((item, trio.current_time())), keeps_pace=lambda: leads)
+    lines = AccountWriteQueues[str](lambda item: gone.append((item, trio.current_time())), keeps_pace=lambda: leads)
     begin = trio.current_time()
 
     def send(account: str, units: int) -> None:
@@ -57,7 +57,7 @@ async def test_large_items_keep_a_pace(autojump_clock: MockClock) -> None:
 
 async def test_idle_accounts_are_forgotten(autojump_clock: MockClock) -> None:
     """Unless they were ahead of their pace just now: else they could start anew all the time."""
-    lines = AccountLines[str](lambda _: None)
+    lines = AccountWriteQueues[str](lambda _: None)
     for number in range(IDLE_LINES_MAX):
         lines.enter(str(number), 1, "")
         lines.leave(str(number), 1)
@@ -72,7 +72,7 @@ async def test_idle_accounts_are_forgotten(autojump_clock: MockClock) -> None:
 async def test_everything_goes_in_the_end(items: list[tuple[str, int]]) -> None:
     """Once each, never more than the bound at once unless alone, and in order."""
     under_way: list[tuple[str, int]] = []
-    lines = AccountLines[tuple[str, int]](under_way.append, units_max=8)
+    lines = AccountWriteQueues[tuple[str, int]](under_way.append, units_max=8)
     for account, units in items:
         lines.enter(account, units, (account, units))
     done = []

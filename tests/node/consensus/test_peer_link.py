@@ -15,10 +15,10 @@ from keycluster.cluster.types import LogIndex, NodeId, Term
 from keycluster.cluster.versions import KNOWN, Versions
 from keycluster.node.consensus.peer_link import (
     LENGTH_BYTES,
-    Farewell,
     Hello,
     LeaseTiming,
     PeerProtocolError,
+    Rejection,
     agree,
     decode_messages,
     decode_opening,
@@ -73,7 +73,7 @@ def test_opening_round_trip() -> None:
     for opening in (
         Hello(KNOWN, "us-east-1", NodeId("n1"), (Term(4), LogIndex(17)), TIMING),
         Hello(KNOWN, "us-east-1", NodeId("n1"), None, TIMING),
-        Farewell("removed"),
+        Rejection("removed"),
     ):
         assert decode_opening(body_of(encode_opening(opening)), region="us-east-1", versions=KNOWN) == opening
 

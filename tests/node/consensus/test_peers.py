@@ -19,16 +19,16 @@ from keycluster.node.consensus import peers as module
 from keycluster.node.consensus.peer_link import (
     LENGTH_BYTES,
     PEER_FRAME_BYTES_MAX,
-    Farewell,
     FrameReader,
     Hello,
     LeaseTiming,
     Opening,
+    Rejection,
     decode_opening,
     encode_opening,
     frame_of,
 )
-from keycluster.node.consensus.peers import Peer, Peers, TurnedAway
+from keycluster.node.consensus.peers import Peer, Peers, RejectedByPeer
 from keycluster.node.system.environment import RealEntropy
 from keycluster.node.system.network import RealNetwork
 from tests.node.region_on_disk import TIMING
@@ -233,18 +233,18 @@ async def test_a_removed_node_is_told_and_ends(parties: Parties) -> None:
     with pytest.raises(ExceptionGroup) as raised:
         async with running(b, a):
             await trio.sleep_forever()
-    assert raised.group_contains(TurnedAway, match="was removed")
+    assert raised.group_contains(RejectedByPeer, match="was removed")
     async with running(b):
         stream = await dial(parties, a, b)
         await stream.send_all(hello("n1"))
-        assert isinstance(await answer_of(stream), Farewell)
+        assert isinstance(await answer_of(stream), Rejection)
 
 
 async def test_a_node_that_a_member_says_farewell_to_ends(parties: Parties) -> None:
     """The member was told to go on without it, and calls to say so. Whoever isn't known says nothing."""
     a, b, c = (Member(parties, name) for name in ("n1", "n2", "n3"))
     b.knows(a)
-    farewell = encode_opening(Farewell("the region goes on without n2"))
+    farewell = encode_opening(Rejection("the region goes on without n2"))
 
     async def call() -> None:
         async with running(b):
@@ -257,7 +257,7 @@ async def test_a_node_that_a_member_says_farewell_to_ends(parties: Parties) -> N
 
     with pytest.raises(ExceptionGroup) as raised:
         await call()
-    assert raised.group_contains(TurnedAway, match="without n2")
+    assert raised.group_contains(RejectedByPeer, match="without n2")
 
 
 async def test_a_rolled_back_node_ends(parties: Parties) -> None:
@@ -527,7 +527,7 @@ async def test_release_that_is_too_old_is_told_so(parties: Parties) -> None:
         stream = await dial(parties, a, b)
         await stream.send_all(hello("n1", versions=OLDER))
         answer = await answer_of(stream)
-        assert isinstance(answer, Farewell)
+        assert isinstance(answer, Rejection)
         assert "install a newer one" in answer.reason
         assert await is_closed(stream)
         assert b.told == []
@@ -551,4 +551,4 @@ async def test_streams_of_older_releases_close_when_the_version_rises(parties: P
 
     with pytest.raises(ExceptionGroup) as raised:
         await rise()
-    assert raised.group_contains(TurnedAway)
+    assert raised.group_contains(RejectedByPeer)

@@ -29,7 +29,7 @@ from keycluster.cluster.types import SECOND, AccountId, Instant, LogIndex, NodeI
 from keycluster.cluster.wire.errors import LimitExceededException, ThrottlingException
 from keycluster.node.consensus import proposals as module
 from keycluster.node.consensus.command_cost import UNIT_BYTES
-from keycluster.node.consensus.interface import NobodyLeads
+from keycluster.node.consensus.interface import NoLeader
 from keycluster.node.consensus.proposals import FORWARD_AGAIN_S, HELD_S_MAX, Proposals
 from keycluster.node.system.environment import RealClock, RealEntropy
 from keycluster.node.system.suspension import SUSPENDED_NS_MAX, WatchedClock
@@ -207,7 +207,7 @@ async def test_a_command_is_not_held_for_ever(
     await trio.sleep(0.4)
     assert bench.results == {}
     await trio.sleep(0.2)
-    assert isinstance(bench.results[b"a"], NobodyLeads)
+    assert isinstance(bench.results[b"a"], NoLeader)
     assert trio.current_time() - began < HELD_S_MAX + 0.2
     assert bench.proposals.statistics().under_way == 0
 
@@ -222,7 +222,7 @@ async def test_a_command_whose_leader_was_lost_is_held_as_long(
     bench.lead(None, 3)
     await trio.sleep(2 * HELD_S_MAX)
     refusal = bench.results[b"a"]
-    assert isinstance(refusal, NobodyLeads)
+    assert isinstance(refusal, NoLeader)
     assert refusal.retryable
     assert refusal.may_be_made
 
@@ -304,7 +304,7 @@ async def test_an_unreachable_leader_is_not_tried_for_ever(
     await trio.sleep(HELD_S_MAX - 0.1)
     assert bench.results == {}
     await trio.sleep(0.5)
-    assert isinstance(bench.results[b"a"], NobodyLeads)
+    assert isinstance(bench.results[b"a"], NoLeader)
 
 
 async def test_a_lost_lead_sends_own_commands_to_the_next_leader(bench: Bench, nursery: trio.Nursery) -> None:
@@ -608,7 +608,7 @@ async def _random_walk(steps: list[str]) -> None:
         await trio.testing.wait_all_tasks_blocked()
         live = [command for command, scope in zip(log, scopes, strict=True) if not scope.cancel_called]
         ends = [(bench.results[command], Outcome(ok=command)) for command in live]
-        assert all(end == own or isinstance(end, NobodyLeads) for end, own in ends)
+        assert all(end == own or isinstance(end, NoLeader) for end, own in ends)
         left = bench.proposals.statistics()
         assert (left.under_way, left.forwarded, left.in_log) == (0, 0, 0)
         nursery.cancel_scope.cancel()

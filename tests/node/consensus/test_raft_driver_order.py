@@ -22,7 +22,7 @@ from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import MILLISECOND, SECOND, Instant, LogIndex, NodeId, Term, WallTime
 from keycluster.node.consensus import raft_driver, snapshot_files
 from keycluster.node.consensus.raft_driver import LogRetention, RaftDriver, Touched
-from keycluster.node.consensus.store_work import StoreWork
+from keycluster.node.consensus.store_work import StoreExecutor
 from keycluster.node.data_folder import Stores
 
 T = TypeVar("T")
@@ -82,7 +82,7 @@ class Bench:
             stores=cast(Stores, stores),
             clock=TrioClock(),
             disk=cast(Disk, self),
-            work=StoreWork(cast(Disk, self), Path()),
+            work=StoreExecutor(cast(Disk, self), Path()),
             apply_entry=lambda tx, applied: Outcome(),
             send=lambda peer, message: self.note(f"send to {peer}"),
             listener=self,

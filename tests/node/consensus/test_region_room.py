@@ -10,8 +10,8 @@ from keycluster.cluster.environment import Disk
 from keycluster.cluster.peer_messages import RoomLeft
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.types import NodeId
-from keycluster.node.consensus.region_room import FLOOR_BYTES, MEASURE_EVERY_S, RegionRoom
-from keycluster.node.consensus.store_work import StoreWork
+from keycluster.node.consensus.region_room import FLOOR_BYTES, MEASURE_EVERY_S, DiskSpaceMonitor
+from keycluster.node.consensus.store_work import StoreExecutor
 
 N1, N2, N3, LEARNER = (NodeId(name) for name in ("n1", "n2", "n3", "n4"))
 FULL, ROOMY = RoomLeft(FLOOR_BYTES - 1), RoomLeft(FLOOR_BYTES)
@@ -36,9 +36,9 @@ class Voter:
     def __init__(self, *, version: int = 2) -> None:
         self.disk = FillingDisk()
         self.sent: list[tuple[NodeId, RoomLeft]] = []
-        self.room = RegionRoom(
+        self.room = DiskSpaceMonitor(
             node=N1,
-            work=StoreWork(cast(Disk, self.disk), Path()),
+            work=StoreExecutor(cast(Disk, self.disk), Path()),
             membership=lambda: Membership(voters=(N1, N2, N3), learners=(LEARNER,)),
             region_version=lambda: version,
             connected=lambda: [N2, LEARNER],

@@ -26,9 +26,9 @@ from keycluster.cluster.wire.hsm import (
 )
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.node.hsm.ceremony import join_cluster
-from keycluster.node.hsm.client import Client
+from keycluster.node.hsm.client import ClientSession
 from keycluster.node.hsm.facts import KMIP_OBJECT
-from keycluster.node.hsm.kmip.shared_objects import Weight
+from keycluster.node.hsm.kmip.shared_objects import VersionStep
 from keycluster.node.hsm.kmip.spec import Operation, ResultReason
 from keycluster.node.hsm.officer import OfficerFailed
 from keycluster.node.hsm.run import HsmNode
@@ -39,7 +39,7 @@ from tests.node.hsm.kmip.kmip_cluster import call, create, name, named
 SEEDS = int(os.environ.get("HSM_MODEL_SEEDS", "30" if FULL else "3"))
 STEPS = 80
 LIVING_MAX = 4
-REGION = Client("region", b"", "", HsmRole.USER, KMS_USER, epoch=1)
+REGION = ClientSession("region", b"", "", HsmRole.USER, KMS_USER, epoch=1)
 
 
 @dataclass
@@ -75,7 +75,7 @@ class Object:
 
     def is_at(self, node: HsmNode) -> bool:
         fact = node.sharing.store.get(FactKind.OBJECT, KMIP_OBJECT + self.uid.encode())
-        return fact is not None and (not self.is_deleted or fact.version > Weight.DESTRUCTION)
+        return fact is not None and (not self.is_deleted or fact.version > VersionStep.DESTRUCTION)
 
     async def is_served(self, node: HsmNode) -> bool:
         answer = await call(node, Operation.GET, [named(self.uid)])

@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, KeyFact, MemberFact, PasswordHash, UserFact
 from keycluster.node.hsm.fact_store import FactStore
-from keycluster.node.hsm.facts import FactRefused, Signer, check_fact, key_fact_name, material_name, supersedes
-from keycluster.node.hsm.sharing import Membership, Sharing
+from keycluster.node.hsm.facts import FactRefused, FactSigner, check_fact, key_fact_name, material_name, supersedes
+from keycluster.node.hsm.sharing import MemberIdentity, ReplicatedState
 from keycluster.node.hsm.token.software import SoftwareToken
 from keycluster.node.identity.pki import new_private_key, public_key_of_private
 from keycluster.node.system.environment import RealDisk, RealEntropy
@@ -30,7 +30,7 @@ NAMES = 3
 ORIGINS = ("hsm-a", "hsm-b")
 ENTROPY = RealEntropy()
 KEYS = {name: new_private_key(ENTROPY) for name in (OFFICER, *ORIGINS, "stranger")}
-SIGNERS = {name: Signer(CLUSTER, name, key) for name, key in KEYS.items()}
+SIGNERS = {name: FactSigner(CLUSTER, name, key) for name, key in KEYS.items()}
 PUBLIC = {name: public_key_of_private(key) for name, key in KEYS.items()}
 MEMBERS = [
     SIGNERS[OFFICER].say(FactKind.MEMBER, name.encode(), MemberFact(name[-1], "127.0.0.1:1", PUBLIC[name], "software"))
@@ -66,13 +66,13 @@ def test_the_same_fact_counts_in_every_order(facts: list[Fact], seed: random.Ran
 
 
 @contextmanager
-def member(folder: Path, name: str) -> Iterator[tuple[Sharing, SoftwareToken]]:
+def member(folder: Path, name: str) -> Iterator[tuple[ReplicatedState, SoftwareToken]]:
     disk = RealDisk()
     store = FactStore.open(folder / name / "facts", key=bytes(32), disk=disk, entropy=ENTROPY)
     token = SoftwareToken(folder / name, secret=bytes(32), disk=disk, entropy=ENTROPY)
-    me = Membership(CLUSTER, NodeId(name), name[-1], PUBLIC[OFFICER])
+    me = MemberIdentity(CLUSTER, NodeId(name), name[-1], PUBLIC[OFFICER])
     try:
-        yield Sharing(me, store=store, token=token, disk=disk, signer=SIGNERS[name]), token
+        yield ReplicatedState(me, store=store, token=token, disk=disk, signer=SIGNERS[name]), token
     finally:
         store.close()
 
@@ -113,7 +113,7 @@ def test_members_that_learn_in_another_order_have_the_same_keys(
         trio.run(run, Path(folder))
 
 
-async def key_facts(*members: Sharing) -> list[Fact]:
+async def key_facts(*members: ReplicatedState) -> list[Fact]:
     """Some names, for each of which both members have made a key, as others tell of them after a loss of both disks."""
     facts = []
     for sharing in members:
@@ -138,7 +138,7 @@ def test_nobody_speaks_for_others() -> None:
     check_fact(good, cluster_id=CLUSTER, key_of=PUBLIC.get)
     assert "hasn't signed" in refusal(msgspec.structs.replace(good, origin="hsm-b"))
     assert "hasn't signed" in refusal(msgspec.structs.replace(good, version=2))
-    assert "hasn't signed" in refusal(Signer("cluster-other", "hsm-a", KEYS["hsm-a"]).say(FactKind.USER, b"x"))
+    assert "hasn't signed" in refusal(FactSigner("cluster-other", "hsm-a", KEYS["hsm-a"]).say(FactKind.USER, b"x"))
     assert "is no member" in refusal(SIGNERS["stranger"].say(FactKind.USER, b"x"))
     assert "only the officer" in refusal(SIGNERS["hsm-a"].say(FactKind.MEMBER, b"hsm-c"))
     assert "named by the member" in refusal(SIGNERS["hsm-a"].say(FactKind.KEY, bytes(16) + b"hsm-b"))

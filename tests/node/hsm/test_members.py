@@ -24,8 +24,8 @@ from keycluster.cluster.wire.hsm_facts import FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import ChangeMember, Facts, HsmStatus, ReadFacts, ReadStatus, TakeFacts, Taken
 from keycluster.node.hsm.ceremony import found_cluster, join_cluster
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.fact_store import Change
-from keycluster.node.hsm.facts import Signer
+from keycluster.node.hsm.fact_store import StoreUpdate
+from keycluster.node.hsm.facts import FactSigner
 from keycluster.node.hsm.officer import OfficerFailed
 from keycluster.node.hsm_link import LinkLost, connected
 from keycluster.node.identity.pki import new_private_key
@@ -121,7 +121,7 @@ async def test_strangers_stay_outside(tmp_path: Path) -> None:
             ) as link:
                 await link.log_in(KMS_USER, cluster.password)
         # Whoever has a certificate, but isn't a member, can't act as one or make itself one.
-        stranger = Signer(cluster.cluster_id, "hsm-x", new_private_key(cluster.environment.entropy))
+        stranger = FactSigner(cluster.cluster_id, "hsm-x", new_private_key(cluster.environment.entropy))
         member = MemberFact("x", "127.0.0.1:1", b"", "software")
         fact = stranger.say(FactKind.MEMBER, b"hsm-x", member)
         async with cluster.link(0, identity=cluster.new_client("hsm-x"), log_in=False) as link:
@@ -168,7 +168,7 @@ async def test_a_member_with_a_full_disk_refuses_changes_and_goes_on(tmp_path: P
         store = cluster.running[0].sharing.store
         write = store.write
 
-        def refuse(_change: Change) -> None:
+        def refuse(_change: StoreUpdate) -> None:
             raise DiskFull(tmp_path, "full")
 
         store.write = refuse  # type: ignore[method-assign]

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from keycluster.cli.hsm_tenant import read_secret, read_secret_variants, unlock_tenant
 from keycluster.cli.main import main
 from keycluster.cluster.wire.hsm import KeyMade, MakeKey
-from keycluster.node.hsm.tenant import Known, TenantMissing, new_tenant, write_known, write_tenant
+from keycluster.node.hsm.tenant import KnownCluster, TenantMissing, new_tenant, write_known, write_tenant
 from keycluster.node.system.environment import real_environment
 from tests.node.hsm.kmip.kmip_cluster import Files, KmipCluster, in_thread, kmip_cluster
 from tests.node.hsm.kmip.test_pykmip import create, get
@@ -32,7 +32,7 @@ class Desk:
         hsm, environment = cluster.hsm, cluster.hsm.environment
         disk = environment.disk
         write_tenant(folder / "tenant", hsm.tenant, PASSPHRASE.encode(), disk=disk, entropy=environment.entropy)
-        write_known(folder / "tenant", Known(hsm.cluster_id, tuple(hsm.members)), disk=disk)
+        write_known(folder / "tenant", KnownCluster(hsm.cluster_id, tuple(hsm.members)), disk=disk)
         (folder / "passphrase").write_text(f"{PASSPHRASE}\r\n", encoding="utf-16", newline="")
 
     async def run(self, *words: str, status: int = 0):

@@ -8,7 +8,7 @@ from typing import Any
 import trio
 
 from keycluster.cluster.schema.records import load_authority
-from keycluster.node.hsm.tenant import Known, write_known, write_tenant
+from keycluster.node.hsm.tenant import KnownCluster, write_known, write_tenant
 from keycluster.node.identity.pki import AuthorityName, to_pem
 from tests.node.hsm.cluster_in_process import HsmCluster
 from tests.node.region_in_process import ACCESS_KEY, RegionInProcess
@@ -39,7 +39,7 @@ async def register(cluster: HsmCluster, region: RegionInProcess, folder: Path) -
     tenant, disk = folder / "tenant", cluster.environment.disk
     if not tenant.exists():
         write_tenant(tenant, cluster.tenant, PASSPHRASE.encode(), disk=disk, entropy=cluster.environment.entropy)
-    write_known(tenant, Known(cluster.cluster_id, tuple(cluster.members)), disk=disk)
+    write_known(tenant, KnownCluster(cluster.cluster_id, tuple(cluster.members)), disk=disk)
     (folder / "passphrase").write_text(PASSPHRASE)
     command = [sys.executable, "-m", "keycluster", "hsm", "register", "--json", "--tenant", str(tenant)]
     command += ["--passphrase-file", str(folder / "passphrase"), "--endpoints", str(write_endpoints(folder, region))]

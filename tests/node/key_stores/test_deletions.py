@@ -15,7 +15,7 @@ from keycluster.cluster.wire.hsm import Keys, ListKeys
 from keycluster.node.key_stores import deletions
 from keycluster.node.key_stores.deletions import HsmDeletions
 from keycluster.node.key_stores.sessions import KeyStoreSessions
-from keycluster.node.operations.ask_store import AskStore
+from keycluster.node.operations.ask_store import KeyStoreRequest
 from keycluster.node.operations.store_writes import create_key_in_store
 from keycluster.node.system.environment import real_environment
 from tests.applying_context import NODE, ApplyingContext
@@ -28,7 +28,7 @@ async def create_key(region: TenantRegion, sessions: KeyStoreSessions, store: st
     call = region.call("CreateKey", None)
     call.request_id = region.cluster.environment.entropy.random_bytes(16)
     ask = create_key_in_store(call, store, "", None, ())
-    assert isinstance(ask, AskStore)
+    assert isinstance(ask, KeyStoreRequest)
     deadline = trio.current_time() + 20
     while not sessions.is_ready(store):  # `until_ready` also returns once there are links at all.
         await sessions.until_ready(store, deadline=deadline)

@@ -13,7 +13,7 @@ from keycluster.cluster.wire.hsm import GenerateRandom, Spread
 from keycluster.cluster.wire.hsm_facts import OFFICER, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import SetPassword
 from keycluster.node.hsm.ceremony import renew_member
-from keycluster.node.hsm.facts import Signer
+from keycluster.node.hsm.facts import FactSigner
 from keycluster.node.identity.pki import new_private_key
 from keycluster.node.key_stores.monitor import KeyStoreMonitor, member_changes
 from tests.applying_context import NODE
@@ -83,7 +83,7 @@ async def test_the_region_follows_removals_joins_and_moves(tmp_path: Path) -> No
 
         assert member_changes(watched.record, before) == ((), ())  # From an HSM that lags.
         forged = MemberFact("x", address, b"key", "software")
-        stranger = Signer(cluster.cluster_id, OFFICER, new_private_key(cluster.environment.entropy))
+        stranger = FactSigner(cluster.cluster_id, OFFICER, new_private_key(cluster.environment.entropy))
         assert member_changes(watched.record, [stranger.say(FactKind.MEMBER, b"x", forged)]) == ((), ())
         signed = cluster.tenant.signer.say(FactKind.MEMBER, b"x", forged)
         assert member_changes(watched.record, [replace(signed, version=2)]) == ((), ())

@@ -13,7 +13,7 @@ from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId
 from keycluster.node.consensus.peers import Peer
 from keycluster.node.membership.actor import ARRIVES_NS, CATCHES_UP_NS, is_awaited
 from keycluster.node.membership.bootstrap import NO_MEMBERSHIP
-from keycluster.node.membership.directory import Directory
+from keycluster.node.membership.directory import PeerDirectory
 from keycluster.node.membership.late_removals import REMOVAL_LATE_NS, LateRemovals
 from keycluster.node.system.environment import real_environment
 from tests.node.region_on_disk import RegionOnDisk
@@ -21,7 +21,7 @@ from tests.node.region_on_disk import RegionOnDisk
 INTRODUCED = Peer(NodeId("n2"), b"key 2", "h2:1")
 
 
-def names(directory: Directory) -> str:
+def names(directory: PeerDirectory) -> str:
     return " ".join(f"{name}@{peer.address}" for name, peer in sorted(directory.peers().items()))
 
 
@@ -41,9 +41,9 @@ def region(tmp_path: Path) -> Iterator[RegionOnDisk]:
     region.close()
 
 
-def directory_of(region: RegionOnDisk) -> Directory:
+def directory_of(region: RegionOnDisk) -> PeerDirectory:
     """Node n3's, which has applied that n1 is a member."""
-    return Directory(node=NodeId("n3"), view=region.view, introduced=[INTRODUCED], may_serve=lambda: True)
+    return PeerDirectory(node=NodeId("n3"), view=region.view, introduced=[INTRODUCED], may_serve=lambda: True)
 
 
 def test_member_that_lags_hears_those_that_it_does_not_know(region: RegionOnDisk) -> None:
@@ -72,7 +72,7 @@ def test_node_without_a_state_hears_those_that_it_is_told_of(tmp_path: Path) -> 
     """After those that its admission named: whoever of them led may lead no more."""
     keys = Keyring("us-east-1", {1: bytes(32)}, 1).state_keys(1)
     state = StateStore.create(real_environment().disk, tmp_path / "state", keys, membership=NO_MEMBERSHIP)
-    directory = Directory(node=NodeId("n1"), view=state.view, introduced=[INTRODUCED], may_serve=lambda: True)
+    directory = PeerDirectory(node=NodeId("n1"), view=state.view, introduced=[INTRODUCED], may_serve=lambda: True)
     assert names(directory) == "n2@h2:1"
     directory.be_told(told(LogIndex(3), "n2@h2:2", "n3@h3:1"))
     assert names(directory) == "n2@h2:2 n3@h3:1"

@@ -23,8 +23,8 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.types import AccountId, NodeId
 from keycluster.node.config import ConfigError
-from keycluster.node.data_folder import MARK_NAME, FolderTaken, is_unfinished, lock_data
-from keycluster.node.identity.access_keys import AccessKeySecret, AccessKeyUnfit
+from keycluster.node.data_folder import MARK_NAME, DirectoryTaken, is_unfinished, lock_data
+from keycluster.node.identity.access_keys import AccessKeySecret, InvalidAccessKey
 from keycluster.node.identity.pki import public_key_of, public_key_of_private
 from keycluster.node.identity.sealing import SEALED_NAME
 from keycluster.node.membership.bootstrap import found_region
@@ -144,7 +144,7 @@ def test_unfit_access_key_is_refused_before_anything_is_made(
     tmp_path: Path, environment: Environment, account: str, access_key: AccessKeySecret | None
 ) -> None:
     """A refused founding leaves no folder, and its text no secret."""
-    with pytest.raises(AccessKeyUnfit) as raised:
+    with pytest.raises(InvalidAccessKey) as raised:
         found_region(
             node_config(tmp_path, "n1"), account=AccountId(account), access_key=access_key, environment=environment
         )
@@ -163,7 +163,7 @@ def test_learner_founds_no_region(tmp_path: Path, environment: Environment) -> N
 def test_folder_with_a_node_is_never_touched(region: RegionOnDisk) -> None:
     """A second founding is refused and changes no byte."""
     before = {path: path.read_bytes() for path in files_below(region.config.data)}
-    with pytest.raises(FolderTaken, match="holds a node already"):
+    with pytest.raises(DirectoryTaken, match="holds a node already"):
         found_region(region.config, account=ACCOUNT, access_key=None, environment=region.environment)
     assert {path: path.read_bytes() for path in files_below(region.config.data)} == before
 
@@ -171,7 +171,7 @@ def test_folder_with_a_node_is_never_touched(region: RegionOnDisk) -> None:
 def test_store_without_its_secrets_is_never_touched(region: RegionOnDisk) -> None:
     """Somebody lost node.sealed: what is left may be wanted."""
     (region.config.data / SEALED_NAME).unlink()
-    with pytest.raises(FolderTaken, match=r"log/log\.db"):
+    with pytest.raises(DirectoryTaken, match=r"log/log\.db"):
         found_region(region.config, account=ACCOUNT, access_key=None, environment=region.environment)
 
 
@@ -180,7 +180,7 @@ def test_folder_in_use_is_refused(tmp_path: Path, environment: Environment) -> N
     config = node_config(tmp_path, "n1")
     environment.disk.make_folder(config.data)
     unlock = lock_data(config.data, environment.disk)
-    with pytest.raises(FolderTaken, match="in use by another"):
+    with pytest.raises(DirectoryTaken, match="in use by another"):
         found_region(config, account=ACCOUNT, access_key=None, environment=environment)
     unlock()
 

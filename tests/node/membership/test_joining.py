@@ -27,7 +27,7 @@ from keycluster.cluster.wire.errors import (
 from keycluster.cluster.wire.frames import Join, JoinAnswer, decode_server_greeting, encode_greeting
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.peer_link import LeaseTiming
-from keycluster.node.data_folder import LOG_FOLDER, MARK_NAME, STATE_FOLDER, FolderTaken, is_unfinished
+from keycluster.node.data_folder import LOG_FOLDER, MARK_NAME, STATE_FOLDER, DirectoryTaken, is_unfinished
 from keycluster.node.identity.pki import CertificateRefused, public_key_of, public_key_of_private
 from keycluster.node.identity.sealing import PENDING_NAME, SEALED_NAME, SealError, wrap_info
 from keycluster.node.membership.admission import TOKEN_REFUSED, Admitter, prepare_admission
@@ -364,7 +364,7 @@ async def test_refusal_ends_the_join(region: RegionOnDisk, tmp_path: Path) -> No
 
 async def test_folder_with_a_node_joins_nothing(region: RegionOnDisk) -> None:
     """A node that is there stays what it is."""
-    with pytest.raises(FolderTaken, match="holds a node already"):
+    with pytest.raises(DirectoryTaken, match="holds a node already"):
         await join_region(region.config, region.issue_token(), environment=region.environment)
 
 

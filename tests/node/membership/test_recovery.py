@@ -17,7 +17,7 @@ from keycluster.node.membership import recovery
 from keycluster.node.membership.forgotten import CALL_EVERY_S
 from keycluster.node.membership.recovery import RecoveryRefused, check_others_are_gone, look_at_survivor
 from keycluster.simulations.region.majority_lost import go_on, opened
-from keycluster.simulations.region.node import Excuse, NodeState, SimNode
+from keycluster.simulations.region.node import ExpectedExit, NodeState, SimNode
 from keycluster.simulations.region.region import ACCOUNT, SimRegion
 from tests.simulations.region.quiet_region import in_region
 
@@ -48,7 +48,7 @@ async def told(region: SimRegion, nodes: Sequence[SimNode]) -> list[str]:
     ended = region.checks.ended
     region.checks.ended = lambda node, ending: (endings.append(ending.text), ended(node, ending))  # type: ignore[method-assign, assign]
     for node in nodes:
-        node.excuses.add(Excuse.REMOVED)
+        node.excuses.add(ExpectedExit.REMOVED)
         region.frozen.discard(node.name)
         node.start()
     with trio.fail_after(SOON_S):

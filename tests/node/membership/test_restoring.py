@@ -17,7 +17,7 @@ from keycluster.node.backup.folder import opened_folder, read_recovery_key
 from keycluster.node.backup.format import BackupRefused
 from keycluster.node.backup.opened import OpenedBackup
 from keycluster.node.config import ConfigError, NodeConfig
-from keycluster.node.data_folder import FolderTaken, holds_node, open_stores
+from keycluster.node.data_folder import DirectoryTaken, holds_node, open_stores
 from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.identity.recovery_key import NewRecoveryKey, derive_recovery_key, open_authentication_key
 from keycluster.node.membership.bootstrap import found_region
@@ -84,7 +84,7 @@ def test_an_interrupted_restore_is_done_again(tmp_path: Path, backup: OpenedBack
     assert not any(path.exists() for path in stores.leftovers)
     stores.log.close()
     stores.state.close()
-    with pytest.raises(FolderTaken, match="holds a node already"):
+    with pytest.raises(DirectoryTaken, match="holds a node already"):
         restore(config, backup)
 
 

@@ -16,7 +16,7 @@ from keycluster.node.config import MetricsConfig
 from keycluster.node.monitoring import listener
 from keycluster.node.monitoring.catalogue import METRICS, Kind
 from keycluster.node.monitoring.listener import MonitoringListener
-from keycluster.node.monitoring.seen import NO_LEASE, NO_RECORDS, Seen
+from keycluster.node.monitoring.seen import NO_LEASE, NO_RECORDS, MetricsSnapshot
 from keycluster.node.run import Node
 from keycluster.node.system.network import RealNetwork
 from tests.node.region_in_process import ACCESS_KEY, ACCOUNT, region_in_process
@@ -59,9 +59,9 @@ async def monitored(folder: Path, *, looks: Callable[[], None] = lambda: None) -
         await region.found("n0")
         node = region.node("n0")
 
-        def look() -> Seen:
+        def look() -> MetricsSnapshot:
             looks()
-            return Seen(
+            return MetricsSnapshot(
                 node.config,
                 release="1.2.3",
                 member=node.member,

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from keycluster.cluster.authorisation.authorise import Unseen
+from keycluster.cluster.authorisation.authorise import HiddenKeyDenied
 from keycluster.cluster.crypto.blob import BlobKey, parse_blob
 from keycluster.cluster.crypto.encryption_context import EMPTY_CONTEXT
 from keycluster.cluster.schema.commands import Caller
@@ -255,7 +255,7 @@ def test_blob_with_any_bit_flipped_is_never_opened(region: Region) -> None:
         with pytest.raises((InvalidCiphertextException, AccessDeniedException)) as raised:
             region.decrypt(bytes(changed), encryption_context=CONTEXT)
         seen.add(type(raised.value))
-    assert seen == {InvalidCiphertextException, Unseen}
+    assert seen == {InvalidCiphertextException, HiddenKeyDenied}
 
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])

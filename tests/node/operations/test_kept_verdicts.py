@@ -23,7 +23,7 @@ from keycluster.cluster.wire.operations import CreateGrantRequest, EncryptReques
 from keycluster.node.operations import rights
 from keycluster.node.operations.handlers import request_type
 from keycluster.node.operations.kept_verdicts import ASKED_MAX, CHARACTERS_MAX
-from keycluster.node.operations.rights import Rights
+from keycluster.node.operations.rights import Authoriser
 from tests.context_on_memory import NOW
 from tests.policy_region import ROOT, PolicyRegion, allow, deny, from_address
 
@@ -67,7 +67,7 @@ REQUESTS = st.lists(st.sampled_from([asked for _, *both in CONDITIONS for asked 
 
 
 def refusal(
-    asked: Rights,
+    asked: Authoriser,
     arn: str,
     *,
     context: dict[str, str] | None = None,
@@ -91,7 +91,7 @@ def refusal(
 @pytest.mark.parametrize(("condition", "good", "bad"), CONDITIONS)
 def test_a_verdict_is_kept_for_the_same_facts_alone(condition: dict[str, Any], good: Asked, bad: Asked) -> None:
     arn = REGION.key(allow("kms:*", ROOT), allow("kms:Encrypt", ALICE.principal, Condition=condition))
-    keeping = Rights(REGION.context)
+    keeping = Authoriser(REGION.context)
     for _ in range(2):
         assert not refusal(keeping, arn, **good)
         assert refusal(keeping, arn, **bad)
@@ -102,7 +102,7 @@ def test_what_is_asked_for_later_counts_from_then_on() -> None:
     by_app, by_tenant = ({"StringEquals": {f"kms:EncryptionContext:{name}": "yes"}} for name in ("app", "tenant"))
     statements = [allow("kms:Encrypt", ALICE.principal, Condition=one) for one in (by_app, by_tenant)]
     arn = REGION.key(allow("kms:*", ROOT), *statements)
-    keeping = Rights(REGION.context)
+    keeping = Authoriser(REGION.context)
     for app, tenant in (("yes", "no"), ("no", "yes"), ("no", "no"), ("yes", "yes")):
         refused = refusal(keeping, arn, context={"app": app, "tenant": tenant})
         assert bool(refused) is (app == tenant == "no")
@@ -119,9 +119,9 @@ def test_a_kept_verdict_is_that_of_the_policies(
         constraints = GrantConstraints(encryption_context_subset={"tenant": "a"})
         given_to_alice = {"grantee_principal": ALICE.principal, "operations": ("Encrypt",), "constraints": constraints}
         REGION.ask(CreateGrantRequest(key_id=arn, **given_to_alice), REGION.root)  # type: ignore[arg-type]
-    keeping = Rights(REGION.context)
+    keeping = Authoriser(REGION.context)
     for asked in requests:
-        assert refusal(keeping, arn, **asked) == refusal(Rights(REGION.context), arn, **asked)
+        assert refusal(keeping, arn, **asked) == refusal(Authoriser(REGION.context), arn, **asked)
 
 
 def test_every_value_of_a_request_follows_from_a_known_fact() -> None:
@@ -146,7 +146,7 @@ def test_every_value_of_a_request_follows_from_a_known_fact() -> None:
 )
 def test_what_would_take_much_room_is_not_kept(context: dict[str, str]) -> None:
     arn = REGION.key(allow("kms:*", ROOT), allow("kms:Encrypt", ALICE.principal, Condition=asks_for("long")))
-    keeping = Rights(REGION.context)
+    keeping = Authoriser(REGION.context)
     assert not refusal(keeping, arn, context=context)
     assert not keeping._kept
 
@@ -154,7 +154,7 @@ def test_what_would_take_much_room_is_not_kept(context: dict[str, str]) -> None:
 def test_a_policy_that_asks_for_much_is_decided_each_time() -> None:
     names = [f"n{number}" for number in range(ASKED_MAX + 1)]
     arn = REGION.key(allow("kms:*", ROOT), allow("kms:Encrypt", ALICE.principal, Condition=asks_for(*names)))
-    keeping = Rights(REGION.context)
+    keeping = Authoriser(REGION.context)
     assert not refusal(keeping, arn)
     assert not keeping._kept
 
@@ -162,7 +162,7 @@ def test_a_policy_that_asks_for_much_is_decided_each_time() -> None:
 def test_kept_verdicts_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rights, "VERDICT_BYTES_MAX", 25_000)
     arn = REGION.key(allow("kms:*", ROOT), allow("kms:Encrypt", ALICE.principal, Condition=asks_for("n")))
-    keeping = Rights(REGION.context)
+    keeping = Authoriser(REGION.context)
     for number in range(35):
         assert not refusal(keeping, arn, context={"n": str(number)})
         [kept] = keeping._kept.values()

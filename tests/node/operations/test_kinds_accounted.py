@@ -16,15 +16,15 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.records import ChangeRecord, Table, decode_record
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError, ValidationException
-from keycluster.node.audit.answer import Answer, CallDetails
-from keycluster.node.audit.cloudtrail import FIRST_LINK, Writer, render
+from keycluster.node.audit.answer import CallDetails, CallResult
+from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
 from keycluster.node.audit.reading.files import list_files
 from keycluster.node.audit.reading.lifecycles import Month
-from keycluster.node.audit.reading.sources import Folder
+from keycluster.node.audit.reading.sources import DirectorySource
 from keycluster.node.audit.reading.usage import count_usage
-from keycluster.node.audit.record import AuditRecord, Origin
+from keycluster.node.audit.record import AuditRecord, RequestOrigin
 from keycluster.node.audit.resources import find_resources
-from keycluster.node.audit.trail import Trail
+from keycluster.node.audit.trail import AuditRecorder
 from keycluster.node.operations.handlers import request_type
 from keycluster.simulations.benchmarks.trail_search import deliver
 from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
@@ -63,14 +63,14 @@ class RecordingRegion(KindsRegion):
     def __init__(self) -> None:
         super().__init__()
         self.spool = KeptAtOnce()
-        self.trail = Trail(self.spool, cluster_time=self.consensus.cluster_time, uses=self.context.uses)
+        self.trail = AuditRecorder(self.spool, cluster_time=self.consensus.cluster_time, uses=self.context.uses)
 
     def usual(self, operation: str) -> Members:
         ask = in_memory(self)
         request = usual_request(ask, operation, fitting_key(ask, operation))
         return request | {"MessageType": "RAW"} if "SigningAlgorithm" in request else request
 
-    def answered(self, operation: str, members: Members) -> Answer:
+    def answered(self, operation: str, members: Members) -> CallResult:
         """Carries out the request and records its answer, as servers do."""
         request, caller = msgspec.convert(members, request_type(OPERATIONS[operation])), self.machine.caller
         try:
@@ -80,8 +80,8 @@ class RecordingRegion(KindsRegion):
         details = CallDetails()
         if error is not None:
             find_resources(self.machine.state, OPERATIONS[operation], caller, request, details)
-        answer = Answer(1, operation, caller, response, error, request, details=details)
-        self.trail.note(answer, caller, Origin("192.0.2.1"), "0" * 32)
+        answer = CallResult(1, operation, caller, response, error, request, details=details)
+        self.trail.note(answer, caller, RequestOrigin("192.0.2.1"), "0" * 32)
         return answer
 
     def changes(self) -> list[ChangeRecord]:
@@ -89,7 +89,7 @@ class RecordingRegion(KindsRegion):
 
 
 def event_of(record: AuditRecord) -> dict[str, Any]:
-    return json.loads(render(record, Writer(REGION, "n1", "life"), FIRST_LINK))
+    return json.loads(render(record, CloudTrailWriter(REGION, "n1", "life"), FIRST_LINK))
 
 
 @pytest.mark.parametrize("operation", RECORDED)
@@ -168,7 +168,7 @@ def test_usage_counts_each_call_under_its_key_and_charges_the_key(tmp_path: Path
         expected.add((request["KeyId"].rpartition("/")[2], operation, 1, int(operation in MULTI_REGION)))
     deliver(tmp_path, region.spool.records)
     month = Month.parse(f"{datetime.fromtimestamp(region.machine.time // SECOND, UTC):%Y-%m}")
-    files = list_files([Folder(tmp_path)], account=ACCOUNT)
+    files = list_files([DirectorySource(tmp_path)], account=ACCOUNT)
     usage = count_usage(files, account=ACCOUNT, month=month, now=month.end, reporter=Heard())
     assert {(one.key.key_id, one.operation, one.calls, one.refused) for one in usage.calls} == expected
     assert {one.key.key_id for one in usage.keys} == {key for key, *_, refused in expected if not refused}

@@ -16,7 +16,7 @@ from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import KeyId, LogIndex, RunningTime
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.operations import EncryptRequest
-from keycluster.node.operations.cached_grants import CachedGrants
+from keycluster.node.operations.cached_grants import GrantCache
 from tests.context_on_memory import NOW, ContextOnMemory
 from tests.key_machine import bytes_of
 
@@ -31,7 +31,7 @@ class GrantedRegion(ContextOnMemory):
 
     def __init__(self) -> None:
         super().__init__()
-        self.grants = CachedGrants(self.context.cache)
+        self.grants = GrantCache(self.context.cache)
 
     def carry_out(self, *bodies: CreateGrant | RevokeGrant) -> None:
         region = replace(self.context.region_record, version=KNOWN.newest)

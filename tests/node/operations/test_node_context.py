@@ -28,7 +28,7 @@ from keycluster.cluster.wire.errors import (
     KMSInternalException,
     NotFoundException,
 )
-from keycluster.node.operations.hot_key import HotKey
+from keycluster.node.operations.hot_key import CachedKey
 from keycluster.node.operations.node_context import CACHE_BYTES_A_RESOLUTION
 from keycluster.node.operations.row_cache import CacheStatistics, RowCache
 from tests.applying_context import ApplyingContext
@@ -43,7 +43,7 @@ def region() -> ContextOnMemory:
     return ContextOnMemory()
 
 
-def hot_key(region: ContextOnMemory, key_id: KeyId) -> HotKey:
+def hot_key(region: ContextOnMemory, key_id: KeyId) -> CachedKey:
     key = region.context.hot_key(key_id)
     assert key is not None
     return key

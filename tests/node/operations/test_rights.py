@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from keycluster.cluster.authorisation.authorise import Unseen, authorise_on_key
+from keycluster.cluster.authorisation.authorise import HiddenKeyDenied, authorise_on_key
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.identity_commands import DeleteUserPolicy, PutRolePolicy, PutUserPolicy
 from keycluster.cluster.schema.records import Table
@@ -395,7 +395,7 @@ def test_another_account_s_key_is_looked_up_only_if_it_may_be_shared(cast: Cast)
     work = []
     for arn in (own, nowhere):
         reads.clear()
-        with pytest.raises(Unseen):
+        with pytest.raises(HiddenKeyDenied):
             cast.context.resolve(arn, cast.callers["carol of another"], action="kms:Encrypt")
         work.append([(row, row_id in cast.machine.state.tables.get(row, {})) for row, row_id in reads])
     assert work[0] == work[1]
@@ -407,4 +407,4 @@ def test_own_key_that_is_refused_says_so(cast: Cast) -> None:
     """Only other accounts' keys, and those that blobs claim, are hidden."""
     with pytest.raises(AccessDeniedException) as refused:
         cast.context.resolve(cast.keys["default"], cast.callers["bob"], action="kms:Encrypt")
-    assert not isinstance(refused.value, Unseen)
+    assert not isinstance(refused.value, HiddenKeyDenied)

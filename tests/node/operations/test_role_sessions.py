@@ -10,7 +10,7 @@ from keycluster.cluster.schema.records import ONLY_ROW, Table
 from keycluster.cluster.state_machine.session_rows import BATCH
 from keycluster.cluster.wire import access, iam, sts
 from keycluster.cluster.wire.errors import KMSInternalException, UnsupportedOperationException
-from keycluster.node.api.withdrawals import Withdrawals
+from keycluster.node.api.withdrawals import RevokedConnectionCloser
 from keycluster.node.maintenance import Maintenance
 from tests.applying_context import ApplyingContext
 from tests.context_on_memory import ACCOUNT, NOW
@@ -88,7 +88,7 @@ async def test_revoked_session_loses_its_connection_while_its_row_is_still_there
         touched = list(region.state.touched)
         assert region.state.get(Table.ACCESS_KEYS, given.access_key_id.encode()) is not None
         assert (await session.fail("ListKeys", {})).code == "UnrecognizedClientException"
-        Withdrawals(region.consensus, (connections,)).invalidate(touched)
+        RevokedConnectionCloser(region.consensus, (connections,)).invalidate(touched)
         assert given.access_key_id not in connections.access_keys
         with trio.fail_after(10):
             assert await session.is_closed()

@@ -44,7 +44,7 @@ from keycluster.cluster.wire.operations import (
     ReEncryptRequest,
     Shape,
 )
-from keycluster.node.operations.ask_store import AskStore
+from keycluster.node.operations.ask_store import KeyStoreRequest
 from tests.context_on_memory import ACCOUNT, NOW, OTHER_ACCOUNT, ContextOnMemory
 
 STORE, OTHERS_STORE = "cks-0123456789abcdef0", "cks-0123456789abcdef1"
@@ -84,7 +84,7 @@ class Region(ContextOnMemory):
     def ask(self, request: Shape, *, caller: Caller | None = None) -> Any:
         """Carries out the operation. An HSM answers what it asks."""
         made = super().ask(request, caller=caller)
-        while isinstance(made, AskStore):
+        while isinstance(made, KeyStoreRequest):
             assert made.store in (STORE, OTHERS_STORE)
             made = made.then([self._answer(asked) for asked in made.requests])
         return made

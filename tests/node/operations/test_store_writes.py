@@ -19,7 +19,7 @@ from keycluster.node.audit.record import PARAMETERS
 from keycluster.node.hsm.tenant import Tenant, certify, new_tenant
 from keycluster.node.identity.pki import new_private_key, public_key_of_private, to_pem
 from keycluster.node.key_stores.access import open_access
-from keycluster.node.operations.ask_store import AskStore
+from keycluster.node.operations.ask_store import KeyStoreRequest
 from keycluster.node.operations.store_writes import create_key_in_store
 from keycluster.node.system.environment import real_environment
 from tests.applying_context import ApplyingContext
@@ -147,7 +147,7 @@ def test_repeated_create_key_is_one_key() -> None:
     region.consensus.state = machine.state
     store = machine.connected_store()
     first, again = asked_for(region, store), asked_for(region, store)
-    assert isinstance(first, AskStore)
+    assert isinstance(first, KeyStoreRequest)
     assert first.requests == again.requests
     [make] = first.requests
     assert isinstance(make, MakeKey)

@@ -7,14 +7,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keycluster.cluster.wire.errors import ThrottlingException
-from keycluster.node.processes.board import Board
+from keycluster.node.processes.board import SharedMemory
 from keycluster.node.quota import AccountQuota
 
 PROCESSES = (1, 2, 3)
 
 
-def new_board() -> Board:
-    return Board(memoryview(bytearray(Board.size(len(PROCESSES)))))
+def new_board() -> SharedMemory:
+    return SharedMemory(memoryview(bytearray(SharedMemory.size(len(PROCESSES)))))
 
 
 def enters(quota: AccountQuota, account: str, amount: int, operator: str) -> str | None:

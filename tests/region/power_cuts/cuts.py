@@ -11,13 +11,13 @@ from typing import Any
 
 from keycluster.cli.output import CommandFailed
 from keycluster.cluster.store.errors import StoreError
-from keycluster.node.data_folder import FolderTaken
+from keycluster.node.data_folder import DirectoryTaken
 from keycluster.node.identity.sealing import SealError
 from keycluster.node.membership.joining import JoinFailed
 from tests.region.power_cuts.disk import CutDisk, Step
 from tests.region.power_cuts.recording import Promise, Recording
 
-LOST = (AssertionError, CommandFailed, FolderTaken, JoinFailed, OSError, SealError, StoreError)
+LOST = (AssertionError, CommandFailed, DirectoryTaken, JoinFailed, OSError, SealError, StoreError)
 FAILURES_SHOWN = 10
 
 Check = Callable[[Any], Awaitable[None]]

@@ -10,7 +10,7 @@ from keycluster.cluster.types import SECOND
 from keycluster.simulations.campaign import remote
 from keycluster.simulations.campaign.campaign import CampaignOptions, run_campaign
 from keycluster.simulations.campaign.findings import Findings
-from keycluster.simulations.campaign.pool import Done
+from keycluster.simulations.campaign.pool import JobResult
 from keycluster.simulations.campaign.totals import Totals
 from keycluster.simulations.faults import FaultKind
 from keycluster.simulations.runs import Failure, RunSpec, SeedReport, Simulator
@@ -60,7 +60,7 @@ def test_what_comes_twice_is_counted_once(
 ) -> None:
     """A worker that was thought to be lost may answer after all."""
     options = CampaignOptions(template=spec, module="toy", count=2, scheduler="tcp://somewhere")
-    twice = [Done(job, report(job.spec), MARKS) for job in options.jobs() for _ in range(2)]
+    twice = [JobResult(job, report(job.spec), MARKS) for job in options.jobs() for _ in range(2)]
     monkeypatch.setattr(remote, "completed", lambda *_, **__: (done for done in twice))
     findings = Findings(tmp_path, module="toy", workers=1, limit_s=1)
     told: list[int] = []

@@ -15,7 +15,7 @@ from keycluster.cluster.marks import Mark, all_marks, forget_hits
 from keycluster.cluster.types import MILLISECOND, SECOND
 from keycluster.simulations.faults import FaultKind, draw_schedule
 from keycluster.simulations.runs import Failure, RunSpec, SeedReport
-from keycluster.simulations.trace import Trace, What
+from keycluster.simulations.trace import EventKind, Trace
 
 SUPPORTED = (FaultKind.PAUSE, FaultKind.PARTITION, FaultKind.CRASH, FaultKind.LOSS)
 
@@ -58,30 +58,30 @@ def _run(spec: RunSpec, trace: Trace) -> SeedReport:
     report = SeedReport(spec=spec, drawn=drawn)
     nodes = [f"n{number + 1}" for number in range(drawn.nodes or 3)]
     for node in nodes:
-        trace.note(0, node, What.STARTS)
+        trace.note(0, node, EventKind.STARTS)
     _calls(drawn, trace, rng, report)
     partitioned = False
     for term, fault in enumerate(faults):
         node = fault.rng().choice(nodes)
         report.faults[fault.kind.value] += 1
-        trace.note(fault.at_ns, "nemesis", What.FAULT, fault.kind.value, node, fault.for_ns)
+        trace.note(fault.at_ns, "nemesis", EventKind.FAULT, fault.kind.value, node, fault.for_ns)
         match fault.kind:
             case FaultKind.PAUSE:
                 PAUSED.hit()
-                trace.note(fault.at_ns, node, What.PAUSES)
-                trace.note(fault.at_ns + fault.for_ns, node, What.RESUMES)
+                trace.note(fault.at_ns, node, EventKind.PAUSES)
+                trace.note(fault.at_ns + fault.for_ns, node, EventKind.RESUMES)
                 if partitioned:
                     _found(report, trace, fault.at_ns + MILLISECOND)
                     break
             case FaultKind.PARTITION:
                 partitioned = True
-                trace.note(fault.at_ns, "network", What.CUT, f"{node} | the others")
-                trace.note(fault.at_ns + fault.for_ns, "network", What.HEALED, f"{node} | the others")
+                trace.note(fault.at_ns, "network", EventKind.CUT, f"{node} | the others")
+                trace.note(fault.at_ns + fault.for_ns, "network", EventKind.HEALED, f"{node} | the others")
             case FaultKind.CRASH:
-                trace.note(fault.at_ns, node, What.CRASHES)
-                trace.note(fault.at_ns + fault.for_ns, node, What.STARTS)
-        trace.note(fault.at_ns + 1, nodes[0], What.LEADS, term + 1)
-        trace.note(fault.at_ns + 2, nodes[0], What.SERVES)
+                trace.note(fault.at_ns, node, EventKind.CRASHES)
+                trace.note(fault.at_ns + fault.for_ns, node, EventKind.STARTS)
+        trace.note(fault.at_ns + 1, nodes[0], EventKind.LEADS, term + 1)
+        trace.note(fault.at_ns + 2, nodes[0], EventKind.SERVES)
     if spec.seed == STRAYS:
         trace.note(spec.time_ns, "n1", "stray", os.urandom(8))
     report.simulated_ns = spec.time_ns + SECOND
@@ -94,14 +94,14 @@ def _calls(drawn: RunSpec, trace: Trace, rng: random.Random, report: SeedReport)
     at_ns = 0
     for number in range(int(drawn.time_ns / SECOND * (drawn.operations_per_s or 1))):
         client, at_ns = f"c{number % (drawn.clients or 1)}", at_ns + 40 * MILLISECOND
-        trace.note(at_ns, client, What.CALL, number, "Encrypt", "k1")
+        trace.note(at_ns, client, EventKind.CALL, number, "Encrypt", "k1")
         trace.note(
-            at_ns + rng.randrange(MILLISECOND), client, What.RETURNS, number, rng.choice(["ok", "refused"]), "n1"
+            at_ns + rng.randrange(MILLISECOND), client, EventKind.RETURNS, number, rng.choice(["ok", "refused"]), "n1"
         )
         report.operations["Encrypt ok"] += 1
 
 
 def _found(report: SeedReport, trace: Trace, at_ns: int) -> None:
     message = "a pause after a partition, seen by call 3 </script><b>&"
-    trace.note(at_ns, "n1", What.OFFENCE, "toy", message, 3)
+    trace.note(at_ns, "n1", EventKind.OFFENCE, "toy", message, 3)
     report.failures.append(Failure("toy", message, at_ns))

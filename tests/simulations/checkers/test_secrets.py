@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keycluster.simulations.checkers.secrets import HALF_BYTES, Found, SecretSearch, forms
+from keycluster.simulations.checkers.secrets import HALF_BYTES, Leak, SecretSearch, forms
 from tests.processor import at_most
 
 SECRET = random.Random(1).randbytes(32)
@@ -38,17 +38,17 @@ def _written(form: str, before: bytes) -> bytes:
 def test_secret_is_found_in_every_form_wherever_the_stream_is_cut(form: str, before: bytes, cuts: list[int]) -> None:
     """At any place, over any chunks, once."""
     search, written = SecretSearch({"a key": SECRET}), _written(form, before)
-    found, start = list[Found](), 0
+    found, start = list[Leak](), 0
     for end in [*sorted(cuts), len(written)]:
         found += search.feed("wire", written[start:end])
         start = max(start, end)
-    assert found == search.found == [Found("a key", "wire")]
+    assert found == search.found == [Leak("a key", "wire")]
 
 
 @pytest.mark.parametrize("half", [SECRET[:HALF_BYTES], SECRET[HALF_BYTES:]])
 def test_half_a_secret_is_a_secret(half: bytes) -> None:
     """Either half alone."""
-    assert SecretSearch({"a key": SECRET}).look_in("file", b"..." + half + b"...") == [Found("a key", "file")]
+    assert SecretSearch({"a key": SECRET}).look_in("file", b"..." + half + b"...") == [Leak("a key", "file")]
 
 
 @given(st.binary(max_size=300))

@@ -14,14 +14,14 @@ from keycluster.cluster.witness import OwnRecord, RolledBack
 from keycluster.simulations.checkers.history import ok
 from keycluster.simulations.core import run, server
 from keycluster.simulations.core.checks import contract, safety
-from keycluster.simulations.core.checks.findings import Found
+from keycluster.simulations.core.checks.findings import Violation
 from keycluster.simulations.core.checks.safety import RaftSafety
 from keycluster.simulations.core.clients import LINEARIZABILITY
 from keycluster.simulations.core.faults.rollback import WITNESS
 from keycluster.simulations.core.machine import Machine
 from keycluster.simulations.core.member import DurableLog
 from keycluster.simulations.core.run import CoreRun
-from keycluster.simulations.core.server import Acknowledged, Request, RequestServer
+from keycluster.simulations.core.server import AcknowledgedWrites, Request, SimRequestServer
 from keycluster.simulations.core.shape import draw_shape
 from keycluster.simulations.core.world import World
 from keycluster.simulations.faults import FaultKind
@@ -45,7 +45,7 @@ def log_of(*entries: Entry) -> DurableLog:
 
 
 def finds(checker: str, act: Callable[[], object]) -> None:
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         act()
     assert found.value.checker == checker
 
@@ -188,13 +188,13 @@ def test_states_that_differ_are_found(world: World) -> None:
 
 
 @pytest.fixture
-def a_server(world: World) -> RequestServer:
+def a_server(world: World) -> SimRequestServer:
     leader = world.leader()
     assert leader is not None
-    return RequestServer(leader, world.safety, Acknowledged())
+    return SimRequestServer(leader, world.safety, AcknowledgedWrites())
 
 
-def take(world: World, a_server: RequestServer, request: Request) -> None:
+def take(world: World, a_server: SimRequestServer, request: Request) -> None:
     leader = world.leader()
     assert leader is not None
     a_server.take(request, leader.now(world.t), leader.wall(world.t))
@@ -204,12 +204,12 @@ def test_call_served_without_what_was_acknowledged_is_found(world: World) -> Non
     """Contract 2, by what has returned."""
     leader = world.leader()
     assert leader is not None
-    behind = RequestServer(leader, world.safety, Acknowledged(LogIndex(leader.disk.state.index + 1)))
+    behind = SimRequestServer(leader, world.safety, AcknowledgedWrites(LogIndex(leader.disk.state.index + 1)))
     finds(server.STALE_USE, lambda: take(world, behind, Request(1, 0, 0, server.USE, 0)))
 
 
 def test_read_index_that_is_too_low_is_found(
-    world: World, a_server: RequestServer, monkeypatch: pytest.MonkeyPatch
+    world: World, a_server: SimRequestServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What was committed before the question counts."""
     monkeypatch.setattr(world, "_read_answers", lambda machine, answers: a_server.confirmed(answers))
@@ -220,7 +220,7 @@ def test_read_index_that_is_too_low_is_found(
     finds(server.READ_INDEX, lambda: world.run_for(SECOND))
 
 
-def test_acknowledgement_of_what_is_not_committed_is_found(world: World, a_server: RequestServer) -> None:
+def test_acknowledgement_of_what_is_not_committed_is_found(world: World, a_server: SimRequestServer) -> None:
     """What was acknowledged must stand in the log for ever."""
     leader = world.leader()
     assert leader is not None
@@ -297,7 +297,7 @@ def test_acknowledged_change_that_is_gone_is_found() -> None:
         (InvariantBroken("x"), run.INVARIANT),
         (StateDiverged("x"), contract.DIVERGED),
         (RolledBack("x"), WITNESS),
-        (Found("some", "x"), "some"),
+        (Violation("some", "x"), "some"),
         (ZeroDivisionError("x"), run.EXCEPTION),
     ],
 )

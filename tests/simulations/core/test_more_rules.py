@@ -7,7 +7,7 @@ from keycluster.cluster.raft import core as raft_core
 from keycluster.cluster.raft.config import RaftConfig
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.handover import HandOver
-from keycluster.cluster.raft.member import Member as RaftMember
+from keycluster.cluster.raft.member import RaftState as RaftMember
 from keycluster.cluster.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -24,12 +24,12 @@ from keycluster.cluster.raft.ready import IncomingChunk
 from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId, Term
 from keycluster.simulations.core import server, storage
 from keycluster.simulations.core.checks import lease_checks, membership_checks, promises, safety, votes
-from keycluster.simulations.core.checks.findings import Found
+from keycluster.simulations.core.checks.findings import Violation
 from keycluster.simulations.core.checks.membership_checks import MembershipChecks
 from keycluster.simulations.core.checks.safety import RaftSafety
 from keycluster.simulations.core.machine import Machine
-from keycluster.simulations.core.member import Member
-from keycluster.simulations.core.server import Acknowledged, Request, RequestServer
+from keycluster.simulations.core.member import ReplicaProcess
+from keycluster.simulations.core.server import AcknowledgedWrites, Request, SimRequestServer
 from keycluster.simulations.core.world import World
 
 N1, N2, N3, N4 = (NodeId(f"n{number}") for number in range(1, 5))
@@ -45,14 +45,14 @@ def world() -> World:
     return world
 
 
-def leader_of(world: World) -> tuple[Machine, Member]:
+def leader_of(world: World) -> tuple[Machine, ReplicaProcess]:
     leader = world.leader()
     assert leader is not None
     assert leader.member is not None
     return leader, leader.member
 
 
-def follower_of(world: World) -> tuple[Machine, Member]:
+def follower_of(world: World) -> tuple[Machine, ReplicaProcess]:
     leader, _ = leader_of(world)
     follower = next(machine for machine in world.machines.values() if machine is not leader)
     assert follower.member is not None
@@ -83,7 +83,7 @@ def test_change_of_voters_without_a_joint_phase_is_found(steps: list[Membership]
     if not finds:
         checks.committed(entries, world.t)
         return
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         checks.committed(entries, world.t)
     assert found.value.checker == membership_checks.MEMBERSHIP
 
@@ -95,7 +95,7 @@ def test_member_taken_out_with_its_lease_is_found(world: World) -> None:
     rest = tuple(node for node in THREE.voters if node != machine.node)
     steps = [Membership(voters=rest, outgoing=THREE.voters), Membership(voters=rest)]
     entries = [membership_entry(index, step) for index, step in enumerate(steps, 1)]
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         checks.committed(entries, world.t)
     assert found.value.checker == lease_checks.COUNTED
     world.crash(machine.node)
@@ -105,7 +105,7 @@ def test_member_taken_out_with_its_lease_is_found(world: World) -> None:
 def test_older_membership_taken_for_committed_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """The newest one counts as soon as its entry is committed."""
     monkeypatch.setattr(RaftCore, "committed_membership", THREE)
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         world.run_for(SECOND)
     assert found.value.checker == membership_checks.MEMBERSHIP
 
@@ -117,7 +117,7 @@ def test_candidate_that_is_no_voter_is_found(world: World, monkeypatch: pytest.M
     monkeypatch.setattr(Membership, "is_voter", lambda membership, node: False)
     promises.require_kept(machine, [(N1, request)])
     monkeypatch.setattr(RaftCore, "leader", None)
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         promises.require_kept(machine, [(N1, request)])
     assert found.value.checker == membership_checks.MEMBERSHIP
 
@@ -128,7 +128,7 @@ def test_acknowledgement_of_what_is_not_on_disk_is_found(world: World) -> None:
     reply = AppendReply(member.core.term, 1, member.core.last_index)
     promises.require_kept(machine, [(N1, reply)])
     machine.disk.log.held.pop()
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         promises.require_kept(machine, [(N1, reply)])
     assert found.value.checker == promises.PROMISES
     promises.require_kept(machine, [(N1, msgspec.structs.replace(reply, term=Term(reply.term - 1)))])
@@ -149,7 +149,7 @@ def test_leader_that_helps_another_one_is_found(world: World, monkeypatch: pytes
     machine.heard_at = Instant(now - SECOND)
     monkeypatch.setattr(RaftMember, "is_sticky", False)
     member.core.receive(N4, request, now)
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         votes.took(machine, N4, request, before, now)
     assert found.value.checker == votes.STICKINESS
     assert "helps n4" in str(found.value)
@@ -158,7 +158,7 @@ def test_leader_that_helps_another_one_is_found(world: World, monkeypatch: pytes
 def test_leader_that_begins_without_its_entry_is_found() -> None:
     """A term's first entry names its leader."""
     first = Entry(Term(2), LogIndex(2), EntryKind.COMMAND, b"")
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         RaftSafety().written(N1, Term(1), [first])
     assert found.value.checker == safety.LEADER_ENTRY
     RaftSafety().written(N1, Term(2), [first])
@@ -170,14 +170,14 @@ def test_hand_over_to_one_who_cannot_lead_is_found(to: NodeId, world: World) -> 
     machine, member = leader_of(world)
     for view in member.core._replication.progress.values():
         view.match = LogIndex(0)
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         promises.require_kept(machine, [(to, TimeoutNow(member.core.term))])
     assert found.value.checker == server.HAND_OVER
 
 
 def a_change(world: World, commands: int = 1) -> None:
     machine, _ = leader_of(world)
-    a_server = RequestServer(machine, world.safety, Acknowledged())
+    a_server = SimRequestServer(machine, world.safety, AcknowledgedWrites())
     for number in range(commands):
         request = Request(1, number, 0, server.WRITE, 0, b"change", number)
         world.feed(machine, lambda member, now: a_server.take(request, now, machine.wall(world.t)))  # noqa: B023
@@ -189,7 +189,7 @@ def test_change_taken_during_a_hand_over_is_found(world: World, monkeypatch: pyt
     monkeypatch.setattr(HandOver, "step", lambda hand_over: None)
     machine, member = leader_of(world)
     member.core.transfer_leadership(follower_of(world)[0].node, machine.now(world.t))
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         a_change(world)
     assert found.value.checker == server.HAND_OVER
 
@@ -199,7 +199,7 @@ def test_change_above_the_cap_is_found(world: World, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(raft_core, "ENTRY_BYTES_OVERHEAD", -1_000)
     monkeypatch.setattr(RaftConfig, "uncommitted_bytes_max", 60)
     a_change(world)
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         a_change(world, commands=2)
     assert found.value.checker == server.CAP
 
@@ -214,7 +214,7 @@ def test_entry_that_waits_although_there_is_room_is_found(world: World, monkeypa
     other = follower_of(world)[0].node
     promises.require_kept(machine, [(other, heartbeat)])
     member.core._replication.progress[other].next = member.core.last_index
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         promises.require_kept(machine, [(other, heartbeat)])
     assert found.value.checker == promises.WINDOW
     monkeypatch.setattr(Progress, "may_send", lambda progress, config: False)
@@ -228,7 +228,7 @@ def test_more_to_apply_than_is_allowed_is_found(world: World, monkeypatch: pytes
     monkeypatch.setattr(raft_core, "entry_bytes", lambda entry: 0)
     world.set_apply_hangs(machine.node, True)
     a_change(world, commands=5)
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         world.run_for(SECOND)
     assert found.value.checker == storage.APPLYING
 
@@ -255,7 +255,7 @@ def test_half_a_snapshot_is_no_whole(world: World) -> None:
 def test_read_without_an_answer_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """When the next one comes to the same server, long after the other should have failed."""
     machine, _ = leader_of(world)
-    a_server = RequestServer(machine, world.safety, Acknowledged())
+    a_server = SimRequestServer(machine, world.safety, AcknowledgedWrites())
     monkeypatch.setattr(RaftCore, "read_index", lambda core, request, now: None)
 
     def ask() -> None:
@@ -264,6 +264,6 @@ def test_read_without_an_answer_is_found(world: World, monkeypatch: pytest.Monke
     ask()
     ask()
     world.run_for(3 * SECOND)
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         ask()
     assert found.value.checker == server.READ_INDEX

@@ -7,16 +7,16 @@ from keycluster.cluster.leases.messages import NONCE_BYTES, LeaseAnswer
 from keycluster.cluster.peer_messages import ReplicaMessage
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.log import RaftLog
-from keycluster.cluster.raft.member import Member
+from keycluster.cluster.raft.member import RaftState
 from keycluster.cluster.raft.messages import ReadIndexReply, TimeoutNow, VoteRequest
 from keycluster.cluster.raft.ready import ReadState
 from keycluster.cluster.replica import Replica
 from keycluster.cluster.types import MILLISECOND, SECOND, LogIndex, NodeId, Term
 from keycluster.simulations.core import server
 from keycluster.simulations.core.checks import contract, lease_checks, promises, votes
-from keycluster.simulations.core.checks.findings import Found
+from keycluster.simulations.core.checks.findings import Violation
 from keycluster.simulations.core.machine import Machine
-from keycluster.simulations.core.server import Acknowledged, Request, RequestServer
+from keycluster.simulations.core.server import AcknowledgedWrites, Request, SimRequestServer
 from keycluster.simulations.core.world import World
 
 N1, N2 = NodeId("n1"), NodeId("n2")
@@ -43,13 +43,13 @@ def followers_of(world: World) -> list[Machine]:
 
 def found_within(world: World, ns: int) -> str:
     """Which checker finds something."""
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         world.run_for(ns)
     return found.value.checker
 
 
 def receive(world: World, voter: Machine, sender: NodeId, message: VoteRequest) -> None:
-    """As the world gives it to the voter. Raises `Found`."""
+    """As the world gives it to the voter. Raises `Violation`."""
     now, before = voter.now(world.t), votes.stand_of(voter)
     assert voter.member is not None
     voter.member.core.receive(sender, message, now)
@@ -69,7 +69,7 @@ def request_to(voter: Machine, *, ahead: int = 1, hand_over: bool = False) -> Vo
 
 def test_voter_that_doesnt_stick_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """By the pre-vote that it gives to one whom the leader doesn't reach."""
-    monkeypatch.setattr(Member, "is_sticky", False)
+    monkeypatch.setattr(RaftState, "is_sticky", False)
     deaf, _ = followers_of(world)
     world.network.begin_cut(1, [(leader_of(world).node, deaf.node)])
     assert found_within(world, 2 * SECOND) == votes.STICKINESS
@@ -83,8 +83,8 @@ def test_voter_that_forgets_at_restart_is_found(world: World, monkeypatch: pytes
     world.run_for(SECOND)
     world.start(voter.node)
     receive(world, voter, candidate.node, request_to(voter))
-    monkeypatch.setattr(Member, "is_sticky", False)
-    with pytest.raises(Found) as found:
+    monkeypatch.setattr(RaftState, "is_sticky", False)
+    with pytest.raises(Violation) as found:
         receive(world, voter, candidate.node, request_to(voter))
     assert found.value.checker == votes.STICKINESS
     world.run_for(world.raft.election_ns + MILLISECOND)
@@ -93,9 +93,9 @@ def test_voter_that_forgets_at_restart_is_found(world: World, monkeypatch: pytes
 
 def test_hand_over_that_counts_in_any_term_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """Stickiness gives way in the next term after that of the leader that was heard, and in no other."""
-    monkeypatch.setattr(Member, "is_sticky", False)
+    monkeypatch.setattr(RaftState, "is_sticky", False)
     candidate, voter = followers_of(world)
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         receive(world, voter, candidate.node, request_to(voter, ahead=2, hand_over=True))
     assert found.value.checker == votes.STICKINESS
     candidate, voter = voter, candidate
@@ -147,7 +147,7 @@ def test_leader_that_answers_too_soon_is_found(
     assert leader.leads_in == message.term
     promises.require_kept(leader, [(N2, message)])
     monkeypatch.setattr(RaftCore, "own_term_committed", False)
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         promises.require_kept(leader, [(N2, message)])
     assert found.value.checker == checker
 
@@ -155,11 +155,11 @@ def test_leader_that_answers_too_soon_is_found(
 def test_leader_that_reads_too_soon_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """At its own server."""
     leader = leader_of(world)
-    a_server = RequestServer(leader, world.safety, Acknowledged())
+    a_server = SimRequestServer(leader, world.safety, AcknowledgedWrites())
     monkeypatch.setattr(RaftCore, "read_index", lambda core, request, now: None)
     a_server.take(Request(1, 0, 0, server.CONFIRM, 0), leader.now(world.t), leader.wall(world.t))
     monkeypatch.setattr(RaftCore, "own_term_committed", False)
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         a_server.confirmed([ReadState(1, LogIndex(10**6))])
     assert found.value.checker == server.READ_INDEX
 
@@ -198,6 +198,6 @@ def test_lease_that_must_not_be_granted_is_found(world: World, monkeypatch: pyte
         monkeypatch.setattr(RaftCore, "hand_over_sent", True)
         promises.require_kept(leader, [(N2, answer), (N2, TimeoutNow(leader.leads_in))])
     holder = NodeId("n9") if why == "no member" else N2
-    with pytest.raises(Found) as found:
+    with pytest.raises(Violation) as found:
         promises.require_kept(leader, [(holder, answer)])
     assert found.value.checker == promises.LEASES

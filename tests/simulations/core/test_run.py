@@ -12,7 +12,7 @@ from keycluster.cluster.types import SECOND
 from keycluster.simulations.core.run import SUPPORTED, CoreRun, run
 from keycluster.simulations.faults import FaultKind
 from keycluster.simulations.runs import RunSpec, SeedReport, Simulator
-from keycluster.simulations.trace import Trace, What
+from keycluster.simulations.trace import EventKind, Trace
 
 FIXED_SEEDS = range(24)
 FRESH_SEEDS = 8
@@ -95,7 +95,7 @@ def test_dropped_fault_leaves_the_others_their_draws() -> None:
     last = drawn.faults[-1].at_ns
     before = [record for record in whole.records() if record.at_ns < last]
     assert before == [record for record in shortened.records() if record.at_ns < last]
-    assert any(record.what == What.FAULT for record in before)
+    assert any(record.what == EventKind.FAULT for record in before)
 
 
 def test_trace_given_changes_nothing() -> None:
@@ -104,7 +104,15 @@ def test_trace_given_changes_nothing() -> None:
     report = run(spec(9), trace=kept)
     assert report.trace_sha256 == run(spec(9)).trace_sha256 == kept.sha256()
     seen = {record.what for record in kept.records()}
-    assert {What.LEADS, What.SERVES, What.CALL, What.RETURNS, What.APPLIES, What.FAULT, What.STARTS} <= seen
+    assert {
+        EventKind.LEADS,
+        EventKind.SERVES,
+        EventKind.CALL,
+        EventKind.RETURNS,
+        EventKind.APPLIES,
+        EventKind.FAULT,
+        EventKind.STARTS,
+    } <= seen
 
 
 def test_run_leaves_nothing_behind() -> None:

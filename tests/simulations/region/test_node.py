@@ -8,9 +8,9 @@ import trio
 from keycluster.cluster.environment import DialError
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.simulations.disk import DiskGone
-from keycluster.simulations.region.node import Excuse, NodeState, SimNode
+from keycluster.simulations.region.node import ExpectedExit, NodeState, SimNode
 from keycluster.simulations.region.region import SimRegion
-from keycluster.simulations.trace import Trace, What
+from keycluster.simulations.trace import EventKind, Trace
 from tests.simulations.region.quiet_region import in_region
 
 N0, N2 = NodeId("n0"), NodeId("n2")
@@ -165,7 +165,7 @@ def test_node_without_its_seal_stays_down_until_it_is_back() -> None:
         seal = node.disk.files()[path]
         node.crash()
         node.disk.remove(path)
-        node.excuses.add(Excuse.NO_SEAL)
+        node.excuses.add(ExpectedExit.NO_SEAL)
         node.start()
         await region.until(lambda: node.lives >= 3)
         assert not node.serves
@@ -205,7 +205,15 @@ def test_what_nodes_do_is_in_the_trace() -> None:
 
     in_region(body, trace=trace)
     seen = {record.what for record in trace.records()}
-    assert {What.STARTS, What.LEADS, What.SERVES, What.APPLIES, What.SETTLED, What.CRASHES, "info"} <= seen
+    assert {
+        EventKind.STARTS,
+        EventKind.LEADS,
+        EventKind.SERVES,
+        EventKind.APPLIES,
+        EventKind.SETTLED,
+        EventKind.CRASHES,
+        "info",
+    } <= seen
     assert all(record.at_ns < 60 * SECOND for record in trace.records())
 
 
@@ -231,7 +239,7 @@ def test_node_whose_disk_failed_is_excused_until_it_has_ended() -> None:
 
     async def body(region: SimRegion) -> None:
         node = region.nodes[N2]
-        node.excuses.add(Excuse.DISK_FAILS)
+        node.excuses.add(ExpectedExit.DISK_FAILS)
         node.disk.syncs_fail_next = 1
         node.on_disk_failure = node.has_served
         await write(region)
@@ -251,7 +259,7 @@ def test_excuses_end_when_a_node_serves_again() -> None:
         node = region.nodes[N2]
         data = node.config.data
         node.crash()
-        node.excuses |= {Excuse.OLD_DISK, Excuse.DISK_FAILS}
+        node.excuses |= {ExpectedExit.OLD_DISK, ExpectedExit.DISK_FAILS}
         node.rotten |= {data / "node.sealed", data / "log" / "log.db-wal", data / "state" / "state.db"}
         node.start()
         await region.until(lambda: node.serves)

@@ -12,7 +12,7 @@ from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.membership.joining import JoinFailed
 from keycluster.simulations.region.environment.deterministic import run_deterministically
-from keycluster.simulations.region.node import Excuse, NodeState
+from keycluster.simulations.region.node import ExpectedExit, NodeState
 from keycluster.simulations.region.region import RegionShape, SimRegion, open_region
 from keycluster.simulations.region.template import template_of
 from keycluster.simulations.trace import Trace
@@ -59,7 +59,7 @@ def test_node_joins_and_is_removed() -> None:
         name = region.new_name()
         node = await region.join(name, az="a", role=MemberRole.VOTER)
         await region.until(lambda: node.serves and name in (region.membership() or Membership(())).voters)
-        node.excuses.add(Excuse.REMOVED)
+        node.excuses.add(ExpectedExit.REMOVED)
         await region.operate("RemoveNode", node_id=name)
         await region.until(lambda: node.state is NodeState.BROKEN)
         assert name not in region.rows()

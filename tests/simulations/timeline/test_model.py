@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from keycluster.cluster.types import SECOND
 from keycluster.simulations.runs import Failure, RunSpec, SeedReport, Simulator
 from keycluster.simulations.timeline.model import Lane, LaneKind, Span, SpanKind, Timeline, make_timeline
-from keycluster.simulations.trace import Detail, Record, What
+from keycluster.simulations.trace import Detail, EventKind, Record
 
 SPEC = RunSpec(Simulator.CORE, 1, 10 * SECOND)
 
@@ -29,15 +29,15 @@ def spans(timeline: Timeline, lane: str, kind: SpanKind) -> list[tuple[int, int 
 def test_what_a_node_was_lasts_until_something_ends_it() -> None:
     """A crash ends all of it; a new term ends the last one's lead; the end of the run ends what is left."""
     timeline = timeline_of(
-        (0, "n1", What.STARTS),
-        (10, "n1", What.LEADS, 3),
-        (12, "n1", What.SERVES),
-        (20, "n1", What.LEADS, 4),
-        (25, "n1", What.PAUSES),
-        (30, "n1", What.RESUMES),
-        (40, "n1", What.CRASHES, "power"),
-        (60, "n1", What.STARTS),
-        (70, "n1", What.SERVES),
+        (0, "n1", EventKind.STARTS),
+        (10, "n1", EventKind.LEADS, 3),
+        (12, "n1", EventKind.SERVES),
+        (20, "n1", EventKind.LEADS, 4),
+        (25, "n1", EventKind.PAUSES),
+        (30, "n1", EventKind.RESUMES),
+        (40, "n1", EventKind.CRASHES, "power"),
+        (60, "n1", EventKind.STARTS),
+        (70, "n1", EventKind.SERVES),
     )
     assert spans(timeline, "n1", SpanKind.LEADS) == [(10, 20), (20, 40)]
     assert spans(timeline, "n1", SpanKind.SERVES) == [(12, 40), (70, 100)]
@@ -50,11 +50,11 @@ def test_what_a_node_was_lasts_until_something_ends_it() -> None:
 def test_cuts_end_when_they_are_healed() -> None:
     """By their description, or all of them."""
     timeline = timeline_of(
-        (1, "network", What.CUT, "a"),
-        (2, "network", What.CUT, "b"),
-        (3, "network", What.HEALED, "a"),
-        (4, "network", What.CUT, "c"),
-        (9, "network", What.HEALED),
+        (1, "network", EventKind.CUT, "a"),
+        (2, "network", EventKind.CUT, "b"),
+        (3, "network", EventKind.HEALED, "a"),
+        (4, "network", EventKind.CUT, "c"),
+        (9, "network", EventKind.HEALED),
     )
     assert spans(timeline, "network", SpanKind.CUT) == [(1, 3), (2, 9), (4, 9)]
 
@@ -62,10 +62,10 @@ def test_cuts_end_when_they_are_healed() -> None:
 def test_calls_are_joined_with_what_came_of_them() -> None:
     """Several may be open at once; one that never returns stays open to the end."""
     timeline = timeline_of(
-        (1, "c1", What.CALL, 7, "Encrypt", "k1"),
-        (2, "c1", What.CALL, 8, "DisableKey", "k1"),
-        (5, "c1", What.RETURNS, 8, "ok", "n2"),
-        (6, "c1", What.RETURNS, 99, "ok"),
+        (1, "c1", EventKind.CALL, 7, "Encrypt", "k1"),
+        (2, "c1", EventKind.CALL, 8, "DisableKey", "k1"),
+        (5, "c1", EventKind.RETURNS, 8, "ok", "n2"),
+        (6, "c1", EventKind.RETURNS, 99, "ok"),
     )
     first, second = lane_of(timeline, "c1").spans
     assert (first.number, first.end_ns, first.outcome) == (7, 100, "")
@@ -75,15 +75,15 @@ def test_calls_are_joined_with_what_came_of_them() -> None:
 @pytest.mark.parametrize(
     ("offence", "failures"),
     [
-        ((("nemesis", What.OFFENCE, "currency", "stale", 7, 9)), []),
-        ((("nemesis", What.OFFENCE, "currency", "calls 7 and 9 differ")), []),
+        ((("nemesis", EventKind.OFFENCE, "currency", "stale", 7, 9)), []),
+        ((("nemesis", EventKind.OFFENCE, "currency", "calls 7 and 9 differ")), []),
         (None, [Failure("currency", "call #7 saw what call 9 had changed", 50)]),
     ],
 )
 def test_offending_calls_are_marked(offence: tuple[str, ...] | None, failures: list[Failure]) -> None:
     """Named by the record, or in a checker's words."""
     records: list[tuple[int, str, str, *tuple[Detail, ...]]] = [
-        (number, f"c{number}", What.CALL, number, "Encrypt") for number in (7, 8, 9)
+        (number, f"c{number}", EventKind.CALL, number, "Encrypt") for number in (7, 8, 9)
     ]
     if offence is not None:
         records.append((50, offence[0], offence[1], *offence[2:]))
@@ -96,16 +96,16 @@ def test_offending_calls_are_marked(offence: tuple[str, ...] | None, failures: l
 def test_a_finding_is_told_once() -> None:
     """Most are in the trace and in the report."""
     failures = [Failure("safety", "two leaders", 5), Failure("liveness", "no leader")]
-    timeline = timeline_of((5, "n1", What.OFFENCE, "safety", "two leaders"), failures=failures)
+    timeline = timeline_of((5, "n1", EventKind.OFFENCE, "safety", "two leaders"), failures=failures)
     assert [(offence.at_ns, offence.checker) for offence in timeline.offences] == [(5, "safety"), (100, "liveness")]
 
 
 def test_a_fault_lasts_as_long_as_it_says() -> None:
     """By its last detail; one that takes no time has none to tell."""
     timeline = timeline_of(
-        (1, "nemesis", What.FAULT, "pause", "n1", 30),
-        (2, "nemesis", What.FAULT, "transfer", "n1 to n2", 0),
-        (3, "nemesis", What.FAULT, "odd"),
+        (1, "nemesis", EventKind.FAULT, "pause", "n1", 30),
+        (2, "nemesis", EventKind.FAULT, "transfer", "n1 to n2", 0),
+        (3, "nemesis", EventKind.FAULT, "odd"),
     )
     told = [(span.start_ns, span.end_ns, span.text) for span in lane_of(timeline, "nemesis").spans]
     assert told == [(1, 31, "pause n1 for 0 ms"), (2, 2, "transfer n1 to n2"), (3, 3, "odd")]
@@ -113,15 +113,18 @@ def test_a_fault_lasts_as_long_as_it_says() -> None:
 
 def test_lanes_stand_in_an_order_to_read() -> None:
     """The nemesis first, then the network, nodes by number, clients."""
-    records = [(0, name, What.STARTS) for name in ("n10", "n2", "n1")]
+    records = [(0, name, EventKind.STARTS) for name in ("n10", "n2", "n1")]
     timeline = timeline_of(
-        (0, "c1", What.CALL, 1, "x"), *records, (0, "network", What.CUT, "x"), (0, "nemesis", What.FAULT, "x")
+        (0, "c1", EventKind.CALL, 1, "x"),
+        *records,
+        (0, "network", EventKind.CUT, "x"),
+        (0, "nemesis", EventKind.FAULT, "x"),
     )
     assert [lane.name for lane in timeline.lanes] == ["nemesis", "network", "n1", "n2", "n10", "c1"]
     assert lane_of(timeline, "c1").kind is LaneKind.CLIENT
 
 
-WHATS = [value for name, value in vars(What).items() if not name.startswith("_")]
+WHATS = [value for name, value in vars(EventKind).items() if not name.startswith("_")]
 
 
 @given(

@@ -7,7 +7,7 @@ from keycluster.cluster.types import MILLISECOND, SECOND
 from keycluster.simulations.runs import Failure, RunSpec, SeedReport, Simulator
 from keycluster.simulations.timeline.model import make_timeline
 from keycluster.simulations.timeline.page import ELEMENTS_MAX, draw_page
-from keycluster.simulations.trace import Detail, Record, What
+from keycluster.simulations.trace import Detail, EventKind, Record
 
 SPEC = RunSpec(Simulator.REGION, 7, 60 * SECOND)
 VOID = {"meta", "br", "hr", "img", "input", "link"}
@@ -54,14 +54,14 @@ def page_of(
 def test_lanes_and_what_is_in_them() -> None:
     """Terms have colours, what lasts has its details, offending calls stand out, cut links darken the nodes."""
     page, text = page_of(
-        (0, "n1", What.STARTS, ()),
-        (1_000, "n1", What.LEADS, (5,)),
-        (1_000, "n1", What.SERVES, ()),
-        (2_000, "network", What.CUT, ("n1 from n2",)),
-        (3_000, "n1", What.PAUSES, ()),
-        (4_000, "c1", What.CALL, (3, "Encrypt", "k")),
-        (5_000, "c1", What.RETURNS, (3, "ok", "n1")),
-        (6_000, "nemesis", What.OFFENCE, ("currency", "call 3", 3)),
+        (0, "n1", EventKind.STARTS, ()),
+        (1_000, "n1", EventKind.LEADS, (5,)),
+        (1_000, "n1", EventKind.SERVES, ()),
+        (2_000, "network", EventKind.CUT, ("n1 from n2",)),
+        (3_000, "n1", EventKind.PAUSES, ()),
+        (4_000, "c1", EventKind.CALL, (3, "Encrypt", "k")),
+        (5_000, "c1", EventKind.RETURNS, (3, "ok", "n1")),
+        (6_000, "nemesis", EventKind.OFFENCE, ("currency", "call 3", 3)),
     )
     classes = page.classes()
     for css in ("leads t5", "serves", "paused", "cut", "shade", "call ok offends", "offence", "up"):
@@ -75,7 +75,7 @@ def test_lanes_and_what_is_in_them() -> None:
 
 def test_it_needs_nothing_from_elsewhere() -> None:
     """No address but SVG's own name, no file, no import: it is opened on machines without a network."""
-    _, text = page_of((0, "n1", What.STARTS, ()))
+    _, text = page_of((0, "n1", EventKind.STARTS, ()))
     assert re.findall(r"https?://[^\s\"']+", text) == ["http://www.w3.org/2000/svg"]
     assert not re.search(r"<link|\bsrc=|@import|url\((?!#)|fetch\(|XMLHttp", text)
 
@@ -84,13 +84,13 @@ def test_what_a_trace_says_is_text() -> None:
     """Names and messages come from clients, and from whoever writes to them: they are shown, not run."""
     nasty = "</title></script><script>alert(1)</script>\"'&"
     page, text = page_of(
-        (0, nasty, What.STARTS, (nasty,)),
+        (0, nasty, EventKind.STARTS, (nasty,)),
         (1, nasty, nasty, (nasty,)),
-        (2, "c1", What.CALL, (3, nasty, nasty)),
-        (3, "c1", What.RETURNS, (3, nasty)),
-        (4, "network", What.CUT, (nasty,)),
-        (5, "nemesis", What.FAULT, (nasty, nasty, 60 * SECOND)),
-        (6, "nemesis", What.OFFENCE, (nasty, nasty)),
+        (2, "c1", EventKind.CALL, (3, nasty, nasty)),
+        (3, "c1", EventKind.RETURNS, (3, nasty)),
+        (4, "network", EventKind.CUT, (nasty,)),
+        (5, "nemesis", EventKind.FAULT, (nasty, nasty, 60 * SECOND)),
+        (6, "nemesis", EventKind.OFFENCE, (nasty, nasty)),
         failures=[Failure(nasty, nasty)],
     )
     assert text.count("<script") == text.count("</script") == 1
@@ -102,15 +102,17 @@ def test_fifty_thousand_records_are_thinned() -> None:
     """What is merged is counted; what was found, and what stands around it, is not merged."""
     calls = 24_000
     records: list[tuple[int, str, str, tuple[Detail, ...]]] = [
-        (0, f"n{number}", What.STARTS, ()) for number in range(1, 6)
+        (0, f"n{number}", EventKind.STARTS, ()) for number in range(1, 6)
     ]
     for number in range(calls):
         client, at = f"c{number % 30}", number * 60_000 // calls
         records += [
-            (at, client, What.CALL, (number, "Encrypt", "k")),
-            (at + 1, client, What.RETURNS, (number, "ok", "n1")),
+            (at, client, EventKind.CALL, (number, "Encrypt", "k")),
+            (at + 1, client, EventKind.RETURNS, (number, "ok", "n1")),
         ]
-    records.append((30_000, "nemesis", What.OFFENCE, ("currency", "found", 12_000, 3, 33)))  # The last two in one lane.
+    records.append(
+        (30_000, "nemesis", EventKind.OFFENCE, ("currency", "found", 12_000, 3, 33))
+    )  # The last two in one lane.
     page, text = page_of(*sorted(records, key=lambda record: record[0]))
     drawn = page.classes()
     assert len(page.elements) < ELEMENTS_MAX * 3
@@ -126,10 +128,10 @@ def test_calls_of_any_finding_stay_apart() -> None:
     records: list[tuple[int, str, str, tuple[Detail, ...]]] = [
         (at, f"c{at % 9}", what, detail)
         for at in range(30_000)
-        for what, detail in ((What.CALL, (at, "Encrypt", "k")), (What.RETURNS, (at, "ok", "n1")))
+        for what, detail in ((EventKind.CALL, (at, "Encrypt", "k")), (EventKind.RETURNS, (at, "ok", "n1")))
     ]
-    records += [(number * 100, "nemesis", What.OFFENCE, ("currency", "found", number)) for number in range(9)]
-    records.append((29_999, "nemesis", What.OFFENCE, ("currency", "found", 20_000, 20_009, 20_018)))
+    records += [(number * 100, "nemesis", EventKind.OFFENCE, ("currency", "found", number)) for number in range(9)]
+    records.append((29_999, "nemesis", EventKind.OFFENCE, ("currency", "found", 20_000, 20_009, 20_018)))
     page, _ = page_of(*sorted(records, key=lambda record: record[0]))
     assert page.classes().count("call ok offends") == 12
 

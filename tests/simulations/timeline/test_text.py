@@ -6,7 +6,7 @@ from keycluster.cluster.types import MILLISECOND, SECOND
 from keycluster.simulations.runs import Failure, RunSpec, SeedReport, Simulator
 from keycluster.simulations.timeline.model import make_timeline
 from keycluster.simulations.timeline.text import ROWS_MAX, draw_text
-from keycluster.simulations.trace import Detail, Record, What
+from keycluster.simulations.trace import Detail, EventKind, Record
 
 SPEC = RunSpec(Simulator.CORE, 7, 10 * SECOND, nodes=3)
 
@@ -20,19 +20,19 @@ def drawn(*records: tuple[int, str, str, tuple[Detail, ...]], failures: list[Fai
 def test_a_story() -> None:
     """Who leads and serves, what went wrong meanwhile, and the call that shouldn't have been answered so."""
     text = drawn(
-        (0, "n1", What.STARTS, ()),
-        (0, "n2", What.STARTS, ()),
-        (100, "n1", What.LEADS, (2,)),
-        (101, "n1", What.SERVES, ()),
-        (150, "c1", What.CALL, (1, "Encrypt", "k1")),
-        (151, "c1", What.RETURNS, (1, "ok", "n1")),
-        (200, "nemesis", What.FAULT, ("pause", "n1", 900 * MILLISECOND)),
-        (200, "n1", What.PAUSES, ()),
-        (300, "n2", What.LEADS, (3,)),
-        (400, "c1", What.CALL, (2, "Decrypt", "k1")),
-        (1_100, "n1", What.RESUMES, ()),
-        (1_101, "c1", What.RETURNS, (2, "ok", "n1")),
-        (1_101, "nemesis", What.OFFENCE, ("currency", "call 2 was answered by a lease that had ended", 2)),
+        (0, "n1", EventKind.STARTS, ()),
+        (0, "n2", EventKind.STARTS, ()),
+        (100, "n1", EventKind.LEADS, (2,)),
+        (101, "n1", EventKind.SERVES, ()),
+        (150, "c1", EventKind.CALL, (1, "Encrypt", "k1")),
+        (151, "c1", EventKind.RETURNS, (1, "ok", "n1")),
+        (200, "nemesis", EventKind.FAULT, ("pause", "n1", 900 * MILLISECOND)),
+        (200, "n1", EventKind.PAUSES, ()),
+        (300, "n2", EventKind.LEADS, (3,)),
+        (400, "c1", EventKind.CALL, (2, "Decrypt", "k1")),
+        (1_100, "n1", EventKind.RESUMES, ()),
+        (1_101, "c1", EventKind.RETURNS, (2, "ok", "n1")),
+        (1_101, "nemesis", EventKind.OFFENCE, ("currency", "call 2 was answered by a lease that had ended", 2)),
     )
     assert text == [
         "core seed 7: 3 nodes, 10 s with faults",
@@ -56,7 +56,7 @@ def test_a_story() -> None:
 
 def test_a_long_run_is_cut_to_what_stands_around_the_finding() -> None:
     """Its beginning stays, and so does what led there; lines say how many are missing."""
-    moments = [(at, "n1", What.PAUSES if at % 2 else What.RESUMES, ()) for at in range(3_000)]
+    moments = [(at, "n1", EventKind.PAUSES if at % 2 else EventKind.RESUMES, ()) for at in range(3_000)]
     text = drawn(*moments, failures=[Failure("liveness", "no leader", 2_000 * MILLISECOND)])
     assert len(text) < ROWS_MAX + 20
     [place] = [place for place, line in enumerate(text) if line.strip().startswith("2.0000  ✗ liveness")]
@@ -68,7 +68,7 @@ def test_a_long_run_is_cut_to_what_stands_around_the_finding() -> None:
 def test_every_node_has_its_column(nodes: int) -> None:
     """However many there are; with nine a line needs a wide terminal, but each cell can be read."""
     names = [f"n{number}" for number in range(1, nodes + 1)]
-    text = drawn(*((0, name, What.STARTS, ()) for name in names))
+    text = drawn(*((0, name, EventKind.STARTS, ()) for name in names))
     assert text[7].split() == ["0.0000", *["│", "starts"] * nodes]
     assert all(name in text[6] for name in names)
     assert max(map(len, text)) <= 160

@@ -18,7 +18,7 @@ from keycluster.node.audit.frames import encode_frame, segment_name
 from keycluster.node.audit.reading.files import DamagedFile
 from keycluster.node.config import AuditConfig, NodeConfig, load_config
 from keycluster.simulations.benchmarks.trail_search import deliver
-from keycluster.simulations.torture.on_record import Answers
+from keycluster.simulations.torture.on_record import ReceivedResponses
 from keycluster.simulations.torture.records import Record, read_records
 from keycluster.simulations.workload.aws_http import Response
 from tests.node.audit.reading.delivered import arn, record
@@ -34,13 +34,15 @@ def recorded(operation: str, **members: Any) -> Record:
     return msgspec.convert(event, Record)
 
 
-def missing(answers: Answers, *records: Record, journal: Sequence[bytes] = (), shown: Sequence[str] = ()) -> list[str]:
+def missing(
+    answers: ReceivedResponses, *records: Record, journal: Sequence[bytes] = (), shown: Sequence[str] = ()
+) -> list[str]:
     return [failure.message for failure in answers.check(records, journal, shown_keys=shown)]
 
 
 def test_answer_of_the_aws_api_is_found_by_its_id() -> None:
     """Another answer's record doesn't do."""
-    answers = Answers()
+    answers = ReceivedResponses()
     answers.hear_aws("Encrypt", Response(200, {"x-amzn-requestid": UUID}, b"{}", True))
     assert missing(answers, recorded("Encrypt", requestID=UUID)) == []
     other = recorded("Encrypt", requestID=UUID.replace("f", "e"))
@@ -48,7 +50,7 @@ def test_answer_of_the_aws_api_is_found_by_its_id() -> None:
 
 
 def test_change_is_found_by_the_id_that_its_client_chose() -> None:
-    answers = Answers()
+    answers = ReceivedResponses()
     answers.hear_native("DisableKey", ListKeysResponse(keys=(), truncated=False), ID)
     assert missing(answers, recorded("DisableKey", requestID=UUID)) == []
     assert missing(answers) == [f"DisableKey was answered without a record: {ID.hex()}"]
@@ -56,7 +58,7 @@ def test_change_is_found_by_the_id_that_its_client_chose() -> None:
 
 def test_calls_without_an_id_are_counted() -> None:
     """By operation and key, or by operation and error. More records than answers are no finding."""
-    answers = Answers()
+    answers = ReceivedResponses()
     for _ in range(3):
         answers.hear_native("Decrypt", DECRYPTED, None)
     answers.hear_native("Decrypt", DisabledException("no"), None)
@@ -70,14 +72,14 @@ def test_calls_without_an_id_are_counted() -> None:
 
 @pytest.mark.parametrize("code", ["AccessDenied", "AccessDeniedException"])
 def test_denial_is_found_by_either_code(code: str) -> None:
-    answers = Answers()
+    answers = ReceivedResponses()
     answers.hear_native("Decrypt", AccessDeniedException("no"), None)
     assert missing(answers, recorded("Decrypt", errorCode=code)) == []
 
 
 def test_answers_that_are_recorded_together_are_left_out() -> None:
     """And those of nodes that can't serve."""
-    answers = Answers()
+    answers = ReceivedResponses()
     for refusal in (ThrottlingException("slowly"), KeyUnavailableException("elsewhere")):
         answers.hear_native("Decrypt", refusal, None)
         answers.hear_aws("Decrypt", Response(refusal.status, {}, b'{"__type":"%b"}' % refusal.code.encode(), True))
@@ -86,7 +88,7 @@ def test_answers_that_are_recorded_together_are_left_out() -> None:
 
 def test_key_that_is_there_must_have_been_created() -> None:
     """On record, or in the region's journal until it is."""
-    answers, made = Answers(), {"keyMetadata": {"arn": arn("seen")}}
+    answers, made = ReceivedResponses(), {"keyMetadata": {"arn": arn("seen")}}
     finding = "a key is there, and no record tells of its creation: seen"
     assert missing(answers, shown=("seen",)) == [finding]
     assert missing(answers, recorded("CreateKey", errorCode="X", responseElements=made), shown=("seen",)) == [finding]

@@ -21,7 +21,7 @@ from keycluster.cluster.wire.operations import Shape
 from keycluster.simulations.checkers.currency import check_currency
 from keycluster.simulations.checkers.history import NEVER, History, OutcomeKind
 from keycluster.simulations.checkers.partitions import RIGHTS_CHANGES
-from keycluster.simulations.trace import Trace, What
+from keycluster.simulations.trace import EventKind, Trace
 from keycluster.simulations.workload import access_steps, bursts, data_steps
 from keycluster.simulations.workload.api_client import CHANGES, Answered, NativeApiClient, operation_of, request_ids
 from keycluster.simulations.workload.plan import ALWAYS, STEPS, draw_plan
@@ -83,7 +83,7 @@ async def test_answer_is_written_down_before_anybody_acts_on_it() -> None:
     assert (created.key, created.is_ok, encrypted.request_id) == ("k0", True, None)
     assert encrypted.value["KeyId"] == f"{ARN}k0"
     assert created.began < created.ended < encrypted.began
-    assert [record.what for record in trace.records()] == [What.CALL, What.RETURNS] * 2
+    assert [record.what for record in trace.records()] == [EventKind.CALL, EventKind.RETURNS] * 2
     [known] = world.workload.shared.pool.of("").blobs
     assert (known.blob, known.key_id) == (encrypted.value["CiphertextBlob"], "k0")
 

@@ -55,7 +55,7 @@ WRAPPED_KEY_BYTES: Final = KEY_BYTES + 8 + PROOF_BYTES
 """Size of a wrapped tenant key: AES key wrap (RFC 3394) adds 8 bytes, and the proof (`objects.py`) is appended."""
 
 
-class Keeper:
+class KeyAdmin:
     """Handles the key administration calls of `messages.py`, one method for each.
 
     Methods raise `TokenError`, or `Pkcs11Error` if the token fails.

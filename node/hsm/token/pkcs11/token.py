@@ -47,7 +47,7 @@ from keycluster.node.hsm.token.pkcs11.messages import (
 )
 from keycluster.node.hsm.token.pkcs11.process import ProcessEnded, worker_process
 from keycluster.node.hsm.token.pkcs11.templates import TRANSPORT_KEY_BITS
-from keycluster.node.hsm.token.pkcs11.workers import Workers
+from keycluster.node.hsm.token.pkcs11.workers import WorkerPool
 
 SECRET_BYTES: Final = 32
 KEYS_MAX: Final = 20_000
@@ -140,8 +140,8 @@ class Pkcs11Token:
         self._names: set[bytes] = set()
         for_users = Open(module.path, module.label, secrets.user_pin, secrets.mark_key)
         for_keeper = Open(module.path, module.label, secrets.user_pin, secrets.mark_key, secrets.officer_pin)
-        self.keeper = Workers(for_keeper, variables=module.variables, count=1, batches=False)
-        self.key_users = Workers(for_users, variables=module.variables, count=key_users, batches=True)
+        self.keeper = WorkerPool(for_keeper, variables=module.variables, count=1, batches=False)
+        self.key_users = WorkerPool(for_users, variables=module.variables, count=key_users, batches=True)
         self._is_open = False
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

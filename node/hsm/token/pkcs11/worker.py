@@ -15,7 +15,7 @@ from typing import BinaryIO, Final
 from keycluster.cluster.wire.frames import LENGTH_BYTES, frame
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed, TokenFull
 from keycluster.node.hsm.token.pkcs11.constants import CKR_DEVICE_MEMORY
-from keycluster.node.hsm.token.pkcs11.keeper import Keeper
+from keycluster.node.hsm.token.pkcs11.keeper import KeyAdmin
 from keycluster.node.hsm.token.pkcs11.key_user import KeyUser
 from keycluster.node.hsm.token.pkcs11.messages import (
     Answer,
@@ -49,17 +49,17 @@ from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
 from keycluster.node.system.hardening import harden
 
 KEEPER_CALLS: Final[Mapping[type[Call], Callable[..., Answer]]] = {
-    HasMaskingKey: Keeper.has_masking_key,
-    MakeMaskingKey: Keeper.make_masking_key,
-    MakeTransportKey: Keeper.make_transport_key,
-    WrapMaskingKey: Keeper.wrap_masking_key,
-    TakeMaskingKey: Keeper.take_masking_key,
-    MakeKey: Keeper.make_key,
-    TakeKey: Keeper.take_key,
-    DeleteKey: Keeper.delete_key,
-    ListKeys: Keeper.list_keys,
-    Wipe: Keeper.wipe,
-    DeleteOwnKeys: Keeper.delete_own_keys,
+    HasMaskingKey: KeyAdmin.has_masking_key,
+    MakeMaskingKey: KeyAdmin.make_masking_key,
+    MakeTransportKey: KeyAdmin.make_transport_key,
+    WrapMaskingKey: KeyAdmin.wrap_masking_key,
+    TakeMaskingKey: KeyAdmin.take_masking_key,
+    MakeKey: KeyAdmin.make_key,
+    TakeKey: KeyAdmin.take_key,
+    DeleteKey: KeyAdmin.delete_key,
+    ListKeys: KeyAdmin.list_keys,
+    Wipe: KeyAdmin.wipe,
+    DeleteOwnKeys: KeyAdmin.delete_own_keys,
 }
 
 
@@ -70,7 +70,7 @@ class Worker:
         self.has_failed = False
         """Whether the module has failed, so that the process must exit."""
         self._token: OpenToken | None = None
-        self._keeper: Keeper | None = None
+        self._keeper: KeyAdmin | None = None
         self._key_user: KeyUser | None = None
 
     def forget(self, names: list[bytes]) -> None:
@@ -112,7 +112,7 @@ class Worker:
         self._token.look()  # Fill the cache now: `Open` has a longer timeout than a use.
         self._key_user = KeyUser(self._token)
         if call.officer_pin:
-            self._keeper = Keeper(self._token)
+            self._keeper = KeyAdmin(self._token)
         info = self._token.info
         return [f"{info.maker} {info.model}".strip().encode(), info.serial.encode()]
 

@@ -42,7 +42,7 @@ OPENING_TRIES: Final = 5
 log = structlog.get_logger(__name__)
 
 
-class Asked:
+class PendingCall:
     """A call that is queued or in flight."""
 
     def __init__(self, call: AnyCall) -> None:
@@ -73,7 +73,7 @@ class Asked:
         return self._answer
 
 
-class Workers:
+class WorkerPool:
     """A pool of `count` identical worker processes."""
 
     def __init__(self, opening: Open, *, variables: Mapping[str, str], count: int, batches: bool) -> None:
@@ -82,7 +82,7 @@ class Workers:
         self._variables = variables
         self._count = count
         self._batches = batches
-        self._waiting: deque[Asked] = deque()
+        self._waiting: deque[PendingCall] = deque()
         self._idle = trio.lowlevel.ParkingLot()
         self._processes: set[WorkerProcess] = set()
         self._may_run = trio.Event()
@@ -103,9 +103,9 @@ class Workers:
         """Executes the call and returns the response's values. Raises `TokenError`."""
         return values(await self.put(call).wait())
 
-    def put(self, call: AnyCall) -> Asked:
+    def put(self, call: AnyCall) -> PendingCall:
         """Queues the call. It always gets a response, which may be an error."""
-        asked = Asked(call)
+        asked = PendingCall(call)
         if self.trouble and not self._has_open():
             asked.fail(self.trouble)
         elif len(self._waiting) >= WAITING_MAX:
@@ -204,8 +204,8 @@ class Workers:
             log.warning("a PKCS #11 process has ended, and another is started", pid=process.pid)
         return has_answered
 
-    def _next_batch(self) -> Sequence[Asked]:
-        batch: list[Asked] = []
+    def _next_batch(self) -> Sequence[PendingCall]:
+        batch: list[PendingCall] = []
         size = 0
         while self._waiting and (not batch or (self._batches and size + self._waiting[0].size <= BATCH_BYTES_MAX)):
             asked = self._waiting.popleft()
@@ -214,7 +214,7 @@ class Workers:
                 size += asked.size
         return batch
 
-    async def _carry_out(self, batch: Sequence[Asked], process: WorkerProcess) -> bool:
+    async def _carry_out(self, batch: Sequence[PendingCall], process: WorkerProcess) -> bool:
         """Executes the batch. Returns whether the worker responded."""
         try:
             answers = await process.ask([asked.call for asked in batch])

@@ -16,14 +16,13 @@ import msgspec
 from keycluster.cluster.schema.commands import AnnouncedFile, AnnounceFiles
 from keycluster.cluster.schema.records import DigestRecord, load_audit_chain, load_digest_key
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime
-from keycluster.node.audit.checking.head import Head, NotedDigest
+from keycluster.node.audit.checking.head import NotedDigest, TrailHead
 from keycluster.node.audit.digests.content import digest_name, pack_stored, string_to_sign
 from keycluster.node.audit.digests.signing_key import DigestKey, open_digest_key, to_pem
-from keycluster.node.audit.folder import FolderStore, metadata_path
+from keycluster.node.audit.folder import DirectoryStore, metadata_path
 from keycluster.node.audit.frames import encode_frame
-from keycluster.node.audit.packing import Head as ChainHead
-from keycluster.node.audit.packing import Question, pack
-from keycluster.node.audit.record import AuditRecord, Origin
+from keycluster.node.audit.packing import ChainHead, PackRequest, pack
+from keycluster.node.audit.record import AuditRecord, RequestOrigin
 from keycluster.node.system.environment import RealDisk
 from tests.context_on_memory import ACCOUNT, REGION
 from tests.node.audit.digests.signed_region import HOUR_S, SignedRegion
@@ -53,7 +52,7 @@ class SmallTrail:
         """Delivers a file with so many records, and announces it."""
         time, self._segment = self.region.machine.time, self._segment + 1
         records = [msgspec.msgpack.encode(self._record(time)) for _ in range(count)]
-        question = Question(
+        question = PackRequest(
             REGION,
             "n1",
             "life",
@@ -74,11 +73,11 @@ class SmallTrail:
 
     def _record(self, time: ClusterTime) -> AuditRecord:
         self._number += 1
-        return AuditRecord(ACCOUNT, self._number, time, "Encrypt", "", "AKIA", Origin("192.0.2.1"))
+        return AuditRecord(ACCOUNT, self._number, time, "Encrypt", "", "AKIA", RequestOrigin("192.0.2.1"))
 
     async def sign(self) -> None:
         self.region.machine.pass_time(HOUR_S)
-        await self.region.maker(FolderStore(self.folder, RealDisk())).look()
+        await self.region.maker(DirectoryStore(self.folder, RealDisk())).look()
 
     @property
     def key(self) -> DigestKey:
@@ -86,11 +85,11 @@ class SmallTrail:
         assert record is not None
         return open_digest_key(self.region.keyring, record)
 
-    def head(self) -> Head:
+    def head(self) -> TrailHead:
         """As `keycluster audit head` prints it."""
         newest = load_audit_chain(self.region.machine.state, ACCOUNT).newest
         assert newest is not None
-        return Head(REGION, to_pem(self.key.public_key).decode(), (_noted(newest),))
+        return TrailHead(REGION, to_pem(self.key.public_key).decode(), (_noted(newest),))
 
 
 def _noted(digest: DigestRecord) -> NotedDigest:

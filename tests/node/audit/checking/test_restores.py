@@ -19,9 +19,9 @@ from keycluster.node.audit.checking.trail import check_trail
 from keycluster.node.audit.digests.content import FORK, iso_time
 from keycluster.node.audit.digests.signing_key import to_pem
 from keycluster.node.audit.frames import encode_frame
-from keycluster.node.audit.packing import Question, pack
-from keycluster.node.audit.reading.sources import Folder
-from keycluster.node.audit.record import AuditRecord, Origin
+from keycluster.node.audit.packing import PackRequest, pack
+from keycluster.node.audit.reading.sources import DirectorySource
+from keycluster.node.audit.record import AuditRecord, RequestOrigin
 from tests.context_on_memory import ACCOUNT, REGION
 from tests.node.audit.checking.small_trail import SmallTrail, digests, logs, records_in, write_records
 
@@ -57,9 +57,9 @@ class RestoredTrail(SmallTrail):
         """Delivers and announces one record, as the first of a new process."""
         machine = self.region.machine
         machine.pass_time(60)
-        record = AuditRecord(account, 1, time or machine.time, operation, "", "", Origin(), **fields)
+        record = AuditRecord(account, 1, time or machine.time, operation, "", "", RequestOrigin(), **fields)
         segment = encode_frame([msgspec.msgpack.encode(record)])
-        (file,) = pack(Question(REGION, "n2", f"life{machine.time}", 1, segment, {})).files
+        (file,) = pack(PackRequest(REGION, "n2", f"life{machine.time}", 1, segment, {})).files
         (self.folder / file.name).parent.mkdir(parents=True, exist_ok=True)
         (self.folder / file.name).write_bytes(file.content)
         announced = AnnouncedFile(file.account, "keycluster", file.name, bytes.fromhex(file.sha256), 0, file.newest)
@@ -69,7 +69,7 @@ class RestoredTrail(SmallTrail):
         self.record(FORK, is_region=True, shown={"RestoredAt": iso_time(restored_ns or self.restored_ns)})
 
     def check(self, **more: Any) -> Report:
-        return check_trail(TrailFiles([Folder(self.folder)]), keys=self.keys, head=self.old_head, **more)
+        return check_trail(TrailFiles([DirectorySource(self.folder)]), keys=self.keys, head=self.old_head, **more)
 
 
 @pytest.fixture
@@ -123,7 +123,7 @@ async def test_coverage_has_the_old_regions_files_before_the_confirmation(trail:
     """A changed file is neither verified nor merely unsigned."""
 
     def coverage() -> Any:
-        sources = [Folder(trail.folder)]
+        sources = [DirectorySource(trail.folder)]
         return check_coverage(sources, region=REGION, keys=trail.keys, since=trail.backed_up, until=trail.restored)
 
     found = coverage()

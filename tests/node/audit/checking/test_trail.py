@@ -18,8 +18,8 @@ from keycluster.cli.main import main
 from keycluster.node.audit.digests.signing_key import DigestKey, to_pem
 from keycluster.node.audit.folder import metadata_path
 from keycluster.node.audit.frames import encode_frame
-from keycluster.node.audit.packing import Question, pack
-from keycluster.node.audit.record import AuditRecord, Origin
+from keycluster.node.audit.packing import PackRequest, pack
+from keycluster.node.audit.record import AuditRecord, RequestOrigin
 from tests.context_on_memory import ACCOUNT, REGION
 from tests.node.audit.checking.small_trail import (
     Members,
@@ -293,8 +293,8 @@ def test_key_can_be_given(copy: Path, made: SmallTrail, capsys: pytest.CaptureFi
 
 def test_new_file_of_1970_awaits_its_digest(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A node that has just started makes such files. One with dated records doesn't pass for it."""
-    record = msgspec.msgpack.encode(AuditRecord(ACCOUNT, 1, 0, "Encrypt", "", "AKIA", Origin()))
-    (file,) = pack(Question(REGION, "n1", "new life", 1, encode_frame([record]), {})).files
+    record = msgspec.msgpack.encode(AuditRecord(ACCOUNT, 1, 0, "Encrypt", "", "AKIA", RequestOrigin()))
+    (file,) = pack(PackRequest(REGION, "n1", "new life", 1, encode_frame([record]), {})).files
     path = copy / file.name
     path.parent.mkdir(parents=True)
     path.write_bytes(file.content)

@@ -12,7 +12,7 @@ from keycluster.cluster.schema.commands import AnnouncedFile, AnnounceFiles, Out
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.audit.digests.content import FOLDERS
-from keycluster.node.audit.digests.maker import DigestMaker
+from keycluster.node.audit.digests.maker import DigestWriter
 from keycluster.simulations.disk import CrashDisk
 from keycluster.simulations.region.environment.entropy import SimEntropy
 from tests.applying_context import ApplyingContext
@@ -58,10 +58,10 @@ class SignedRegion(ApplyingContext):
         self._propose = self.consensus.propose
         self.consensus.propose = self._counted  # type: ignore[method-assign]  # Of this one only.
 
-    def maker(self, store: ObjectStore | None = None, **fields: Any) -> DigestMaker:
+    def maker(self, store: ObjectStore | None = None, **fields: Any) -> DigestWriter:
         """Another life of the node that leads."""
         fields = {"place": FOLDERS, "entropy": SimEntropy("digests"), **fields}
-        return DigestMaker(
+        return DigestWriter(
             node=self.context.node,
             consensus=self.consensus,
             keyring=self.keyring,

@@ -11,7 +11,7 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.apply_audit import FILES_PER_COMMAND_MAX
 from keycluster.cluster.versions import FIRST, KNOWN
 from keycluster.cluster.wire.errors import ThrottlingException
-from keycluster.node.audit.digests.announcements import TRY_AGAIN_S, Announcements
+from keycluster.node.audit.digests.announcements import TRY_AGAIN_S, FileAnnouncer
 from keycluster.node.audit.digests.content import FOLDERS
 from keycluster.node.audit.packing import PackedFile
 from tests.context_on_memory import ACCOUNT, NOW
@@ -22,8 +22,8 @@ def packed(number: int) -> PackedFile:
     return PackedFile(f"AWSLogs/{number}.json.gz", b"", ACCOUNT, "ab" * 32, 1, NOW, NOW)
 
 
-def announcements(region: SignedRegion, folder: Path = SPOOL) -> Announcements:
-    return Announcements(
+def announcements(region: SignedRegion, folder: Path = SPOOL) -> FileAnnouncer:
+    return FileAnnouncer(
         folder=folder, disk=region.disk.mount(), place=FOLDERS, node=region.context.node, consensus=region.consensus
     )
 

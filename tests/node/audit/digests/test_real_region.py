@@ -9,12 +9,12 @@ import trio
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.records import load_audit_chain, region_version
 from keycluster.cluster.versions import KNOWN
-from keycluster.node.audit.answer import Answer
+from keycluster.node.audit.answer import CallResult
 from keycluster.node.audit.checking.digest_files import load_public_keys
 from keycluster.node.audit.checking.files import TrailFiles, public_keys
 from keycluster.node.audit.checking.trail import check_trail
 from keycluster.node.audit.reading.sources import folders_in
-from keycluster.node.audit.record import Origin
+from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.system.environment import real_environment
 from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.node.api.region import pass_out
@@ -28,7 +28,9 @@ async def answer_and_deliver(region: RegionInProcess, count: int) -> None:
     for name in region.running:
         node = region.node(name)
         for number in range(count):
-            await pass_out(node.request_server.gate, [Answer(number, "GenerateRandom", caller, None, None)], Origin())
+            await pass_out(
+                node.request_server.gate, [CallResult(number, "GenerateRandom", caller, None, None)], RequestOrigin()
+            )
         await node.duties.delivery.deliver()
         assert await node.duties.signer.announcements.tell()
 

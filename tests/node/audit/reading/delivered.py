@@ -5,7 +5,7 @@ from typing import Any
 
 from keycluster.cluster.types import SECOND
 from keycluster.node.audit.reading.files import TrailFile
-from keycluster.node.audit.record import AuditRecord, Origin
+from keycluster.node.audit.record import AuditRecord, RequestOrigin
 
 ACCOUNT, OTHER = "111122223333", "444455556666"
 ACCESS_KEY = "AKIAIOSFODNN7EXAMPLE"
@@ -26,7 +26,7 @@ def record(number: int, time: str, operation: str = "Decrypt", **others: Any) ->
         "account": ACCOUNT,
         "request_id": "",
         "access_key_id": ACCESS_KEY,
-        "origin": Origin("192.0.2.1"),
+        "origin": RequestOrigin("192.0.2.1"),
         **others,
     }
     return AuditRecord(number=number, time=int(moment(time).timestamp()) * SECOND, operation=operation, **facts)

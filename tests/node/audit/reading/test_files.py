@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from keycluster.node.audit.reading import files
 from keycluster.node.audit.reading.files import ALWAYS, DamagedFile, Period, list_files, newest_in, unpack
-from keycluster.node.audit.reading.sources import Folder
+from keycluster.node.audit.reading.sources import DirectorySource
 from keycluster.simulations.benchmarks.trail_search import deliver
 from tests.node.audit.reading.delivered import ACCOUNT, OTHER, moment, record
 
@@ -20,7 +20,7 @@ def test_only_files_that_can_have_the_time_are_read(tmp_path: Path) -> None:
         deliver(tmp_path, [record(number, time)], segment=number)
 
     def days(period: Period) -> list[str]:
-        return [f"{file.newest:%d}" for file in list_files([Folder(tmp_path)], period=period)]
+        return [f"{file.newest:%d}" for file in list_files([DirectorySource(tmp_path)], period=period)]
 
     assert days(ALWAYS) == ["01", "02", "03", "05"]
     assert days(Period(moment("2026-12-02T10:00:59"), ALWAYS.end)) == ["02", "03", "05"]
@@ -32,7 +32,7 @@ def test_folders_are_read_as_one(tmp_path: Path) -> None:
     """Of all accounts, or of one. Whatever else is there isn't read: digests, files that are being written."""
     deliver(tmp_path / "n1", [record(1, "2026-12-01T10:00"), record(1, "2026-12-01T10:00", account=OTHER)])
     deliver(tmp_path / "n2", [record(1, "2026-12-01T09:00")], node="n2", incarnation="b")
-    sources = [Folder(tmp_path / "n1"), Folder(tmp_path / "n2")]
+    sources = [DirectorySource(tmp_path / "n1"), DirectorySource(tmp_path / "n2")]
     assert [file.source for file in list_files(sources)] == [sources[1], sources[0], sources[0]]
     own = list_files(sources, account=ACCOUNT)
     assert [file.name.split("/")[1] for file in own] == [ACCOUNT, ACCOUNT]
@@ -48,12 +48,12 @@ def test_no_folder_is_left_out_silently(tmp_path: Path) -> None:
     deliver(tmp_path / "there", [record(1, "2026-12-01T10:00")])
     (tmp_path / "here").mkdir()
     (tmp_path / "here/AWSLogs").symlink_to(tmp_path / "there/AWSLogs")
-    assert len(list_files([Folder(tmp_path / "here")])) == 1
-    assert list_files([Folder(tmp_path / "nowhere")]) == []
+    assert len(list_files([DirectorySource(tmp_path / "here")])) == 1
+    assert list_files([DirectorySource(tmp_path / "nowhere")]) == []
     (tmp_path / "file").mkdir()
     (tmp_path / "file/AWSLogs").write_bytes(b"")
     with pytest.raises(NotADirectoryError):
-        list_files([Folder(tmp_path / "file")])
+        list_files([DirectorySource(tmp_path / "file")])
 
 
 @pytest.mark.parametrize("minute", ["20261301T0000Z", "20260230T0000Z", "19691231T2359Z", "20261201T2460Z"])

@@ -12,8 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keycluster.node.audit.reading.files import ALWAYS, Period, list_files, newest_in
-from keycluster.node.audit.reading.query import Question, search
-from keycluster.node.audit.reading.sources import Folder
+from keycluster.node.audit.reading.query import Query, search
+from keycluster.node.audit.reading.sources import DirectorySource
 from keycluster.simulations.benchmarks.trail_search import deliver
 from tests.node.audit.reading.delivered import ACCESS_KEY, ACCOUNT, OTHER, Heard, arn, moment, record
 
@@ -74,8 +74,8 @@ def everything(trail: list[Path]) -> list[dict[str, Any]]:
     return list(found.values())
 
 
-def is_asked_for(one: dict[str, Any], question: Question) -> bool:
-    """The same as `Question.matches`, from whole records."""
+def is_asked_for(one: dict[str, Any], question: Query) -> bool:
+    """The same as `Query.matches`, from whole records."""
     account = one["recipientAccountId"]
     names = {resource["ARN"] for resource in one.get("resources", ())}
     if asked := (one["requestParameters"] or {}).get("keyId"):
@@ -103,7 +103,7 @@ PERIODS = st.one_of(
 )
 NAMES = [name for key in KEYS for name in (key, arn(key), f"alias/{key}", alias_arn(f"alias/{key}", OTHER))]
 QUESTIONS = st.builds(
-    Question,
+    Query,
     period=PERIODS,
     key=st.sampled_from(["", "", "k", *NAMES]),
     caller=st.sampled_from(["", "", ACCOUNT, ACCESS_KEY, f"arn:aws:iam::{OTHER}:root", "nobody"]),
@@ -116,7 +116,7 @@ QUESTIONS = st.builds(
 @settings(max_examples=60)
 @given(question=QUESTIONS, newest_first=st.booleans())
 def test_search_finds_what_is_there(
-    trail: list[Path], everything: list[dict[str, Any]], question: Question, newest_first: bool
+    trail: list[Path], everything: list[dict[str, Any]], question: Query, newest_first: bool
 ) -> None:
     """Against a reader that decodes everything, and keeps all of it in memory."""
     expected = [one for one in everything if is_asked_for(one, question)]
@@ -127,7 +127,7 @@ def test_search_finds_what_is_there(
 
     expected.sort(key=place, reverse=newest_first)
     heard = Heard()
-    files = list_files(map(Folder, trail), period=question.period)
+    files = list_files(map(DirectorySource, trail), period=question.period)
     search_all = search(files, question, newest_first=newest_first, reporter=heard)
     found = [json.loads(one.text) | {"time": one.time} for one in search_all]
     assert heard.unreadable == {}
@@ -143,7 +143,9 @@ def test_a_word_may_stand_in_another_form(tmp_path: Path) -> None:
     for other in (text.replace(b"alias/a", rb"alias\/a"), text.replace(b"alias/a", rb"\u0061lias/a")):
         assert other != text
         path.write_bytes(gzip.compress(other))
-        found = search(list_files([Folder(tmp_path)]), Question(key="alias/a"), newest_first=True, reporter=Heard())
+        found = search(
+            list_files([DirectorySource(tmp_path)]), Query(key="alias/a"), newest_first=True, reporter=Heard()
+        )
         assert len([*found]) == 1
 
 
@@ -152,7 +154,7 @@ def test_the_newest_records_are_found_without_reading_all(tmp_path: Path) -> Non
     for day in range(1, 10):
         deliver(tmp_path, [record(day, f"2026-12-0{day}T10:00")], segment=day)
     heard = Heard()
-    found = search(list_files([Folder(tmp_path)]), Question(), newest_first=True, reporter=heard)
+    found = search(list_files([DirectorySource(tmp_path)]), Query(), newest_first=True, reporter=heard)
     assert next(found).time == moment("2026-12-09T10:00")
     assert len(heard.read) == 2
 
@@ -165,9 +167,9 @@ def test_a_damaged_file_is_named_and_the_others_are_read(tmp_path: Path, content
     """Whatever is in it."""
     for day in (1, 2, 3):
         deliver(tmp_path, [record(day, f"2026-12-0{day}T10:00")], segment=day)
-    files = list_files([Folder(tmp_path)])
+    files = list_files([DirectorySource(tmp_path)])
     (tmp_path / files[1].name).write_bytes(gzip.compress(content))
     heard = Heard()
-    found = [f"{one.time:%d}" for one in search(files, Question(), newest_first=False, reporter=heard)]
+    found = [f"{one.time:%d}" for one in search(files, Query(), newest_first=False, reporter=heard)]
     assert found == ["01", "03"]
     assert [*heard.unreadable] == [files[1].name]

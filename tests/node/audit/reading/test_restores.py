@@ -7,7 +7,7 @@ import pytest
 from keycluster.node.audit.reading.files import list_files
 from keycluster.node.audit.reading.lifecycles import Month
 from keycluster.node.audit.reading.restores import REGION_ACCOUNT, find_restores
-from keycluster.node.audit.reading.sources import Folder
+from keycluster.node.audit.reading.sources import DirectorySource
 from keycluster.node.audit.reading.usage import count_usage
 from tests.node.audit.reading.delivered import ACCOUNT, OTHER, Heard, arn, moment
 from tests.node.audit.reading.plain_records import event, on_key, write_files
@@ -30,7 +30,7 @@ def restore(time, backup_time):
 
 
 def usage_of(directory: Path, month: str):
-    sources, heard = [Folder(directory)], Heard()
+    sources, heard = [DirectorySource(directory)], Heard()
     files, restores = list_files(sources, account=ACCOUNT), find_restores(sources, heard)
     now = moment("2026-06-01")
     usage = count_usage(files, account=ACCOUNT, month=Month.parse(month), now=now, reporter=heard, restores=restores)

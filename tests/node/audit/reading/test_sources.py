@@ -13,7 +13,15 @@ from hypothesis import strategies as st
 from keycluster.node.audit.reading import buckets
 from keycluster.node.audit.reading.buckets import AHEAD, FAILURES_MAX, BucketSource, event_loop
 from keycluster.node.audit.reading.files import Period, list_files
-from keycluster.node.audit.reading.sources import RECORDS, FileTooLarge, Folder, Source, SourceFailed, Span, spans_of
+from keycluster.node.audit.reading.sources import (
+    RECORDS,
+    DirectorySource,
+    FileTooLarge,
+    Source,
+    SourceFailed,
+    Span,
+    spans_of,
+)
 from keycluster.simulations.benchmarks.trail_search import deliver
 from tests.node.audit.reading.delivered import ACCOUNT, OTHER, moment, record
 from tests.node.audit.reading.memory_reader import MemoryReader
@@ -30,12 +38,12 @@ def loop() -> Iterator[BlockingPortal]:
         yield running
 
 
-def copy(objects: dict[str, bytes], root: str) -> Folder:
+def copy(objects: dict[str, bytes], root: str) -> DirectorySource:
     for name, content in objects.items():
         path = Path(root, name)
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(content)
-    return Folder(Path(root))
+    return DirectorySource(Path(root))
 
 
 @settings(max_examples=50)
@@ -61,7 +69,9 @@ def test_days_narrow_what_is_listed(loop: BlockingPortal, tmp_path: Path) -> Non
     source = BucketSource(reader, loop)
     period = Period(moment("2026-12-01T09:00"), moment("2026-12-01T12:00"))
     found = list_files([source], period=period)
-    assert [file.name for file in found] == [file.name for file in list_files([Folder(tmp_path)], period=period)]
+    assert [file.name for file in found] == [
+        file.name for file in list_files([DirectorySource(tmp_path)], period=period)
+    ]
     assert [f"{file.newest:%d}" for file in found] == ["01", "01", "02", "02"]
     assert reader.listed == [
         (prefix := f"AWSLogs/{account}/CloudTrail/us-east-1/", f"{prefix}2026/12/01") for account in (ACCOUNT, OTHER)

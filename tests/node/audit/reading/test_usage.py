@@ -8,7 +8,7 @@ from pathlib import Path
 
 from keycluster.node.audit.reading.files import list_files
 from keycluster.node.audit.reading.lifecycles import Month
-from keycluster.node.audit.reading.sources import Folder
+from keycluster.node.audit.reading.sources import DirectorySource
 from keycluster.node.audit.reading.usage import Usage, count_usage
 from keycluster.node.audit.record import REFUSALS
 from keycluster.simulations.benchmarks.trail_search import deliver
@@ -20,7 +20,7 @@ PARAMETERS = {"Decrypt": 3, "GenerateDataKey": 4, "DescribeKey": 1, "ListKeys": 
 
 
 def used(*folders: Path, now: datetime = LATER, heard: Heard | None = None) -> Usage:
-    files = list_files(map(Folder, folders), account=ACCOUNT)
+    files = list_files(map(DirectorySource, folders), account=ACCOUNT)
     return count_usage(files, account=ACCOUNT, month=MONTH, now=now, reporter=heard or Heard())
 
 
@@ -133,7 +133,7 @@ def test_a_damaged_file_is_named_and_the_others_count(tmp_path: Path) -> None:
     """Never silently."""
     for number in (1, 2, 3):
         deliver(tmp_path, [record(number, "2026-12-10T12:30", "ListKeys", parameters=(None, None))], segment=number)
-    name = list_files([Folder(tmp_path)])[1].name
+    name = list_files([DirectorySource(tmp_path)])[1].name
     (tmp_path / name).write_bytes((tmp_path / name).read_bytes()[:-1])
     heard = Heard()
     assert counts(used(tmp_path, heard=heard)) == {("", "ListKeys"): (2, 0)}

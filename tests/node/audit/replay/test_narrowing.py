@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keycluster.cluster.policies import (
+    AccessRequest,
     PolicyKind,
-    Question,
     as_service,
     compile_policy,
     decide,
@@ -80,7 +80,9 @@ def allowed(kind, text):
     )
 
     def is_allowed(caller, action, resource, context, has_policy):
-        question = Question(CALLERS[caller], action, resource, ACCOUNT, lambda key, _: CONTEXTS[context].get(key, ()))
+        question = AccessRequest(
+            CALLERS[caller], action, resource, ACCOUNT, lambda key, _: CONTEXTS[context].get(key, ())
+        )
         own = [EVERYTHING] if has_policy and caller not in ("pod", "service") else []
         if is_identity:
             return decide(question, resource_policy=None, identity_policies=[*compiled, *own]).allowed

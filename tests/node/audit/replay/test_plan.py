@@ -9,7 +9,7 @@ from keycluster.cluster.state_machine.journal import REGIONS_CHANGES
 from keycluster.node.audit.checking.coverage import Coverage
 from keycluster.node.audit.reading.catalogue import REGION_WRITES, WRITES
 from keycluster.node.audit.reading.files import list_files
-from keycluster.node.audit.reading.sources import Folder
+from keycluster.node.audit.reading.sources import DirectorySource
 from keycluster.node.audit.replay.effects import RULES
 from keycluster.node.audit.replay.plan import MARGIN, Status, plan_replay
 from keycluster.node.audit.replay.writes import read_writes
@@ -47,7 +47,7 @@ def tag(value):
 def plan(tmp_path):
     def planned(*records, **options):
         write_files(tmp_path, *records)
-        files, coverage, heard = list_files([Folder(tmp_path)]), Coverage(), Heard()
+        files, coverage, heard = list_files([DirectorySource(tmp_path)]), Coverage(), Heard()
         for file in files:
             content = gzip.decompress((tmp_path / file.name).read_bytes())
             if b'"unsigned"' in content:

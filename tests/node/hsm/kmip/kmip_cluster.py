@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.serialization import (
 from keycluster.node.config import ListenerConfig
 from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.kmip.fields import Fields
-from keycluster.node.hsm.kmip.messages import Answer, read_request, write_version
+from keycluster.node.hsm.kmip.messages import Response, read_request, write_version
 from keycluster.node.hsm.kmip.spec import Algorithm, ObjectType, Operation, ResultReason, Tag, UsageMask
 from keycluster.node.hsm.kmip.ttlv import (
     Item,
@@ -161,7 +161,7 @@ def name(value: str) -> Item:
     return attribute("Name", structure(0, text(Tag.NAME_VALUE, value), enumeration(Tag.NAME_TYPE, 1)))
 
 
-async def call(node: HsmNode, operation: int, fields: Sequence[Item] = ()) -> Answer:
+async def call(node: HsmNode, operation: int, fields: Sequence[Item] = ()) -> Response:
     """Carries out one operation of KMIP 1.4 at a member, without a socket."""
     message = decode(request((operation, fields), version=(1, 4)))
     [answer] = await node.kmip.carry_out(KmipClient("kmip/db", "db"), read_request(message))

@@ -9,7 +9,7 @@ import trio
 from keycluster.node.hsm.kmip.attributes import RULES
 from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.kmip.fields import KmipRefusal
-from keycluster.node.hsm.kmip.messages import Answer, read_request, requested_version, write_answers
+from keycluster.node.hsm.kmip.messages import Response, read_request, requested_version, write_answers
 from keycluster.node.hsm.kmip.operations import FAULT
 from keycluster.node.hsm.kmip.spec import (
     Algorithm,
@@ -106,7 +106,7 @@ async def answer(cluster: KmipCluster, message: Item) -> bytes:
     try:
         asked = read_request(message)
     except KmipRefusal as refusal:
-        return write_answers(version, [Answer(refusal=refusal)], now_s=0)
+        return write_answers(version, [Response(refusal=refusal)], now_s=0)
     return write_answers(version, await cluster.hsm.running[0].kmip.carry_out(CLIENT, asked), now_s=0)
 
 

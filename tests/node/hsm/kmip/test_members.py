@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from keycluster.node.hsm.kmip.clients import KmipClient
-from keycluster.node.hsm.kmip.messages import Answer, read_request
+from keycluster.node.hsm.kmip.messages import Response, read_request
 from keycluster.node.hsm.kmip.spec import Operation, State, Tag
 from keycluster.node.hsm.kmip.ttlv import Item, decode, enumeration, structure, text
 from keycluster.node.hsm.token.interface import TokenKind
@@ -17,7 +17,7 @@ CLIENT = KmipClient("kmip/db", "db")
 ROUNDS = 200 if FULL else 10
 
 
-async def ask(cluster: KmipCluster, place: int, operation: int, *fields: Item) -> Answer:
+async def ask(cluster: KmipCluster, place: int, operation: int, *fields: Item) -> Response:
     message = decode(request((operation, fields)))
     [answer] = await cluster.hsm.running[place].kmip.carry_out(CLIENT, read_request(message))
     return answer
@@ -36,9 +36,9 @@ async def test_a_destroyed_object_stays_so(tmp_path: Path) -> None:
             operation, fields = create()
             made = await ask(cluster, 0, operation, *fields)
             uid = named(str(made.payload[-1].value))
-            answers: list[Answer] = []
+            answers: list[Response] = []
 
-            async def destroy(uid: Item = uid, answers: list[Answer] = answers) -> None:
+            async def destroy(uid: Item = uid, answers: list[Response] = answers) -> None:
                 answers.append(await ask(cluster, 0, Operation.DESTROY, uid))
 
             async with trio.open_nursery() as nursery:

@@ -38,7 +38,7 @@ from keycluster.node.hsm.token.pkcs11.constants import (
     CKO_SECRET_KEY,
     CKU_USER,
 )
-from keycluster.node.hsm.token.pkcs11.keeper import MASKING_KEY_LABEL, Keeper
+from keycluster.node.hsm.token.pkcs11.keeper import MASKING_KEY_LABEL, KeyAdmin
 from keycluster.node.hsm.token.pkcs11.messages import (
     MakeKey,
     MakeMaskingKey,
@@ -63,7 +63,7 @@ KNOWN = b"a key that the attacker knows..."
 
 # The token's own process.
 
-_keeper: Keeper
+_keeper: KeyAdmin
 
 
 def weakened(template: Template, changes: Mapping[int, Any]) -> Template:
@@ -78,10 +78,10 @@ def weaken(**changes: Mapping[int, Any]) -> None:
     for name, change in changes.items():
         setattr(keeper_module, name, weakened(getattr(keeper_module, name), change))
 
-    def accept(keeper: Keeper, key: int, witness: bytes) -> None:
+    def accept(keeper: KeyAdmin, key: int, witness: bytes) -> None:
         keeper._masking_key, keeper._witness = key, witness
 
-    Keeper._accept_masking_key = accept  # type: ignore[method-assign]
+    KeyAdmin._accept_masking_key = accept  # type: ignore[method-assign]
 
 
 def masking_key_decrypts() -> None:
@@ -119,7 +119,7 @@ def reopen_keeper(settings: ModuleSettings, secrets: TokenSecrets, weakness: Cal
     if weakness:
         weakness()
     opening = Open(settings.path, settings.label, secrets.user_pin, secrets.mark_key, secrets.officer_pin)
-    _keeper = Keeper(OpenToken(Module(settings.path), opening, TokenFiles(opening.label)))
+    _keeper = KeyAdmin(OpenToken(Module(settings.path), opening, TokenFiles(opening.label)))
 
 
 def make_key() -> bytes:

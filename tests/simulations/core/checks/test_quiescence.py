@@ -6,13 +6,13 @@ from collections.abc import Callable
 import pytest
 
 from keycluster.cluster.acknowledgements import Acknowledgements
-from keycluster.cluster.leases.followership import Followership
+from keycluster.cluster.leases.followership import FollowerLeases
 from keycluster.cluster.leases.holder import LeaseHolder
-from keycluster.cluster.leases.leadership import Leadership
+from keycluster.cluster.leases.leadership import LeaderLeases
 from keycluster.cluster.leases.messages import AppliedReport
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.errors import MembershipRefused
-from keycluster.cluster.raft.questions import Questions
+from keycluster.cluster.raft.questions import RaftStatus
 from keycluster.cluster.raft.reads import ForwardedReads
 from keycluster.cluster.replica import Replica
 from keycluster.cluster.types import SECOND, LogIndex
@@ -41,10 +41,10 @@ def hands_over_to_nobody(patch: pytest.MonkeyPatch) -> None:
 
 
 def refuses_changes(patch: pytest.MonkeyPatch) -> None:
-    def refuse(leadership: Leadership, target: object, now: object, *, context: bytes) -> None:
+    def refuse(leadership: LeaderLeases, target: object, now: object, *, context: bytes) -> None:
         raise MembershipRefused("never")
 
-    patch.setattr(Leadership, "propose_membership", refuse)
+    patch.setattr(LeaderLeases, "propose_membership", refuse)
 
 
 def prolongs_no_lease(patch: pytest.MonkeyPatch) -> None:
@@ -71,7 +71,7 @@ def keeps_cluster_time(patch: pytest.MonkeyPatch) -> None:
 
 
 def lets_nothing_be_compacted(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Questions, "retain_above", LogIndex(1))
+    patch.setattr(RaftStatus, "retain_above", LogIndex(1))
 
 
 def takes_no_witness(patch: pytest.MonkeyPatch) -> None:
@@ -79,16 +79,16 @@ def takes_no_witness(patch: pytest.MonkeyPatch) -> None:
 
 
 def reports_all_the_time(patch: pytest.MonkeyPatch) -> None:
-    message = Followership.message
+    message = FollowerLeases.message
 
-    def message_always(followership: Followership, **about: object) -> object:
+    def message_always(followership: FollowerLeases, **about: object) -> object:
         core = followership._core
         due = message(followership, **about)  # type: ignore[arg-type]  # As they come.
         if due is None and core.leader not in (None, core.node):
             return core.leader, AppliedReport(core.term, LogIndex(0), LogIndex(0))
         return due
 
-    patch.setattr(Followership, "message", message_always)
+    patch.setattr(FollowerLeases, "message", message_always)
 
 
 @pytest.mark.parametrize(

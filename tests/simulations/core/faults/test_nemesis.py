@@ -12,9 +12,9 @@ from keycluster.simulations.core.faults import changes
 from keycluster.simulations.core.machine import Machine
 from keycluster.simulations.core.run import SUPPORTED, CoreRun
 from keycluster.simulations.core.shape import draw_shape
-from keycluster.simulations.faults import MINUTE, Fault, FaultKind, Leap
+from keycluster.simulations.faults import MINUTE, ClockJump, Fault, FaultKind
 from keycluster.simulations.runs import RunSpec, Simulator
-from keycluster.simulations.trace import Trace, What
+from keycluster.simulations.trace import EventKind, Trace
 
 DRAWS = 2_000
 N4, N5 = NodeId("n4"), NodeId("n5")
@@ -48,7 +48,7 @@ def remove(core: CoreRun, node: NodeId) -> None:
 
 def told(core: CoreRun) -> list[object]:
     """What the nemesis says of faults, whether they had an effect or not."""
-    return [record.detail[1] for record in core.trace.records() if record.what == What.FAULT]
+    return [record.detail[1] for record in core.trace.records() if record.what == EventKind.FAULT]
 
 
 def until_it_happens(core: CoreRun) -> None:
@@ -233,7 +233,7 @@ def test_all_wall_clocks_leap_together(core: CoreRun) -> None:
     """Of machines that come later too; monotonic clocks don't, and what is taken back is so everywhere."""
     walls = [machine.wall(core.t) for machine in core.machines.values()]
     shown = [machine.now(core.t) for machine in core.machines.values()]
-    core.nemesis._leap(a_fault(FaultKind.WALL_LEAP), Leap(20 * MINUTE, is_taken_back=True))
+    core.nemesis._leap(a_fault(FaultKind.WALL_LEAP), ClockJump(20 * MINUTE, is_taken_back=True))
     assert [machine.wall(core.t) for machine in core.machines.values()] == [wall + 20 * MINUTE for wall in walls]
     assert [machine.now(core.t) for machine in core.machines.values()] == shown
     assert core.add_machine(NodeId("n9")).wall(core.t) == pytest.approx(walls[0] + 20 * MINUTE, abs=3 * SECOND)

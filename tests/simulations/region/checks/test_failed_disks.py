@@ -7,7 +7,7 @@ import trio
 
 from keycluster.simulations.disk import CrashDisk
 from keycluster.simulations.memory_file import MemoryFile
-from keycluster.simulations.region.node import Excuse, NodeState
+from keycluster.simulations.region.node import ExpectedExit, NodeState
 from keycluster.simulations.region.region import SimRegion
 from tests.simulations.region.quiet_region import in_region
 
@@ -20,7 +20,7 @@ def findings_after_failed_sync(*, excused: bool = True) -> list[str]:
     async def body(region: SimRegion) -> list[str]:
         node = next(node for node in region.nodes.values() if node is not region.leader())
         if excused:
-            node.excuses.add(Excuse.DISK_FAILS)
+            node.excuses.add(ExpectedExit.DISK_FAILS)
         node.disk.syncs_fail_next = 1
         for _ in range(4):
             await write(region)

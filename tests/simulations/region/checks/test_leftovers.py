@@ -6,7 +6,7 @@ import trio
 from keycluster.cluster.schema.commands import EnableKeyRotation, ScheduleKeyDeletion
 from keycluster.cluster.schema.records import Table
 from keycluster.node.audit.changes import STAND_IN_AFTER_S
-from keycluster.node.audit.digests.announcements import Announcements
+from keycluster.node.audit.digests.announcements import FileAnnouncer
 from keycluster.node.processes.board import ALIVE_AT
 from keycluster.node.processes.supervised import ServerState, SupervisedServer
 from keycluster.node.release import THIS_RELEASE
@@ -52,7 +52,7 @@ def test_file_that_is_never_announced_is_found(announces: bool, monkeypatch: pyt
 
     template_of(SHAPE, THIS_RELEASE)  # The cached template must come from the real code.
     if not announces:
-        monkeypatch.setattr(Announcements, "announce", forget)
+        monkeypatch.setattr(FileAnnouncer, "announce", forget)
     assert in_region(body) == ([] if announces else ["digests"])
 
 

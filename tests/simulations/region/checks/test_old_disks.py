@@ -7,7 +7,7 @@ from keycluster.cluster.replica import Replica
 from keycluster.cluster.types import SECOND
 from keycluster.simulations.faults import Fault, FaultKind
 from keycluster.simulations.region.faults.nemesis import Nemesis
-from keycluster.simulations.region.node import Excuse, NodeState, SimNode
+from keycluster.simulations.region.node import ExpectedExit, NodeState, SimNode
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.region.run import STRIKES
 from keycluster.simulations.trace import Trace
@@ -30,7 +30,7 @@ async def put_back_old_copy(region: SimRegion, node: SimNode, *, is_older: bool)
         await trio.sleep(0.5)
     node.crash()
     node.disk.fill(copy)
-    node.excuses.add(Excuse.OLD_DISK)
+    node.excuses.add(ExpectedExit.OLD_DISK)
     node.start()
 
 
@@ -43,7 +43,7 @@ def findings_of(*, is_older: bool) -> list[str]:
         with trio.move_on_after(3):
             await region.until(lambda: node.state is NodeState.BROKEN or node.serves)
         assert (node.state is NodeState.BROKEN, node.serves) != (False, False) or is_older
-        assert (Excuse.OLD_DISK in node.excuses) == is_older
+        assert (ExpectedExit.OLD_DISK in node.excuses) == is_older
         leader = region.leader()
         if leader is not None:
             leader.crash()

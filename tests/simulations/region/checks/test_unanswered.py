@@ -12,7 +12,7 @@ from keycluster.simulations.checkers import history
 from keycluster.simulations.checkers.check import check_linearizability
 from keycluster.simulations.checkers.currency import check_currency
 from keycluster.simulations.checkers.history import NEVER, NOT_MADE, Call, OutcomeKind, ok, refused, unknown
-from keycluster.simulations.region.checks.unanswered import Unanswered
+from keycluster.simulations.region.checks.unanswered import UnansweredWrites
 from tests.simulations.checkers.histories import Script, described
 
 KEY = "00000000-0000-4000-8000-00000000000a"
@@ -44,7 +44,7 @@ def _use(script: Script) -> None:
 def test_use_after_a_lost_answer_to_a_settled_change_is_found() -> None:
     """Its caller never learnt of it, and every node acts on it: then a node that doesn't is wrong."""
     script = _script()
-    unanswered = Unanswered(script.history)
+    unanswered = UnansweredWrites(script.history)
     lost = _lost(script)
     unanswered.moved([_entry(5)], [MADE])
     _use(script)  # Not settled yet: some node may not have it.
@@ -60,7 +60,7 @@ def test_use_after_a_lost_answer_to_a_settled_change_is_found() -> None:
 def test_effect_of_a_change_that_no_node_ever_made_is_found() -> None:
     """A client that gave up can't tell; the nodes can."""
     script = _script()
-    unanswered = Unanswered(script.history)
+    unanswered = UnansweredWrites(script.history)
     lost = _lost(script)
     unanswered.moved([_entry(5)], [REFUSED])
     script.do("DescribeKey", OF_KEY, ok({"KeyMetadata": described(KEY, KeyState="Disabled", Enabled=False)}))
@@ -73,7 +73,7 @@ def test_effect_of_a_change_that_no_node_ever_made_is_found() -> None:
 def test_read_that_misses_a_settled_change_is_found() -> None:
     """It may happen at any time up to then, and not later."""
     script = _script()
-    unanswered = Unanswered(script.history)
+    unanswered = UnansweredWrites(script.history)
     _lost(script)
     unanswered.moved([_entry(5)], [MADE])
     script.do("DescribeKey", OF_KEY, ok({"KeyMetadata": described(KEY)}))
@@ -88,7 +88,7 @@ def test_read_that_misses_a_settled_change_is_found() -> None:
 def test_nothing_is_said_of_what_is_not_known() -> None:
     """Where an entry was seen by nobody it may be the one."""
     script = _script()
-    unanswered = Unanswered(script.history)
+    unanswered = UnansweredWrites(script.history)
     lost = _lost(script)
     unanswered.moved([_entry(index, "cd" * 16) for index in (5, 7)], [MADE, MADE])
     unanswered.resolve()
@@ -102,7 +102,7 @@ def test_change_by_the_aws_api_is_known_by_the_id_that_the_server_makes(
 ) -> None:
     """Also if the caller was refused: an earlier attempt may have been carried out."""
     script = _script()
-    unanswered = Unanswered(script.history)
+    unanswered = UnansweredWrites(script.history)
     arguments = {**OF_KEY, "Tags": ({"TagKey": "a", "TagValue": "b"},)}
     lost = script.do("TagResource", arguments, outcome, request_id=f"aws/{ID}")
     body = msgspec.json.encode(TagResourceRequest(key_id=KEY, tags=(Tag(tag_key="a", tag_value="b"),)))
@@ -117,7 +117,7 @@ def test_change_by_the_aws_api_is_known_by_the_id_that_the_server_makes(
 def test_id_with_two_meanings_tells_of_the_one_that_was_answered(operation: str) -> None:
     """Which of them an entry was made for isn't known otherwise."""
     script = _script()
-    unanswered = Unanswered(script.history)
+    unanswered = UnansweredWrites(script.history)
     first, second = _lost(script, operation), _lost(script, "EnableKey")
     unanswered.moved([_entry(5)], [MADE])
     unanswered.settled(LogIndex(5))
@@ -131,7 +131,7 @@ def test_id_with_two_meanings_tells_of_the_one_that_was_answered(operation: str)
 def test_entries_count_once_however_many_nodes_apply_them() -> None:
     """The first to apply one is the first to be seen; a repeat under the same id makes nothing."""
     script = _script()
-    unanswered = Unanswered(script.history)
+    unanswered = UnansweredWrites(script.history)
     lost = _lost(script)
     unanswered.moved([_entry(5)], [MADE])
     unanswered.settled(LogIndex(5))
@@ -146,7 +146,7 @@ def test_entries_count_once_however_many_nodes_apply_them() -> None:
 def test_refusal_that_a_repeat_was_told_may_be_as_old_as_the_first() -> None:
     """The region remembers it: how things stood when the repeat came doesn't matter."""
     script = _script()
-    unanswered = Unanswered(script.history)
+    unanswered = UnansweredWrites(script.history)
     script.do("DisableKey", OF_KEY)
     lost = _lost(script, "RotateKeyOnDemand")
     unanswered.moved([_entry(5)], [REFUSED])

@@ -13,11 +13,11 @@ from keycluster.simulations.region.faults.client_faults import CLIENT_STRIKES
 from keycluster.simulations.region.faults.lag_faults import LAG_STRIKES
 from keycluster.simulations.region.faults.nemesis import Nemesis
 from keycluster.simulations.region.finish import quiesce
-from keycluster.simulations.region.node import Excuse
+from keycluster.simulations.region.node import ExpectedExit
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.region.releases import older_release
 from keycluster.simulations.region.run import STRIKES, SUPPORTED
-from keycluster.simulations.trace import Trace, What
+from keycluster.simulations.trace import EventKind, Trace
 from tests.simulations.region.quiet_region import in_region
 
 NOT_HERE = {FaultKind.DUPLICATE, FaultKind.APPLY_HANG, FaultKind.CHANGE_ROLE}
@@ -68,7 +68,7 @@ def test_fault_has_an_effect_and_the_region_recovers(kind: FaultKind) -> None:
         assert region.checks.failures == []
 
     in_region(body, trace=trace, release=older_release(None) if kind is FaultKind.UPGRADE else THIS_RELEASE)
-    assert [record.detail[0] for record in trace.records() if record.what == What.FAULT] == [kind.value]
+    assert [record.detail[0] for record in trace.records() if record.what == EventKind.FAULT] == [kind.value]
 
 
 def test_no_clock_is_far_off_once_one_voter_may_be_left() -> None:
@@ -124,7 +124,7 @@ def test_faults_of_a_kind_may_overlap() -> None:
         delays = [node.disk.delay_s for node in region.nodes.values()]
         nemesis = nemesis_of(region, trace)
         await nemesis.run(sorted(faults, key=lambda each: each.at_ns), time_ns=2 * SECOND)
-        assert sum(record.what == What.FAULT for record in trace.records()) == len(faults)
+        assert sum(record.what == EventKind.FAULT for record in trace.records()) == len(faults)
         assert [node.clock.wall_error_ns for node in region.nodes.values()] == pytest.approx(errors, abs=SECOND // 50)
         assert [node.disk.delay_s for node in region.nodes.values()] == delays
         with trio.fail_after(5):
@@ -159,7 +159,7 @@ def test_left_out_fault_changes_no_other() -> None:
             await nemesis_of(region, trace).run(faults, time_ns=2 * SECOND)
 
         in_region(body, trace=trace)
-        return [record.detail for record in trace.records() if record.what == What.FAULT]
+        return [record.detail for record in trace.records() if record.what == EventKind.FAULT]
 
     one, two = fault(FaultKind.DRIFT, 0), fault(FaultKind.DISK_SLOW, 1, at_s=1)
     assert struck([one, two]) == struck([one]) + struck([two])
@@ -187,7 +187,7 @@ def test_second_fault_of_a_disk_takes_no_excuse_back() -> None:
         second = node_faults._excuse(node)
         node_faults._excuse_no_more(node, first)
         node_faults._excuse_no_more(node, second)
-        assert Excuse.DISK_FAILS in node.excuses
+        assert ExpectedExit.DISK_FAILS in node.excuses
         node.excuses.clear()
         node_faults._excuse_no_more(node, node_faults._excuse(node))
         assert not node.excuses
