@@ -16,7 +16,7 @@ REQUEST_PATH: Final = (
     "node/api/aws_services.py",
     "node/api/buffers.py",
     "node/api/connections.py",
-    "node/api/conversation.py",
+    "node/api/connection_handler.py",
     "node/api/dispatch.py",
     "node/api/fair_scheduler.py",
     "node/api/http.py",

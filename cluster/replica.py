@@ -18,8 +18,8 @@ from typing import Final
 from keycluster.cluster.acknowledgements import Acknowledgements
 from keycluster.cluster.cluster_time import ClockReading, ClockVerdict, ClusterClock, NoClusterTime
 from keycluster.cluster.leases import LeaseHolder
-from keycluster.cluster.leases.followership import FollowerLeases
-from keycluster.cluster.leases.leadership import LeaderLeases
+from keycluster.cluster.leases.follower import FollowerLeases
+from keycluster.cluster.leases.leader import LeaderLeases
 from keycluster.cluster.leases.messages import (
     AppliedReport,
     LeaseAnswer,

@@ -37,23 +37,23 @@ from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId, Term
 from keycluster.node.actors import ActorSpec, OnFailure
 from keycluster.node.condition_log import ConditionLog
 from keycluster.node.config import NodeConfig
+from keycluster.node.consensus.disk_space import DiskSpaceMonitor
 from keycluster.node.consensus.interface import NoSpaceForCopy
 from keycluster.node.consensus.peer_link import lease_timing
 from keycluster.node.consensus.peers import Peer, Peers
 from keycluster.node.consensus.proposals import Proposals
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention, RaftDriver, newest_stamp
-from keycluster.node.consensus.region_room import DiskSpaceMonitor
-from keycluster.node.consensus.state_work import ServerProcesses
-from keycluster.node.consensus.store_work import StoreExecutor
-from keycluster.node.data_folder import Stores
+from keycluster.node.consensus.state_applier import ServerProcesses
+from keycluster.node.consensus.store_executor import StoreExecutor
+from keycluster.node.data_directory import Stores
 from keycluster.node.identity.sealing import SealedFile
 from keycluster.node.maintenance import Maintenance
 from keycluster.node.membership.actor import MembershipActor
 from keycluster.node.membership.address_updater import AddressUpdater
 from keycluster.node.membership.departures import Departures
-from keycluster.node.membership.directory import PeerDirectory
 from keycluster.node.membership.forgotten import ForgottenMembers
 from keycluster.node.membership.key_registrar import KeyRegistrar
+from keycluster.node.membership.peer_directory import PeerDirectory
 from keycluster.node.membership.version_raiser import VersionRaiser
 from keycluster.node.release import THIS_RELEASE, Release
 from keycluster.node.rotation.certificates import CertificateKeeper

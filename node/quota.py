@@ -6,13 +6,13 @@ have to be taken back from requests under way, just when the node is busy.
 Operators have a reserve beyond the limit. So whoever uses up an account's share with a stolen access key can't keep an
 operator of that account from withdrawing the key.
 
-All processes of a node count towards the same limit (`tally.py`).
+All processes of a node count towards the same limit (`shared_counters.py`).
 """
 
 from typing import Final
 
 from keycluster.cluster.wire.errors import ThrottlingException
-from keycluster.node.tally import ALONE, SharedCounters
+from keycluster.node.shared_counters import ALONE, SharedCounters
 
 ACCOUNT_PART: Final = 4
 """An account may hold a quarter of the limit, however many access keys it has. Three quarters are left for others."""

@@ -23,20 +23,20 @@ from keycluster.node.api.aws import AwsServer
 from keycluster.node.api.dispatch import SETTLES_SECONDS, Dispatch
 from keycluster.node.api.limits import port_limits, server_limits
 from keycluster.node.api.native import NativeServer
-from keycluster.node.api.withdrawals import RevokedConnectionCloser
+from keycluster.node.api.revoked_connections import RevokedConnectionCloser
 from keycluster.node.audit.gate import Gate
 from keycluster.node.audit.key_uses import KeyUses
-from keycluster.node.audit.room import SpoolCapacity
+from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.spool import Spool
-from keycluster.node.audit.trail import AuditRecorder
+from keycluster.node.audit.spool_capacity import SpoolCapacity
 from keycluster.node.audit.use_reports import KeyUseReporter
 from keycluster.node.config import ListenerConfig, NodeConfig
 from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.operations.admin import OperatorCall
 from keycluster.node.operations.node_context import CACHE_BYTES_MAX, NodeContext
+from keycluster.node.shared_counters import ALONE, SharedCounters
 from keycluster.node.system.suspension import WatchedClock
-from keycluster.node.tally import ALONE, SharedCounters
 
 AUDIT_FOLDER = "audit"
 FIRST_SERVER = 1
@@ -87,7 +87,7 @@ class ServerConfig(Struct, frozen=True, array_like=True):
 
 
 class MemberServices(Protocol):
-    """What only the member's process can do for callers (`duties.py`)."""
+    """What only the member's process can do for callers (`services.py`)."""
 
     async def administer(self, operation: str, call: OperatorCall) -> Struct:
         """Carries out what an operator asks of the region, once dispatch has authorised it. Raises KmsError."""

@@ -22,20 +22,20 @@ from keycluster.cluster.witness import RolledBack
 from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention
-from keycluster.node.data_folder import Stores
-from keycluster.node.duties import NodeServices
+from keycluster.node.data_directory import Stores
 from keycluster.node.identity.sealing import NodeSecrets, Seal, SealedFile
 from keycluster.node.member import Member
 from keycluster.node.monitoring.listener import MonitoringListener
-from keycluster.node.monitoring.seen import MetricsSnapshot
-from keycluster.node.processes.asked import RpcTargets
+from keycluster.node.monitoring.snapshot import MetricsSnapshot
 from keycluster.node.processes.pool import ServerPool
+from keycluster.node.processes.rpc_server import RpcTargets
 from keycluster.node.processes.supervised import ServerState
 from keycluster.node.release import THIS_RELEASE, Release
 from keycluster.node.request_server import FIRST_SERVER, INCARNATION_BYTES, RequestServer, ServerConfig
+from keycluster.node.services import NodeServices
+from keycluster.node.shared_counters import ALONE
 from keycluster.node.system.hardening import Hardening
 from keycluster.node.system.suspension import WatchedClock
-from keycluster.node.tally import ALONE
 
 FATAL = (StoreError, StateDiverged, RolledBack, InvariantBroken)
 """Ends the node, whichever actor meets it: nothing is tried again on a store or a state that isn't what it must be."""

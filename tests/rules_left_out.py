@@ -14,11 +14,11 @@ import msgspec
 from keycluster.cluster.leases import holder
 from keycluster.cluster.leases.grantor import LeaseGrantor
 from keycluster.cluster.leases.holder import LeaseHolder
-from keycluster.cluster.leases.leadership import LeaderLeases
+from keycluster.cluster.leases.leader import LeaderLeases
 from keycluster.cluster.leases.messages import AppliedReport, LeaseAnswer, LeaseAsk
 from keycluster.cluster.leases.removal import leaving
 from keycluster.cluster.raft.core import RaftCore
-from keycluster.cluster.raft.member import RaftState
+from keycluster.cluster.raft.state import RaftState
 from keycluster.cluster.replica import Replica
 from keycluster.cluster.types import Instant, LogIndex, NodeId, Term
 

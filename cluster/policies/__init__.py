@@ -12,7 +12,7 @@ on Unicode's tables, on the stack that is left, or on anything else of the machi
 
 | module | what is in it |
 | --- | --- |
-| `principals.py`, `question.py`, `verdict.py` | who asks, what is asked, what is answered |
+| `principals.py`, `access_request.py`, `decision.py` | who asks, what is asked, what is answered |
 | `document.py` | the strict reader, with `strict_json.py`, `elements.py`, `principal_element.py`, `conditions.py` |
 | `condition_keys.py`, `operators.py` | the catalogues: what conditions can ask of a request, and how |
 | `patterns.py`, `arns.py` | wildcards and variables, matched in bounded time |
@@ -20,10 +20,12 @@ on Unicode's tables, on the stack that is left, or on anything else of the machi
 | `compiling.py`, `deciding.py`, `explaining.py` | `Policy`, `decide`, and a refusal in AWS's words |
 """
 
+from keycluster.cluster.policies.access_request import AccessRequest, Context
 from keycluster.cluster.policies.budget import decision_steps_max
 from keycluster.cluster.policies.compiling import Policy, compile_policy
 from keycluster.cluster.policies.condition_keys import CLAIMS, KEYS, ConditionKey, Source, fold
 from keycluster.cluster.policies.deciding import BETWEEN_ACCOUNTS, LOCKED_OUT, decide, keeps_access
+from keycluster.cluster.policies.decision import Decision, Reason
 from keycluster.cluster.policies.document import Document, PolicyKind, read_policy, unknown_principal
 from keycluster.cluster.policies.explaining import NOT_FOR_ROOTS, near_misses, refusal
 from keycluster.cluster.policies.principals import (
@@ -36,8 +38,6 @@ from keycluster.cluster.policies.principals import (
     user,
     web_identity,
 )
-from keycluster.cluster.policies.question import AccessRequest, Context
-from keycluster.cluster.policies.verdict import Decision, Reason
 
 __all__ = [
     "BETWEEN_ACCOUNTS",

@@ -9,13 +9,13 @@ from typing import Final
 
 from msgspec import Struct
 
+from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.policies.budget import Meter
 from keycluster.cluster.policies.condition_keys import fold
 from keycluster.cluster.policies.conditions import Test
+from keycluster.cluster.policies.decision import Decision, Reason
 from keycluster.cluster.policies.document import Document, Statement
 from keycluster.cluster.policies.principal_element import known_as
-from keycluster.cluster.policies.question import AccessRequest
-from keycluster.cluster.policies.verdict import Decision, Reason
 
 ACTIONS_MAX: Final = 128
 """How many actions a policy remembers. KMS, IAM and STS have fewer."""

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
-from keycluster.cluster.policies.question import AccessRequest
+from keycluster.cluster.policies.access_request import AccessRequest
 
 
 class ValueType(Enum):

@@ -16,6 +16,7 @@ from typing import Final, Protocol
 
 from msgspec import Struct
 
+from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.policies.budget import (
     ORDINARY_CHARACTERS,
     ORDINARY_LIST_CHARACTERS,
@@ -33,7 +34,6 @@ from keycluster.cluster.policies.patterns import (
     parse,
     pattern_read_steps,
 )
-from keycluster.cluster.policies.question import AccessRequest
 
 TEST_STEPS: Final = 1_500
 VALUE_STEPS: Final = 100

@@ -24,11 +24,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
+from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.policies.budget import POLICY_STEPS_MAX, UNLIMITED, Meter, OverBudget
 from keycluster.cluster.policies.compiling import Policy
+from keycluster.cluster.policies.decision import Decision, Reason
 from keycluster.cluster.policies.principals import SERVICE
-from keycluster.cluster.policies.question import AccessRequest
-from keycluster.cluster.policies.verdict import Decision, Reason
 
 BETWEEN_ACCOUNTS: Final = frozenset(
     {

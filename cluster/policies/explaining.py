@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.policies.budget import POLICY_STEPS_MAX, Meter, OverBudget
 from keycluster.cluster.policies.compiling import Policy, Rule
+from keycluster.cluster.policies.decision import Decision, Reason
 from keycluster.cluster.policies.document import PolicyKind
-from keycluster.cluster.policies.question import AccessRequest
-from keycluster.cluster.policies.verdict import Decision, Reason
 
 NOT_FOR_ROOTS: Final = "Roles may not be assumed by root accounts."
 _DENIES: Final = {

@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
+from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.policies.budget import Meter
 from keycluster.cluster.policies.condition_keys import ConditionKey
-from keycluster.cluster.policies.question import AccessRequest
 
 Match = Callable[[str], bool]
 FindKey = Callable[[str], tuple[ConditionKey, str]]

@@ -22,10 +22,9 @@ from keycluster.cluster.marks import Mark
 from keycluster.cluster.raft.config import Jitter, RaftConfig
 from keycluster.cluster.raft.election import Election
 from keycluster.cluster.raft.errors import HandingOver, MembershipRefused, NotLeader, ProposalsFull, TransferRefused
-from keycluster.cluster.raft.following import FollowerLog
+from keycluster.cluster.raft.follower_log import FollowerLog
 from keycluster.cluster.raft.handover import HandOver
 from keycluster.cluster.raft.log import LogReader
-from keycluster.cluster.raft.member import CANDIDATE, LEADER, RaftState
 from keycluster.cluster.raft.membership import first_step, leave
 from keycluster.cluster.raft.messages import (
     ENTRY_BYTES_OVERHEAD,
@@ -48,11 +47,12 @@ from keycluster.cluster.raft.messages import (
     encode_version,
     entry_bytes,
 )
-from keycluster.cluster.raft.questions import RaftStatus
 from keycluster.cluster.raft.reads import LeaderRead
 from keycluster.cluster.raft.ready import ReadFailed, ReadState, Ready
 from keycluster.cluster.raft.replication import Replication
 from keycluster.cluster.raft.snapshot_receiver import SnapshotReceiver
+from keycluster.cluster.raft.state import CANDIDATE, LEADER, RaftState
+from keycluster.cluster.raft.status import RaftStatus
 from keycluster.cluster.types import Instant, LogIndex, NodeId
 
 _OWN_REMOVAL = Mark("a leader commits its own removal")

@@ -13,8 +13,8 @@ the request is for the term right after that leader's.
 """
 
 from keycluster.cluster.marks import Mark
-from keycluster.cluster.raft.member import CANDIDATE, FOLLOWER, PRE_CANDIDATE, RaftState, Role
 from keycluster.cluster.raft.messages import TimeoutNow, VoteReply, VoteRequest
+from keycluster.cluster.raft.state import CANDIDATE, FOLLOWER, PRE_CANDIDATE, RaftState, Role
 from keycluster.cluster.types import Instant, NodeId, Term
 
 _STICKS = Mark("a voter sticks to the leader it heard")

@@ -7,9 +7,9 @@ it can't: voters may elect the target although they heard from the leader a mome
 longer holds. It accepts no proposals for the rest of its term, and steps down if no new leader appears within E.
 """
 
-from keycluster.cluster.raft.member import RaftState
 from keycluster.cluster.raft.messages import TimeoutNow
 from keycluster.cluster.raft.replication import Replication
+from keycluster.cluster.raft.state import RaftState
 from keycluster.cluster.types import Instant, NodeId
 
 

@@ -9,12 +9,12 @@ The leader sends entries before they are durable on its own disk, and counts its
 
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.marks import Mark
-from keycluster.cluster.raft.member import RaftState
 from keycluster.cluster.raft.messages import AppendEntries, AppendReply, Entry, EntryKind, SnapshotReply, entry_bytes
 from keycluster.cluster.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
 from keycluster.cluster.raft.reads import LeaderReads
 from keycluster.cluster.raft.rounds import Rounds
 from keycluster.cluster.raft.snapshot_sender import SnapshotSender
+from keycluster.cluster.raft.state import RaftState
 from keycluster.cluster.types import Instant, LogIndex, NodeId, Term
 
 _COMPACTED = Mark("a member needs entries that are compacted")

@@ -7,9 +7,9 @@ doesn't campaign.
 from dataclasses import dataclass
 
 from keycluster.cluster.marks import Mark
-from keycluster.cluster.raft.member import CANDIDATE, LEADER, RaftState
 from keycluster.cluster.raft.messages import InstallSnapshot, SnapshotMeta, SnapshotOutcome, SnapshotReply
 from keycluster.cluster.raft.ready import IncomingChunk
+from keycluster.cluster.raft.state import CANDIDATE, LEADER, RaftState
 from keycluster.cluster.types import NodeId, Term
 
 _INSTALLED = Mark("a member catches up by a snapshot")

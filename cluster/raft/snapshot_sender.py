@@ -8,10 +8,10 @@ survives pauses and broken links. Only a new leader or a new snapshot starts fro
 
 from dataclasses import dataclass
 
-from keycluster.cluster.raft.member import RaftState
 from keycluster.cluster.raft.messages import InstallSnapshot, SnapshotMeta, SnapshotOutcome, SnapshotReply
 from keycluster.cluster.raft.progress import SNAPSHOT, Progress
 from keycluster.cluster.raft.ready import SnapshotRead
+from keycluster.cluster.raft.state import RaftState
 from keycluster.cluster.types import Instant, LogIndex, NodeId
 
 

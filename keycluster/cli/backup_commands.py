@@ -19,8 +19,7 @@ if TYPE_CHECKING:
     from keycluster import KeyClient
     from keycluster.cluster.environment import Bucket, Environment
     from keycluster.node.backup.file import BackupFile
-    from keycluster.node.backup.format import BackupHead
-    from keycluster.node.backup.opened import OpenedBackup
+    from keycluster.node.backup.format import BackupHead, OpenedBackup
     from keycluster.node.config import NodeConfig
     from keycluster.node.identity.recovery_key import OpenRecoveryKey, RecoveryKey
 
@@ -377,7 +376,7 @@ def _source(
     Raises CommandFailed for what can't be restored, before people come together to type their shares.
     """
     from keycluster.cluster.store.errors import StoreError
-    from keycluster.node.backup.folder import opened_folder, read_recovery_key
+    from keycluster.node.backup.data_directory import opened_folder, read_recovery_key
     from keycluster.node.backup.format import BackupRefused
     from keycluster.node.identity.recovery_key import recovery_key_id
 

@@ -21,7 +21,7 @@ from keycluster.cluster.text import read_text
 from keycluster.cluster.types import AccountId
 from keycluster.node.backup.format import BackupRefused
 from keycluster.node.config import ConfigError, NodeConfig
-from keycluster.node.data_folder import MARK_NAME, DirectoryTaken, holds_node
+from keycluster.node.data_directory import MARK_NAME, DirectoryTaken, holds_node
 from keycluster.node.identity.access_keys import (
     AccessKeySecret,
     InvalidAccessKey,

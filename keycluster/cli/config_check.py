@@ -34,8 +34,8 @@ from keycluster.node.config import (
     read_toml,
     unknown_names,
 )
-from keycluster.node.consensus.store_work import LOW_BYTES
-from keycluster.node.data_folder import LOCK_NAME, is_unfinished
+from keycluster.node.consensus.store_executor import LOW_BYTES
+from keycluster.node.data_directory import LOCK_NAME, is_unfinished
 from keycluster.node.hsm.config import HSM_TABLES, HsmConfig, hsm_config_of
 from keycluster.node.hsm.secrets import open_hsm_secrets
 from keycluster.node.identity.seal_source import OTHERS_MODE, RESEALED_NAME, seal_warning

@@ -56,7 +56,7 @@ from keycluster.node.config import (
     parse_objects,
     write_config,
 )
-from keycluster.node.data_folder import DirectoryTaken, holds_node, lock_data
+from keycluster.node.data_directory import DirectoryTaken, holds_node, lock_data
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.identity.sealing import SealError, open_secrets

@@ -17,7 +17,7 @@ from cryptography.x509.oid import NameOID
 from keycluster.cli.dev_settings import FILE_NAME, DevSettings
 from keycluster.cli.output import CommandFailed
 from keycluster.cluster.text import read_text
-from keycluster.node.data_folder import holds_node
+from keycluster.node.data_directory import holds_node
 from keycluster.node.identity.pki import AuthorityName, authority_name
 from keycluster.node.system.environment import RealDisk
 

@@ -29,8 +29,8 @@ from keycluster.node.hsm.kmip.certificates import (
     revocation_of,
 )
 from keycluster.node.hsm.kmip.clients import NoKmipClient, owner_of
+from keycluster.node.hsm.member_records import MemberRecords
 from keycluster.node.hsm.officer import Officer, OfficerFailed, read_status
-from keycluster.node.hsm.replicas import MemberRecords
 from keycluster.node.hsm.tenant import CLIENTS_NAME, KMIP_CLIENT, KnownCluster
 from keycluster.node.hsm_link import HsmLink, LinkLost
 from keycluster.node.identity.pki import CertificateRefused, from_pem, new_private_key, public_key_of_private, to_pem

@@ -29,7 +29,7 @@ from keycluster.node.actors import describe
 from keycluster.node.api import IS_COMPILED
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.peers import RejectedByPeer
-from keycluster.node.data_folder import Stores, holds_node, lock_data, open_stores
+from keycluster.node.data_directory import Stores, holds_node, lock_data, open_stores
 from keycluster.node.identity.seal_source import open_seal, seal_warning
 from keycluster.node.identity.sealing import NodeSecrets, Seal, SealError, open_secrets
 from keycluster.node.operations.node_context import CACHE_BYTES_MAX

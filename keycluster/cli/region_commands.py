@@ -214,7 +214,7 @@ def _join(options: argparse.Namespace, output: Output) -> None:
     import trio
 
     from keycluster.cli.join_tokens import read_token
-    from keycluster.node.data_folder import DirectoryTaken
+    from keycluster.node.data_directory import DirectoryTaken
     from keycluster.node.identity.sealing import SealError
     from keycluster.node.membership.join_token import JoinTokenMalformed, parse_join_token
     from keycluster.node.membership.joining import JoinFailed, join_region

@@ -50,7 +50,7 @@ def _change(options: argparse.Namespace, output: Output) -> None:
     hardened()
     from keycluster.cluster.environment import FolderInUse
     from keycluster.node.config import SealKind
-    from keycluster.node.data_folder import holds_node, lock_data
+    from keycluster.node.data_directory import holds_node, lock_data
     from keycluster.node.identity.seal_change import change_seal
     from keycluster.node.identity.seal_source import ask_passphrase
     from keycluster.node.identity.sealing import SealError

@@ -82,7 +82,7 @@ def _torture(options: argparse.Namespace, output: Output) -> int:
     """Runs the region and its faults. Returns the exit status."""
     from keycluster.cluster.types import SECOND
     from keycluster.simulations.runs import RunSpec, SeedReport, Simulator
-    from keycluster.simulations.torture.folder import RegionUnfit
+    from keycluster.simulations.torture.directory import RegionUnfit
     from keycluster.simulations.torture.run import SUPPORTED, Torture, run_in
 
     spec = RunSpec(

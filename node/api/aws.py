@@ -4,7 +4,7 @@ Which of AWS's services are served, and in which protocols, is in `aws_services.
 
 All requests that one receive brought are carried out in order, because HTTP/1.1 answers in order. Then all their
 answers are sent at once. Usually it is one request that needn't wait, and no task takes a step for it
-(`conversation.py`).
+(`connection_handler.py`).
 
 Each request is checked in this order: HTTP, method and path, signature, name of the operation, input. So the body of a
 request without a valid signature is never parsed. The one exception has rules of its own (`unsigned.py`).
@@ -30,11 +30,10 @@ from keycluster.cluster.wire.errors import (
     ThrottlingException,
     UnrecognizedClientException,
 )
-from keycluster.node.api.answer_counts import ResponseCounts
 from keycluster.node.api.aws_services import AwsService, AwsServices
 from keycluster.node.api.buffers import BufferBudget, ConnectionBuffer
+from keycluster.node.api.connection_handler import ConnectionHandler
 from keycluster.node.api.connections import Connections, host_of, serve_connection
-from keycluster.node.api.conversation import ConnectionHandler
 from keycluster.node.api.dispatch import Dispatch, SessionInvalid
 from keycluster.node.api.http import (
     CONTINUE,
@@ -45,17 +44,18 @@ from keycluster.node.api.http import (
     encode_http,
 )
 from keycluster.node.api.limits import DEFAULT_LIMITS, READ_BYTES, WITHDRAWN_SECONDS, ServerLimits
+from keycluster.node.api.response_counts import ResponseCounts
 from keycluster.node.api.route import PendingRequest, RequestOptions
 from keycluster.node.api.sigv4 import SignedRequest
 from keycluster.node.api.unsigned import anonymous_caller, on_record
-from keycluster.node.audit.answer import CallResult, without_trace
+from keycluster.node.audit.call_result import CallResult, without_trace
 from keycluster.node.audit.gate import Gate, Released
 from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.operations.credential import Credential
 from keycluster.node.operations.node_context import NodeContext
 from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
+from keycluster.node.shared_counters import ALONE, SharedCounters
 from keycluster.node.system.suspension import WatchedClock
-from keycluster.node.tally import ALONE, SharedCounters
 
 INVOCATION_HEADER: Final = b"amz-sdk-invocation-id"
 IDS_AT_ONCE: Final = 64

@@ -20,13 +20,13 @@ from keycluster.cluster.wire.errors import (
     SerializationException,
     UnknownOperationException,
 )
-from keycluster.node.api import query_answers
+from keycluster.node.api import query_responses
 from keycluster.node.api.dispatch import NOT_OFFERED_TEXT, NOT_SERVING_TEXT, Dispatch
 from keycluster.node.api.http import CONTENT_TYPE, HttpRequest, encode_error, encode_response
 from keycluster.node.api.query_protocol import read_form
 from keycluster.node.api.route import Route
 from keycluster.node.api.sigv4 import SERVICE, Verifier
-from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.digests import cloudtrail_api
 from keycluster.node.operations.credential import Credential
 
@@ -104,7 +104,7 @@ class JsonService:
 class QueryService:
     """IAM or STS, which speak the query protocol."""
 
-    content_type = query_answers.CONTENT_TYPE
+    content_type = query_responses.CONTENT_TYPE
 
     def __init__(
         self, service: Service, routes: Mapping[str, Route], verifier: Verifier[Credential], *, unsigned_bytes_max: int
@@ -137,12 +137,12 @@ class QueryService:
     def encode(self, answer: CallResult, request_id: str) -> tuple[int, bytes]:
         if answer.response is not None:
             title = answer.operation.rpartition(":")[2]
-            content = query_answers.encode_response(
+            content = query_responses.encode_response(
                 title, answer.response, namespace=self._namespace, request_id=request_id
             )
             return 200, content
         error = answer.error or KMSInternalException("")
-        return query_answers.encode_error(
+        return query_responses.encode_error(
             error,
             service=self._service,
             namespace=self._namespace,

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.api.limits import ServerLimits
 from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
-from keycluster.node.tally import ALONE, SharedCounters
+from keycluster.node.shared_counters import ALONE, SharedCounters
 
 
 class BufferBudget:

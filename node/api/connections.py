@@ -9,7 +9,7 @@ import trio
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.api.limits import ServerLimits
 from keycluster.node.quota import RESERVE_PART, THROTTLED_TEXT, AccountQuota
-from keycluster.node.tally import ALONE, SharedCounters
+from keycluster.node.shared_counters import ALONE, SharedCounters
 
 GLANCE_SECONDS: Final = 2.5
 """How often a connection's deadlines are checked, and so how late they may be."""

@@ -61,9 +61,9 @@ from keycluster.node.api.refusal_log import RefusalLog
 from keycluster.node.api.route import DelayedRefusal, OperatorHandler, PendingRequest, RequestOptions, Route
 from keycluster.node.api.slow_work import SlowWorkPool
 from keycluster.node.api.store_calls import StoreCalls, answer_of, logged_as
-from keycluster.node.audit.answer import CallDetails, CallResult, without_trace
+from keycluster.node.audit.call_result import CallDetails, CallResult, without_trace
 from keycluster.node.audit.resources import find_resources, names_other_account
-from keycluster.node.audit.room import SpoolCapacity
+from keycluster.node.audit.spool_capacity import SpoolCapacity
 from keycluster.node.consensus.interface import NoLeader, NotSettledYet
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.operations.admin import OperatorCall
@@ -76,8 +76,8 @@ from keycluster.node.operations.node_context import NodeContext
 from keycluster.node.operations.refusal_reasons import EXPLAINABLE, reason_for
 from keycluster.node.operations.slow import NotComputedYet
 from keycluster.node.operations.trails import TRAIL_HANDLERS
+from keycluster.node.shared_counters import ALONE, SharedCounters
 from keycluster.node.system.suspension import WatchedClock
-from keycluster.node.tally import ALONE, SharedCounters
 
 T = TypeVar("T")
 

@@ -1,9 +1,9 @@
 """The native API: pipelined frames on TLS (cluster/wire/frames.py has the formats, docs/formats.md every byte).
 
 The data-plane requests that one receive brought are carried out as one batch, and their answers are sent together
-(`conversation.py`). A batch that takes too long leaves the rest for a later turn. Only requests that have to wait get
-tasks of their own. There is no lock around the stream: answers that are ready while others are being sent wait in an
-outbox, and follow them. The API owes its speed to this structure
+(`connection_handler.py`). A batch that takes too long leaves the rest for a later turn. Only requests that have to wait
+get tasks of their own. There is no lock around the stream: answers that are ready while others are being sent wait in
+an outbox, and follow them. The API owes its speed to this structure
 (docs/decisions/no-task-for-a-request.md).
 
 `limits.py` bounds what a connection can take from others. A malformed frame closes the connection: before the log-in
@@ -45,10 +45,9 @@ from keycluster.cluster.wire.frames import (
     encode_greeting,
     encode_replies,
 )
-from keycluster.node.api.answer_counts import ResponseCounts
 from keycluster.node.api.buffers import BufferBudget, ConnectionBuffer
+from keycluster.node.api.connection_handler import ConnectionHandler
 from keycluster.node.api.connections import Connections, InFlightCounter, host_of, serve_connection
-from keycluster.node.api.conversation import ConnectionHandler
 from keycluster.node.api.cpu_debts import EXPENSIVE_SECONDS
 from keycluster.node.api.dispatch import NOT_ACTIVE_TEXT, Dispatch, SessionInvalid
 from keycluster.node.api.limits import (
@@ -60,16 +59,17 @@ from keycluster.node.api.limits import (
     ServerLimits,
 )
 from keycluster.node.api.login import LoginHandshake
+from keycluster.node.api.response_counts import ResponseCounts
 from keycluster.node.api.route import PendingRequest, RequestOptions
 from keycluster.node.api.store_calls import StoreCall, answer_of, together
-from keycluster.node.audit.answer import CallResult, without_trace
+from keycluster.node.audit.call_result import CallResult, without_trace
 from keycluster.node.audit.gate import Gate, Released
 from keycluster.node.audit.record import JOIN, LOG_IN, RequestOrigin
 from keycluster.node.operations.credential import Credential
 from keycluster.node.operations.node_context import NodeContext
 from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
+from keycluster.node.shared_counters import ALONE, SharedCounters
 from keycluster.node.system.suspension import WatchedClock
-from keycluster.node.tally import ALONE, SharedCounters
 
 CONNECTION = 0
 """The number of a reply that is about the connection and not about one request."""

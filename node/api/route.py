@@ -9,7 +9,7 @@ from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.operations import Operation, Plane
 from keycluster.cluster.types import Instant, RunningTime
 from keycluster.cluster.wire.errors import KmsError, ValidationException
-from keycluster.node.audit.answer import CallDetails
+from keycluster.node.audit.call_result import CallDetails
 from keycluster.node.operations.admin import OperatorCall
 from keycluster.node.operations.ask_store import KeyStoreRequest
 from keycluster.node.operations.handlers import response_type

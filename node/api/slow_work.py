@@ -17,7 +17,7 @@ from keycluster.cluster.environment import Helpers
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.operations.slow import Cost, NotComputedYet
 from keycluster.node.quota import THROTTLED_TEXT
-from keycluster.node.tally import ALONE, SharedCounters
+from keycluster.node.shared_counters import ALONE, SharedCounters
 
 THREADS_MIN: Final = 2
 THREADS_MAX: Final = 16

@@ -25,7 +25,7 @@ from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.hsm import HsmMessage, HsmRefusal
 from keycluster.node.api.fair_scheduler import FairScheduler
 from keycluster.node.api.route import PendingRequest, RequestOptions
-from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.call_result import CallResult
 from keycluster.node.key_stores.refusals import as_modelled, error_of_refusal, may_succeed_elsewhere, unreachable
 from keycluster.node.key_stores.sessions import KeyStoreSessions, NoHsmReady, NoHsmResponse
 from keycluster.node.operations.ask_store import KeyStoreRequest

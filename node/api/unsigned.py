@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.types import AccountId
-from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.call_result import CallResult
 
 ANONYMOUS: Final = "anonymous"
 """In the place of account, principal and access key id. None of these can be so: accounts are numbers, principals ARNs,

@@ -16,9 +16,9 @@ from keycluster.cluster.schema.records import MemberRole, Table, load_members, r
 from keycluster.cluster.types import NodeId
 from keycluster.node.audit.delivery import Delivery
 from keycluster.node.audit.digests.announcements import FileAnnouncer
-from keycluster.node.consensus.alarm import TableWatcher
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
+from keycluster.node.consensus.table_watcher import TableWatcher
 
 DELIVER_S_MAX: Final = 10.0
 ATTEMPTS: Final = 3

@@ -22,12 +22,12 @@ from keycluster.cluster.wire.errors import (
     KMSInvalidStateException,
     ThrottlingException,
 )
-from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.record import LOG_IN, RequestOrigin
+from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.refusals import RefusalCounter
-from keycluster.node.audit.room import SpoolCapacity
 from keycluster.node.audit.spool import RecordNotDurable
-from keycluster.node.audit.trail import AuditRecorder
+from keycluster.node.audit.spool_capacity import SpoolCapacity
 
 Released = NewType("Released", Sequence[CallResult])
 """Answers that may leave the node now. Only `Gate.pass_out` makes them."""

@@ -22,11 +22,11 @@ from keycluster.node.audit.delivery import Delivery
 from keycluster.node.audit.digests.content import FORK, GAP, iso_time
 from keycluster.node.audit.digests.signer import TrailSigner
 from keycluster.node.audit.packing import NOBODY
+from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.spool import RecordNotDurable
-from keycluster.node.audit.trail import AuditRecorder
-from keycluster.node.consensus.alarm import TableWatcher
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
+from keycluster.node.consensus.table_watcher import TableWatcher
 
 RETRY_S: Final = 10.0
 IDLE_S: Final = 3600.0

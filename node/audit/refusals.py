@@ -11,8 +11,8 @@ from typing import Final
 
 import trio
 
+from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.spool import RecordNotDurable
-from keycluster.node.audit.trail import AuditRecorder
 
 EVERY_S: Final = 60.0
 KINDS_MAX: Final = 4_096

@@ -33,7 +33,7 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.audit.answer import Audience, CallDetails
+from keycluster.node.audit.call_result import Audience, CallDetails
 
 _KEY_FIELDS: Final = ("key_id", "destination_key_id", "source_key_id", "target_key_id")
 _ON_EXISTING_ALIAS: Final = frozenset({"UpdateAlias", "DeleteAlias"})

@@ -19,7 +19,7 @@ import trio
 
 from keycluster.cluster.environment import Disk
 from keycluster.node.audit.frames import encode_frame, parse_segment_name, segment_name
-from keycluster.node.audit.room import SpoolCapacity
+from keycluster.node.audit.spool_capacity import SpoolCapacity
 
 SEGMENT_BYTES_MAX: Final = 16 << 20
 EARLIER: Final = "earlier lives"

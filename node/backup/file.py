@@ -15,12 +15,12 @@ from keycluster.node.backup.format import (
     TAG_BYTES,
     BackupHead,
     BackupRefused,
+    OpenedBackup,
     PartCipher,
     head_length,
     open_backup,
     read_head,
 )
-from keycluster.node.backup.opened import OpenedBackup
 from keycluster.node.identity.recovery_key import OpenRecoveryKey
 
 READ_BYTES: Final = 1 << 20

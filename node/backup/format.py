@@ -18,6 +18,7 @@ The final 32 bytes don't protect against an attacker. They let anyone check with
 """
 
 import struct
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import Annotated, Final
@@ -217,3 +218,18 @@ def _cipher(fresh: bytes, authentication_key: bytes, beginning: bytes) -> PartCi
 
 def _nonce(number: int) -> bytes:
     return number.to_bytes(12, "big")
+
+
+@dataclass(frozen=True, slots=True)
+class OpenedBackup:
+    """A region's state, opened with its recovery key."""
+
+    region: str
+    snapshot: SnapshotMeta
+    snapshot_bytes: int
+    generations: Generations
+    content: Callable[[], Iterable[bytes]]
+    """Yields the snapshot file in parts. Raises `BackupRefused` for a part that isn't authentic."""
+
+    def __repr__(self) -> str:
+        return f"OpenedBackup(region={self.region!r}, index={self.snapshot.index})"

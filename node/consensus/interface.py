@@ -2,7 +2,7 @@
 
 Through it callers propose a command, read the applied state, ask whether this node may serve, and wait until what they
 read is applied at every node that may serve. `node/consensus/proposals.py` implements it on top of
-`node/consensus/raft_driver.py`, and `node/processes/lent_consensus.py` for request servers in other processes.
+`node/consensus/raft_driver.py`, and `node/processes/consensus_proxy.py` for request servers in other processes.
 """
 
 from collections.abc import Iterable, Mapping

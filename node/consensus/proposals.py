@@ -40,11 +40,11 @@ from keycluster.cluster.wire.errors import (
     ValidationException,
 )
 from keycluster.node.actors import Mailbox, PendingReply
-from keycluster.node.consensus.account_lines import WAIT_S_MAX, AccountWriteQueues, line_of, share_of
 from keycluster.node.consensus.command_cost import cost_of
+from keycluster.node.consensus.disk_space import NO_ROOM_TEXT
 from keycluster.node.consensus.interface import MemberStatus, NoLeader, NoSpaceForCopy, StateCache
-from keycluster.node.consensus.region_room import NO_ROOM_TEXT
-from keycluster.node.consensus.state_work import Touched
+from keycluster.node.consensus.state_applier import Touched
+from keycluster.node.consensus.write_queues import WAIT_S_MAX, AccountWriteQueues, line_of, share_of
 from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
 
 _FOR_FORMER = Mark("a reply to a forwarded command comes for the node's former process", within=("region",))
@@ -400,7 +400,7 @@ class Proposals:
                 forwarded.ask.answer(ProposalFailure.MOVED)
 
     async def keep_pace(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Lets large commands go that had to wait (`account_lines.py`)."""
+        """Lets large commands go that had to wait (`write_queues.py`)."""
         task_status.started()
         await self._lines.run()
 

@@ -9,8 +9,8 @@ loops wait for the disk, so that new entries can be written while others are app
 - The tidy loop compacts the log, and has snapshots erased that are no longer needed.
 
 A batch of entries is applied in this order (rule L5): it is committed on disk; the node's other processes move to it
-(`state_work.py`); then, in one step of the event loop, the view moves, caches are invalidated and the replica is told.
-So *applied* means visible to every reader.
+(`state_applier.py`); then, in one step of the event loop, the view moves, caches are invalidated and the replica is
+told. So *applied* means visible to every reader.
 """
 
 from collections.abc import Callable, Sequence
@@ -34,11 +34,11 @@ from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import SECOND, ClusterTime, Instant, LogIndex, NodeId
 from keycluster.cluster.versions import FIRST
 from keycluster.node.actors import Mailbox
-from keycluster.node.consensus.rest import IdleTicker
+from keycluster.node.consensus.idle_ticker import IdleTicker
 from keycluster.node.consensus.snapshot_files import SnapshotFiles
-from keycluster.node.consensus.state_work import ServerProcesses, StateApplier, Touched
-from keycluster.node.consensus.store_work import StoreExecutor
-from keycluster.node.data_folder import Stores
+from keycluster.node.consensus.state_applier import ServerProcesses, StateApplier, Touched
+from keycluster.node.consensus.store_executor import StoreExecutor
+from keycluster.node.data_directory import Stores
 
 TICK_S_MAX = 0.35  # The replica says when it needs a tick. If that were ever too late, this bounds the delay.
 TICK_S_MIN = 0.0005  # Keeps ticks from using up the processor. A late tick delays things but never makes them unsafe.

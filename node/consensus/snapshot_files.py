@@ -17,8 +17,8 @@ from keycluster.cluster.replica import Replica, ReplicaReady
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId
 from keycluster.node.actors import Mailbox
-from keycluster.node.consensus.store_work import StoreExecutor
-from keycluster.node.data_folder import Stores
+from keycluster.node.consensus.store_executor import StoreExecutor
+from keycluster.node.data_directory import Stores
 
 LOOK_AGAIN_S: Final = 600
 """The shortest time between two verifications of the whole state, and between two warnings of a full disk. Without it a

@@ -27,6 +27,7 @@ from keycluster.node.hsm.fact_store import StoreUpdate
 from keycluster.node.hsm.facts import FactSigner, content_of, supersedes
 from keycluster.node.hsm.officer import Officer, OfficerFailed
 from keycluster.node.hsm.passwords import Passwords
+from keycluster.node.hsm.replicated_state import ReplicatedState
 from keycluster.node.hsm.run import open_facts
 from keycluster.node.hsm.secrets import (
     LOCK_NAME,
@@ -36,7 +37,6 @@ from keycluster.node.hsm.secrets import (
     open_hsm_secrets,
     write_hsm_secrets,
 )
-from keycluster.node.hsm.sharing import ReplicatedState
 from keycluster.node.hsm.tenant import Tenant, certify
 from keycluster.node.hsm.token.interface import Token
 from keycluster.node.hsm.tokens import open_token, prepare_token, with_pins

@@ -13,8 +13,8 @@ from keycluster.cluster.wire.hsm import HSM_LINK_VERSION
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import TakeFacts, Taken
 from keycluster.node.hsm.facts import content_of
-from keycluster.node.hsm.others import PeerConnections
-from keycluster.node.hsm.sharing import ReplicatedState
+from keycluster.node.hsm.peer_connections import PeerConnections
+from keycluster.node.hsm.replicated_state import ReplicatedState
 
 PREFIX: Final = b"member/"
 

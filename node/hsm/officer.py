@@ -23,7 +23,7 @@ from keycluster.cluster.wire.hsm_officer import (
     ReadStatus,
 )
 from keycluster.node.hsm.facts import FactRefused, check_fact, content_of, supersedes
-from keycluster.node.hsm.replicas import MemberRecords, summary
+from keycluster.node.hsm.member_records import MemberRecords, summary
 from keycluster.node.hsm.tenant import Tenant, new_client
 from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost, connected
 from keycluster.node.identity.pki import public_key_of

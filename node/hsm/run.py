@@ -20,7 +20,7 @@ from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
 from keycluster.node.config import ListenerConfig
 from keycluster.node.hsm.commands import CommandHandler
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.encryptions import BLOCK, EncryptionBudget
+from keycluster.node.hsm.encryption_budget import BLOCK, EncryptionBudget
 from keycluster.node.hsm.fact_store import FactStore
 from keycluster.node.hsm.facts import FactSigner
 from keycluster.node.hsm.keys import TenantKeys
@@ -32,11 +32,11 @@ from keycluster.node.hsm.kmip.shared_objects import SharedObjects
 from keycluster.node.hsm.log import HsmLog
 from keycluster.node.hsm.member_reports import reported_version, write_report
 from keycluster.node.hsm.membership import MembershipCommands
-from keycluster.node.hsm.others import PeerConnections
-from keycluster.node.hsm.rate import KeyUseLimiter
+from keycluster.node.hsm.peer_connections import PeerConnections
+from keycluster.node.hsm.rate_limit import KeyUseLimiter
+from keycluster.node.hsm.replicated_state import ENCRYPTIONS_MAX, ReplicatedState
 from keycluster.node.hsm.secrets import FACTS_FOLDER, LOG_FOLDER, HsmSecrets
 from keycluster.node.hsm.server import HsmServer
-from keycluster.node.hsm.sharing import ENCRYPTIONS_MAX, ReplicatedState
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed
 from keycluster.node.hsm.tokens import open_token
 from keycluster.node.hsm.users import Users

@@ -16,7 +16,7 @@ from msgspec import Struct
 from keycluster.cluster.environment import Disk, Entropy, TlsIdentity
 from keycluster.cluster.types import NodeId
 from keycluster.node.hsm.fact_store import STORE_KEY_BYTES
-from keycluster.node.hsm.sharing import MemberIdentity
+from keycluster.node.hsm.replicated_state import MemberIdentity
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.identity.pki import public_key_of
 from keycluster.node.identity.sealing import SEALED_NAME, Seal, SealError, open_bytes, read_sealed, seal_bytes

@@ -36,7 +36,7 @@ from keycluster.cluster.wire.hsm import (
     MakeKey,
 )
 from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
-from keycluster.node.hsm.client import ClientSession
+from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.commands import CommandHandler
 from keycluster.node.hsm.keys import KMIP_KEY
 

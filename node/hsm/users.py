@@ -19,11 +19,11 @@ from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, HsmRole, LogIn, Spread
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, PasswordHash, UserFact
 from keycluster.cluster.wire.hsm_officer import USERS_MAX, LoggedIn, UserStatus, WhoIsLoggedIn
-from keycluster.node.hsm.client import ClientSession
+from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.facts import content_of
-from keycluster.node.hsm.others import PeerConnections
 from keycluster.node.hsm.passwords import Passwords
-from keycluster.node.hsm.sharing import ReplicatedState
+from keycluster.node.hsm.peer_connections import PeerConnections
+from keycluster.node.hsm.replicated_state import ReplicatedState
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 
 FAILURES_MAX: Final = 5

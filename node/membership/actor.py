@@ -30,7 +30,7 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import FIRST_GENERATION, SECOND, Instant, LogIndex, NodeId
-from keycluster.node.consensus.alarm import TableWatcher
+from keycluster.node.consensus.table_watcher import TableWatcher
 from keycluster.node.membership.late_removals import CAUGHT_UP_NS, LateRemovals
 from keycluster.node.membership.steps import next_membership
 

@@ -22,8 +22,8 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.actors import next_look
 from keycluster.node.config import NodeConfig
-from keycluster.node.consensus.alarm import TableWatcher
 from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.table_watcher import TableWatcher
 
 LOOK_EVERY_S = 1.0  # A single check at startup isn't enough: the row may be stale then.
 REST_S = 60.0  # Longest interval between checks while the row is correct and no member changes.

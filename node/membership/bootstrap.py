@@ -32,7 +32,7 @@ from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.types import FIRST_GENERATION, AccountId, ClusterTime, LogIndex, Term, WallTime
 from keycluster.cluster.versions import FIRST
 from keycluster.node.config import ConfigError, NodeConfig, node_hosts
-from keycluster.node.data_folder import LOG_FOLDER, STATE_FOLDER, new_data_folder
+from keycluster.node.data_directory import LOG_FOLDER, STATE_FOLDER, new_data_folder
 from keycluster.node.identity.access_keys import AccessKeySecret, check_access_key, generate_access_key, seal_access_key
 from keycluster.node.identity.certificates import seal_authority
 from keycluster.node.identity.pki import (

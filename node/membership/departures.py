@@ -11,9 +11,9 @@ import trio
 from keycluster.cluster.schema.audit_spools import SINCE, RequestDrain, load_spool
 from keycluster.cluster.schema.records import MemberRecord, MemberState, Table, load_members, region_version
 from keycluster.cluster.types import SECOND, NodeId
-from keycluster.node.consensus.alarm import TableWatcher
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
+from keycluster.node.consensus.table_watcher import TableWatcher
 
 SILENT_NS_MAX: Final = 3 * SECOND
 """The leader treats a node as dead after this much silence. A busy node is silent for far less."""

@@ -1,6 +1,6 @@
 """Notifies members that `keycluster recover` dropped (`recovery.py`). They may still be running, unaware of it.
 
-A dropped member that restarts dials the region, gets a `Rejection` (`directory.py`), and stops. But if it was also
+A dropped member that restarts dials the region, gets a `Rejection` (`peer_directory.py`), and stops. But if it was also
 recovered as a lone survivor, each side has dropped the other and neither dials. So the leader periodically calls
 dropped members and sends them a `Rejection`. One that replies with its own `Rejection` is a separate region with the
 same name and keys (split brain), and operators must shut one of the two down.

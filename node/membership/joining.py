@@ -36,7 +36,7 @@ from keycluster.cluster.wire.frames import (
 )
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.peer_link import lease_timing
-from keycluster.node.data_folder import LOG_FOLDER, STATE_FOLDER, new_data_folder
+from keycluster.node.data_directory import LOG_FOLDER, STATE_FOLDER, new_data_folder
 from keycluster.node.identity.pki import (
     CertificateRefused,
     check_issued,

@@ -14,10 +14,10 @@ from keycluster.cluster.schema.commands import RegisterHybridKey
 from keycluster.cluster.schema.records import MemberState, Table, load_member, load_region, region_version
 from keycluster.cluster.types import NodeId
 from keycluster.node.actors import next_look
-from keycluster.node.consensus.alarm import TableWatcher
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
-from keycluster.node.consensus.store_work import StoreExecutor
+from keycluster.node.consensus.store_executor import StoreExecutor
+from keycluster.node.consensus.table_watcher import TableWatcher
 
 LOOK_EVERY_S: Final = 1.0
 REST_S: Final = 60.0  # Longest interval between checks while the key is registered and no member changes.

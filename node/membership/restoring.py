@@ -35,9 +35,9 @@ from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.types import AccountId, ClusterTime, LogIndex, Term, WallTime
 from keycluster.cluster.versions import KNOWN
-from keycluster.node.backup.opened import OpenedBackup
+from keycluster.node.backup.format import OpenedBackup
 from keycluster.node.config import ConfigError, NodeConfig
-from keycluster.node.data_folder import INCOMING_NAME, LOG_FOLDER, STATE_FOLDER, new_data_folder
+from keycluster.node.data_directory import INCOMING_NAME, LOG_FOLDER, STATE_FOLDER, new_data_folder
 from keycluster.node.identity.access_keys import AccessKeySecret, check_access_key, seal_access_key
 from keycluster.node.identity.certificates import open_authority
 from keycluster.node.identity.pki import AuthorityName

@@ -14,7 +14,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:  # `make api` imports this table, so it must not depend on generated code.
-    from keycluster.node.monitoring.seen import MetricsSnapshot
+    from keycluster.node.monitoring.snapshot import MetricsSnapshot
 
 PREFIX: Final = "keycluster_"
 TAKEN: Final = ""

@@ -12,9 +12,9 @@ from prometheus_client.openmetrics import exposition as openmetrics
 from prometheus_client.registry import Collector
 
 from keycluster.cluster.environment import ProcessUsage
-from keycluster.node.api.answer_counts import BOUNDS_S
+from keycluster.node.api.response_counts import BOUNDS_S
 from keycluster.node.monitoring.catalogue import METRICS, Kind, Metric, Times
-from keycluster.node.monitoring.seen import MetricsSnapshot
+from keycluster.node.monitoring.snapshot import MetricsSnapshot
 from keycluster.node.system.process_usage import own_usage, start_time, total
 
 NO_CHILDREN: Final = ProcessUsage()

@@ -19,7 +19,7 @@ from keycluster.node.api.http import HttpParser, HttpRequest
 from keycluster.node.api.limits import DEFAULT_LIMITS, READ_BYTES
 from keycluster.node.config import MetricsConfig
 from keycluster.node.monitoring.families import Format, families, write
-from keycluster.node.monitoring.seen import MetricsSnapshot
+from keycluster.node.monitoring.snapshot import MetricsSnapshot
 
 CONNECTION_S_MAX: Final = 10.0
 """Time limit for one connection. Equal to Prometheus' default scrape timeout."""

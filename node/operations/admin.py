@@ -49,7 +49,7 @@ from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ConflictException, KMSInternalException
 from keycluster.node.audit.digests.content import digest_name
-from keycluster.node.backup.maker import BackupProducer
+from keycluster.node.backup.producer import BackupProducer
 from keycluster.node.backup.status import backup_status
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.identity.access_keys import generate_access_key, new_account, seal_access_key

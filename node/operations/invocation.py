@@ -17,7 +17,7 @@ from keycluster.cluster.schema.operations import KeyStates, Operation, check_key
 from keycluster.cluster.schema.records import KeyRecord
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire.errors import AccessDeniedException, InvalidArnException
-from keycluster.node.audit.answer import BOTH, Audience, CallDetails
+from keycluster.node.audit.call_result import BOTH, Audience, CallDetails
 from keycluster.node.operations.hot_key import CachedKey
 from keycluster.node.operations.node_context import NodeContext
 

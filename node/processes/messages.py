@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.types import LogIndex, RunningTime
-from keycluster.node.api.answer_counts import CountsReport
+from keycluster.node.api.response_counts import CountsReport
 from keycluster.node.identity.sealing import NodeSecrets
 from keycluster.node.request_server import ServerConfig
 

@@ -1,7 +1,8 @@
 """All request servers of a node that have processes of their own, as the member's process sees them.
 
 Invariant: a server may serve only while the member may, and only if it has applied all that the member has reported as
-applied. The member doesn't wait long for one that is late, but recalls its lease, which takes no time (`board.py`).
+applied. The member doesn't wait long for one that is late, but recalls its lease, which takes no time
+(`shared_memory.py`).
 """
 
 from collections.abc import Awaitable, Callable
@@ -14,11 +15,11 @@ from keycluster.cluster.environment import Children, Entropy
 from keycluster.cluster.types import SECOND, ClusterTime, Instant, LogIndex
 from keycluster.cluster.wire.admin import RequestServerStatus
 from keycluster.node.actors import next_look
-from keycluster.node.consensus.state_work import Touched
+from keycluster.node.consensus.state_applier import Touched
 from keycluster.node.identity.sealing import NodeSecrets
-from keycluster.node.processes.asked import RpcTargets
-from keycluster.node.processes.board import ASKED_AT, SERVE_UNTIL, SETTLED, TIME_OFFSET, SharedMemory
 from keycluster.node.processes.messages import CutSpool, Finish, ReportUses
+from keycluster.node.processes.rpc_server import RpcTargets
+from keycluster.node.processes.shared_memory import ASKED_AT, SERVE_UNTIL, SETTLED, TIME_OFFSET, SharedMemory
 from keycluster.node.processes.supervised import ServerProcess, ServerState, SupervisedServer, SupervisorContext
 from keycluster.node.request_server import FIRST_SERVER, LAST_RECORDS_S, ServerConfig
 from keycluster.node.system.suspension import WatchedClock

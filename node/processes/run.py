@@ -13,9 +13,7 @@ from keycluster.cluster.environment import Environment, Parent
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import StoreDamaged, StoreError
 from keycluster.node.actors import Supervisor, next_look
-from keycluster.node.processes.asking import MemberRpcClient
-from keycluster.node.processes.board import ALIVE_AT, SharedMemory
-from keycluster.node.processes.lent_consensus import ConsensusProxy
+from keycluster.node.processes.consensus_proxy import ConsensusProxy
 from keycluster.node.processes.link import Link
 from keycluster.node.processes.messages import (
     Answered,
@@ -37,6 +35,8 @@ from keycluster.node.processes.messages import (
     ToServer,
     UsesReported,
 )
+from keycluster.node.processes.rpc_client import MemberRpcClient
+from keycluster.node.processes.shared_memory import ALIVE_AT, SharedMemory
 from keycluster.node.request_server import RequestServer
 from keycluster.node.system.suspension import WatchedClock
 

@@ -20,11 +20,9 @@ from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.store.state import FILE_NAME
 from keycluster.cluster.types import SECOND, LogIndex
 from keycluster.node.actors import HEALTHY_AFTER_S
-from keycluster.node.consensus.state_work import Touched
-from keycluster.node.data_folder import STATE_FOLDER
+from keycluster.node.consensus.state_applier import Touched
+from keycluster.node.data_directory import STATE_FOLDER
 from keycluster.node.identity.sealing import NodeSecrets
-from keycluster.node.processes.asked import MemberRpcServer, RpcTargets
-from keycluster.node.processes.board import ALIVE_AT, SERVE_UNTIL, SharedMemory
 from keycluster.node.processes.link import Link
 from keycluster.node.processes.messages import (
     Asked,
@@ -43,6 +41,8 @@ from keycluster.node.processes.messages import (
     ToServer,
     UsesReported,
 )
+from keycluster.node.processes.rpc_server import MemberRpcServer, RpcTargets
+from keycluster.node.processes.shared_memory import ALIVE_AT, SERVE_UNTIL, SharedMemory
 from keycluster.node.request_server import INCARNATION_BYTES, ServerConfig
 from keycluster.node.system.suspension import VOID, WatchedClock
 

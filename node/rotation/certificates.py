@@ -12,13 +12,13 @@ from keycluster.cluster.schema.records import Table, load_authority, load_member
 from keycluster.cluster.schema.rotation_commands import NoteCertificates
 from keycluster.cluster.types import WallTime
 from keycluster.node.config import NodeConfig, node_hosts
-from keycluster.node.consensus.alarm import TableWatcher
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
 from keycluster.node.consensus.raft_driver import newest_stamp
-from keycluster.node.consensus.state_work import StateApplier
-from keycluster.node.consensus.store_work import StoreExecutor
-from keycluster.node.data_folder import Stores
+from keycluster.node.consensus.state_applier import StateApplier
+from keycluster.node.consensus.store_executor import StoreExecutor
+from keycluster.node.consensus.table_watcher import TableWatcher
+from keycluster.node.data_directory import Stores
 from keycluster.node.identity.certificates import certified_for, replacements_missed
 from keycluster.node.identity.pki import AuthorityName, fingerprint
 from keycluster.node.identity.sealing import NodeSecrets, SealedFile

@@ -24,10 +24,10 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.rotation import load_generations, load_rotation
 from keycluster.cluster.store.snapshot import snapshot_generation
 from keycluster.cluster.types import FIRST_GENERATION, LogIndex, NodeId
-from keycluster.node.consensus.alarm import TableWatcher
-from keycluster.node.consensus.state_work import StateApplier
-from keycluster.node.consensus.store_work import StoreExecutor
-from keycluster.node.data_folder import Stores
+from keycluster.node.consensus.state_applier import StateApplier
+from keycluster.node.consensus.store_executor import StoreExecutor
+from keycluster.node.consensus.table_watcher import TableWatcher
+from keycluster.node.data_directory import Stores
 from keycluster.node.identity.domain_keys import follow_state, lacking
 from keycluster.node.identity.sealing import SealedFile
 from keycluster.node.rotation.exchange import DomainKeyExchange

@@ -12,9 +12,9 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.rotation import load_rotation, voters_without_key
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.consensus.alarm import TableWatcher
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
+from keycluster.node.consensus.table_watcher import TableWatcher
 from keycluster.node.rotation.steps import next_command
 
 LOOK_EVERY_S: Final = 2.0

@@ -15,9 +15,9 @@ from keycluster.simulations.checkers.key_aspects import STATE, KeyAspectAlone, p
 from keycluster.simulations.checkers.key_model import KeyModel
 from keycluster.simulations.checkers.linearizability import STEPS_MAX, Model, Verdict, check_linearizable
 from keycluster.simulations.checkers.partitions import Partitions
+from keycluster.simulations.checkers.permissions import check_rights
 from keycluster.simulations.checkers.refusals import check_refusals
 from keycluster.simulations.checkers.register_model import RegisterModel
-from keycluster.simulations.checkers.rights import check_rights
 from keycluster.simulations.checkers.services import check_services
 from keycluster.simulations.runs import Failure
 

@@ -23,7 +23,7 @@ import msgspec
 from keycluster.client.errors import NodeNotTrusted, NodesUnreachable, RequestTooLarge
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.operations import Shape
-from keycluster.node.consensus.region_room import NO_ROOM_TEXT
+from keycluster.node.consensus.disk_space import NO_ROOM_TEXT
 
 Members: TypeAlias = dict[str, Any]
 """The fields of a request or response, under AWS's names. Values are strings, numbers, bytes, lists and nested

@@ -13,13 +13,13 @@ from keycluster.simulations.checkers.currency import ACCESS_DENIED, INCORRECT_KE
 from keycluster.simulations.checkers.history import Call, History, OutcomeKind
 from keycluster.simulations.checkers.key_model import DECIDED_BY_STATE, INVALID_STATE, KEY_DISABLED, NOT_FOUND
 from keycluster.simulations.checkers.partitions import MISMATCH
+from keycluster.simulations.checkers.permissions import USES
 from keycluster.simulations.checkers.references import (
     key_named,
     managed_key_named,
     sessions_that_leaps_may_end,
     stores_of_keys,
 )
-from keycluster.simulations.checkers.rights import USES
 from keycluster.simulations.runs import Failure
 
 CHECKER: Final = "refusals"
@@ -72,7 +72,7 @@ def _is_explained(call: Call, in_stores: Collection[str]) -> bool:
     if call.code == UNRECOGNISED:
         return call.access_key_id is not None  # Other access keys are never deactivated.
     if call.code == ACCESS_DENIED and call.operation in USES and (call.access_key_id or managed_key_named(call)):
-        return True  # `rights.py` and `services.py` check this error.
+        return True  # `permissions.py` and `services.py` check this error.
     for codes, is_due in (
         (_OF_A_KEY_STORE, "CustomKeyStoreId" in call.arguments),
         (_OF_ROTATIONS, "Rotat" in call.operation and key_named(call) in in_stores),

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from keycluster.cluster.replica import Replica, ReplicaPersist
 from keycluster.cluster.types import MILLISECOND, SECOND, ClusterTime, Instant, LogIndex, NodeId, Term, WallTime
-from keycluster.simulations.core.member import Disk, ReplicaProcess
+from keycluster.simulations.core.replica_process import Disk, ReplicaProcess
 from keycluster.simulations.core.server import SimRequestServer
 from keycluster.simulations.faults import FaultKind
 

@@ -16,7 +16,7 @@ from keycluster.cluster.types import MILLISECOND, Instant, LogIndex, NodeId
 from keycluster.simulations.core.checks.electable import require_unelectable
 from keycluster.simulations.core.checks.findings import demand
 from keycluster.simulations.core.machine import ANY_LIFE, WRITE_NS, Machine, TrapKind
-from keycluster.simulations.core.member import ReplicaProcess
+from keycluster.simulations.core.replica_process import ReplicaProcess
 from keycluster.simulations.core.state import AppliedState
 from keycluster.simulations.faults import FaultKind
 from keycluster.simulations.trace import EventKind

@@ -29,8 +29,8 @@ from keycluster.simulations.core.checks.membership_checks import MembershipCheck
 from keycluster.simulations.core.checks.promises import require_kept
 from keycluster.simulations.core.checks.safety import RaftSafety
 from keycluster.simulations.core.machine import ANY_LIFE, NO_TICK, PPM, Give, Machine, Trap, TrapKind
-from keycluster.simulations.core.member import Disk, DurableLog, ReplicaProcess
 from keycluster.simulations.core.network import Network
+from keycluster.simulations.core.replica_process import Disk, DurableLog, ReplicaProcess
 from keycluster.simulations.core.server import SimRequestServer
 from keycluster.simulations.core.state import AppliedState, stamp
 from keycluster.simulations.core.storage import Storage

@@ -12,8 +12,7 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 
 from keycluster.simulations.planted.bugs import PatchMalformed, PlantedBug, all_bugs
 from keycluster.simulations.planted.copies import PatchFails, package_copy
-from keycluster.simulations.planted.hunt import Controls, HuntFails, HuntResult, hunt
-from keycluster.simulations.planted.report import as_text
+from keycluster.simulations.planted.hunt import Controls, HuntFails, HuntResult, as_text, hunt
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -14,7 +14,7 @@ import trio
 
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import LogIndex, Term
-from keycluster.node.data_folder import Stores, lock_data, open_stores
+from keycluster.node.data_directory import Stores, lock_data, open_stores
 from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.identity.sealing import NodeSecrets, SealedFile, open_secrets
 from keycluster.node.membership.recovery import go_on_alone, look_at_survivor

@@ -30,8 +30,8 @@ from keycluster.node.actors import describe
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.peers import RejectedByPeer
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION
-from keycluster.node.consensus.state_work import Touched
-from keycluster.node.data_folder import lock_data, open_stores
+from keycluster.node.consensus.state_applier import Touched
+from keycluster.node.data_directory import lock_data, open_stores
 from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.identity.sealing import SEALED_NAME, NodeSecrets, SealError, open_secrets
 from keycluster.node.member import Member

@@ -37,9 +37,9 @@ from keycluster.simulations.region.checks.unanswered import UnansweredWrites
 from keycluster.simulations.region.environment.deterministic import run_deterministically
 from keycluster.simulations.region.faults.amid_change import draw_survivors
 from keycluster.simulations.region.faults.client_faults import CLIENT_STRIKES
+from keycluster.simulations.region.faults.clock_jump_faults import LEAP_STRIKES
 from keycluster.simulations.region.faults.former_process import FORMER_PROCESS_STRIKES
 from keycluster.simulations.region.faults.lag_faults import LAG_STRIKES
-from keycluster.simulations.region.faults.leap_faults import LEAP_STRIKES
 from keycluster.simulations.region.faults.loss_faults import LOSS_STRIKES
 from keycluster.simulations.region.faults.lost_rows import LOST_ROW_STRIKES
 from keycluster.simulations.region.faults.member_faults import MEMBER_STRIKES
@@ -49,8 +49,8 @@ from keycluster.simulations.region.faults.node_faults import NODE_STRIKES
 from keycluster.simulations.region.faults.server_faults import trouble_servers
 from keycluster.simulations.region.finish import LIVENESS, demand_liveness, quiesce
 from keycluster.simulations.region.hsms.cluster import TenantCluster
+from keycluster.simulations.region.hsms.faults import have_troubles
 from keycluster.simulations.region.hsms.key_store import demand_keys_in_hsms, make_tenant
-from keycluster.simulations.region.hsms.troubles import have_troubles
 from keycluster.simulations.region.majority_lost import demand_recovery
 from keycluster.simulations.region.node import NodeState
 from keycluster.simulations.region.region import RegionShape, SimRegion, az_name, open_region

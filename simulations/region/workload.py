@@ -22,7 +22,7 @@ from keycluster.client.endpoints import Credentials
 from keycluster.node.config import NodeConfig
 from keycluster.simulations.checkers.history import Call, History
 from keycluster.simulations.region.clients import ClientWorld, SimClient
-from keycluster.simulations.region.passing_time import FastForward
+from keycluster.simulations.region.fast_forward import FastForward
 from keycluster.simulations.region.region import REGION, SimRegion
 from keycluster.simulations.runs import Failure
 from keycluster.simulations.trace import Trace
@@ -143,7 +143,7 @@ class SimWorkload:
             await visitor.live(look)
 
     async def let_time_pass(self, *, days: int) -> None:
-        """Lets that many days pass (`passing_time.py`). May be called repeatedly. Raises `TooSlowError`."""
+        """Lets that many days pass (`fast_forward.py`). May be called repeatedly. Raises `TooSlowError`."""
         await self._time.advance(days=days)
 
     def _nodes(self) -> Mapping[str, NodeConfig]:

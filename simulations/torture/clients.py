@@ -24,7 +24,7 @@ from keycluster.cluster.wire.frames import REQUEST_ID_BYTES
 from keycluster.cluster.wire.operations import Shape
 from keycluster.node.addresses import split_address
 from keycluster.node.system.streams import PlainStream
-from keycluster.simulations.torture.on_record import ReceivedResponses
+from keycluster.simulations.torture.audit_check import ReceivedResponses
 from keycluster.simulations.torture.region import HOST, NodePorts, TortureRegion
 from keycluster.simulations.workload.api_client import (
     Answered,

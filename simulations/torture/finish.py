@@ -13,7 +13,7 @@ import trio
 from keycluster.simulations.torture.links import LinkName
 from keycluster.simulations.torture.processes import NodeProcess
 from keycluster.simulations.torture.region import TortureRegion
-from keycluster.simulations.torture.watch import StatusPoller
+from keycluster.simulations.torture.status_poller import StatusPoller
 
 LIVENESS_S_MAX: Final = 60.0
 """The time limit for recovery. Elections, leases and starts take seconds; the rest allows for a busy machine."""

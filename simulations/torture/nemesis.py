@@ -19,7 +19,7 @@ from keycluster.simulations.sides import draw_sides, links_between
 from keycluster.simulations.torture.links import LinkConditions, LinkName
 from keycluster.simulations.torture.processes import NodeProcess
 from keycluster.simulations.torture.region import TortureRegion
-from keycluster.simulations.torture.watch import StatusPoller
+from keycluster.simulations.torture.status_poller import StatusPoller
 from keycluster.simulations.trace import EventKind
 
 LEADER_CHANCE: Final = 0.5

@@ -23,7 +23,7 @@ from keycluster.node.audit.reading.files import DamagedFile, TrailFile, list_fil
 from keycluster.node.audit.reading.sources import DirectorySource
 from keycluster.node.audit.stores import OBJECTS_FOLDER
 from keycluster.node.config import NodeConfig
-from keycluster.node.data_folder import STATE_FOLDER
+from keycluster.node.data_directory import STATE_FOLDER
 from keycluster.node.request_server import AUDIT_FOLDER
 
 _CHANGES: Final = "SELECT record FROM rows WHERE tab = ?"

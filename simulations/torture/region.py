@@ -27,7 +27,7 @@ from keycluster.node.addresses import split_address
 from keycluster.node.config import ListenerConfig, NodeConfig, load_config, write_config
 from keycluster.node.system.hardening import child_environment
 from keycluster.simulations.runs import Failure
-from keycluster.simulations.torture.folder import DEV_LOG, RegionUnfit, locked, prepare
+from keycluster.simulations.torture.directory import DEV_LOG, RegionUnfit, locked, prepare
 from keycluster.simulations.torture.links import Links, Proxy
 from keycluster.simulations.torture.processes import NodeProcess
 from keycluster.simulations.torture.store import LinkedStore

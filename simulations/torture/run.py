@@ -29,17 +29,17 @@ from keycluster.simulations.checkers.history import History
 from keycluster.simulations.checkers.secrets import HALF_BYTES, SecretSearch
 from keycluster.simulations.faults import Fault, FaultKind, draw_schedule
 from keycluster.simulations.runs import Failure, RunSpec, SeedReport
+from keycluster.simulations.torture.audit_check import CHECKER as AUDIT
+from keycluster.simulations.torture.audit_check import ReceivedResponses, shown_keys
 from keycluster.simulations.torture.clients import OPENING_SECONDS, TortureClient
+from keycluster.simulations.torture.directory import locked
 from keycluster.simulations.torture.finish import demand_liveness, quiesce
-from keycluster.simulations.torture.folder import locked
 from keycluster.simulations.torture.load import put_load
 from keycluster.simulations.torture.nemesis import STRIKES, Nemesis
-from keycluster.simulations.torture.on_record import CHECKER as AUDIT
-from keycluster.simulations.torture.on_record import ReceivedResponses, shown_keys
 from keycluster.simulations.torture.records import read_journals, read_records
 from keycluster.simulations.torture.region import TortureRegion, make_region
+from keycluster.simulations.torture.status_poller import StatusPoller
 from keycluster.simulations.torture.store import LinkedStore
-from keycluster.simulations.torture.watch import StatusPoller
 from keycluster.simulations.trace import EventKind, Trace
 from keycluster.simulations.workload.api_client import CHANGES
 from keycluster.simulations.workload.plan import draw_plan

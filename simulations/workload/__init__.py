@@ -7,7 +7,7 @@ bursts.py           probes every node right after a write; repeats writes
 crowds.py           sends more concurrent calls than a connection allows
 key_kind_steps.py   key pairs, HMAC keys and imported material
 key_store_steps.py  disconnects, probes and reconnects the account's custom key store
-trespasses.py       requests for another account's resources
+cross_account_steps.py       requests for another account's resources
 control_steps.py    control-plane writes and reads
 data_steps.py       data-plane operations
 step_context.py     the context of a step, which sends calls and records their outcomes

@@ -13,15 +13,15 @@ from keycluster.cluster.wire import operations as wire
 from keycluster.simulations.workload.access_steps import ACCESS_STEPS
 from keycluster.simulations.workload.bursts import BURST_STEPS, LOOK_SECONDS
 from keycluster.simulations.workload.control_steps import CONTROL_STEPS
+from keycluster.simulations.workload.cross_account_steps import TRESPASSES
 from keycluster.simulations.workload.crowds import CROWD_STEPS, crowd
 from keycluster.simulations.workload.data_steps import DATA_STEPS
 from keycluster.simulations.workload.key_kind_steps import KEY_KIND_STEPS
 from keycluster.simulations.workload.key_store_steps import KEY_STORE_STEPS
+from keycluster.simulations.workload.permission_steps import RIGHTS_STEPS
 from keycluster.simulations.workload.plan import KEY_STORE, RIGHT, SERVICE, STEPS, Plan
 from keycluster.simulations.workload.pool import Pool
-from keycluster.simulations.workload.rights_steps import RIGHTS_STEPS
 from keycluster.simulations.workload.step_context import Caller, Record, StepContext, StepFunction, WorkloadState
-from keycluster.simulations.workload.trespasses import TRESPASSES
 
 ALL_STEPS: Final[dict[str, StepFunction]] = {
     **DATA_STEPS,

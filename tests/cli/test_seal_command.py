@@ -10,7 +10,7 @@ import pytest
 from keycluster.cli.config_check import check_config
 from keycluster.cli.main import main
 from keycluster.node.config import SealConfig, SealKind, load_config
-from keycluster.node.data_folder import lock_data
+from keycluster.node.data_directory import lock_data
 from keycluster.node.identity.seal_source import new_seal, opens
 from keycluster.node.identity.sealing import write_secrets
 from tests.node.identity.test_seal_change import BY_KEY_FILE, SECRETS, TEXT

@@ -16,7 +16,7 @@ from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.replica import Replica, ReplicaReady
 from keycluster.cluster.types import MILLISECOND, SECOND, Instant, LogIndex, NodeId, WallTime
-from keycluster.simulations.core import member
+from keycluster.simulations.core import replica_process
 from keycluster.simulations.core.network import Network
 from keycluster.simulations.core.world import World
 
@@ -95,8 +95,8 @@ for _name in INPUTS:
 
 @pytest.fixture
 def _twins(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(member, "RaftCore", PairedCore)
-    monkeypatch.setattr(member, "Replica", TwinReplica)
+    monkeypatch.setattr(replica_process, "RaftCore", PairedCore)
+    monkeypatch.setattr(replica_process, "Replica", TwinReplica)
     ticks.clear()
 
 

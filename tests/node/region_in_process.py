@@ -25,7 +25,7 @@ from keycluster.cluster.types import MILLISECOND, AccountId, KeyId, NodeId
 from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire.operations import CreateKeyRequest
 from keycluster.node.config import AuditConfig, ListenerConfig, NodeConfig, SealConfig, SealKind, TimingConfig
-from keycluster.node.data_folder import lock_data, open_stores
+from keycluster.node.data_directory import lock_data, open_stores
 from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.identity.sealing import open_secrets

@@ -53,7 +53,7 @@ from keycluster.cluster.wire.frames import (
 )
 from keycluster.node.config import NodeConfig, TimingConfig, parse_config
 from keycluster.node.consensus.peer_link import LeaseTiming
-from keycluster.node.data_folder import LOG_FOLDER, STATE_FOLDER
+from keycluster.node.data_directory import LOG_FOLDER, STATE_FOLDER
 from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.identity.sealing import NodeSecrets, open_secrets
 from keycluster.node.membership.admission import Admitter

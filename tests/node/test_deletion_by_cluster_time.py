@@ -11,7 +11,7 @@ from keycluster.cluster.schema.records import ClockRecord, KeyState, Table, load
 from keycluster.cluster.state_machine.timekeeping import destruction_held
 from keycluster.cluster.types import KeyId, WallTime
 from keycluster.node import maintenance
-from keycluster.node.audit import changes
+from keycluster.node.audit import write_auditor
 from keycluster.node.system.environment import RealClock, real_environment
 from tests.node.region_in_process import RegionInProcess, region_in_process
 
@@ -49,8 +49,8 @@ async def test_a_key_is_deleted_when_the_majority_says_it_is_time(
     """One wrong clock deletes nothing, nor do all of them until an operator, who is told to, has confirmed the leap;
     then every node's row goes, and no file has its token."""
     monkeypatch.setattr(maintenance, "LOOK_EVERY_S", 0.1)
-    monkeypatch.setattr(changes, "LOOK_EVERY_S", 0.1)  # The journal has CreateKey's token until it is on record.
-    monkeypatch.setattr(changes, "STAND_IN_AFTER_S", 0)
+    monkeypatch.setattr(write_auditor, "LOOK_EVERY_S", 0.1)  # The journal has CreateKey's token until it is on record.
+    monkeypatch.setattr(write_auditor, "STAND_IN_AFTER_S", 0)
     clocks = {name: SetClock() for name in NAMES}
     async with region_in_process(tmp_path) as region:
         for name, clock in clocks.items():

@@ -14,7 +14,7 @@ from keycluster.cluster.versions import FIRST, KNOWN, Versions
 from keycluster.node.actors import describe
 from keycluster.node.consensus.proposals import Proposals
 from keycluster.node.consensus.raft_driver import LogRetention
-from keycluster.node.data_folder import open_stores
+from keycluster.node.data_directory import open_stores
 from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.identity.sealing import open_secrets
 from keycluster.node.membership import joining, version_raiser

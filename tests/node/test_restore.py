@@ -13,9 +13,9 @@ from keycluster.client.endpoints import split_address
 from keycluster.cluster.schema.records import load_authority, load_members, load_recovery_key, region_version
 from keycluster.cluster.types import NodeId
 from keycluster.node.backup.file import BackupFile
-from keycluster.node.backup.opened import OpenedBackup
+from keycluster.node.backup.format import OpenedBackup
 from keycluster.node.config import NodeConfig
-from keycluster.node.data_folder import DirectoryTaken
+from keycluster.node.data_directory import DirectoryTaken
 from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.identity.pki import AuthorityName, to_pem
 from keycluster.node.identity.recovery_key import derive_recovery_key

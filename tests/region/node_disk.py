@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from keycluster.node.config import NodeConfig, load_config
-from keycluster.node.data_folder import LOG_FOLDER, STATE_FOLDER, Stores, open_stores
+from keycluster.node.data_directory import LOG_FOLDER, STATE_FOLDER, Stores, open_stores
 from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.identity.sealing import SEALED_NAME, NodeSecrets, open_secrets
 from keycluster.node.system.environment import real_environment

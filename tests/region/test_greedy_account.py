@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from keycluster import KeyClient
-from keycluster.node.consensus.region_room import FLOOR_BYTES
+from keycluster.node.consensus.disk_space import FLOOR_BYTES
 from tests.region.dev_region import DevRegion
 
 SECONDS = float(os.environ.get("GREEDY_SECONDS", "0"))

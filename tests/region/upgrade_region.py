@@ -20,7 +20,7 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.types import LogIndex
 from keycluster.cluster.wire.admin import NodeStatusResponse
-from keycluster.node.data_folder import LOCK_NAME, Stores
+from keycluster.node.data_directory import LOCK_NAME, Stores
 from tests.ports import free_port
 from tests.region.dev_region import HOST
 from tests.region.node_disk import NodeDisk

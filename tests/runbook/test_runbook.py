@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.node.monitoring.seen import NO_RECORDS
+from keycluster.node.monitoring.snapshot import NO_RECORDS
 from tests.full import FULL
 from tests.runbook.machine import Machine, lacking
 from tests.runbook.page import ROOT

@@ -38,7 +38,7 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.types import LogIndex
 from keycluster.node.config import SealConfig, SealKind, load_config
-from keycluster.node.data_folder import Stores, open_stores
+from keycluster.node.data_directory import Stores, open_stores
 from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.identity.sealing import open_secrets
 from keycluster.node.membership.join_token import parse_join_token

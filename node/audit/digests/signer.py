@@ -9,7 +9,7 @@ from keycluster.cluster.environment import Environment, ObjectStore
 from keycluster.cluster.types import NodeId
 from keycluster.node.audit.digests.announcements import FileAnnouncer
 from keycluster.node.audit.digests.content import TrailPlace
-from keycluster.node.audit.digests.maker import DigestWriter
+from keycluster.node.audit.digests.writer import DigestWriter
 from keycluster.node.consensus.interface import Consensus
 
 

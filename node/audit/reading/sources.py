@@ -19,7 +19,7 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 
 from keycluster.cluster.environment import NO_METADATA
-from keycluster.node.audit.folder import METADATA_SUFFIX
+from keycluster.node.audit.directory_store import METADATA_SUFFIX
 
 ROOT: Final = "AWSLogs/"
 RECORDS: Final = "CloudTrail"

@@ -7,8 +7,8 @@ from typing import Final
 from keycluster.cluster.types import SECOND, WallTime
 from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal
-from keycluster.node.hsm.kmip.keeper import ManagedObjectStore
 from keycluster.node.hsm.kmip.messages import Version
+from keycluster.node.hsm.kmip.object_store import ManagedObjectStore
 from keycluster.node.hsm.kmip.objects import ManagedObject
 from keycluster.node.hsm.kmip.spec import ResultReason, Tag
 from keycluster.node.hsm.kmip.ttlv import Item, text

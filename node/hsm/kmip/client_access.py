@@ -23,8 +23,8 @@ from keycluster.node.hsm.kmip.certificates import (
 )
 from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.member_reports import members_older_than
-from keycluster.node.hsm.others import PeerConnections
-from keycluster.node.hsm.sharing import ReplicatedState
+from keycluster.node.hsm.peer_connections import PeerConnections
+from keycluster.node.hsm.replicated_state import ReplicatedState
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 from keycluster.node.hsm.users import Users
 

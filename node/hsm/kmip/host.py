@@ -8,7 +8,7 @@ from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.log import HsmLog, NotLogged
 from keycluster.node.hsm.log_files import LogEntry
 from keycluster.node.hsm.membership import MembershipCommands
-from keycluster.node.hsm.rate import KeyUseLimiter
+from keycluster.node.hsm.rate_limit import KeyUseLimiter
 from keycluster.node.hsm.token.interface import Token, TokenError
 
 

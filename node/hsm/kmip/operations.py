@@ -15,8 +15,8 @@ from keycluster.node.hsm.kmip.call import Call, Handler, Payload
 from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, value_of, words_of
 from keycluster.node.hsm.kmip.host import KmipHost
-from keycluster.node.hsm.kmip.keeper import ManagedObjectStore
 from keycluster.node.hsm.kmip.messages import Request, RequestItem, Response, read_version, write_version
+from keycluster.node.hsm.kmip.object_store import ManagedObjectStore
 from keycluster.node.hsm.kmip.objects import TAGS
 from keycluster.node.hsm.kmip.shared_objects import SharedObjects
 from keycluster.node.hsm.kmip.spec import VERSIONS, Operation, QueryFunction, ResultReason, Tag

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from keycluster.node.hsm.kmip.attributes import Name, attribute, find
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, needed
-from keycluster.node.hsm.kmip.keeper import ManagedObjectStore
+from keycluster.node.hsm.kmip.object_store import ManagedObjectStore
 from keycluster.node.hsm.kmip.objects import GUESSABLE, ManagedObject, digest, key_material
 from keycluster.node.hsm.kmip.spec import ObjectType, Tag
 from keycluster.node.hsm.kmip.ttlv import Item, enumeration, integer, octets, structure, text

@@ -1,4 +1,4 @@
-"""Stores and indexes KMIP objects as signed records that the cluster replicates (`node/hsm/sharing.py`).
+"""Stores and indexes KMIP objects as signed records that the cluster replicates (`node/hsm/replicated_state.py`).
 
 The record with the highest version wins, whichever member wrote it. Revocation and destruction raise the version by far
 more than other updates do, so they win over concurrent updates on other members.
@@ -24,8 +24,8 @@ from keycluster.node.hsm.kmip.fields import KmipRefusal
 from keycluster.node.hsm.kmip.objects import ManagedObject, marks
 from keycluster.node.hsm.kmip.spec import ResultReason
 from keycluster.node.hsm.member_reports import write_report
-from keycluster.node.hsm.others import PeerConnections
-from keycluster.node.hsm.sharing import ReplicatedState
+from keycluster.node.hsm.peer_connections import PeerConnections
+from keycluster.node.hsm.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import TokenError
 
 OVERTAKEN_TEXT: Final = "another member has just changed the object: try again"

@@ -28,7 +28,7 @@ from keycluster.simulations.core.checks.lease_checks import (
 )
 from keycluster.simulations.core.checks.membership_checks import MEMBERSHIP
 from keycluster.simulations.core.machine import Machine
-from keycluster.simulations.core.member import ReplicaProcess
+from keycluster.simulations.core.replica_process import ReplicaProcess
 
 CURRENCY: Final = "currency"
 ONE_LEADER: Final = "one-leader-serves"

@@ -11,7 +11,7 @@ from keycluster.cluster.raft.messages import Entry, EntryKind, Membership, decod
 from keycluster.simulations.core.checks.findings import Violation
 from keycluster.simulations.core.checks.safety import LEADER_COMPLETENESS
 from keycluster.simulations.core.machine import Machine
-from keycluster.simulations.core.member import Disk
+from keycluster.simulations.core.replica_process import Disk
 
 
 def memberships_on(disk: Disk) -> list[Membership]:

@@ -22,7 +22,7 @@ from keycluster.cluster.types import MILLISECOND, SECOND, NodeId
 from keycluster.simulations.core.checks.findings import Violation, demand
 from keycluster.simulations.core.faults import changes
 from keycluster.simulations.core.machine import Machine
-from keycluster.simulations.core.member import ReplicaProcess
+from keycluster.simulations.core.replica_process import ReplicaProcess
 from keycluster.simulations.core.served import ServedWorld
 from keycluster.simulations.core.server import WRITE
 

@@ -19,7 +19,7 @@ from typing import Final
 from keycluster.cluster.raft.messages import Entry, EntryKind, SnapshotMeta
 from keycluster.cluster.types import LogIndex, NodeId, Term
 from keycluster.simulations.core.checks.findings import Violation, demand
-from keycluster.simulations.core.member import DurableLog
+from keycluster.simulations.core.replica_process import DurableLog
 
 ELECTION_SAFETY: Final = "election-safety"
 APPEND_ONLY: Final = "leader-append-only"

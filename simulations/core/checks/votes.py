@@ -14,7 +14,7 @@ from keycluster.cluster.raft.messages import AppendEntries, InstallSnapshot, Vot
 from keycluster.cluster.types import Instant, LogIndex, NodeId, Term
 from keycluster.simulations.core.checks.findings import Violation
 from keycluster.simulations.core.machine import Machine
-from keycluster.simulations.core.member import ReplicaProcess
+from keycluster.simulations.core.replica_process import ReplicaProcess
 
 STICKINESS: Final = "stickiness"
 UP_TO_DATE: Final = "log-up-to-date"

@@ -11,7 +11,7 @@ from keycluster.cluster.raft.errors import RaftError
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.types import Instant, LogIndex, NodeId
 from keycluster.simulations.core.machine import Machine
-from keycluster.simulations.core.member import ReplicaProcess
+from keycluster.simulations.core.replica_process import ReplicaProcess
 from keycluster.simulations.core.world import World
 from keycluster.simulations.faults import FaultKind
 

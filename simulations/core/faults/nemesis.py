@@ -19,8 +19,8 @@ from keycluster.simulations.core.faults.cuts import Cuts
 from keycluster.simulations.core.faults.rollback import RollBacks
 from keycluster.simulations.core.faults.triggered_faults import CUT_NS, TriggeredFaults
 from keycluster.simulations.core.machine import WRITE_NS, Machine, Trap, TrapKind
-from keycluster.simulations.core.member import Disk
 from keycluster.simulations.core.network import Effect, Link, LinkConditions
+from keycluster.simulations.core.replica_process import Disk
 from keycluster.simulations.core.served import ServedWorld
 from keycluster.simulations.faults import ClockJump, EffectiveFaults, Fault, FaultKind, draw_leap
 from keycluster.simulations.trace import EventKind

@@ -14,7 +14,7 @@ from keycluster.cluster.witness import RolledBack
 from keycluster.simulations.core.checks.findings import demand
 from keycluster.simulations.core.faults import changes
 from keycluster.simulations.core.machine import Machine
-from keycluster.simulations.core.member import Disk
+from keycluster.simulations.core.replica_process import Disk
 from keycluster.simulations.core.served import ServedWorld
 from keycluster.simulations.trace import EventKind
 

@@ -16,7 +16,7 @@ from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.schema.commands import NO_REQUEST_ID, Caller, CommandMalformed, Outcome, decode_payload
 from keycluster.cluster.schema.records import StateReader, Table
 from keycluster.cluster.state_machine.journal import REGIONS_CHANGES, SINCE, event_at, event_of
-from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.cloudtrail import CloudTrailWriter, event_id
 from keycluster.node.audit.frames import Damage, parse_segment_name, read_segment
 from keycluster.node.audit.gate import Leave, Released

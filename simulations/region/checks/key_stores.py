@@ -9,7 +9,7 @@ from keycluster.cluster.schema.commands import CommandMalformed, Outcome, decode
 from keycluster.cluster.schema.key_store_commands import DisconnectCustomKeyStore
 from keycluster.cluster.schema.key_stores import AZS_MIN, ConnectionState, load_key_store
 from keycluster.cluster.types import LogIndex
-from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.gate import Leave, Released
 from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.request_server import RequestServer

@@ -10,7 +10,7 @@
 - A leader changes voters only if the new ones can carry on (`voter_steps.py`).
 - No answer leaves without its audit record, and no change is without one (`audit_trail.py`).
 - No answer leaves that a disconnected key store's HSMs gave (`key_stores.py`).
-- Withdrawn access keys hold nothing at a node (`withdrawals.py`).
+- Withdrawn access keys hold nothing at a node (`revoked_connections.py`).
 - No request server is killed unless a fault paused it (`server_kills.py`).
 - No node ends by itself without an excuse, no actor is restarted, nothing is logged as an error.
 """
@@ -27,10 +27,10 @@ from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.schema.records import MemberRole, Table, generation_row, load_members, region_version
 from keycluster.cluster.state_machine.apply_region import WITHOUT_WRAPS
 from keycluster.cluster.types import FIRST_GENERATION, LogIndex, NodeId, Term
-from keycluster.node.consensus.state_work import Touched
+from keycluster.node.consensus.state_applier import Touched
 from keycluster.node.identity.sealing import NodeSecrets
-from keycluster.node.processes.board import SERVE_UNTIL
-from keycluster.node.processes.lent_consensus import ConsensusProxy
+from keycluster.node.processes.consensus_proxy import ConsensusProxy
+from keycluster.node.processes.shared_memory import SERVE_UNTIL
 from keycluster.node.request_server import RequestServer
 from keycluster.simulations import moments
 from keycluster.simulations.region.checks.accounts import look_at_accounts
@@ -39,11 +39,11 @@ from keycluster.simulations.region.checks.failed_disks import FailedDisks
 from keycluster.simulations.region.checks.key_stores import KeyStoreWatch
 from keycluster.simulations.region.checks.logs import is_fault_of_ours, line_of
 from keycluster.simulations.region.checks.old_disks import OldDisks
+from keycluster.simulations.region.checks.revoked_connections import look_at_connections
 from keycluster.simulations.region.checks.schedule import check_schedule
 from keycluster.simulations.region.checks.secrecy import SecrecyWatch
 from keycluster.simulations.region.checks.server_kills import KILLED, check_kill
 from keycluster.simulations.region.checks.voter_steps import VoterSteps
-from keycluster.simulations.region.checks.withdrawals import look_at_connections
 from keycluster.simulations.region.node import NodeExit, NodeState, SimNode
 from keycluster.simulations.runs import Failure
 from keycluster.simulations.trace import EventKind, Trace

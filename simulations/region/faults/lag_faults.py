@@ -1,5 +1,5 @@
 """One member gets no messages for a while, and a client of its own asks it for just what it misses
-(`workload/behind.py`).
+(`workload/lagging_member.py`).
 
 Cuts and clogs do this too, but then clients seldom ask the one member for the one key within the second that counts.
 Either the member's messages only wait, or its connections break and the others' logs go on without it, so that it comes
@@ -18,7 +18,7 @@ from keycluster.simulations.faults import Fault, FaultKind
 from keycluster.simulations.region.faults.nemesis import Nemesis, Strike
 from keycluster.simulations.region.faults.node_faults import NO_LOG_KEPT
 from keycluster.simulations.region.node import SimNode
-from keycluster.simulations.workload.behind import LaggingMember, miss_a_change
+from keycluster.simulations.workload.lagging_member import LaggingMember, miss_a_change
 
 OVERTAKEN_CHANCE = 0.4
 OVERTAKEN_NS_MIN = 1_300 * MILLISECOND  # Longer than its lease, so that the others go on meanwhile.

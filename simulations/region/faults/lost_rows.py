@@ -17,7 +17,7 @@ import trio
 
 from keycluster.cluster.schema.records import RequestRecord, Table, decode_record
 from keycluster.cluster.store.state import FILE_NAME, StateView
-from keycluster.node.data_folder import STATE_FOLDER
+from keycluster.node.data_directory import STATE_FOLDER
 from keycluster.simulations.faults import Fault, FaultKind
 from keycluster.simulations.region.faults.loss_faults import bit_rot, calm, can_be_spared, until_clear
 from keycluster.simulations.region.faults.nemesis import Nemesis, Strike

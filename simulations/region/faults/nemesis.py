@@ -20,7 +20,7 @@ import trio
 
 from keycluster.simulations.faults import EffectiveFaults, Fault, FaultKind
 from keycluster.simulations.region.clients import SimClient
-from keycluster.simulations.region.faults.attack import LinkFaults
+from keycluster.simulations.region.faults.link_faults import LinkFaults
 from keycluster.simulations.region.node import SimNode
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.trace import EventKind, Trace

@@ -17,8 +17,8 @@ from keycluster.cluster.policies import (
     unknown_principal,
     user,
 )
+from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.policies.operators import parse_date
-from keycluster.cluster.policies.question import AccessRequest
 from tests.cluster.policies.context import ACCOUNT, DEFAULT, KEY, ROLE, identity, policy, question
 
 ALICE, APP = f"arn:aws:iam::{ACCOUNT}:user/ops/alice", f"arn:aws:iam::{ACCOUNT}:role/app"

@@ -14,7 +14,6 @@ import msgspec
 
 from keycluster.cluster.raft.config import RaftConfig
 from keycluster.cluster.raft.core import RaftCore
-from keycluster.cluster.raft.member import Role
 from keycluster.cluster.raft.messages import (
     Entry,
     EntryKind,
@@ -26,6 +25,7 @@ from keycluster.cluster.raft.messages import (
     entry_bytes,
 )
 from keycluster.cluster.raft.ready import IncomingChunk, Persist, ReadAnswer, Ready, SnapshotRead
+from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import MILLISECOND, SECOND, Instant, LogIndex, NodeId, Term
 from keycluster.cluster.versions import FIRST
 

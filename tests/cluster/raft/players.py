@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from typing import TypeVar
 
-from keycluster.cluster.raft.member import Role
 from keycluster.cluster.raft.messages import (
     AppendEntries,
     Entry,
@@ -11,6 +10,7 @@ from keycluster.cluster.raft.messages import (
     VoteReply,
     VoteRequest,
 )
+from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import MILLISECOND, LogIndex, NodeId, Term
 from tests.cluster.raft.harness import Region, SimMember
 

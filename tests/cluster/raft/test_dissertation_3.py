@@ -6,7 +6,6 @@ import pytest
 
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.raft.config import RaftConfig, RaftConfigInvalid
-from keycluster.cluster.raft.member import Role
 from keycluster.cluster.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -16,6 +15,7 @@ from keycluster.cluster.raft.messages import (
     VoteReply,
     VoteRequest,
 )
+from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import MILLISECOND, LogIndex, NodeId, Term
 from tests.cluster.raft.harness import Region, SimMember, small
 from tests.cluster.raft.players import (

@@ -3,7 +3,6 @@
 import pytest
 
 from keycluster.cluster.raft.errors import MembershipRefused, NotLeader
-from keycluster.cluster.raft.member import Role
 from keycluster.cluster.raft.membership import first_step, leave
 from keycluster.cluster.raft.messages import (
     AppendEntries,
@@ -16,6 +15,7 @@ from keycluster.cluster.raft.messages import (
     VoteRequest,
     encode_membership_entry,
 )
+from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import MILLISECOND, LogIndex, NodeId, Term
 from tests.cluster.raft.harness import Region, SimMember, membership
 from tests.cluster.raft.players import (

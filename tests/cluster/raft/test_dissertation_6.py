@@ -3,9 +3,9 @@
 import pytest
 
 from keycluster.cluster.raft.errors import NotLeader
-from keycluster.cluster.raft.member import Role
 from keycluster.cluster.raft.messages import AppendEntries, AppendReply, ReadIndexReply, ReadIndexRequest, VoteReply
 from keycluster.cluster.raft.ready import ReadFailed, ReadState
+from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import MILLISECOND, LogIndex, NodeId, Term
 from tests.cluster.raft.harness import Region, small
 from tests.cluster.raft.players import E_MS, A, B, C, alone, append, make_leader, role_of, said

@@ -3,9 +3,9 @@
 import pytest
 
 from keycluster.cluster.raft.errors import ProposalsFull
-from keycluster.cluster.raft.member import Role
 from keycluster.cluster.raft.messages import AppendEntries, AppendReply
 from keycluster.cluster.raft.progress import ProgressState
+from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import LogIndex, Term
 from tests.cluster.raft.harness import Region, small
 from tests.cluster.raft.players import B, alone, append, entry, make_leader, said

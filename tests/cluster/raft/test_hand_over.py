@@ -3,8 +3,8 @@
 import pytest
 
 from keycluster.cluster.raft.errors import HandingOver, NotLeader, TransferRefused
-from keycluster.cluster.raft.member import Role
 from keycluster.cluster.raft.messages import TimeoutNow, VoteReply
+from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import NodeId, Term
 from tests.cluster.raft.harness import Region
 from tests.cluster.raft.players import E_MS, A, B, C, alone, append, role_of, said, vote_request

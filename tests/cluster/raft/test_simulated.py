@@ -2,8 +2,8 @@
 
 import pytest
 
-from keycluster.cluster.raft.member import RaftState
 from keycluster.cluster.raft.outbox import Outbox
+from keycluster.cluster.raft.state import RaftState
 from keycluster.cluster.types import MILLISECOND
 from tests.cluster.raft.simulated import Faults, SimulatedRegion
 

@@ -2,7 +2,6 @@
 
 import pytest
 
-from keycluster.cluster.raft.member import Role
 from keycluster.cluster.raft.messages import (
     AppendReply,
     InstallSnapshot,
@@ -12,6 +11,7 @@ from keycluster.cluster.raft.messages import (
     VoteReply,
 )
 from keycluster.cluster.raft.progress import ProgressState
+from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import LogIndex, NodeId, Term
 from tests.cluster.raft.harness import SNAPSHOT_BYTES, AppliedState, Region, SimMember, membership, small
 from tests.cluster.raft.players import B, C, alone, append, entry, make_leader, said

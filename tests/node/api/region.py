@@ -49,11 +49,11 @@ from keycluster.node.api.dispatch import Dispatch, Serving
 from keycluster.node.api.limits import DEFAULT_LIMITS, ServerLimits
 from keycluster.node.api.native import NativeServer
 from keycluster.node.api.route import PendingRequest, RequestOptions
-from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.gate import Gate, Released
 from keycluster.node.audit.record import AuditRecord, RequestOrigin
+from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.spool import Judged
-from keycluster.node.audit.trail import AuditRecorder
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.system.environment import real_environment
 from keycluster.node.system.helpers import RealHelpers

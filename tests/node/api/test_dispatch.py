@@ -43,7 +43,7 @@ from keycluster.cluster.wire.operations import (
 from keycluster.node.api import dispatch
 from keycluster.node.api.dispatch import HELD_BACK_NS, SETTLES_SECONDS
 from keycluster.node.api.route import PendingRequest, RequestOptions
-from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.consensus.interface import NoLeader
 from keycluster.node.operations.hot_key import CachedKey

@@ -16,7 +16,7 @@ from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, HsmCode, HsmM
 from keycluster.cluster.wire.operations import EncryptRequest, ReEncryptRequest
 from keycluster.node.api.dispatch import Dispatch
 from keycluster.node.api.route import PendingRequest, RequestOptions
-from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.call_result import CallResult
 from keycluster.node.key_stores.refusals import UNREACHABLE_TEXT
 from keycluster.node.key_stores.sessions import KeyStoreSessions, NoHsmReady, NoHsmResponse
 from keycluster.node.system.helpers import RealHelpers

@@ -27,7 +27,7 @@ from keycluster.cluster.wire.operations import (
     ListKeysRequest,
     ReEncryptRequest,
 )
-from keycluster.node.api.withdrawals import RevokedConnectionCloser
+from keycluster.node.api.revoked_connections import RevokedConnectionCloser
 from keycluster.node.identity.session_token import session_token
 from tests.context_on_memory import ACCOUNT, NOW, REGION, ContextOnMemory
 from tests.identity_machine import MAY_TAKE_ROLES, trust_policy, web_trust_policy

@@ -25,12 +25,12 @@ from keycluster.cluster.versions import KNOWN
 from keycluster.node.api.dispatch import Serving
 from keycluster.node.api.route import PendingRequest, RequestOptions
 from keycluster.node.api.unsigned import on_record
-from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
 from keycluster.node.audit.gate import Gate
 from keycluster.node.audit.record import RequestOrigin
-from keycluster.node.audit.room import SpoolCapacity
-from keycluster.node.audit.trail import AuditRecorder
+from keycluster.node.audit.recorder import AuditRecorder
+from keycluster.node.audit.spool_capacity import SpoolCapacity
 from tests.node.api.region import KeptAtOnce, pass_out
 from tests.node.region_in_process import ACCESS_KEY, ACCOUNT, RegionInProcess, region_in_process
 from tests.policy_region import allow, policy

@@ -32,7 +32,7 @@ from keycluster.node.audit.delivery import (
     Delivery,
     DeliveryStatus,
 )
-from keycluster.node.audit.folder import DirectoryStore
+from keycluster.node.audit.directory_store import DirectoryStore
 from keycluster.node.audit.frames import encode_frame, segment_name
 from keycluster.node.audit.packing import PackedFile, PackRequest
 from keycluster.node.audit.record import AuditRecord, RequestOrigin

@@ -11,7 +11,7 @@ from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.records import MemberState, Table, load_member, region_version
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import KNOWN
-from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.checking.digest_files import load_public_keys
 from keycluster.node.audit.checking.files import TrailFiles, public_keys
 from keycluster.node.audit.checking.report import Report

@@ -9,12 +9,12 @@ import trio
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.errors import InvalidSignatureException, KeyUnavailableException, ThrottlingException
-from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.gate import Gate
 from keycluster.node.audit.record import REFUSALS, RequestOrigin
+from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.refusals import EVERY_S, KINDS_MAX
 from keycluster.node.audit.spool import Judged, RecordNotDurable
-from keycluster.node.audit.trail import AuditRecorder
 from tests.node.api.region import KeptAtOnce, pass_out
 
 CALLER = Caller(AccountId("111122223333"), "arn:aws:iam::111122223333:root", "AKIA", 1, "192.0.2.1")

@@ -5,10 +5,10 @@ from typing import Any
 
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.records import Table, load_change
-from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
 from keycluster.node.audit.record import RequestOrigin
-from keycluster.node.audit.trail import AuditRecorder
+from keycluster.node.audit.recorder import AuditRecorder
 from tests.node.api.region import KeptAtOnce
 from tests.node.operations.test_store_writes import PASSWORD, TenantContext
 

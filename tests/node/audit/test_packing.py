@@ -14,7 +14,7 @@ from keycluster.node.audit.frames import encode_frame
 from keycluster.node.audit.packing import PackRequest, PackResult, pack
 from keycluster.node.audit.reading.events import decode_events
 from keycluster.node.audit.record import VERSION, AuditRecord, RecordedCaller, RequestOrigin
-from keycluster.node.audit.trail import AuditRecorder
+from keycluster.node.audit.recorder import AuditRecorder
 from tests.node.api.region import KeptAtOnce
 
 ACCOUNT = "111122223333"

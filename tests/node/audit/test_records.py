@@ -14,7 +14,7 @@ from keycluster.node.api.unsigned import anonymous_caller
 from keycluster.node.audit import copies
 from keycluster.node.audit.reading.events import decode_event
 from keycluster.node.audit.record import LOG_IN, RequestOrigin
-from keycluster.node.audit.room import SpoolCapacity
+from keycluster.node.audit.spool_capacity import SpoolCapacity
 from keycluster.node.operations.handlers import request_type
 from tests.identity_machine import trust_policy
 from tests.node.audit.audited_node import GUEST, OWNER, SOURCE, THIRD, arns, audited_node

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keycluster.cluster.environment import Bucket, Environment, ObjectStoreUnfit
-from keycluster.node.audit.folder import DirectoryStore
+from keycluster.node.audit.directory_store import DirectoryStore
 from keycluster.node.audit.stores import object_store
 from keycluster.node.config import NodeConfig, parse_config
 from keycluster.node.system.environment import real_environment

@@ -13,12 +13,12 @@ from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import DisabledException, ThrottlingException
 from keycluster.node.audit import use_reports
-from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.cloudtrail import CloudTrailWriter, event_id, uuid_text
 from keycluster.node.audit.key_uses import KeyUses
 from keycluster.node.audit.record import RequestOrigin
-from keycluster.node.audit.room import SpoolCapacity
-from keycluster.node.audit.trail import AuditRecorder
+from keycluster.node.audit.recorder import AuditRecorder
+from keycluster.node.audit.spool_capacity import SpoolCapacity
 from keycluster.node.audit.use_reports import KeyUseReporter
 from tests.applying_context import ApplyingContext
 from tests.node.api.region import KeptAtOnce

@@ -10,10 +10,10 @@ from keycluster.cluster.schema.commands import Caller, web_identity_caller
 from keycluster.cluster.schema.records import WebIdentity
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime
 from keycluster.cluster.wire.operations import EncryptResponse
-from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
 from keycluster.node.audit.record import AuditRecord, RecordedCaller, RequestOrigin, RoleSession
-from keycluster.node.audit.trail import AuditRecorder
+from keycluster.node.audit.recorder import AuditRecorder
 from tests.node.audit.reading.delivered import ACCESS_KEY, ACCOUNT, OTHER, arn, record
 
 BEGUN = ClusterTime(1_766_203_413 * SECOND)

@@ -22,8 +22,8 @@ from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import MILLISECOND, SECOND, Instant, LogIndex, NodeId, Term, WallTime
 from keycluster.node.consensus import raft_driver, snapshot_files
 from keycluster.node.consensus.raft_driver import LogRetention, RaftDriver, Touched
-from keycluster.node.consensus.store_work import StoreExecutor
-from keycluster.node.data_folder import Stores
+from keycluster.node.consensus.store_executor import StoreExecutor
+from keycluster.node.data_directory import Stores
 
 T = TypeVar("T")
 N2, N3 = NodeId("n2"), NodeId("n3")

@@ -26,7 +26,7 @@ from keycluster.cluster.wire.hsm import (
 )
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.node.hsm.ceremony import join_cluster
-from keycluster.node.hsm.client import ClientSession
+from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.facts import KMIP_OBJECT
 from keycluster.node.hsm.kmip.shared_objects import VersionStep
 from keycluster.node.hsm.kmip.spec import Operation, ResultReason

@@ -13,8 +13,8 @@ from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId
 from keycluster.node.consensus.peers import Peer
 from keycluster.node.membership.actor import ARRIVES_NS, CATCHES_UP_NS, is_awaited
 from keycluster.node.membership.bootstrap import NO_MEMBERSHIP
-from keycluster.node.membership.directory import PeerDirectory
 from keycluster.node.membership.late_removals import REMOVAL_LATE_NS, LateRemovals
+from keycluster.node.membership.peer_directory import PeerDirectory
 from keycluster.node.system.environment import real_environment
 from tests.node.region_on_disk import RegionOnDisk
 

@@ -23,7 +23,7 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.types import AccountId, NodeId
 from keycluster.node.config import ConfigError
-from keycluster.node.data_folder import MARK_NAME, DirectoryTaken, is_unfinished, lock_data
+from keycluster.node.data_directory import MARK_NAME, DirectoryTaken, is_unfinished, lock_data
 from keycluster.node.identity.access_keys import AccessKeySecret, InvalidAccessKey
 from keycluster.node.identity.pki import public_key_of, public_key_of_private
 from keycluster.node.identity.sealing import SEALED_NAME

@@ -27,7 +27,7 @@ from keycluster.cluster.wire.errors import (
 from keycluster.cluster.wire.frames import Join, JoinAnswer, decode_server_greeting, encode_greeting
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.peer_link import LeaseTiming
-from keycluster.node.data_folder import LOG_FOLDER, MARK_NAME, STATE_FOLDER, DirectoryTaken, is_unfinished
+from keycluster.node.data_directory import LOG_FOLDER, MARK_NAME, STATE_FOLDER, DirectoryTaken, is_unfinished
 from keycluster.node.identity.pki import CertificateRefused, public_key_of, public_key_of_private
 from keycluster.node.identity.sealing import PENDING_NAME, SEALED_NAME, SealError, wrap_info
 from keycluster.node.membership.admission import TOKEN_REFUSED, Admitter, prepare_admission

@@ -13,11 +13,10 @@ from keycluster.cluster.schema.records import MemberRole, load_members, load_rec
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.store.errors import SnapshotRefused
 from keycluster.cluster.types import LogIndex
-from keycluster.node.backup.folder import opened_folder, read_recovery_key
-from keycluster.node.backup.format import BackupRefused
-from keycluster.node.backup.opened import OpenedBackup
+from keycluster.node.backup.data_directory import opened_folder, read_recovery_key
+from keycluster.node.backup.format import BackupRefused, OpenedBackup
 from keycluster.node.config import ConfigError, NodeConfig
-from keycluster.node.data_folder import DirectoryTaken, holds_node, open_stores
+from keycluster.node.data_directory import DirectoryTaken, holds_node, open_stores
 from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.identity.recovery_key import NewRecoveryKey, derive_recovery_key, open_authentication_key
 from keycluster.node.membership.bootstrap import found_region

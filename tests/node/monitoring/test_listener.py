@@ -16,7 +16,7 @@ from keycluster.node.config import MetricsConfig
 from keycluster.node.monitoring import listener
 from keycluster.node.monitoring.catalogue import METRICS, Kind
 from keycluster.node.monitoring.listener import MonitoringListener
-from keycluster.node.monitoring.seen import NO_LEASE, NO_RECORDS, MetricsSnapshot
+from keycluster.node.monitoring.snapshot import NO_LEASE, NO_RECORDS, MetricsSnapshot
 from keycluster.node.run import Node
 from keycluster.node.system.network import RealNetwork
 from tests.node.region_in_process import ACCESS_KEY, ACCOUNT, region_in_process

@@ -16,15 +16,15 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.records import ChangeRecord, Table, decode_record
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError, ValidationException
-from keycluster.node.audit.answer import CallDetails, CallResult
+from keycluster.node.audit.call_result import CallDetails, CallResult
 from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
 from keycluster.node.audit.reading.files import list_files
 from keycluster.node.audit.reading.lifecycles import Month
 from keycluster.node.audit.reading.sources import DirectorySource
 from keycluster.node.audit.reading.usage import count_usage
 from keycluster.node.audit.record import AuditRecord, RequestOrigin
+from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.resources import find_resources
-from keycluster.node.audit.trail import AuditRecorder
 from keycluster.node.operations.handlers import request_type
 from keycluster.simulations.benchmarks.trail_search import deliver
 from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION

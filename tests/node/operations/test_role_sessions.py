@@ -10,7 +10,7 @@ from keycluster.cluster.schema.records import ONLY_ROW, Table
 from keycluster.cluster.state_machine.session_rows import BATCH
 from keycluster.cluster.wire import access, iam, sts
 from keycluster.cluster.wire.errors import KMSInternalException, UnsupportedOperationException
-from keycluster.node.api.withdrawals import RevokedConnectionCloser
+from keycluster.node.api.revoked_connections import RevokedConnectionCloser
 from keycluster.node.maintenance import Maintenance
 from tests.applying_context import ApplyingContext
 from tests.context_on_memory import ACCOUNT, NOW

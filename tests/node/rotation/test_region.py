@@ -14,7 +14,7 @@ from keycluster.cluster.schema.records import Table, region_version
 from keycluster.cluster.schema.rotation_commands import RenewAuthorities, RotateDomainKey
 from keycluster.cluster.state_machine.sealed_rows import token_meta
 from keycluster.node.actors import describe
-from keycluster.node.audit import changes
+from keycluster.node.audit import write_auditor
 from keycluster.node.consensus.raft_driver import RaftDriver
 from keycluster.node.identity import certificates
 from keycluster.node.identity.seal_source import open_seal
@@ -29,8 +29,8 @@ ENVIRONMENT = real_environment()
 @pytest.fixture(autouse=True)
 def retired_at_once(monkeypatch):
     monkeypatch.setattr(steps, "RETIRING_NS", 0)
-    monkeypatch.setattr(changes, "LOOK_EVERY_S", 0.2)
-    monkeypatch.setattr(changes, "STAND_IN_AFTER_S", 0)
+    monkeypatch.setattr(write_auditor, "LOOK_EVERY_S", 0.2)
+    monkeypatch.setattr(write_auditor, "STAND_IN_AFTER_S", 0)
 
 
 async def three_nodes(region):

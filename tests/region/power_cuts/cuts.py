@@ -11,7 +11,7 @@ from typing import Any
 
 from keycluster.cli.output import CommandFailed
 from keycluster.cluster.store.errors import StoreError
-from keycluster.node.data_folder import DirectoryTaken
+from keycluster.node.data_directory import DirectoryTaken
 from keycluster.node.identity.sealing import SealError
 from keycluster.node.membership.joining import JoinFailed
 from tests.region.power_cuts.disk import CutDisk, Step

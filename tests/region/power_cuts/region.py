@@ -9,7 +9,7 @@ from keycluster.cli.bootstrap import init_region
 from keycluster.cluster.schema.records import load_key
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.node.config import load_config
-from keycluster.node.data_folder import Stores
+from keycluster.node.data_directory import Stores
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.membership.joining import join_region
 from keycluster.node.system.environment import real_environment

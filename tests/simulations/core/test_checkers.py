@@ -19,7 +19,7 @@ from keycluster.simulations.core.checks.safety import RaftSafety
 from keycluster.simulations.core.clients import LINEARIZABILITY
 from keycluster.simulations.core.faults.rollback import WITNESS
 from keycluster.simulations.core.machine import Machine
-from keycluster.simulations.core.member import DurableLog
+from keycluster.simulations.core.replica_process import DurableLog
 from keycluster.simulations.core.run import CoreRun
 from keycluster.simulations.core.server import AcknowledgedWrites, Request, SimRequestServer
 from keycluster.simulations.core.shape import draw_shape

@@ -7,7 +7,6 @@ from keycluster.cluster.raft import core as raft_core
 from keycluster.cluster.raft.config import RaftConfig
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.handover import HandOver
-from keycluster.cluster.raft.member import RaftState as RaftMember
 from keycluster.cluster.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -21,6 +20,7 @@ from keycluster.cluster.raft.messages import (
 )
 from keycluster.cluster.raft.progress import Progress
 from keycluster.cluster.raft.ready import IncomingChunk
+from keycluster.cluster.raft.state import RaftState as RaftMember
 from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId, Term
 from keycluster.simulations.core import server, storage
 from keycluster.simulations.core.checks import lease_checks, membership_checks, promises, safety, votes
@@ -28,7 +28,7 @@ from keycluster.simulations.core.checks.findings import Violation
 from keycluster.simulations.core.checks.membership_checks import MembershipChecks
 from keycluster.simulations.core.checks.safety import RaftSafety
 from keycluster.simulations.core.machine import Machine
-from keycluster.simulations.core.member import ReplicaProcess
+from keycluster.simulations.core.replica_process import ReplicaProcess
 from keycluster.simulations.core.server import AcknowledgedWrites, Request, SimRequestServer
 from keycluster.simulations.core.world import World
 

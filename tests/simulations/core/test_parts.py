@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from keycluster.cluster.raft.messages import COMMAND, Entry, Membership, SnapshotMeta
 from keycluster.cluster.types import SECOND, ClusterTime, LogIndex, NodeId, Term
 from keycluster.simulations.core.machine import Machine
-from keycluster.simulations.core.member import Disk, DurableLog
 from keycluster.simulations.core.network import Effect, LinkConditions, Network
+from keycluster.simulations.core.replica_process import Disk, DurableLog
 from keycluster.simulations.core.run import SUPPORTED
 from keycluster.simulations.core.shape import draw_shape, drawn
 from keycluster.simulations.core.speed import measure, where_time_goes

@@ -12,8 +12,7 @@ import pytest
 from keycluster.simulations.planted.__main__ import main
 from keycluster.simulations.planted.bugs import PlantedBug, all_bugs, read_bug
 from keycluster.simulations.planted.copies import PACKAGE, package_copy
-from keycluster.simulations.planted.hunt import Controls, HuntFails, hunt
-from keycluster.simulations.planted.report import as_text
+from keycluster.simulations.planted.hunt import Controls, HuntFails, as_text, hunt
 
 STAND_IN = """
 from keycluster.cluster.types import SECOND

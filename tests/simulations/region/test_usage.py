@@ -20,7 +20,7 @@ from keycluster.cluster.schema.records import KeyState, Table, load_clock, load_
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.audit import changes
+from keycluster.node.audit import write_auditor
 from keycluster.node.audit.reading.usage import OF_KEYS_THAT_EXIST
 from keycluster.simulations.region.clients import SimClient
 from keycluster.simulations.region.environment.objects import StoredObject
@@ -260,7 +260,7 @@ def test_a_month_is_what_clients_counted(
         save(region.objects.objects, folders)
         return customers
 
-    monkeypatch.setattr(changes, "STAND_IN_AFTER_S", 8.0)  # Simulated seconds cost time, too.
+    monkeypatch.setattr(write_auditor, "STAND_IN_AFTER_S", 8.0)  # Simulated seconds cost time, too.
     folders = tmp_path / "n1", tmp_path / "n2"
     customers = in_region(body)
     monkeypatch.setattr(usage_command, "datetime", Later)

@@ -47,7 +47,7 @@ from keycluster.node.hsm.token.pkcs11.messages import (
 )
 from keycluster.node.hsm.token.pkcs11.process import ProcessEnded, worker_process
 from keycluster.node.hsm.token.pkcs11.templates import TRANSPORT_KEY_BITS
-from keycluster.node.hsm.token.pkcs11.workers import WorkerPool
+from keycluster.node.hsm.token.pkcs11.worker_pool import WorkerPool
 
 SECRET_BYTES: Final = 32
 KEYS_MAX: Final = 20_000

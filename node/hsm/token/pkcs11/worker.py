@@ -15,7 +15,7 @@ from typing import BinaryIO, Final
 from keycluster.cluster.wire.frames import LENGTH_BYTES, frame
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed, TokenFull
 from keycluster.node.hsm.token.pkcs11.constants import CKR_DEVICE_MEMORY
-from keycluster.node.hsm.token.pkcs11.keeper import KeyAdmin
+from keycluster.node.hsm.token.pkcs11.key_admin import KeyAdmin
 from keycluster.node.hsm.token.pkcs11.key_user import KeyUser
 from keycluster.node.hsm.token.pkcs11.messages import (
     Answer,

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from keycluster.cli.main import main
 from keycluster.node.audit.digests.signing_key import DigestKey, to_pem
-from keycluster.node.audit.folder import metadata_path
+from keycluster.node.audit.directory_store import metadata_path
 from keycluster.node.audit.frames import encode_frame
 from keycluster.node.audit.packing import PackRequest, pack
 from keycluster.node.audit.record import AuditRecord, RequestOrigin

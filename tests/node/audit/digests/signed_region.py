@@ -12,7 +12,7 @@ from keycluster.cluster.schema.commands import AnnouncedFile, AnnounceFiles, Out
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.audit.digests.content import FOLDERS
-from keycluster.node.audit.digests.maker import DigestWriter
+from keycluster.node.audit.digests.writer import DigestWriter
 from keycluster.simulations.disk import CrashDisk
 from keycluster.simulations.region.environment.entropy import SimEntropy
 from tests.applying_context import ApplyingContext

@@ -9,7 +9,7 @@ import trio
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.records import load_audit_chain, region_version
 from keycluster.cluster.versions import KNOWN
-from keycluster.node.audit.answer import CallResult
+from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.checking.digest_files import load_public_keys
 from keycluster.node.audit.checking.files import TrailFiles, public_keys
 from keycluster.node.audit.checking.trail import check_trail

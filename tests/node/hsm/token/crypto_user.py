@@ -14,7 +14,7 @@ from typing import Any
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
 
-from keycluster.node.hsm.token.pkcs11 import keeper as keeper_module
+from keycluster.node.hsm.token.pkcs11 import key_admin as keeper_module
 from keycluster.node.hsm.token.pkcs11.constants import (
     CKA_CLASS,
     CKA_COPYABLE,
@@ -38,7 +38,7 @@ from keycluster.node.hsm.token.pkcs11.constants import (
     CKO_SECRET_KEY,
     CKU_USER,
 )
-from keycluster.node.hsm.token.pkcs11.keeper import MASKING_KEY_LABEL, KeyAdmin
+from keycluster.node.hsm.token.pkcs11.key_admin import MASKING_KEY_LABEL, KeyAdmin
 from keycluster.node.hsm.token.pkcs11.messages import (
     MakeKey,
     MakeMaskingKey,

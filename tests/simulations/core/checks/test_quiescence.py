@@ -6,14 +6,14 @@ from collections.abc import Callable
 import pytest
 
 from keycluster.cluster.acknowledgements import Acknowledgements
-from keycluster.cluster.leases.followership import FollowerLeases
+from keycluster.cluster.leases.follower import FollowerLeases
 from keycluster.cluster.leases.holder import LeaseHolder
-from keycluster.cluster.leases.leadership import LeaderLeases
+from keycluster.cluster.leases.leader import LeaderLeases
 from keycluster.cluster.leases.messages import AppliedReport
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.errors import MembershipRefused
-from keycluster.cluster.raft.questions import RaftStatus
 from keycluster.cluster.raft.reads import ForwardedReads
+from keycluster.cluster.raft.status import RaftStatus
 from keycluster.cluster.replica import Replica
 from keycluster.cluster.types import SECOND, LogIndex
 from keycluster.simulations.core import run as core_run

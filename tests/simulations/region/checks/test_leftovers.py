@@ -5,9 +5,9 @@ import trio
 
 from keycluster.cluster.schema.commands import EnableKeyRotation, ScheduleKeyDeletion
 from keycluster.cluster.schema.records import Table
-from keycluster.node.audit.changes import STAND_IN_AFTER_S
 from keycluster.node.audit.digests.announcements import FileAnnouncer
-from keycluster.node.processes.board import ALIVE_AT
+from keycluster.node.audit.write_auditor import STAND_IN_AFTER_S
+from keycluster.node.processes.shared_memory import ALIVE_AT
 from keycluster.node.processes.supervised import ServerState, SupervisedServer
 from keycluster.node.release import THIS_RELEASE
 from keycluster.simulations.region.checks.digests import demand_digests

@@ -10,7 +10,7 @@ from keycluster.node.hsm import keys
 from keycluster.simulations.checkers.history import History, ok
 from keycluster.simulations.region import run as region_run
 from keycluster.simulations.region.checks.key_stores import look_at_copies
-from keycluster.simulations.region.hsms import troubles
+from keycluster.simulations.region.hsms import faults
 from keycluster.simulations.region.run import run
 from keycluster.simulations.runs import RunSpec, Simulator
 from keycluster.simulations.workload.plan import KEY_STORE, STEPS
@@ -44,7 +44,7 @@ def test_run_with_faults_finds_nothing() -> None:
 def test_key_with_one_copy_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """HSM nodes that report a key as made as soon as they have it, while others are mostly down."""
     monkeypatch.setattr(keys, "AZS_MIN", 1)
-    monkeypatch.setattr(troubles, "WELL_S", (0.1, 0.3))
+    monkeypatch.setattr(faults, "WELL_S", (0.1, 0.3))
     report = run(SPEC)
     assert "key-stores" in {failure.checker for failure in report.failures}
 

@@ -1,0 +1,241 @@
+"""Makes the digests of all accounts, one after the other, at the node that leads.
+
+A digest is due when a new period has begun since the first of its files was announced. An account without new files
+gets none. `cluster/state_machine/apply_audit.py` has the steps, and why another node can go on after each of them.
+
+CloudTrail keeps a digest's signature in the object's metadata, which `aws s3 sync` doesn't copy. So a bucket also gets
+it as an object beside the digest, as a folder does.
+"""
+
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import structlog
+import trio
+
+from keycluster.cluster.crypto.hierarchy import Keyring
+from keycluster.cluster.environment import Disk, Entropy, ObjectStore, ObjectStoreFailed, ObjectTaken
+from keycluster.cluster.schema.commands import BeginDigest, CommandBody, CreateDigestKey, EndDigest
+from keycluster.cluster.schema.records import (
+    AuditChainRecord,
+    AuditFileRecord,
+    DigestRecord,
+    RegionRecord,
+    Table,
+    account_row,
+    decode_record,
+    load_audit_chain,
+    load_digest_key,
+    load_region,
+    parse_audit_file_row,
+)
+from keycluster.cluster.state_machine.apply_audit import files_of
+from keycluster.cluster.types import SECOND, AccountId, ClusterTime, NodeId
+from keycluster.cluster.wire.errors import KMSInternalException
+from keycluster.node.audit.digests.content import FOLDERS, TrailPlace, digest_name, make_digest, signature_metadata
+from keycluster.node.audit.digests.signing_key import (
+    DigestKey,
+    new_digest_key,
+    open_digest_key,
+    public_key_name,
+    to_pem,
+)
+from keycluster.node.audit.directory_store import METADATA_SUFFIX, encode_metadata
+from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.proposing import carry_out
+
+EVERY_S: Final = 3600
+"""As CloudTrail."""
+LOOK_EVERY_S: Final = 10.0
+STORE_S: Final = 60.0
+_LAST_ROW: Final = b"\xff" * 10
+"""Behind an account, it comes after all rows of its files."""
+
+log = structlog.get_logger(__name__)
+
+
+class _RetryLater(Exception):
+    """No digest can be made now. The next look tries again."""
+
+
+class DigestWriter:
+    """Runs at every node, acts at the leader. It keeps no state but the open key, so restarting it loses nothing."""
+
+    def __init__(
+        self,
+        *,
+        node: NodeId,
+        consensus: Consensus,
+        keyring: Keyring,
+        entropy: Entropy,
+        disk: Disk,
+        store: ObjectStore,
+        place: TrailPlace,
+        every_s: int = EVERY_S,
+    ) -> None:
+        """`store` is what `place` names. `disk` does the work that takes long."""
+        self._node = node
+        self._consensus = consensus
+        self._keyring = keyring
+        self._entropy = entropy
+        self._disk = disk
+        self._store = store
+        self._place = place
+        self._every_ns = every_s * SECOND
+        self._key: DigestKey | None = None
+        self._is_key_stored = False
+        self._turn = trio.Lock()
+        self._key_turn = trio.Lock()
+        self._heads_copied_to: bytes | None = None
+        """The last account whose newest digest is known to have its signature beside it."""
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Makes what is due, until cancelled."""
+        task_status.started()
+        while True:
+            await trio.sleep(LOOK_EVERY_S)
+            await self.look()
+
+    async def look(self) -> None:
+        """Makes all digests that are due. Does nothing on a follower."""
+        account = self._next_account(None)
+        try:
+            while account is not None and self._leads():
+                async with self._turn:
+                    while self._is_due(account) and await self._make(account):
+                        pass
+                account = self._next_account(account)
+            await self._copy_head_signatures()
+        except _RetryLater as reason:
+            log.info("digests of the audit trail have to wait", reason=str(reason))
+
+    async def sign_now(self, account: AccountId) -> bool:
+        """Makes digests of the account's waiting files before they are due. Returns whether none is left."""
+        try:
+            async with self._turn:
+                while self._leads() and self._oldest_waiting(account) is not None and await self._make(account):
+                    pass
+        except _RetryLater as reason:
+            log.info("digests of the audit trail have to wait", reason=str(reason))
+        return self._oldest_waiting(account) is None
+
+    async def signing_key(self) -> DigestKey | None:
+        """The region's key, which is created if there is none. None if that isn't possible now. Works at any node."""
+        try:
+            return await self._open_key()
+        except (_RetryLater, KMSInternalException):
+            return None
+
+    def _leads(self) -> bool:
+        return self._consensus.leader == self._node
+
+    def _next_account(self, after: AccountId | None) -> AccountId | None:
+        """The next one with files that wait for a digest."""
+        last = None if after is None else account_row(after) + _LAST_ROW
+        waiting = self._consensus.view.scan(Table.AUDIT_FILES, after=last, limit=1)
+        return parse_audit_file_row(waiting[0][0])[0] if waiting else None
+
+    def _oldest_waiting(self, account: AccountId) -> AuditFileRecord | None:
+        waiting = self._consensus.view.scan(Table.AUDIT_FILES, prefix=account_row(account), limit=1)
+        return decode_record(waiting[0][1], AuditFileRecord) if waiting else None
+
+    def _is_due(self, account: AccountId) -> bool:
+        now, file = self._consensus.cluster_time(), self._oldest_waiting(account)
+        if now is None or file is None:
+            return False
+        is_begun = load_audit_chain(self._consensus.view, account).begun is not None
+        return file.announced // self._every_ns < now // self._every_ns or is_begun
+
+    async def _make(self, account: AccountId) -> bool:
+        """Makes one digest, or goes on with the one that was begun. Returns False if its name is taken."""
+        key = await self._open_key()
+        await self._store_key(key)
+        await self._begin(account)
+        view = self._consensus.view
+        region, chain = load_region(view), load_audit_chain(view, account)
+        begun = chain.begun
+        if region is None or begun is None:
+            raise _RetryLater("another node leads")
+        files = [file for _, file in files_of(view, account, begun)]
+        digest = await self._disk.run(
+            partial(make_digest, region.region, account, begun, files, previous=chain.newest, key=key)
+        )
+        try:
+            await self._put_signature(digest.name, digest.signature)
+            await self._put(digest.name, digest.content, digest.metadata)
+        except ObjectTaken:
+            log.warning("another file has the name of a digest", name=digest.name)
+            await self._propose(self._beginning(account, instead_of=begun))
+            return False
+        await self._propose(EndDigest(account, begun.end, digest.sha256, digest.signature))
+        return True
+
+    async def _begin(self, account: AccountId) -> None:
+        begun = load_audit_chain(self._consensus.view, account).begun
+        if begun is None or (begun.bucket, begun.prefix) != (self._place.bucket, self._place.prefix):
+            await self._propose(self._beginning(account, instead_of=begun))
+
+    def _beginning(self, account: AccountId, *, instead_of: DigestRecord | None) -> BeginDigest:
+        end = ClusterTime(0) if instead_of is None else instead_of.end
+        return BeginDigest(account, self._place.bucket, self._place.prefix, end)
+
+    async def _put(self, name: str, content: bytes, metadata: dict[str, str]) -> None:
+        try:
+            with trio.fail_after(STORE_S):
+                await self._store.create(name, content, metadata=metadata)
+        except (ObjectStoreFailed, trio.TooSlowError) as failure:
+            raise _RetryLater(str(failure) or "the store doesn't answer") from None
+
+    async def _put_signature(self, name: str, signature: bytes) -> None:
+        if self._place != FOLDERS:  # A folder writes this file by itself.
+            await self._put(name + METADATA_SUFFIX, encode_metadata(signature_metadata(signature)), {})
+
+    async def _copy_head_signatures(self) -> None:
+        """Puts the signature beside each account's newest digest, once in a process's life.
+
+        Release 0.2.0 didn't, and an idle account gets no later digest that would carry the signature.
+        """
+        while self._place != FOLDERS and self._leads():
+            rows = self._consensus.view.scan(Table.AUDIT_CHAINS, after=self._heads_copied_to, limit=1)
+            if not rows:
+                return
+            row, newest = rows[0][0], decode_record(rows[0][1], AuditChainRecord).newest
+            if newest is not None and TrailPlace(newest.bucket, newest.prefix) == self._place:
+                name = digest_name(self._region().region, AccountId(row.decode()), newest)
+                with suppress(ObjectTaken):  # `audit verify` reports what is there instead.
+                    await self._put_signature(name, newest.signature)
+            self._heads_copied_to = row
+            await trio.lowlevel.checkpoint()
+
+    def _region(self) -> RegionRecord:
+        region = load_region(self._consensus.view)
+        if region is None or region.version < CreateDigestKey.since:
+            raise _RetryLater("the region has no digests yet")
+        return region
+
+    async def _open_key(self) -> DigestKey:
+        async with self._key_turn:
+            if self._key is None:
+                if load_digest_key(self._consensus.view) is None:
+                    make = partial(new_digest_key, self._keyring, self._region().generation, self._entropy)
+                    await self._propose(await self._disk.run(make))
+                record = load_digest_key(self._consensus.view)
+                if record is None:
+                    raise _RetryLater("this node hasn't applied the new key yet")
+                self._key = await self._disk.run(partial(open_digest_key, self._keyring, record))
+            return self._key
+
+    async def _store_key(self, key: DigestKey) -> None:
+        """The public key is in the store before any digest."""
+        if not self._is_key_stored:
+            name = public_key_name(self._region().region, key.fingerprint)
+            try:
+                await self._put(name, to_pem(key.public_key), {})
+            except ObjectTaken:
+                log.warning("another file is where the public key of digests belongs", name=name)
+            self._is_key_stored = True
+
+    async def _propose(self, body: CommandBody) -> None:
+        if not await carry_out(self._consensus, self._node, body):
+            raise _RetryLater("the region doesn't take commands now")

@@ -1,0 +1,294 @@
+"""Creates the audit records of answers and events, and passes them to the spool (docs/audit-records.md)."""
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from keycluster.cluster.authorisation.resources import is_resource, owner_of
+from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
+from keycluster.cluster.schema.commands import Caller, Receipt, decode_command, web_identity_caller
+from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.schema.records import ChangeRecord
+from keycluster.cluster.types import AccountId, ClusterTime
+from keycluster.cluster.wire.errors import AccessDeniedException, KmsError, UnknownOperationException
+from keycluster.cluster.wire.shape import without_grant_tokens
+from keycluster.node.audit import writes
+from keycluster.node.audit.call_result import BOTH, Audience, CallDetails, CallResult
+from keycluster.node.audit.copies import CopyLimit, OmittedCopy
+from keycluster.node.audit.key_uses import USES, KeyUses
+from keycluster.node.audit.record import (
+    BACKING_KEY,
+    LOG_IN,
+    MADE_UP,
+    PARAMETERS,
+    REFUSALS,
+    VERSION,
+    AuditRecord,
+    RecordedCaller,
+    RequestOrigin,
+    RoleSession,
+)
+from keycluster.node.audit.spool import Judged, Spool
+from keycluster.node.audit.truncation import WHOLE_BYTES_MAX, truncate
+
+OPERATION_CHARS_MAX: Final = 64
+"""Of a name that nobody knows. Those that are known are shorter."""
+ACCESS_DENIED: Final = "AccessDenied"
+"""CloudTrail's code for AccessDeniedException."""
+
+_WRITES: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.plane is Plane.WRITE)
+_OPERATORS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.plane is Plane.OPERATOR)
+_CHANGING: Final = _WRITES | _OPERATORS
+_NO_DETAILS: Final = CallDetails()
+_NOTHING: Final = ()
+_NO_ACCOUNT: Final = "anonymous"
+"""CloudTrail's account id for callers without one."""
+
+_ENCODER: Final = msgspec.msgpack.Encoder()
+
+Resources = Mapping[str, Audience]
+
+
+def _no_session(_caller: Caller) -> None:
+    return None
+
+
+class AuditRecorder:
+    """Numbers each account's records separately, so that none shows how busy the other accounts are."""
+
+    def __init__(
+        self,
+        spool: Spool,
+        *,
+        cluster_time: Callable[[], ClusterTime | None],
+        uses: KeyUses | None = None,
+        session_of: Callable[[Caller], RoleSession | None] = _no_session,
+    ) -> None:
+        """`uses`: where it notes the last use of each key. `session_of`: what is known of a caller that has a role."""
+        self._spool = spool
+        self._uses = (uses or KeyUses()).noted
+        self._cluster_time = cluster_time
+        self._session_of = session_of
+        self._numbers: dict[str, int] = {}
+        self._copy_limit = CopyLimit()
+
+    def note(self, answer: CallResult, caller: Caller, origin: RequestOrigin, request_id: str) -> bytes:
+        """`kept` must follow before the answer leaves. Returns the event id if the answer is to a change that was made.
+
+        `request_id`: by which the caller knows the answer. Empty: by the request's own, if it has one.
+        """
+        account, response, error, operation = caller.account, answer.response, answer.error, answer.operation
+        details = answer.details or _NO_DETAILS
+        self._numbers[account] = number = self._numbers.get(account, 0) + 1
+        get, request = PARAMETERS.get(operation), answer.request
+        key: Any = getattr(response, "key_id", None) or getattr(getattr(response, "key_metadata", None), "arn", "")
+        material: Any = getattr(response, "key_material_id", None)
+        if operation == "Encrypt" and getattr(response, "encryption_algorithm", "") == SYMMETRIC_DEFAULT:
+            material = getattr(response, "ciphertext_blob", b"")[BACKING_KEY]
+        record = AuditRecord(
+            account,
+            number,
+            self._cluster_time() or 0,
+            operation,
+            request_id or answer.request_id.hex(),
+            caller.access_key_id,
+            origin,
+            _NOTHING if get is None or request is None else get(request),
+            key,
+            material or "",
+            caller=self._recorded(caller) if caller.identity else None,
+            version=VERSION,
+        )
+        resources: Resources = details.resources
+        if error is not None:
+            self._put_all(_failed(record, error, details), resources)
+        elif operation in _CHANGING:
+            record = _written(record, answer, caller, details)
+            receipt = details.receipt
+            self._put_all(record, _with(key, dict.fromkeys(receipt.resources, BOTH) if receipt else {}, resources))
+        elif len(resources) == 1 and key in resources and f":{account}:" in key:  # The hot path: one key of its own.
+            self._put(record, account)
+        else:
+            self._put_all(record, _with(key, resources))
+        if error is None and operation in USES and record.time:
+            self._uses[key] = use = (record.time, operation, request_id, account, number)
+            if operation == "ReEncrypt":
+                self._uses[getattr(response, "source_key_id", "")] = use
+        return record.event
+
+    def note_denied_token(self, answer: CallResult, origin: RequestOrigin) -> bool:
+        """Tells a role's owner that the holder of a valid identity token was denied. Returns whether there is a record.
+
+        The caller has no account, so this is the only record of the call.
+        """
+        details, error = answer.details, answer.error
+        if details is None or details.web_identity is None or not isinstance(error, AccessDeniedException):
+            return False
+        role = answer.request.role_arn
+        owner = AccountId(owner_of(role))
+        is_there = details.resources.get(role) is BOTH
+        if not is_there or not self._copy_limit.admit(OmittedCopy(owner, "", role, ACCESS_DENIED)):
+            return False
+        record = self._new(
+            owner,
+            answer.operation,
+            origin=origin,
+            parameters=PARAMETERS[answer.operation](answer.request),
+            resource=role,
+            caller=self._recorded(web_identity_caller(owner, details.web_identity, origin.source)),
+        )
+        self._put(_failed(record, error, details), "")
+        return True
+
+    def note_change(self, event: bytes, change: ChangeRecord) -> None:
+        """Records a write from the journal, in the place of the node that answered or should have."""
+        command = decode_command(change.command)
+        caller, body = command.caller, command.body
+        record = self._new(
+            caller.account or owner_of(change.key),
+            writes.event_name(body),
+            time=change.time,
+            is_applied=True,
+            request_id="" if caller.is_region else command.request_id.hex(),
+            access_key_id=caller.access_key_id,
+            origin=RequestOrigin("" if caller.is_region else caller.source),
+            parameters=writes.parameters_of_command(body),
+            shown=writes.shown_of_command(command, change.response),
+            event=event,
+            is_region=caller.is_region,
+            caller=self._recorded(caller) if caller.identity else None,
+        )
+        resources = change.resources or filter(is_resource, (change.key, getattr(body, "role_arn", "")))
+        self._put_all(record, dict.fromkeys(resources, BOTH))
+
+    def note_region_event(self, name: str, *, event: bytes, time: int, shown: dict[str, Any]) -> None:
+        """Records an event of the whole region that has no command. `shown` becomes its `responseElements`."""
+        self._put(self._new("", name, time=time, shown=shown, event=event, is_region=True), "")
+
+    def note_refusals(self, account: str, source: str, code: str, count: int) -> None:
+        """Records how many requests were refused alike. Without a `code` they were logins."""
+        name = REFUSALS if code else LOG_IN
+        self._put(self._new(account, name, origin=RequestOrigin(source), error=_code(code), count=count), account)
+
+    def note_omitted_copies(self) -> None:
+        """Tells owners how many refused calls they got no copy of, and begins a new period of that limit."""
+        for (owner, guest, resource, code), count in self._copy_limit.end_period():
+            record = self._new(
+                owner, REFUSALS, resource=resource, error=code, count=count, shared_by=guest or _NO_ACCOUNT
+            )
+            self._put(record, guest)
+
+    async def kept(self) -> None:
+        """Returns once all records that were noted before are on the disk. Raises `RecordNotDurable`."""
+        await self._spool.kept()
+
+    def when_kept(self, then: Judged) -> None:
+        """The same without waiting: see `Spool.when_kept`."""
+        self._spool.when_kept(then)
+
+    def _recorded(self, caller: Caller) -> RecordedCaller:
+        session = self._session_of(caller) if caller.access_key_id else None
+        return RecordedCaller(caller.principal, caller.identity, session)
+
+    def _next(self, account: str) -> int:
+        self._numbers[account] = number = self._numbers.get(account, 0) + 1
+        return number
+
+    def _new(self, account: str, operation: str, **fields: Any) -> AuditRecord:
+        now = self._cluster_time() or 0
+        usual: dict[str, Any] = {"time": now, "request_id": "", "access_key_id": "", "origin": RequestOrigin()}
+        return AuditRecord(account, self._next(account), operation=operation, version=VERSION, **usual | fields)
+
+    def _put_all(self, record: AuditRecord, resources: Resources) -> None:
+        """Spools the caller's record, and a copy for each other account that owns one of the resources."""
+        guest = record.account
+        listed = [
+            arn for arn, audience in resources.items() if audience is not Audience.OWNER or owner_of(arn) == guest
+        ]
+        is_shared = any(owner_of(arn) != guest for arn in listed)
+        own = _listing(record, listed)
+        own = self._put(replace(own, shared_number=record.number) if is_shared else own, guest)
+        owned: dict[str, list[str]] = {}
+        for arn, audience in resources.items():
+            if audience is not Audience.CALLER and owner_of(arn) != guest:
+                owned.setdefault(owner_of(arn), []).append(arn)
+        is_limited = record.error == ACCESS_DENIED or (record.error and record.operation in _WRITES)
+        for owner, arns in owned.items():
+            if is_limited and not self._copy_limit.admit(OmittedCopy(owner, guest, arns[0], record.error)):
+                continue
+            copy = replace(
+                _listing(own, list(dict.fromkeys((*listed, *arns)))),
+                account=owner,
+                number=self._next(owner),
+                access_key_id="",
+                shared_by=guest,
+                shared_number=record.number,
+            )
+            self._put(copy, guest)
+
+    def _put(self, record: AuditRecord, charged: str) -> AuditRecord:
+        """Spools a record, cut to size, and returns it. It counts towards the share of the account `charged`."""
+        try:
+            encoded = _ENCODER.encode(record)
+            if len(encoded) > WHOLE_BYTES_MAX and not record.truncated:
+                record = truncate(record)
+                encoded = _ENCODER.encode(record)
+        except (OverflowError, UnicodeEncodeError):  # A number or string that JSON has and msgpack doesn't.
+            record = replace(record, parameters=(), shown=None, message="", is_minimal=True)
+            encoded = _ENCODER.encode(record)
+        self._spool.put(charged, encoded)
+        return record
+
+
+def _code(code: str) -> str:
+    return ACCESS_DENIED if code == AccessDeniedException.code else code
+
+
+def _failed(record: AuditRecord, error: KmsError, details: CallDetails) -> AuditRecord:
+    operation, parameters = record.operation or details.operation, record.parameters
+    if isinstance(error, UnknownOperationException):
+        operation = MADE_UP + operation[:OPERATION_CHARS_MAX]
+    elif parameters and details.command is not None:
+        parameters = writes.with_implied(OPERATIONS[operation], parameters, details.command)
+    return replace(
+        record,
+        operation=operation,
+        parameters=tuple(without_grant_tokens(value) if isinstance(value, str) else value for value in parameters),
+        error=_code(error.code),
+        message=error.message,
+    )
+
+
+def _written(record: AuditRecord, answer: CallResult, caller: Caller, details: CallDetails) -> AuditRecord:
+    """Completes the record of a successful write or operator's call."""
+    operation, body, parameters = OPERATIONS[record.operation], details.command, record.parameters
+    if body is not None:
+        parameters = writes.with_implied(operation, parameters, body)
+    shown = writes.shown_of_answer(operation, answer.request, answer.response, body)
+    record = replace(record, parameters=parameters, shown=shown)
+    return record if details.receipt is None else _identified(record, details.receipt, caller)
+
+
+def _identified(record: AuditRecord, receipt: Receipt, caller: Caller) -> AuditRecord:
+    """Gives a record the write's event id and time, unless another access key or address carried the write out.
+
+    Readers keep one record of each event id. So whoever repeats a request id must not get to say who wrote, or when.
+    """
+    if (receipt.access_key_id, receipt.source) != (caller.access_key_id, caller.source):
+        return replace(record, repeat_of=receipt.event)
+    return replace(record, event=receipt.event, time=receipt.time or record.time, is_applied=bool(receipt.time))
+
+
+def _with(key: str, *found: Resources) -> Resources:
+    """Merges resources, with the key that the response names in front."""
+    merged = {key: BOTH} if is_resource(key) else {}
+    for resources in found:
+        for arn, audience in resources.items():
+            merged.setdefault(arn, audience)
+    return merged
+
+
+def _listing(record: AuditRecord, arns: list[str]) -> AuditRecord:
+    return replace(record, resource=arns[0] if arns else "", other_resources=tuple(arns[1:]))

@@ -1,0 +1,47 @@
+"""Tells operators when this node can't keep audit records, and hands over leadership: others can go on then."""
+
+from typing import Final
+
+import structlog
+import trio
+
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.errors import KmsError
+from keycluster.node.actors import next_look
+from keycluster.node.audit.spool_capacity import SpoolCapacity
+from keycluster.node.consensus.interface import Consensus
+
+LOOK_EVERY_S: Final = 1.0
+
+log = structlog.get_logger(__name__)
+
+
+class SpoolMonitor:
+    """One node's."""
+
+    def __init__(self, *, node: NodeId, consensus: Consensus, room: SpoolCapacity) -> None:
+        self._node = node
+        self._consensus = consensus
+        self._room = room
+        self._known = ""
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Looks every second, until cancelled."""
+        task_status.started()
+        while True:
+            await trio.sleep_until(next_look(LOOK_EVERY_S))
+            self.look()
+
+    def look(self) -> None:
+        trouble = self._room.trouble
+        if trouble != self._known:
+            if trouble:
+                log.warning("no answers leave, because audit records can't be kept", reason=trouble)
+            else:
+                log.info("audit records are kept again")
+            self._known = trouble
+        if trouble and self._consensus.leader == self._node:
+            try:
+                self._consensus.transfer_leadership(None)
+            except KmsError:
+                return  # Nobody can take over at the moment.

@@ -1,0 +1,76 @@
+"""Uses the region's recovery key to open the data directory of a node whose seal is lost.
+
+The directory holds everything that its node had applied, and no write is acknowledged until every node that may serve
+has applied it. So if the node served until the end, its directory has every acknowledged write, which no backup can
+guarantee.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring
+from keycluster.cluster.crypto.token import TokenInvalid
+from keycluster.cluster.environment import Disk, Environment, WrapError
+from keycluster.cluster.schema.records import ONLY_ROW, RecoveryKeyRecord, Table, decode_record
+from keycluster.cluster.store.state import StateStore, read_unverified
+from keycluster.node.backup.format import BackupRefused, OpenedBackup
+from keycluster.node.data_directory import BACKUP_NAME, STATE_FOLDER, lock_data
+from keycluster.node.identity.recovery_key import OpenRecoveryKey, open_authentication_key, open_generations
+
+READ_BYTES: Final = 1 << 20
+
+
+def read_recovery_key(data: Path, disk: Disk) -> RecoveryKeyRecord:
+    """Reads which recovery key opens the data directory. The record is not authenticated yet.
+
+    Blocking. Raises `BackupRefused` or `StoreError`.
+    """
+    if not StateStore.exists(disk, data / STATE_FOLDER):
+        raise BackupRefused("it is not a node's data directory")
+    row = read_unverified(disk, data / STATE_FOLDER, Table.RECOVERY_KEY, ONLY_ROW)
+    if row is None:
+        raise BackupRefused("the region had no recovery key: only the node's own seal opens this directory")
+    try:
+        return decode_record(row, RecoveryKeyRecord)
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        raise BackupRefused("its state is damaged") from None
+
+
+@contextmanager
+def opened_folder(data: Path, key: OpenRecoveryKey, *, region: str, environment: Environment) -> Iterator[OpenedBackup]:
+    """Verifies the directory's state and writes a temporary snapshot next to it. The node must be stopped.
+
+    Blocking. Raises `BackupRefused`, `FolderInUse` or `StoreError`.
+    """
+    disk, copy = environment.disk, data / BACKUP_NAME
+    unlock = lock_data(data, disk)
+    try:
+        record = read_recovery_key(data, disk)
+        try:
+            generations = open_generations(record, key, region=region, entropy=environment.entropy)
+            keyring = Keyring(region, dict(generations), generations[-1][0])
+            is_authentic = open_authentication_key(record, keyring) == key.authentication_key
+        except (WrapError, TokenInvalid, GenerationUnknown, ValueError, IndexError):
+            is_authentic = False
+        if not is_authentic:
+            raise BackupRefused(f"it can't be decrypted: it was modified, or doesn't belong to region {region}")
+        state = StateStore.open(disk, data / STATE_FOLDER, keyring.state_keys(keyring.newest))
+        try:
+            if not state.fits_copy(data):
+                raise BackupRefused("its disk has too little free space for a copy of the state")
+            snapshot = state.write_snapshot(copy)
+        finally:
+            state.close()
+
+        def content() -> Iterator[bytes]:
+            for offset in range(0, disk.size(copy), READ_BYTES):
+                yield disk.read_at(copy, offset, READ_BYTES)
+
+        yield OpenedBackup(region, snapshot, disk.size(copy), generations, content)
+    finally:
+        disk.remove(copy)
+        unlock()

@@ -1,0 +1,95 @@
+"""How often this node may still encrypt with each key.
+
+AES-GCM with random nonces allows 2^32 encryptions a key. When a key is made, each member gets an equal part of them. A
+new member gets half of another one's part of each older key before it serves (`peer_connections.py`). A
+member that has few left asks the others for half of theirs. So the members together never exceed the limit, also while
+they can't reach each other, and a member that is lost takes its part with it.
+
+Encryptions are set aside on the disk in blocks, before the first of them. What a restart finds unused of a block is
+lost.
+"""
+
+from collections import Counter
+from typing import Final
+
+import trio
+from msgspec.structs import replace
+
+from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
+from keycluster.cluster.wire.hsm_facts import Fact
+from keycluster.cluster.wire.hsm_officer import EncryptionsShared, ShareEncryptions
+from keycluster.node.hsm.fact_store import LocalKeyState
+from keycluster.node.hsm.facts import material_name
+from keycluster.node.hsm.peer_connections import PeerConnections
+from keycluster.node.hsm.replicated_state import ReplicatedState
+
+BLOCK: Final = 65_536
+ASK_AGAIN_S: Final = 10.0
+"""How long a key that nobody could share more of is refused without asking."""
+
+
+class EncryptionBudget:
+    """One for each node."""
+
+    def __init__(self, sharing: ReplicatedState, others: PeerConnections, *, block: int = BLOCK) -> None:
+        self._sharing = sharing
+        self._others = others
+        self._block = block
+        self._set_aside: Counter[bytes] = Counter()
+        """By their materials' names."""
+        self._exhausted: dict[bytes, float] = {}
+        self._turn = trio.Lock()
+
+    def take_nowait(self, material: bytes) -> bool:
+        """Counts one more encryption. False if `set_aside` has to be called first."""
+        if self._set_aside[material] <= 0:
+            return False
+        self._set_aside[material] -= 1
+        return True
+
+    async def set_aside(self, fact: Fact) -> None:
+        """Sets aside another block of a key's encryptions. Raises `HsmRefusal` if there are none left."""
+        material = material_name(fact)
+        async with self._turn:
+            if self._set_aside[material] > 0:
+                return
+            state = self._sharing.store.keys.get(material)
+            if (state is None or not state.left) and trio.current_time() < self._exhausted.get(material, 0.0):
+                raise _exhausted(fact)
+            if state is not None and state.left < self._block:
+                await self._ask_for_more(material)
+            taken = 0
+
+            def take(_material: bytes, state: LocalKeyState) -> LocalKeyState:
+                nonlocal taken
+                taken = min(self._block, state.left)
+                return replace(state, left=state.left - taken, used=state.used + taken)
+
+            await self._sharing.change_keys([material], take)
+            if not taken:
+                self._exhausted[material] = trio.current_time() + ASK_AGAIN_S
+                raise _exhausted(fact)
+            self._set_aside[material] += taken
+
+    async def _ask_for_more(self, material: bytes) -> None:
+        answers = await self._others.ask(ShareEncryptions((material,)), EncryptionsShared)
+        shared = sum(count for answer in answers.values() for count in answer.counts)
+        if shared:
+            await self._sharing.change_keys([material], lambda _, state: replace(state, left=state.left + shared))
+
+    async def share(self, request: ShareEncryptions) -> EncryptionsShared:
+        """Gives half of what is left to another member. It is gone from here before the answer leaves."""
+        given: dict[bytes, int] = {}
+
+        def give(material: bytes, state: LocalKeyState) -> LocalKeyState:
+            given[material] = state.left // 2
+            return replace(state, left=state.left - given[material])
+
+        await self._sharing.change_keys(request.materials, give)
+        return EncryptionsShared(tuple(given.pop(material, 0) for material in request.materials))
+
+
+def _exhausted(fact: Fact) -> HsmRefusal:
+    return HsmRefusal(
+        HsmCode.KEY_EXHAUSTED, f"key {fact.name[:KEY_NAME_BYTES].hex()} has encrypted as often as AES-GCM allows"
+    )

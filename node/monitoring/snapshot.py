@@ -1,0 +1,130 @@
+"""A point-in-time view of a node, for its metrics. Reading it never waits and has no side effects."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+from keycluster.cluster.environment import Children, Clock, ProcessUsage
+from keycluster.cluster.raft.core import RaftCore
+from keycluster.cluster.types import SECOND, ClusterTime
+from keycluster.cluster.wire.admin import BackupStatus
+from keycluster.node.api.response_counts import ResponseCounts
+from keycluster.node.audit.delivery import DeliveryStatus
+from keycluster.node.backup.status import backup_status
+from keycluster.node.config import NodeConfig
+from keycluster.node.consensus.interface import MemberStatus
+from keycluster.node.member import Member
+from keycluster.node.processes.messages import ApiLoad
+from keycluster.node.processes.supervised import ServerState, SupervisedServer
+from keycluster.node.request_server import RequestServer
+from keycluster.node.services import NodeServices
+
+NO_LEASE = "it has no lease"
+NO_LEADER = "it can't reach a leader"
+NO_RECORDS = "it can't store audit records"
+
+
+@dataclass(frozen=True, slots=True)
+class ApiMetrics:
+    """Counters for one of the two APIs, summed over all the node's processes."""
+
+    answers: ResponseCounts
+    connections: int
+    turned_away: int
+    waiting: int
+
+
+class MetricsSnapshot:
+    """The source of metric values and readiness. A new instance is created for each monitoring request."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        *,
+        release: str,
+        member: Member,
+        server: RequestServer,
+        duties: NodeServices,
+        others: Sequence[SupervisedServer] = (),
+        clock: Clock,
+        restarts: Callable[[], int],
+        children: Children | None = None,
+    ) -> None:
+        """`others` are the request servers besides `server`. Their statistics lag by up to half a second."""
+        self.config = config
+        self.duties = duties
+        self.others = others
+        self.release = release
+        self.member = member
+        self.server = server
+        self.now = clock.now()
+        self.restarts = restarts()
+        self._children = children
+
+    def not_ready(self) -> str:
+        """Returns why a load balancer should skip this node, or "" if it can serve both reads and writes."""
+        consensus, node = self.member.consensus, self.config.node
+        if not consensus.may_serve():
+            return NO_LEASE
+        if consensus.leader != node and consensus.leader not in self.member.peers.connected():
+            return NO_LEADER
+        return NO_RECORDS if self.server.room.refusal("", is_change=False) else ""
+
+    @cached_property
+    def status(self) -> MemberStatus:
+        return self.member.consensus.status()
+
+    @property
+    def core(self) -> RaftCore:
+        return self.member.replica.core
+
+    @property
+    def apis(self) -> dict[str, ApiMetrics]:
+        """Each API's counters, keyed by its name in the configuration."""
+        apis = {}
+        for name, api in self.server.apis.items():
+            loads = [other.condition.apis.get(name, ApiLoad()) for other in self.others]
+            apis[name] = ApiMetrics(
+                api.counts,
+                connections=api.connections.count + sum(load.connections for load in loads),
+                turned_away=api.connections.refused + api.connections.evicted,
+                waiting=api.in_flight.count + sum(load.waiting for load in loads),
+            )
+        return apis
+
+    @property
+    def servers_by_state(self) -> dict[ServerState, int]:
+        states = [ServerState.READY, *(other.state for other in self.others)]
+        return {state: states.count(state) for state in ServerState}
+
+    @property
+    def cache_bytes(self) -> int:
+        own = self.server.context.cache.statistics().bytes_kept
+        return own + sum(other.condition.cache_bytes for other in self.others)
+
+    @cached_property
+    def delivery(self) -> DeliveryStatus:
+        return self.duties.delivery.status()
+
+    @property
+    def children_usage(self) -> ProcessUsage:
+        return ProcessUsage() if self._children is None else self._children.usage()
+
+    @cached_property
+    def backups(self) -> BackupStatus:
+        return backup_status(self.member.consensus.view)
+
+    @property
+    def backup_age_s(self) -> float | None:
+        taken = self.backups.last_backup
+        return None if taken is None else self.seconds_since(ClusterTime(int(taken * SECOND)))
+
+    def seconds_since(self, time: ClusterTime | None) -> float | None:
+        """Returns the seconds of cluster time since `time`, or None if either time is unknown."""
+        now = self.status.cluster_time
+        return None if time is None or now is None else max(0, now - time) / SECOND
+
+    @property
+    def clock_offset_s(self) -> float | None:
+        offset = self.member.replica.clock_offset_ns(self.now)
+        return None if offset is None else offset / SECOND

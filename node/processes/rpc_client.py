@@ -1,0 +1,69 @@
+"""What a request server in another process asks of the member's. `rpc_server.py` is the other end."""
+
+from itertools import count
+from typing import Final
+
+import msgspec
+
+from keycluster.cluster.schema.commands import Receipt
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.wire.errors import ThrottlingException, error_of
+from keycluster.node.actors import PendingReply
+from keycluster.node.consensus.interface import NoLeader
+from keycluster.node.operations.admin import OperatorCall
+from keycluster.node.operations.handlers import response_type
+from keycluster.node.processes.link import Link
+from keycluster.node.processes.messages import Administer, Admit, Answered, Asked, GivenUp, Question, ToMember, ToServer
+from keycluster.node.quota import THROTTLED_TEXT
+
+BACKLOG_BYTES_MAX: Final = 64 << 20
+"""While so much waits for the member's process to read it, callers are throttled. It takes no more under way either."""
+
+
+class MemberRpcClient:
+    """The `MemberServices` of one process. Its questions have no deadlines of their own: callers set them."""
+
+    def __init__(self, link: Link[ToServer, ToMember]) -> None:
+        self._link = link
+        self._numbers = count(1)
+        self._open: dict[int, PendingReply[Answered]] = {}
+        self._recorded: list[bytes] = []
+
+    async def ask(self, question: Question) -> bytes:
+        """The answer's value. Raises KmsError."""
+        if self._link.backlog > BACKLOG_BYTES_MAX:
+            raise ThrottlingException(THROTTLED_TEXT)
+        number = next(self._numbers)
+        waiting = self._open[number] = PendingReply[Answered]()
+        self._link.send(Asked(number, question))
+        try:
+            answer = await waiting.wait()
+        finally:
+            if self._open.pop(number, None) is not None:
+                self._link.send(GivenUp(number))
+        if answer.value is None:
+            raise NoLeader if answer.nobody_leads else error_of(answer.code, answer.message)
+        return answer.value
+
+    def take(self, answer: Answered) -> None:
+        waiting = self._open.pop(answer.number, None)
+        if waiting is not None:
+            waiting.answer(answer)
+
+    async def administer(self, operation: str, call: OperatorCall) -> msgspec.Struct:
+        request = msgspec.msgpack.encode(call.request)
+        question = Administer(operation, request, call.caller, call.request_id, call.params_hash, call.asked)
+        response, receipts = msgspec.msgpack.decode(await self.ask(question), type=tuple[msgspec.Raw, list[Receipt]])
+        call.receipts.extend(receipts)
+        return msgspec.msgpack.decode(response, type=response_type(OPERATIONS[operation]))
+
+    async def admit(self, question: bytes, *, source: str) -> bytes:
+        return await self.ask(Admit(question, source))
+
+    def recorded(self, event: bytes) -> None:
+        self._recorded.append(event)
+
+    def hand_over_recorded(self) -> list[bytes]:
+        """For the next report."""
+        recorded, self._recorded = self._recorded, []
+        return recorded

@@ -1,0 +1,74 @@
+"""Carries out in the member's process what a request server asks. `rpc_client.py` is the other end."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import msgspec
+import trio
+
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.node.consensus.interface import NoLeader, ServerConsensus
+from keycluster.node.operations.admin import OperatorCall
+from keycluster.node.operations.handlers import request_type
+from keycluster.node.processes.messages import Administer, Admit, Answered, Asked, Propose, Question, Settle
+from keycluster.node.request_server import MemberServices, RequestServer
+
+
+@dataclass(frozen=True, slots=True)
+class RpcTargets:
+    """The parts of the member's process that work for the other request servers."""
+
+    consensus: ServerConsensus
+    duties: MemberServices
+    server: RequestServer
+    """The first one. It keeps the counts and the room for audit records of all."""
+
+
+class MemberRpcServer:
+    """One server's, each in a task. The node's quotas of requests in flight bound them."""
+
+    def __init__(
+        self, host: RpcTargets, *, server: int, nursery: trio.Nursery, send: Callable[[Answered], None]
+    ) -> None:
+        self._host = host
+        self._server = server
+        self._nursery = nursery
+        self._send = send
+        self._open: dict[int, trio.CancelScope] = {}
+
+    def take(self, asked: Asked) -> None:
+        scope = self._open[asked.number] = trio.CancelScope()
+        self._nursery.start_soon(self._answer, asked, scope)
+
+    def give_up(self, number: int) -> None:
+        scope = self._open.get(number)
+        if scope is not None:
+            scope.cancel()
+
+    async def _answer(self, asked: Asked, scope: trio.CancelScope) -> None:
+        with scope:
+            try:
+                answer = Answered(asked.number, await self._value(asked.question))
+            except Exception as error:  # noqa: BLE001  # Becomes an answer, or ends the node.
+                name = asked.question.operation if isinstance(asked.question, Administer) else repr(asked.question)
+                refusal = self._host.server.dispatch.refusal(name, error)
+                answer = Answered(asked.number, None, refusal.code, refusal.message, isinstance(refusal, NoLeader))
+            self._send(answer)
+        del self._open[asked.number]
+
+    async def _value(self, question: Question) -> bytes:
+        match question:
+            case Propose():
+                return msgspec.msgpack.encode(await self._host.consensus.propose(question.command))
+            case Settle():
+                await self._host.consensus.settled(question.index)
+                return b""
+            case Administer():
+                request = msgspec.msgpack.decode(question.request, type=request_type(OPERATIONS[question.operation]))
+                call = OperatorCall(
+                    request, question.caller, question.request_id, question.params_hash, question.asked, self._server
+                )
+                response = await self._host.duties.administer(question.operation, call)
+                return msgspec.msgpack.encode((response, call.receipts))
+            case Admit():
+                return await self._host.duties.admit(question.question, source=question.source)

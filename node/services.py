@@ -1,0 +1,187 @@
+"""What a node does once, however many request servers it has: in the member's process, beside the first of them.
+
+That is the audit trail from the spools onwards, backups, what the leader does about custom key stores, and the calls of
+operators and of new nodes.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final
+
+import trio
+from msgspec import Struct
+
+from keycluster.cluster.environment import Bucket, Environment
+from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.wire.admin import DeliverAuditRecordsResponse, RequestServerStatus
+from keycluster.cluster.wire.errors import KMSInternalException
+from keycluster.node.actors import ActorSpec, OnFailure
+from keycluster.node.audit.delivery import Delivery
+from keycluster.node.audit.digests.newest import NewestDigest
+from keycluster.node.audit.digests.signer import TrailSigner
+from keycluster.node.audit.digests.signing_key import DigestKey
+from keycluster.node.audit.drain import SpoolDrain
+from keycluster.node.audit.incidents import IncidentRecorder
+from keycluster.node.audit.spool_monitor import SpoolMonitor
+from keycluster.node.audit.stores import object_store, place_of
+from keycluster.node.audit.write_auditor import WriteAuditor
+from keycluster.node.backup.producer import BackupProducer
+from keycluster.node.config import NodeConfig
+from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.peer_link import lease_timing
+from keycluster.node.data_directory import BACKUP_NAME
+from keycluster.node.identity.sealing import NodeSecrets
+from keycluster.node.key_stores.connector import KeyStoreConnector
+from keycluster.node.key_stores.deletions import HsmDeletions
+from keycluster.node.key_stores.monitor import KeyStoreMonitor
+from keycluster.node.membership.admission import Admitter
+from keycluster.node.operations.admin import AdminHandlers, AuditStatus, OperatorCall
+from keycluster.node.request_server import AUDIT_FOLDER, RequestServer
+
+DELIVER_S_MAX: Final = 4.0
+INCIDENT_S_MAX: Final = 3.0
+
+
+class NodeServices:
+    """One node's, wired: its `MemberServices`. `actors` run them."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        *,
+        environment: Environment,
+        secrets: Callable[[], NodeSecrets],
+        consensus: Consensus,
+        server: RequestServer,
+        other_spools: Callable[[], Mapping[str, int]],
+        servers: Callable[[], tuple[RequestServerStatus, ...]],
+        cut_other_spools: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        """`other_spools`: as `others` of `Delivery`. `servers`: for `NodeStatus`."""
+        self._cut_other_spools = cut_other_spools
+        self._config = config
+        self._room = server.room
+        keyring = server.context.keyring
+        self._connector = KeyStoreConnector(
+            node=config.node,
+            consensus=consensus,
+            keyring=keyring,
+            entropy=environment.entropy,
+            network=environment.network,
+        )
+        consensus.subscribe(self._connector)
+        self._hsm_deletions = HsmDeletions(node=config.node, consensus=consensus, sessions=server.key_stores)
+        self._key_stores = KeyStoreMonitor(node=config.node, consensus=consensus, sessions=server.key_stores)
+        audit = config.data / AUDIT_FOLDER
+        store, self._store_actors = object_store(config, environment, signing_key=self._signing_key)
+        self._directory = None if isinstance(config.audit.objects, Bucket) else str(store)
+        self.signer = TrailSigner(
+            folder=audit,
+            store=store,
+            place=place_of(config.audit.objects),
+            node=config.node,
+            consensus=consensus,
+            keyring=keyring,
+            environment=environment,
+            every_s=config.audit.digest_seconds,
+        )
+        self._newest_digest = NewestDigest(consensus.view)
+        consensus.subscribe(self._newest_digest)
+        self.delivery = Delivery(
+            server.spool,
+            region=config.region,
+            node=config.node,
+            folder=audit,
+            store=store,
+            disk=environment.audit_disk,
+            helpers=environment.helpers,
+            every_s=config.audit.deliver_seconds,
+            announce=self.signer.announcements.announce,
+            others=other_spools,
+        )
+        self.drain = SpoolDrain(
+            node=config.node, consensus=consensus, delivery=self.delivery, announcements=self.signer.announcements
+        )
+        self._incidents = IncidentRecorder(
+            node=config.node, consensus=consensus, trail=server.trail, delivery=self.delivery, signer=self.signer
+        )
+        self._changes = WriteAuditor(node=config.node, consensus=consensus, trail=server.trail)
+        self._guard = SpoolMonitor(node=config.node, consensus=consensus, room=server.room)
+        self._backups = BackupProducer(
+            region=config.region,
+            path=config.data / BACKUP_NAME,
+            consensus=consensus,
+            keyring=keyring,
+            entropy=environment.entropy,
+            disk=environment.disk,
+        )
+        self._handlers = AdminHandlers(
+            server.context,
+            config.az,
+            consensus,
+            backups=self._backups,
+            audit=self.audit_status,
+            servers=servers,
+            deliver=self._deliver_now,
+        ).by_name()
+        self._admitter = Admitter(
+            secrets=secrets, consensus=consensus, entropy=environment.entropy, timing=lease_timing(config)
+        )
+
+    async def administer(self, operation: str, call: OperatorCall) -> Struct:
+        if operation == "CreateBackup":
+            # A region restored without the key would create another one, and couldn't check its predecessor's trail.
+            await self._signing_key()
+        response = await self._handlers[operation](call)
+        if operation == "ConfirmRestore":  # The operator's next step is `audit verify`.
+            await self._incidents.until_recorded(INCIDENT_S_MAX)
+        return response
+
+    async def _deliver_now(self) -> DeliverAuditRecordsResponse:
+        is_delivered, trouble = False, None
+        with trio.move_on_after(DELIVER_S_MAX):
+            if self._cut_other_spools is not None:
+                await self._cut_other_spools()
+            is_delivered, trouble = await self.delivery.flush(), self.delivery.failure
+        try:
+            records = await self.delivery.count_records()
+        except OSError as error:
+            raise KMSInternalException(f"This node's audit spool can't be read: {error.strerror}") from None
+        return DeliverAuditRecordsResponse(
+            is_delivered=is_delivered, records=records, trouble=trouble, directory=self._directory
+        )
+
+    async def _signing_key(self) -> DigestKey | None:
+        return await self.signer.digests.signing_key()
+
+    async def admit(self, question: bytes, *, source: str) -> bytes:
+        return await self._admitter.admit(question, source=source)
+
+    def recorded(self, event: bytes) -> None:
+        self._changes.recorded(event)
+
+    def unsigned_since(self) -> ClusterTime | None:
+        return self._newest_digest.waiting_since()
+
+    def audit_status(self) -> AuditStatus:
+        delivery = self.delivery.status()
+        warnings = [self._room.trouble, delivery.trouble, self._key_stores.warning()]
+        if not self._config.audit.sync:
+            warnings.append("audit records aren't synced ([audit] sync = false): a power cut may lose the newest")
+        signed = self._newest_digest.end()
+        return AuditStatus(delivery.spooled_bytes, delivery.oldest, signed, tuple(filter(None, warnings)))
+
+    def actors(self) -> list[ActorSpec]:
+        """In the order in which they start, after those of the request server."""
+        return [
+            ActorSpec("audit guard", self._guard.run, OnFailure.RESTART),
+            ActorSpec("audit delivery", self.delivery.run, OnFailure.RESTART),
+            *self._store_actors,
+            ActorSpec("audit signer", self.signer.run, OnFailure.RESTART),
+            ActorSpec("audit drain", self.drain.run, OnFailure.RESTART),
+            ActorSpec("audit incidents", self._incidents.run, OnFailure.RESTART),
+            ActorSpec("audit of changes", self._changes.run, OnFailure.RESTART),
+            ActorSpec("key store connector", self._connector.run, OnFailure.RESTART),
+            ActorSpec("deletions in HSMs", self._hsm_deletions.run, OnFailure.RESTART),
+            ActorSpec("key store monitor", self._key_stores.run, OnFailure.RESTART),
+            ActorSpec("backups", self._backups.run, OnFailure.RESTART),
+        ]

@@ -1,0 +1,142 @@
+"""XML: botocore's own parser reads every answer and every refusal of IAM and STS."""
+
+import types
+import typing
+from datetime import UTC, datetime
+from typing import Any
+from urllib.parse import unquote
+from xml.etree import ElementTree
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from keycluster.cluster.schema.operations import Service
+from keycluster.cluster.wire.errors import (
+    ERRORS,
+    AccessDeniedException,
+    InvalidSignatureException,
+    KmsError,
+    SerializationException,
+    ThrottlingException,
+    UnknownOperationException,
+    UnrecognizedClientException,
+    ValidationException,
+)
+from keycluster.cluster.wire.shape import UnixSeconds
+from keycluster.node.api.aws_services import NAMESPACES
+from keycluster.node.api.query_responses import encode_error, encode_response
+from keycluster.node.operations.handlers import response_type
+from tests.node.api.botocore_query import MODELS, OPERATIONS_OF_IDENTITIES, parsed
+
+TEXT = 'a <b> & "ç" \r\n\t;'
+SECONDS = 1_800_000_000.75
+REQUEST_ID = "b25f48e8-84fd-11e6-80d9-574e0c4664cb"
+
+
+def sample(hint: Any) -> Any:
+    """A value with all members."""
+    options = [option for option in typing.get_args(hint) if option is not types.NoneType]
+    if typing.get_origin(hint) is tuple:
+        return (sample(options[0]), sample(options[0]))
+    if options:
+        return sample(options[0])
+    if issubclass(hint, msgspec.Struct):
+        return hint(**{name: sample(member) for name, member in typing.get_type_hints(hint).items()})
+    samples: dict[Any, Any] = {str: TEXT, int: 7, bool: True, UnixSeconds: SECONDS}
+    return samples[hint]
+
+
+def as_botocore_has_it(value: Any) -> Any:
+    if isinstance(value, msgspec.Struct):
+        fields = msgspec.structs.fields(type(value))
+        return {field.encode_name: as_botocore_has_it(getattr(value, field.name)) for field in fields}
+    if isinstance(value, tuple):
+        return [as_botocore_has_it(member) for member in value]
+    return datetime.fromtimestamp(int(value), UTC) if isinstance(value, float) else value
+
+
+def with_policies(value: Any) -> Any:
+    """boto3 clients decode these by themselves."""
+    if isinstance(value, list):
+        return [with_policies(member) for member in value]
+    if not isinstance(value, dict):
+        return value
+    return {name: unquote(one) if "PolicyDocument" in name else with_policies(one) for name, one in value.items()}
+
+
+@pytest.mark.parametrize("name", OPERATIONS_OF_IDENTITIES)
+def test_botocore_reads_every_answer(name: str) -> None:
+    """All members, of all kinds, and the request's id."""
+    operation = OPERATIONS_OF_IDENTITIES[name]
+    response = sample(response_type(operation))
+    namespace = NAMESPACES[operation.service]
+    found = parsed(
+        operation, 200, encode_response(operation.title, response, namespace=namespace, request_id=REQUEST_ID)
+    )
+    assert found.pop("ResponseMetadata") == {"RequestId": REQUEST_ID, "HTTPStatusCode": 200, "HTTPHeaders": {}}
+    assert with_policies(found) == as_botocore_has_it(response)
+
+
+def refused(name: str, error: KmsError) -> tuple[int, dict[str, Any]]:
+    operation = OPERATIONS_OF_IDENTITIES[name]
+    service = operation.service
+    status, body = encode_error(error, service=service, namespace=NAMESPACES[service], request_id=REQUEST_ID)
+    found = parsed(operation, status, body)
+    assert found["ResponseMetadata"]["RequestId"] == REQUEST_ID
+    return status, found["Error"]
+
+
+@pytest.mark.parametrize("name", OPERATIONS_OF_IDENTITIES)
+def test_botocore_reads_every_refusal(name: str) -> None:
+    """Each error that a node has, as the answer to each operation."""
+    for kind in ERRORS.values():
+        status, error = refused(name, kind(TEXT))
+        assert error["Message"] == TEXT
+        assert error["Type"] == ("Receiver" if status == 500 else "Sender")
+
+
+@pytest.mark.parametrize("service", MODELS)
+def test_errors_are_those_of_awss_model(service: Service) -> None:
+    """By code and status, so that `client.exceptions` finds them."""
+    operation = next(name for name, one in OPERATIONS_OF_IDENTITIES.items() if one.service is service)
+    compared = set()
+    for shape in MODELS[service].error_shapes:
+        kind = ERRORS.get(shape.name)
+        if kind is not None:
+            status, error = refused(operation, kind(""))
+            assert (error["Code"], status) == (shape.error_code, shape.metadata["error"]["httpStatusCode"])
+            compared.add(shape.name)
+    expected = {
+        Service.IAM: {"NoSuchEntityException", "EntityAlreadyExistsException", "DeleteConflictException"},
+        Service.STS: {"ExpiredTokenException", "InvalidIdentityTokenException"},
+    }
+    assert compared >= expected[service] | {"MalformedPolicyDocumentException"}
+
+
+@pytest.mark.parametrize(
+    ("error", "code", "status"),
+    [
+        (AccessDeniedException, "AccessDenied", 403),
+        (InvalidSignatureException, "SignatureDoesNotMatch", 403),
+        (UnrecognizedClientException, "InvalidClientTokenId", 403),
+        (UnknownOperationException, "InvalidAction", 400),
+        (ValidationException, "ValidationError", 400),
+        (SerializationException, "MalformedInput", 400),
+        (ThrottlingException, "Throttling", 400),
+    ],
+)
+def test_common_errors_have_the_names_of_these_services(error: type[KmsError], code: str, status: int) -> None:
+    """Which differ from those of KMS."""
+    assert refused("iam:CreateUser", error("why")) == (status, {"Type": "Sender", "Code": code, "Message": "why"})
+
+
+@given(text=st.text(max_size=50))
+@settings(derandomize=True)
+def test_any_text_is_xml(text: str) -> None:
+    """What XML can't say is replaced, whoever sent it."""
+    _, body = encode_error(ValidationException(text), service="iam", namespace="n", request_id=REQUEST_ID)
+    message = ElementTree.fromstring(body).findtext("{n}Error/{n}Message")
+    allowed = [c if c in "\t\n\r" or (c >= " " and c not in "\ufffe\uffff") else "\ufffd" for c in text]
+    assert (message or "") == "".join(allowed)

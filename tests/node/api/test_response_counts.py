@@ -1,0 +1,23 @@
+"""What metrics count of answers."""
+
+from keycluster.cluster.wire.errors import AccessDeniedException, UnknownOperationException
+from keycluster.node.api.response_counts import BOUNDS_S, ResponseCounts
+from keycluster.node.audit.call_result import CallResult
+
+
+def test_successes_are_counted_by_time_and_refusals_by_code() -> None:
+    """A bucket has what took at most its bound; the sum has all seconds."""
+    counts = ResponseCounts()
+    taken = CallResult(1, "Encrypt", None, None, None)
+    counts.count([taken, taken], BOUNDS_S[1])
+    counts.count([taken, CallResult(2, "Encrypt", None, None, AccessDeniedException("no"))], 100.0)
+    assert counts.times == {"Encrypt": [0, 2, *[0] * (len(BOUNDS_S) - 2), 1, 2 * BOUNDS_S[1] + 100]}
+    assert counts.refused == {("Encrypt", "AccessDeniedException"): 1}
+
+
+def test_clients_cannot_add_names() -> None:
+    """However many operations they invent, metrics stay as small."""
+    counts = ResponseCounts()
+    for number in range(100):
+        counts.count([CallResult(1, f"Invented{number}", None, None, UnknownOperationException("no"))], 0.001)
+    assert counts.refused == {("unknown", "UnknownOperationException"): 100}

@@ -1,0 +1,83 @@
+"""A stolen access key can't keep an operator out, and holds nothing once it is withdrawn."""
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
+
+import msgspec
+import pytest
+import trio
+
+from keycluster.cluster.schema.records import Table, access_key_row
+from keycluster.cluster.wire.frames import Refused, Welcome
+from keycluster.node.api.limits import DEFAULT_LIMITS
+from keycluster.node.api.revoked_connections import RevokedConnectionCloser
+from tests.node.api.aws_clients import HttpClient, http, sign
+from tests.node.api.region import ACCESS_KEY, SECRET, Client, Region
+
+SHARE = 4
+Connect = Callable[[Region, AsyncExitStack, str], Awaitable[Client | None]]
+LIMITS = replace(DEFAULT_LIMITS, connections_max=4 * SHARE, unauthenticated_max=4 * SHARE)
+OPERATOR, NEW_KEY = "AKIAOPERATOREXAMPLE1", "AKIANEWKEYEXAMPLE001"
+
+
+def region_with_an_operator() -> tuple[Region, RevokedConnectionCloser]:
+    region = Region(limits=LIMITS)
+    region.add_access_key(NEW_KEY, SECRET.encode())
+    record = region.add_access_key(OPERATOR, SECRET.encode())
+    region.put(Table.ACCESS_KEYS, access_key_row(OPERATOR), msgspec.structs.replace(record, operator=True))
+    servers = (region.native_server.connections, region.aws_server.connections)
+    return region, RevokedConnectionCloser(region.consensus, servers)
+
+
+async def native(region: Region, stack: AsyncExitStack, access_key_id: str) -> Client | None:
+    """A connection that is logged in, or None if the node refuses it."""
+    client = await stack.enter_async_context(region.connect(region.native_server))
+    answer = await client.log_in(access_key_id=access_key_id)
+    assert isinstance(answer, Welcome) or (isinstance(answer, Refused) and answer.code == "ThrottlingException")
+    return client if isinstance(answer, Welcome) else None
+
+
+async def aws(region: Region, stack: AsyncExitStack, access_key_id: str) -> Client | None:
+    client = await stack.enter_async_context(region.connect(region.aws_server))
+    await client.send(http(sign("ListKeys", access_key_id=access_key_id)))
+    answer = await HttpClient(client).response()
+    assert answer.status == 200 or answer.code == "ThrottlingException"
+    return client if answer.status == 200 else None
+
+
+@asynccontextmanager
+async def until_closed() -> AsyncIterator[AsyncExitStack]:
+    with trio.fail_after(30):
+        async with AsyncExitStack() as stack:
+            yield stack
+
+
+@pytest.mark.parametrize("connect", [native, aws])
+async def test_a_stolen_key_keeps_no_operator_out(connect: Connect) -> None:
+    """All of the account's share is taken. After the withdrawal the owner's new key has all of it."""
+    region, withdrawals = region_with_an_operator()
+    async with until_closed() as stack:
+        thief = [await connect(region, stack, ACCESS_KEY) for _ in range(SHARE)]
+        assert None not in thief
+        for access_key_id, gets_in in ((ACCESS_KEY, False), (NEW_KEY, False), (OPERATOR, True), (OPERATOR, False)):
+            assert (await connect(region, stack, access_key_id) is not None) is gets_in
+        region.change_access_key(active=False)
+        withdrawals.invalidate([(Table.ACCESS_KEYS, access_key_row(ACCESS_KEY))])
+        for client in thief:
+            assert await client.stream.receive_some(1) == b""
+        owner = [await connect(region, stack, NEW_KEY) for _ in range(SHARE + 1)]
+        assert [client is not None for client in owner] == [True] * SHARE + [False]
+
+
+async def test_a_replaced_state_ends_what_it_no_longer_knows() -> None:
+    """A snapshot names no rows that changed."""
+    region, withdrawals = region_with_an_operator()
+    async with until_closed() as stack:
+        thief, owner = await native(region, stack, ACCESS_KEY), await native(region, stack, NEW_KEY)
+        assert thief is not None
+        assert owner is not None
+        region.change_access_key(active=False)
+        withdrawals.clear()
+        assert await thief.is_closed()
+        assert region.native_server.connections.access_keys == [NEW_KEY]

@@ -1,0 +1,146 @@
+"""One node's copies of the state: who gets one, and that none stays."""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+import pytest
+import trio
+import trio.testing
+
+from keycluster.cluster.crypto.hierarchy import Keyring
+from keycluster.cluster.raft.messages import Membership, SnapshotMeta
+from keycluster.cluster.schema.records import ONLY_ROW, RecoveryKeyRecord, RegionRecord, Table, encode_record
+from keycluster.cluster.types import ClusterTime, NodeId, Term
+from keycluster.cluster.wire.errors import (
+    ConflictException,
+    KMSInternalException,
+    LimitExceededException,
+    NotFoundException,
+)
+from keycluster.node.backup.producer import BackupProducer
+from keycluster.node.consensus.interface import NoSpaceForCopy
+from keycluster.node.identity.recovery_key import derive_recovery_key, seal_recovery_key
+from keycluster.node.system.environment import RealDisk, RealEntropy
+from tests.context_on_memory import NOW, REGION, MemoryState, StillConsensus
+
+T = TypeVar("T")
+GENERATIONS = ((1, b"\7" * 32),)
+KEYRING = Keyring(REGION, dict(GENERATIONS), 1)
+
+
+class CopyingConsensus(StillConsensus):
+    """Copies a state of 1 MB, unless there is no room."""
+
+    has_room = True
+
+    async def copy_state(self, path: Path) -> SnapshotMeta:
+        if not self.has_room:
+            raise NoSpaceForCopy
+        RealDisk().write_at(path, 0, bytes(1_000_000))
+        return SnapshotMeta(self.view.applied_index, Term(1), Membership((NodeId("node-a"),)), None)
+
+
+class InlineDisk(RealDisk):
+    """Without threads, for which a mocked clock doesn't wait."""
+
+    async def run(self, work: Callable[[], T]) -> T:
+        await trio.lowlevel.checkpoint()
+        return work()
+
+
+@pytest.fixture
+def consensus() -> CopyingConsensus:
+    """Of a region with a recovery key."""
+    state = MemoryState()
+    key = derive_recovery_key(b"\1" * 32).for_nodes
+    command = seal_recovery_key(key, GENERATIONS, replaces=b"", keyring=KEYRING, entropy=RealEntropy())
+    record = RecoveryKeyRecord(command.public_key, command.authentication_sealed, ClusterTime(1), command.wraps)
+    state.put(Table.RECOVERY_KEY, ONLY_ROW, encode_record(record))
+    state.put(Table.REGION, ONLY_ROW, encode_record(RegionRecord(REGION, NOW, 1, version=2)))
+    return CopyingConsensus(state)
+
+
+@pytest.fixture
+def maker(tmp_path: Path, consensus: CopyingConsensus) -> BackupProducer:
+    return BackupProducer(
+        region=REGION,
+        path=tmp_path / "copy",
+        consensus=consensus,
+        keyring=KEYRING,
+        entropy=RealEntropy(),
+        disk=InlineDisk(),
+    )
+
+
+async def test_a_copy_goes_once_nobody_reads_it(
+    maker: BackupProducer, tmp_path: Path, autojump_clock: trio.testing.MockClock
+) -> None:
+    """Soon after its last part was read, or a minute after its reader has gone away."""
+    async with trio.open_nursery() as nursery:
+        await nursery.start(maker.run)
+        backup = await maker.begin()
+        assert backup.parts == 2
+        await trio.sleep(50)
+        first = await maker.read(backup.id, 0)
+        await trio.sleep(50)
+        assert await maker.read(backup.id, 0) == first
+        with pytest.raises(ConflictException, match="being fetched"):
+            await maker.begin()
+        await maker.read(backup.id, 1)
+        await trio.sleep(11)
+        assert not (tmp_path / "copy").exists()
+        with pytest.raises(NotFoundException):
+            await maker.read(backup.id, 1)
+        abandoned = await maker.begin()
+        await trio.sleep(80)
+        assert not (tmp_path / "copy").exists()
+        with pytest.raises(NotFoundException):
+            await maker.read(abandoned.id, 0)
+        nursery.cancel_scope.cancel()
+
+
+async def test_the_next_backup_needn_t_wait_for_one_that_is_done(maker: BackupProducer) -> None:
+    first = await maker.begin()
+    for number in range(first.parts):
+        await maker.read(first.id, number)
+    second = await maker.begin()
+    assert second.id != first.id
+    for backup_id, number in ((first.id, 0), (second.id, second.parts)):
+        with pytest.raises(NotFoundException):
+            await maker.read(backup_id, number)
+
+
+def no_room(consensus: CopyingConsensus) -> None:
+    consensus.has_room = False
+
+
+def no_lease(consensus: CopyingConsensus) -> None:
+    consensus.serving = False
+
+
+def no_recovery_key(consensus: CopyingConsensus) -> None:
+    consensus.state.delete(Table.RECOVERY_KEY, ONLY_ROW)
+
+
+@pytest.mark.parametrize(
+    ("trouble", "refusal", "text"),
+    [
+        (no_room, LimitExceededException, "too little free space"),
+        (no_lease, KMSInternalException, "another node"),
+        (no_recovery_key, ConflictException, "recovery-key create"),
+    ],
+)
+async def test_no_backup_is_better_than_a_bad_one(
+    maker: BackupProducer,
+    consensus: CopyingConsensus,
+    trouble: Callable[[CopyingConsensus], None],
+    refusal: type[Exception],
+    text: str,
+) -> None:
+    """Each refusal says what to do, and stands in nobody's way."""
+    trouble(consensus)
+    with pytest.raises(refusal, match=text):
+        await maker.begin()
+    with pytest.raises(refusal, match=text):
+        await maker.begin()

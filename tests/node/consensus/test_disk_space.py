@@ -1,0 +1,93 @@
+"""When the region stops growing, by what its members say of their disks."""
+
+from pathlib import Path
+from typing import cast
+
+import trio
+import trio.testing
+
+from keycluster.cluster.environment import Disk
+from keycluster.cluster.peer_messages import RoomLeft
+from keycluster.cluster.raft.messages import Membership
+from keycluster.cluster.types import NodeId
+from keycluster.node.consensus.disk_space import FLOOR_BYTES, MEASURE_EVERY_S, DiskSpaceMonitor
+from keycluster.node.consensus.store_executor import StoreExecutor
+
+N1, N2, N3, LEARNER = (NodeId(name) for name in ("n1", "n2", "n3", "n4"))
+FULL, ROOMY = RoomLeft(FLOOR_BYTES - 1), RoomLeft(FLOOR_BYTES)
+
+
+class FillingDisk:
+    """Has as much room as the test says."""
+
+    def __init__(self) -> None:
+        self.bytes_free = FLOOR_BYTES
+
+    async def run(self, work):
+        return work()
+
+    def free(self, folder: Path) -> int:
+        return self.bytes_free
+
+
+class Voter:
+    """One node of three voters and a learner."""
+
+    def __init__(self, *, version: int = 2) -> None:
+        self.disk = FillingDisk()
+        self.sent: list[tuple[NodeId, RoomLeft]] = []
+        self.room = DiskSpaceMonitor(
+            node=N1,
+            work=StoreExecutor(cast(Disk, self.disk), Path()),
+            membership=lambda: Membership(voters=(N1, N2, N3), learners=(LEARNER,)),
+            region_version=lambda: version,
+            connected=lambda: [N2, LEARNER],
+            send=lambda peer, left: self.sent.append((peer, left)),
+        )
+
+
+def test_the_region_grows_while_a_majority_has_room() -> None:
+    """One full disk delays nobody. With a second one no write might be stored any more. Learners don't count."""
+    voter = Voter()
+    for member, left, may_grow in (
+        (N2, FULL, True),
+        (LEARNER, FULL, True),
+        (N3, FULL, False),
+        (N3, ROOMY, True),
+    ):
+        voter.room.be_told(member, left)
+        assert voter.room.may_grow() is may_grow
+        assert (voter.room.warning() is None) is may_grow
+
+
+def test_the_warning_names_the_full_disks() -> None:
+    """Whoever reads it knows where to make room."""
+    voter = Voter()
+    voter.room.be_told(N3, FULL)
+    voter.room.be_told(N2, FULL)
+    warning = voter.room.warning()
+    assert warning is not None
+    assert "n2, n3" in warning
+
+
+def test_an_older_region_knows_no_floor() -> None:
+    """Its nodes don't tell each other, and couldn't read the refusal."""
+    voter = Voter(version=1)
+    voter.room.be_told(N2, FULL)
+    voter.room.be_told(N3, FULL)
+    assert voter.room.may_grow()
+
+
+async def test_members_are_told_regularly(nursery: trio.Nursery, autojump_clock: trio.testing.MockClock) -> None:
+    """All of them, so that a new leader knows at once."""
+    voter = Voter()
+    await nursery.start(voter.room.run)
+    await trio.testing.wait_all_tasks_blocked()
+    assert voter.sent == [(N2, ROOMY), (LEARNER, ROOMY)]
+    voter.disk.bytes_free = 5
+    await trio.sleep(MEASURE_EVERY_S * 1.5)
+    assert voter.sent[2:] == [(N2, RoomLeft(5)), (LEARNER, RoomLeft(5))]
+    older = Voter(version=1)
+    await nursery.start(older.room.run)
+    await trio.testing.wait_all_tasks_blocked()
+    assert older.sent == []
