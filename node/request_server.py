@@ -33,8 +33,8 @@ from keycluster.node.audit.use_reports import KeyUseReporter
 from keycluster.node.config import ListenerConfig, NodeConfig
 from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.key_stores.sessions import KeyStoreSessions
-from keycluster.node.operations.admin import OperatorCall
-from keycluster.node.operations.node_context import CACHE_BYTES_MAX, NodeContext
+from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX, NodeContext
+from keycluster.node.operations.handlers.admin import OperatorCall
 from keycluster.node.shared_counters import ALONE, SharedCounters
 from keycluster.node.system.suspension import WatchedClock
 

@@ -34,7 +34,7 @@ from keycluster.node.key_stores.connector import KeyStoreConnector
 from keycluster.node.key_stores.deletions import HsmDeletions
 from keycluster.node.key_stores.monitor import KeyStoreMonitor
 from keycluster.node.membership.admission import Admitter
-from keycluster.node.operations.admin import AdminHandlers, AuditStatus, OperatorCall
+from keycluster.node.operations.handlers.admin import AdminHandlers, AuditStatus, OperatorCall
 from keycluster.node.request_server import AUDIT_FOLDER, RequestServer
 
 DELIVER_S_MAX: Final = 4.0

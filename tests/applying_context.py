@@ -17,10 +17,10 @@ from keycluster.cluster.schema.commands import Caller, CommandBody, Outcome, dec
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.cluster.types import ClusterTime, NodeId, RunningTime
 from keycluster.cluster.wire import operations as wire
-from keycluster.node.operations.handlers import HANDLERS, response_type
-from keycluster.node.operations.invocation import Invocation, carry_out
-from keycluster.node.operations.node_context import NodeContext
-from keycluster.node.operations.slow import NotComputedYet
+from keycluster.node.operations.framework.invocation import Invocation, carry_out
+from keycluster.node.operations.framework.node_context import NodeContext
+from keycluster.node.operations.framework.slow import NotComputedYet
+from keycluster.node.operations.registry import HANDLERS, response_type
 from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.context_on_memory import REGION, SeededEntropy, StillConsensus
 from tests.key_machine import KeyMachine

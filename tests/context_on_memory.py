@@ -46,9 +46,9 @@ from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex, NodeId, RunningTime
 from keycluster.cluster.wire.operations import Shape
 from keycluster.node.consensus.interface import MemberStatus, StateCache
-from keycluster.node.operations.handlers import HANDLERS
-from keycluster.node.operations.invocation import carry_out
-from keycluster.node.operations.node_context import CACHE_BYTES_MAX, NodeContext
+from keycluster.node.operations.framework.invocation import carry_out
+from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX, NodeContext
+from keycluster.node.operations.registry import HANDLERS
 
 REGION = "us-east-1"
 ACCOUNT = AccountId("123456789012")

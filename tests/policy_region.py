@@ -20,7 +20,7 @@ from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError
 from keycluster.cluster.wire.operations import CreateKeyRequest, Shape
-from keycluster.node.operations.handlers import response_type
+from keycluster.node.operations.registry import response_type
 from tests.applying_context import ApplyingContext
 from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.identity_machine import IdentityMachine, trust_policy

@@ -4,7 +4,7 @@ The functions that decide about real requests decide here too. What policies may
 sends it, from its action and its resource. The asker may say more (`SimulatedAction`). All else is as in the plainest
 request of its kind, sent now, from the asker's own address and connection.
 
-Whether the asker may know the answer is the caller's to check (`node/operations/simulated_access.py`).
+Whether the asker may know the answer is the caller's to check (`node/operations/handlers/simulated_access.py`).
 """
 
 from collections.abc import Mapping

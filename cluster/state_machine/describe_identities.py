@@ -60,7 +60,8 @@ def session_description(session: AccessKeyRecord) -> access.RoleSession:
     )
 
 
-# What follows has a secret. It is sealed here, in Base64, and the node that was asked opens it (`identity_writes.py`).
+# What follows has a secret. It is sealed here, in Base64, and the node that was asked opens it
+# (`node/operations/handlers/identity_writes.py`).
 
 
 def new_access_key(user: UserRecord, access_key: AccessKeyRecord) -> iam.CreateAccessKeyResponse:

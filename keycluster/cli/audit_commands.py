@@ -14,10 +14,10 @@ from keycluster.cli.output import CommandFailed, Output, printable
 from keycluster.cli.trail_files import MISTAKEN, add_places, listing, open_sources, readings, word
 
 if TYPE_CHECKING:
-    from keycluster.node.audit.reading.events import Event
-    from keycluster.node.audit.reading.files import Period
-    from keycluster.node.audit.reading.query import MatchedRecord, Query
-    from keycluster.node.audit.reading.sources import Source
+    from keycluster.node.audit_tools.reading.events import Event
+    from keycluster.node.audit_tools.reading.files import Period
+    from keycluster.node.audit_tools.reading.query import MatchedRecord, Query
+    from keycluster.node.audit_tools.reading.sources import Source
 
 COLUMNS: Final = ("TIME", "OPERATION", "KEY", "ACCOUNT", "CALLER", "ACCESS KEY", "FROM", "ERROR")
 ROWS: Final = 1_000
@@ -73,8 +73,8 @@ SUBCOMMANDS: Final[tuple[Add, ...]] = (_add_query, audit_verify.add_to)
 
 
 def _query(options: argparse.Namespace, output: Output) -> int:
-    from keycluster.node.audit.reading.files import list_files
-    from keycluster.node.audit.reading.query import search
+    from keycluster.node.audit_tools.reading.files import list_files
+    from keycluster.node.audit_tools.reading.query import search
 
     question = _question(options)
     limit = options.limit if output.json else options.limit or ROWS
@@ -105,9 +105,14 @@ def _query(options: argparse.Namespace, output: Output) -> int:
 
 def _question(options: argparse.Namespace) -> "Query":
     """Raises CommandFailed for filters that no record can match."""
-    from keycluster.node.audit.reading.catalogue import WRITES
-    from keycluster.node.audit.reading.filters import NeverMatches, caller_named, error_codes_named, operations_named
-    from keycluster.node.audit.reading.query import Query
+    from keycluster.node.audit_tools.reading.catalogue import WRITES
+    from keycluster.node.audit_tools.reading.filters import (
+        NeverMatches,
+        caller_named,
+        error_codes_named,
+        operations_named,
+    )
+    from keycluster.node.audit_tools.reading.query import Query
 
     parsers = (("caller", caller_named), ("operation", operations_named), ("error", error_codes_named))
     for option, parse in parsers:
@@ -131,7 +136,7 @@ def _question(options: argparse.Namespace) -> "Query":
 
 def _check_key(name: str) -> None:
     """Called after a search without results: the record of a refused call has whatever its caller sent as a key."""
-    from keycluster.node.audit.reading.filters import NeverMatches, check_key_name
+    from keycluster.node.audit_tools.reading.filters import NeverMatches, check_key_name
 
     try:
         check_key_name(name)
@@ -141,9 +146,9 @@ def _check_key(name: str) -> None:
 
 def _with_sessions(question: "Query", sources: "Sequence[Source]", unreadable: dict[str, str]) -> "Query":
     """Adds the sessions that the caller started, if it is an access key. Notes damaged files in `unreadable`."""
-    from keycluster.node.audit.reading.files import ALWAYS, Period, list_files
-    from keycluster.node.audit.reading.filters import caller_named
-    from keycluster.node.audit.reading.sessions import sessions_started_by
+    from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files
+    from keycluster.node.audit_tools.reading.filters import caller_named
+    from keycluster.node.audit_tools.reading.sessions import sessions_started_by
 
     access_key_id = question.caller and caller_named(question.caller).access_key_id
     if not access_key_id:
@@ -169,7 +174,7 @@ def _notes(question: "Query", events: "Sequence[Event]", *, has_more: bool) -> I
 
 
 def _period(begin: datetime | None, end: datetime | None) -> "Period":
-    from keycluster.node.audit.reading.files import ALWAYS, Period
+    from keycluster.node.audit_tools.reading.files import ALWAYS, Period
 
     period = Period(begin or ALWAYS.begin, end or ALWAYS.end)
     if period.begin >= period.end:

@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
     from keycluster import KeyClient
-    from keycluster.node.audit.checking.head import TrailHead
-    from keycluster.node.audit.checking.report import Report
-    from keycluster.node.audit.checking.serve import TrailServer
-    from keycluster.node.audit.reading.sources import Source
+    from keycluster.node.audit_tools.checking.head import TrailHead
+    from keycluster.node.audit_tools.checking.report import Report
+    from keycluster.node.audit_tools.checking.serve import TrailServer
+    from keycluster.node.audit_tools.reading.sources import Source
 
 HEADS_PER_PAGE: Final = 1000
 KEY_BYTES_MAX: Final = 65_536
@@ -90,8 +90,8 @@ def _add_files(parser: argparse.ArgumentParser) -> None:
 
 
 def _verify(options: argparse.Namespace, output: Output) -> int:
-    from keycluster.node.audit.checking.files import TrailFiles
-    from keycluster.node.audit.checking.trail import check_trail
+    from keycluster.node.audit_tools.checking.files import TrailFiles
+    from keycluster.node.audit_tools.checking.trail import check_trail
 
     head = _read_head(options.head)
     with open_sources(options.places) as sources:
@@ -160,7 +160,7 @@ def _verdict(report: "Report", *, is_pinned: bool, is_noted: bool) -> Iterator[s
 
 
 def _read_head(file: str | None) -> "TrailHead | None":
-    from keycluster.node.audit.checking.head import HEAD_BYTES_MAX, HeadMalformed, decode_head
+    from keycluster.node.audit_tools.checking.head import HEAD_BYTES_MAX, HeadMalformed, decode_head
 
     if file is None:
         return None
@@ -175,8 +175,8 @@ def _public_keys(
     options: argparse.Namespace, sources: "Sequence[Source]", head: "TrailHead | None" = None
 ) -> "dict[str, RSAPublicKey]":
     """The keys that may have signed: those that the user names or a witness noted, else the trail's own."""
-    from keycluster.node.audit.checking.digest_files import InvalidPublicKey, load_public_keys
-    from keycluster.node.audit.checking.files import public_keys
+    from keycluster.node.audit_tools.checking.digest_files import InvalidPublicKey, load_public_keys
+    from keycluster.node.audit_tools.checking.files import public_keys
 
     named: dict[str, bytes] = {}
     if options.public_key is not None:
@@ -211,8 +211,8 @@ def _progress(output: Output) -> Iterator[Callable[[int, int], object]]:
 
 
 def _head(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.node.audit.checking.head import NotedDigest, TrailHead
     from keycluster.node.audit.digests.signing_key import to_pem
+    from keycluster.node.audit_tools.checking.head import NotedDigest, TrailHead
 
     region = read_region(endpoints_file(options), options.region).region
 
@@ -237,8 +237,8 @@ def _head(options: argparse.Namespace, output: Output) -> None:
 def _serve(options: argparse.Namespace, output: Output) -> None:
     import secrets
 
-    from keycluster.node.audit.checking.serve import TrailServer
     from keycluster.node.audit.digests.signing_key import encode_public_key
+    from keycluster.node.audit_tools.checking.serve import TrailServer
 
     with open_sources(options.places) as sources:
         keys = _public_keys(options, sources)
@@ -254,7 +254,7 @@ def _serve(options: argparse.Namespace, output: Output) -> None:
 
 
 def _tell_how_to_ask(server: "TrailServer", output: Output) -> None:
-    from keycluster.node.audit.checking.serve import HOST
+    from keycluster.node.audit_tools.checking.serve import HOST
 
     trails = list(server.trails())
     endpoint = f"http://{HOST}:{server.server_port}"

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from keycluster import KeyClient
     from keycluster.cli.replay_report import Review
     from keycluster.cluster.wire.admin import DescribeRestoreResponse
-    from keycluster.node.audit.replay.plan import Task
+    from keycluster.node.audit_tools.replay.plan import Task
 
 CALLS_IN_FLIGHT: Final = 16
 KEY_BYTES_MAX: Final = 65_536
@@ -87,7 +87,7 @@ def _confirm(options: argparse.Namespace) -> None:
 
 
 def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
-    from keycluster.node.audit.replay.plan import Status
+    from keycluster.node.audit_tools.replay.plan import Status
 
     if options.replay and output.json and not options.yes:
         raise CommandFailed("--replay with --json needs --yes", status=MISTAKEN)
@@ -120,10 +120,10 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
 def _review(options: argparse.Namespace) -> "Review":
     """Reads the writes since the backup, and plans the replay."""
     from keycluster.cli.replay_report import Review
-    from keycluster.node.audit.checking.coverage import check_coverage
-    from keycluster.node.audit.reading.files import ALWAYS, Period, list_files
-    from keycluster.node.audit.replay.plan import MARGIN, plan_replay
-    from keycluster.node.audit.replay.writes import read_writes
+    from keycluster.node.audit_tools.checking.coverage import check_coverage
+    from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files
+    from keycluster.node.audit_tools.replay.plan import MARGIN, plan_replay
+    from keycluster.node.audit_tools.replay.writes import read_writes
 
     restore = with_client(options, lambda client: client.describe_restore(timeout=options.timeout))
     backup_time, restore_time = _times(restore, options.since)
@@ -181,8 +181,8 @@ def _times(restore: "DescribeRestoreResponse", since: datetime | None) -> tuple[
 def _public_keys(options: argparse.Namespace, restore: "DescribeRestoreResponse") -> "dict[str, RSAPublicKey]":
     """Never the key that the trail brings along: whoever can write to the store could sign records with their own."""
     from keycluster.cli.text_files import read_text_file
-    from keycluster.node.audit.checking.digest_files import InvalidPublicKey, load_public_keys
     from keycluster.node.audit.digests.signing_key import to_pem
+    from keycluster.node.audit_tools.checking.digest_files import InvalidPublicKey, load_public_keys
 
     contents = [] if restore.public_key is None else [to_pem(restore.public_key)]
     if options.public_key is not None:
@@ -234,7 +234,7 @@ def _send(options: argparse.Namespace, tasks: "Sequence[Task]", *, dry_run: bool
 
 async def _send_one(client: "KeyClient", task: "Task", *, dry_run: bool, seconds_max: float) -> None:
     from keycluster import errors
-    from keycluster.node.audit.replay.plan import Status
+    from keycluster.node.audit_tools.replay.plan import Status
 
     step = task.step
     try:

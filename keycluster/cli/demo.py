@@ -30,9 +30,9 @@ from keycluster import KeyClient, errors
 from keycluster.cli.dev_folder import OBJECTS
 from keycluster.cli.main import INTERRUPTED
 from keycluster.cli.trail_files import ReadProgress
-from keycluster.node.audit.reading.files import list_files
-from keycluster.node.audit.reading.query import MatchedRecord, Query, search
-from keycluster.node.audit.reading.sources import DirectorySource
+from keycluster.node.audit_tools.reading.files import list_files
+from keycluster.node.audit_tools.reading.query import MatchedRecord, Query, search
+from keycluster.node.audit_tools.reading.sources import DirectorySource
 
 REGION = "us-east-1"
 FILE_BYTES = 64 * 1024 * 1024

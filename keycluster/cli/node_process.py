@@ -32,7 +32,7 @@ from keycluster.node.consensus.peers import RejectedByPeer
 from keycluster.node.data_directory import Stores, holds_node, lock_data, open_stores
 from keycluster.node.identity.seal_source import open_seal, seal_warning
 from keycluster.node.identity.sealing import NodeSecrets, Seal, SealError, open_secrets
-from keycluster.node.operations.node_context import CACHE_BYTES_MAX
+from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX
 from keycluster.node.run import Node
 from keycluster.node.system.children import RealChildren, outlive_children
 from keycluster.node.system.hardening import Hardening

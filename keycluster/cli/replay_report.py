@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from keycluster.cli.output import Output, printable
 from keycluster.cluster.schema.replay_commands import Revocation
-from keycluster.node.audit.checking.coverage import Gap
-from keycluster.node.audit.replay.effects import Effect
-from keycluster.node.audit.replay.plan import Status, Task, Write
+from keycluster.node.audit_tools.checking.coverage import Gap
+from keycluster.node.audit_tools.replay.effects import Effect
+from keycluster.node.audit_tools.replay.plan import Status, Task, Write
 
 COLUMNS: Final = ("TIME", "ACCOUNT", "CALLER", "OPERATION", "TARGET", "EFFECT", "SIGNED", "STATUS", "EVENT")
 TARGET_CHARACTERS_MAX: Final = 80

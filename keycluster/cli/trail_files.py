@@ -12,8 +12,8 @@ from keycluster.cli.progress import Show, file_progress
 
 if TYPE_CHECKING:
     from keycluster.cluster.environment import Bucket
-    from keycluster.node.audit.reading.files import TrailFile
-    from keycluster.node.audit.reading.sources import Source
+    from keycluster.node.audit_tools.reading.files import TrailFile
+    from keycluster.node.audit_tools.reading.sources import Source
 
 ACCOUNT: Final = re.compile("[0-9]{12}")
 MISTAKEN: Final = 2
@@ -48,7 +48,7 @@ def parse_place(text: str) -> "Path | Bucket":
 @contextmanager
 def open_sources(places: "Sequence[Path | Bucket]") -> "Iterator[list[Source]]":
     """Where the files are. Raises CommandFailed if one of the places has no trail: an empty answer would mislead."""
-    from keycluster.node.audit.reading.sources import SourceFailed, folders_in
+    from keycluster.node.audit_tools.reading.sources import SourceFailed, folders_in
 
     found: list[Source] = []
     for folder in (place for place in places if isinstance(place, Path)):
@@ -67,8 +67,8 @@ def open_sources(places: "Sequence[Path | Bucket]") -> "Iterator[list[Source]]":
 @contextmanager
 def _open_buckets(buckets: "Sequence[Bucket]") -> "Iterator[list[Source]]":
     from keycluster.cluster.environment import ObjectStoreUnfit
-    from keycluster.node.audit.reading.buckets import BucketSource, event_loop
-    from keycluster.node.audit.reading.sources import ROOT
+    from keycluster.node.audit_tools.reading.buckets import BucketSource, event_loop
+    from keycluster.node.audit_tools.reading.sources import ROOT
     from keycluster.node.system.environment import read_bucket
 
     try:

@@ -13,9 +13,9 @@ from keycluster.cli.output import CommandFailed, Output, printable, reason
 from keycluster.cli.trail_files import ReadProgress, account, add_places, listing, open_sources, readings
 
 if TYPE_CHECKING:
-    from keycluster.node.audit.reading.lifecycles import Month
-    from keycluster.node.audit.reading.prices import Bill, Prices
-    from keycluster.node.audit.reading.usage import Usage
+    from keycluster.node.audit_tools.reading.lifecycles import Month
+    from keycluster.node.audit_tools.reading.prices import Bill, Prices
+    from keycluster.node.audit_tools.reading.usage import Usage
 
 COLUMNS: Final = (
     "account", "month", "kind", "region", "key", "item", "quantity", "refused", "free", "amount", "currency",
@@ -41,7 +41,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 
 def _month(text: str) -> "Month":
-    from keycluster.node.audit.reading.lifecycles import Month
+    from keycluster.node.audit_tools.reading.lifecycles import Month
 
     try:
         return Month.parse(text)
@@ -50,10 +50,10 @@ def _month(text: str) -> "Month":
 
 
 def _usage(options: argparse.Namespace, output: Output) -> int:
-    from keycluster.node.audit.reading.files import ALWAYS, DATED, Period, list_files
-    from keycluster.node.audit.reading.prices import make_bill
-    from keycluster.node.audit.reading.restores import find_restores
-    from keycluster.node.audit.reading.usage import count_usage
+    from keycluster.node.audit_tools.reading.files import ALWAYS, DATED, Period, list_files
+    from keycluster.node.audit_tools.reading.prices import make_bill
+    from keycluster.node.audit_tools.reading.restores import find_restores
+    from keycluster.node.audit_tools.reading.usage import count_usage
 
     prices = None if options.prices is None else _prices(options.prices)
     with open_sources(options.places) as sources:
@@ -87,7 +87,7 @@ def _usage(options: argparse.Namespace, output: Output) -> int:
 
 
 def _prices(path: Path) -> "Prices":
-    from keycluster.node.audit.reading.prices import PricesMalformed, load_prices
+    from keycluster.node.audit_tools.reading.prices import PricesMalformed, load_prices
 
     try:
         return load_prices(path)

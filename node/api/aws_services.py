@@ -28,7 +28,7 @@ from keycluster.node.api.route import Route
 from keycluster.node.api.sigv4 import SERVICE, Verifier
 from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.digests import cloudtrail_api
-from keycluster.node.operations.credential import Credential
+from keycluster.node.operations.caches.credential import Credential
 
 TARGET_PREFIX: Final = b"TrentService."
 FORM: Final = b"application/x-www-form-urlencoded"

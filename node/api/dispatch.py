@@ -66,16 +66,16 @@ from keycluster.node.audit.resources import find_resources, names_other_account
 from keycluster.node.audit.spool_capacity import SpoolCapacity
 from keycluster.node.consensus.interface import NoLeader, NotSettledYet
 from keycluster.node.key_stores.sessions import KeyStoreSessions
-from keycluster.node.operations.admin import OperatorCall
-from keycluster.node.operations.ask_store import KeyStoreRequest
-from keycluster.node.operations.credential import Credential
-from keycluster.node.operations.handlers import HANDLERS, request_type
-from keycluster.node.operations.identity_writes import caller_answered, caller_of, with_secret
-from keycluster.node.operations.invocation import Invocation, carry_out, check_write
-from keycluster.node.operations.node_context import NodeContext
-from keycluster.node.operations.refusal_reasons import EXPLAINABLE, reason_for
-from keycluster.node.operations.slow import NotComputedYet
-from keycluster.node.operations.trails import TRAIL_HANDLERS
+from keycluster.node.operations.caches.credential import Credential
+from keycluster.node.operations.framework.invocation import Invocation, carry_out, check_write
+from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
+from keycluster.node.operations.framework.node_context import NodeContext
+from keycluster.node.operations.framework.refusal_reasons import EXPLAINABLE, reason_for
+from keycluster.node.operations.framework.slow import NotComputedYet
+from keycluster.node.operations.handlers.admin import OperatorCall
+from keycluster.node.operations.handlers.identity_writes import caller_answered, caller_of, with_secret
+from keycluster.node.operations.handlers.trails import TRAIL_HANDLERS
+from keycluster.node.operations.registry import HANDLERS, request_type
 from keycluster.node.shared_counters import ALONE, SharedCounters
 from keycluster.node.system.suspension import WatchedClock
 

@@ -30,7 +30,7 @@ from keycluster.cluster.wire.frames import (
     verify_proof,
 )
 from keycluster.node.api.dispatch import NOT_ACTIVE_TEXT
-from keycluster.node.operations.credential import Credential
+from keycluster.node.operations.caches.credential import Credential
 
 WRONG_PROOF_TEXT: Final = "The proof does not match: check the secret access key."
 NOT_CURRENT_TEXT: Final = "This node can't tell at the moment whether the access key is good. Try another node."

@@ -65,8 +65,8 @@ from keycluster.node.api.store_calls import StoreCall, answer_of, together
 from keycluster.node.audit.call_result import CallResult, without_trace
 from keycluster.node.audit.gate import Gate, Released
 from keycluster.node.audit.record import JOIN, LOG_IN, RequestOrigin
-from keycluster.node.operations.credential import Credential
-from keycluster.node.operations.node_context import NodeContext
+from keycluster.node.operations.caches.credential import Credential
+from keycluster.node.operations.framework.node_context import NodeContext
 from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
 from keycluster.node.shared_counters import ALONE, SharedCounters
 from keycluster.node.system.suspension import WatchedClock

@@ -10,10 +10,10 @@ from keycluster.cluster.schema.operations import Operation, Plane
 from keycluster.cluster.types import Instant, RunningTime
 from keycluster.cluster.wire.errors import KmsError, ValidationException
 from keycluster.node.audit.call_result import CallDetails
-from keycluster.node.operations.admin import OperatorCall
-from keycluster.node.operations.ask_store import KeyStoreRequest
-from keycluster.node.operations.handlers import response_type
-from keycluster.node.operations.invocation import Handler
+from keycluster.node.operations.framework.invocation import Handler
+from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
+from keycluster.node.operations.handlers.admin import OperatorCall
+from keycluster.node.operations.registry import response_type
 
 OperatorHandler = Callable[[OperatorCall], Awaitable[msgspec.Struct]]
 

@@ -1,4 +1,4 @@
-"""Shares out the threads for what handlers can't compute on the event loop (`node/operations/slow.py`).
+"""Shares out the threads for what handlers can't compute on the event loop (`node/operations/framework/slow.py`).
 
 There are as many threads for each cost as the machine has cores. An account gets all but one, so another account's work
 begins at once, and a core is left for the loop. Several busy accounts take turns.
@@ -15,7 +15,7 @@ import trio
 
 from keycluster.cluster.environment import Helpers
 from keycluster.cluster.wire.errors import ThrottlingException
-from keycluster.node.operations.slow import Cost, NotComputedYet
+from keycluster.node.operations.framework.slow import Cost, NotComputedYet
 from keycluster.node.quota import THROTTLED_TEXT
 from keycluster.node.shared_counters import ALONE, SharedCounters
 

@@ -28,8 +28,8 @@ from keycluster.node.api.route import PendingRequest, RequestOptions
 from keycluster.node.audit.call_result import CallResult
 from keycluster.node.key_stores.refusals import as_modelled, error_of_refusal, may_succeed_elsewhere, unreachable
 from keycluster.node.key_stores.sessions import KeyStoreSessions, NoHsmReady, NoHsmResponse
-from keycluster.node.operations.ask_store import KeyStoreRequest
-from keycluster.node.operations.node_context import NodeContext
+from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
+from keycluster.node.operations.framework.node_context import NodeContext
 
 USE_S_MAX: Final = 1.0
 """How long an HSM may take to use a key. Then the next one is asked. A use takes under a millisecond, but a thousand

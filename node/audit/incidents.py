@@ -1,6 +1,7 @@
 """Records the incidents that affect the trail itself, and has them signed without waiting for the next digest.
 
-`apply` notes them (`cluster/state_machine/apply_spools.py`); `audit verify` reads them (`checking/incidents.py`).
+`apply` notes them (`cluster/state_machine/apply_spools.py`); `audit verify` reads them
+(`node/audit_tools/checking/incidents.py`).
 """
 
 from hashlib import sha256

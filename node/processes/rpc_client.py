@@ -10,8 +10,8 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.errors import ThrottlingException, error_of
 from keycluster.node.actors import PendingReply
 from keycluster.node.consensus.interface import NoLeader
-from keycluster.node.operations.admin import OperatorCall
-from keycluster.node.operations.handlers import response_type
+from keycluster.node.operations.handlers.admin import OperatorCall
+from keycluster.node.operations.registry import response_type
 from keycluster.node.processes.link import Link
 from keycluster.node.processes.messages import Administer, Admit, Answered, Asked, GivenUp, Question, ToMember, ToServer
 from keycluster.node.quota import THROTTLED_TEXT

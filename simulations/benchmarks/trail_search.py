@@ -24,13 +24,13 @@ from keycluster.cluster.types import SECOND
 from keycluster.node.audit import packing
 from keycluster.node.audit.frames import encode_frame
 from keycluster.node.audit.packing import ChainHead
-from keycluster.node.audit.reading.files import TrailFile, list_files
-from keycluster.node.audit.reading.lifecycles import Month
-from keycluster.node.audit.reading.query import Query
-from keycluster.node.audit.reading.query import search as search_trail
-from keycluster.node.audit.reading.sources import DirectorySource
-from keycluster.node.audit.reading.usage import count_usage
 from keycluster.node.audit.record import AuditRecord, RequestOrigin
+from keycluster.node.audit_tools.reading.files import TrailFile, list_files
+from keycluster.node.audit_tools.reading.lifecycles import Month
+from keycluster.node.audit_tools.reading.query import Query
+from keycluster.node.audit_tools.reading.query import search as search_trail
+from keycluster.node.audit_tools.reading.sources import DirectorySource
+from keycluster.node.audit_tools.reading.usage import count_usage
 
 ACCOUNT: Final = "111122223333"
 REGION: Final = "us-east-1"

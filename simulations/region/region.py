@@ -35,8 +35,8 @@ from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.membership.bootstrap import found_region
 from keycluster.node.membership.join_token import JoinToken, parse_join_token
 from keycluster.node.membership.joining import JoinFailed, join_region
-from keycluster.node.operations.admin import OperatorCall
-from keycluster.node.operations.handlers import request_type
+from keycluster.node.operations.handlers.admin import OperatorCall
+from keycluster.node.operations.registry import request_type
 from keycluster.node.release import THIS_RELEASE
 from keycluster.simulations.disk import CrashDisk
 from keycluster.simulations.region.checks.logs import captured_logs

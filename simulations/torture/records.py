@@ -18,10 +18,10 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.store.state import FILE_NAME
 from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
 from keycluster.node.audit.frames import Damage, parse_segment_name, read_segment
-from keycluster.node.audit.reading.events import Event
-from keycluster.node.audit.reading.files import DamagedFile, TrailFile, list_files, read_each
-from keycluster.node.audit.reading.sources import DirectorySource
 from keycluster.node.audit.stores import OBJECTS_FOLDER
+from keycluster.node.audit_tools.reading.events import Event
+from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile, list_files, read_each
+from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.node.config import NodeConfig
 from keycluster.node.data_directory import STATE_FOLDER
 from keycluster.node.request_server import AUDIT_FOLDER

@@ -22,7 +22,7 @@ from keycluster.client.key_client import KeyClient
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.cluster.types import SECOND
-from keycluster.node.audit.reading.files import DamagedFile
+from keycluster.node.audit_tools.reading.files import DamagedFile
 from keycluster.node.config import load_config
 from keycluster.simulations.checkers.check import check_all
 from keycluster.simulations.checkers.history import History

@@ -10,11 +10,11 @@ import trio
 
 from keycluster.cli.main import main
 from keycluster.cluster.environment import Bucket
-from keycluster.node.audit.reading.sources import DirectorySource, Span
+from keycluster.node.audit_tools.reading.sources import DirectorySource, Span
 from keycluster.node.system.bucket import S3Bucket
 from tests.context_on_memory import ACCOUNT
-from tests.node.audit.checking.aws_cli import assert_valid, serving
-from tests.node.audit.checking.small_trail import SmallTrail, logs
+from tests.node.audit_tools.checking.aws_cli import assert_valid, serving
+from tests.node.audit_tools.checking.small_trail import SmallTrail, logs
 from tests.node.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
 
 PLACE = Bucket("trail", "kms")

@@ -34,8 +34,8 @@ from keycluster.node.membership.bootstrap import found_region
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.membership.joining import join_region
 from keycluster.node.membership.token_issue import join_token_text, new_join_token
-from keycluster.node.operations.invocation import Invocation
-from keycluster.node.operations.writes import create_key
+from keycluster.node.operations.framework.invocation import Invocation
+from keycluster.node.operations.handlers.writes import create_key
 from keycluster.node.release import THIS_RELEASE, Release
 from keycluster.node.run import Node
 from keycluster.node.system.environment import real_environment

@@ -12,10 +12,10 @@ import pytest
 import trio
 
 from keycluster import KeyClient, errors
-from keycluster.node.audit.reading.events import decode_events
-from keycluster.node.audit.reading.files import list_files
-from keycluster.node.audit.reading.sources import DirectorySource
 from keycluster.node.audit.spool_capacity import SPOOL_BYTES_MAX
+from keycluster.node.audit_tools.reading.events import decode_events
+from keycluster.node.audit_tools.reading.files import list_files
+from keycluster.node.audit_tools.reading.sources import DirectorySource
 from tests.full import FULL
 from tests.region.machines import Machines
 

@@ -53,7 +53,7 @@ WITH_ALIAS = {
 """A command that succeeds for each argument that names a key, in an order that works."""
 NOT_LOOKED_UP = {
     "hsm keys delete KEY": "a key in an HSM has no alias",
-    "audit query --key": "it reads files without a region; tests/node/audit/reading has its aliases",
+    "audit query --key": "it reads files without a region; tests/node/audit_tools/reading has its aliases",
 }
 KINDS = {"aes": "", "external": "--origin external", "p256": "--spec p256", "hmac": "--spec HMAC_256"}
 

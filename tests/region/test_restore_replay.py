@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from keycluster.cluster.schema.operations import OPERATIONS
-from keycluster.node.audit.reading.catalogue import WRITES
+from keycluster.node.audit_tools.reading.catalogue import WRITES
 from tests.region.every_write import ACCOUNT, DROPPED_URL, KEPT_URL, Scene
 from tests.region.machines import WAIT_S_MAX, Machines
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from tests.full import FULL
-from tests.node.audit.checking.aws_cli import AWS, NOWHERE_ELSE, assert_valid, serving
+from tests.node.audit_tools.checking.aws_cli import AWS, NOWHERE_ELSE, assert_valid, serving
 from tests.node.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
 from tests.region.machines import WAIT_S_MAX, Machines
 from tests.region.test_validate_logs import wait_for

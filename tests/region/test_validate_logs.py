@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from keycluster.node.audit.reading.sources import DIGESTS, folders_in, spans_of
+from keycluster.node.audit_tools.reading.sources import DIGESTS, folders_in, spans_of
 from tests.full import FULL
-from tests.node.audit.checking.aws_cli import assert_valid, serving
+from tests.node.audit_tools.checking.aws_cli import assert_valid, serving
 from tests.node.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
 from tests.region.machines import WAIT_S_MAX, Machines
 

@@ -37,7 +37,7 @@ from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import KeyId, LogIndex, NodeId
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.operations.handlers import request_type
+from keycluster.node.operations.registry import request_type
 from keycluster.node.system.environment import RealDisk
 from tests.applying_context import ApplyingContext
 

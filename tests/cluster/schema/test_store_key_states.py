@@ -12,7 +12,7 @@ from keycluster.cluster.schema.key_store_commands import DisconnectCustomKeyStor
 from keycluster.cluster.schema.operations import OPERATIONS, Plane, check_key
 from keycluster.cluster.schema.records import KeyRecord, KeyState
 from keycluster.cluster.wire.errors import DryRunOperationException, KmsError
-from keycluster.node.operations.handlers import request_type
+from keycluster.node.operations.registry import request_type
 from tests.applying_context import ApplyingContext
 from tests.cluster.schema.test_key_states import AWS_TABLE as OWN_KEYS
 from tests.key_material import material_of

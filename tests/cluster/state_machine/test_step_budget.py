@@ -13,7 +13,7 @@ from keycluster.cluster.schema.identity_commands import (
     UpdateAssumeRolePolicy,
 )
 from keycluster.cluster.state_machine.row_charges import costly_policies, is_surveyed
-from keycluster.node.operations import policy_warnings
+from keycluster.node.operations.handlers import policy_warnings
 from tests.context_on_memory import ACCOUNT
 from tests.expensive_requests import NAME, SHAPES, SPELLINGS, deny, document, largest
 from tests.identity_machine import IdentityMachine, trust_policy

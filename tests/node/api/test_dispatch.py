@@ -46,9 +46,9 @@ from keycluster.node.api.route import PendingRequest, RequestOptions
 from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.consensus.interface import NoLeader
-from keycluster.node.operations.hot_key import CachedKey
-from keycluster.node.operations.identities import IDENTITY_HANDLERS
-from keycluster.node.operations.invocation import AuthorisationSkipped, Invocation, carry_out
+from keycluster.node.operations.caches.cached_key import CachedKey
+from keycluster.node.operations.framework.invocation import AuthorisationSkipped, Invocation, carry_out
+from keycluster.node.operations.registry import IDENTITY_HANDLERS
 from tests.context_on_memory import OTHER_ACCOUNT
 from tests.node.api.region import ACCESS_KEY, KeptByHand, Region, pass_out
 

@@ -30,8 +30,8 @@ from keycluster.node.api.route import Route
 from keycluster.node.api.unsigned import ANONYMOUS
 from keycluster.node.audit.cloudtrail import CloudTrailWriter, render
 from keycluster.node.identity.session_token import session_token
-from keycluster.node.operations.handlers import request_type
-from keycluster.node.operations.invocation import Invocation
+from keycluster.node.operations.framework.invocation import Invocation
+from keycluster.node.operations.registry import request_type
 from tests.compiled.marks import interpreted_only
 from tests.context_on_memory import ACCOUNT, REGION
 from tests.node.api.aws_clients import connected, http, real_time, served

@@ -10,7 +10,7 @@ from keycluster.cluster.schema.identities import load_issuer
 from keycluster.cluster.schema.records import ONLY_ROW, RegionRecord, Table
 from keycluster.cluster.wire import admin
 from keycluster.node.identity.web_identity import verify_token
-from keycluster.node.operations.admin import AdminHandlers, OperatorCall
+from keycluster.node.operations.handlers.admin import AdminHandlers, OperatorCall
 from tests.context_on_memory import NOW, REGION
 from tests.node.api.region import Region
 from tests.token_issuer import AUDIENCE, URL, TokenIssuer, key_set

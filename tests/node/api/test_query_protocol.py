@@ -22,7 +22,7 @@ from keycluster.cluster.wire.strict import DUPLICATE_TEXT, StrictDecoder
 from keycluster.cluster.wire.sts import AssumeRoleRequest
 from keycluster.node.api.query_protocol import DEPTH_MAX, FIELDS_MAX, NUMBERING_TEXT, FormDecoder, read_form
 from keycluster.node.api.route import Route
-from keycluster.node.operations.handlers import request_type
+from keycluster.node.operations.registry import request_type
 from tests.node.api.botocore_query import OPERATIONS_OF_IDENTITIES, form_of, model_of
 
 T = TypeVar("T", bound=Shape)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from keycluster.cluster.schema.records import ONLY_ROW, Table
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import IncorrectKeyMaterialException, KmsError
-from keycluster.node.operations.refusal_reasons import WRONG_MATERIAL, reason_for
+from keycluster.node.operations.framework.refusal_reasons import WRONG_MATERIAL, reason_for
 from tests.context_on_memory import ACCOUNT
 from tests.node.api.aws_clients import real_time, served
 from tests.node.api.region import Region

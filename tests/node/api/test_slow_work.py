@@ -9,7 +9,7 @@ from keycluster.cluster.schema.records import ONLY_ROW, KeyState, Table
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.api.slow_work import LINE_MAX, THREADS_MAX, SlowWorkPool
-from keycluster.node.operations.slow import Cost, NotComputedYet
+from keycluster.node.operations.framework.slow import Cost, NotComputedYet
 from keycluster.node.system.helpers import RealHelpers
 from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.node.api.region import Region

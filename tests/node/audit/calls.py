@@ -15,7 +15,7 @@ from keycluster.node.identity.pki import to_pem
 from keycluster.node.identity.recovery_key import derive_recovery_key
 from tests.identity_machine import trust_policy, web_trust_policy
 from tests.node.audit.audited_node import OWNER, AuditedNode, key_policy
-from tests.node.operations.test_store_writes import PASSWORD, TenantContext
+from tests.node.operations.handlers.test_store_writes import PASSWORD, TenantContext
 from tests.policy_region import allow, policy
 from tests.token_issuer import AUDIENCE, URL, TokenIssuer, key_set
 from tests.usual_requests import fitting_key, usual_request

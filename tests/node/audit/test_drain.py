@@ -12,17 +12,17 @@ from keycluster.cluster.schema.records import MemberState, Table, load_member, r
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.audit.call_result import CallResult
-from keycluster.node.audit.checking.digest_files import load_public_keys
-from keycluster.node.audit.checking.files import TrailFiles, public_keys
-from keycluster.node.audit.checking.report import Report
-from keycluster.node.audit.checking.trail import check_trail
-from keycluster.node.audit.reading.sources import folders_in
 from keycluster.node.audit.record import RequestOrigin
+from keycluster.node.audit_tools.checking.digest_files import load_public_keys
+from keycluster.node.audit_tools.checking.files import TrailFiles, public_keys
+from keycluster.node.audit_tools.checking.report import Report
+from keycluster.node.audit_tools.checking.trail import check_trail
+from keycluster.node.audit_tools.reading.sources import folders_in
 from keycluster.node.membership import departures
 from keycluster.node.system.environment import real_environment
 from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.node.api.region import pass_out
-from tests.node.audit.checking.small_trail import records_in
+from tests.node.audit_tools.checking.small_trail import records_in
 from tests.node.region_in_process import ACCESS_KEY, ACCOUNT, RegionInProcess, region_in_process
 
 CALLER = Caller(ACCOUNT, "", ACCESS_KEY.access_key_id, 1, "192.0.2.1")

@@ -10,7 +10,7 @@ from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, rende
 from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.audit.recorder import AuditRecorder
 from tests.node.api.region import KeptAtOnce
-from tests.node.operations.test_store_writes import PASSWORD, TenantContext
+from tests.node.operations.handlers.test_store_writes import PASSWORD, TenantContext
 
 
 class Recorded(TenantContext):

@@ -9,12 +9,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keycluster.cluster.schema.operations import OPERATIONS
-from keycluster.node.audit.checking.record_chains import breaks_in, pieces_in
 from keycluster.node.audit.frames import encode_frame
 from keycluster.node.audit.packing import PackRequest, PackResult, pack
-from keycluster.node.audit.reading.events import decode_events
 from keycluster.node.audit.record import VERSION, AuditRecord, RecordedCaller, RequestOrigin
 from keycluster.node.audit.recorder import AuditRecorder
+from keycluster.node.audit_tools.checking.record_chains import breaks_in, pieces_in
+from keycluster.node.audit_tools.reading.events import decode_events
 from tests.node.api.region import KeptAtOnce
 
 ACCOUNT = "111122223333"

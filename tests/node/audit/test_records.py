@@ -12,10 +12,10 @@ from keycluster.cluster.authorisation.resources import is_resource
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.node.api.unsigned import anonymous_caller
 from keycluster.node.audit import copies
-from keycluster.node.audit.reading.events import decode_event
 from keycluster.node.audit.record import LOG_IN, RequestOrigin
 from keycluster.node.audit.spool_capacity import SpoolCapacity
-from keycluster.node.operations.handlers import request_type
+from keycluster.node.audit_tools.reading.events import decode_event
+from keycluster.node.operations.registry import request_type
 from tests.identity_machine import trust_policy
 from tests.node.audit.audited_node import GUEST, OWNER, SOURCE, THIRD, arns, audited_node
 from tests.node.audit.calls import CALLS, Scene, web_identity_request

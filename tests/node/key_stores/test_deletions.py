@@ -15,8 +15,8 @@ from keycluster.cluster.wire.hsm import Keys, ListKeys
 from keycluster.node.key_stores import deletions
 from keycluster.node.key_stores.deletions import HsmDeletions
 from keycluster.node.key_stores.sessions import KeyStoreSessions
-from keycluster.node.operations.ask_store import KeyStoreRequest
-from keycluster.node.operations.store_writes import create_key_in_store
+from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
+from keycluster.node.operations.handlers.store_writes import create_key_in_store
 from keycluster.node.system.environment import real_environment
 from tests.applying_context import NODE, ApplyingContext
 from tests.node.key_stores.tenant_region import TenantRegion, tenant_region

@@ -12,7 +12,8 @@ from keycluster.cluster.authorisation.stored_policies import PolicyCache
 from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.schema.commands import DeleteAlias
 from keycluster.cluster.wire import operations as wire
-from keycluster.node.operations import cached_grants, rights
+from keycluster.node.operations.caches import grant_cache
+from keycluster.node.operations.framework import authoriser
 from tests.expensive_requests import MANY_NAMES, document, largest
 from tests.policy_region import ROOT, PolicyRegion, allow, code_of
 
@@ -60,14 +61,14 @@ def encrypt_with_many_names(region: PolicyRegion, caller: object, key: str, **al
 
 
 def test_kept_verdicts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rights, "VERDICT_BYTES_MAX", LIMIT)
+    monkeypatch.setattr(authoriser, "VERDICT_BYTES_MAX", LIMIT)
     region = PolicyRegion()
     key = region.key(allow("kms:*", ROOT, Condition={"Null": {"kms:EncryptionContextKeys": "false"}}))
     assert growth(lambda: encrypt_with_many_names(region, region.root, key)) <= LIMIT
 
 
 def test_answers_of_grants(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cached_grants, "ANSWER_BYTES_MAX", LIMIT)
+    monkeypatch.setattr(grant_cache, "ANSWER_BYTES_MAX", LIMIT)
     region = PolicyRegion()
     key, alice = region.key(), region.user("alice")
     constraints = wire.GrantConstraints(encryption_context_subset={"a": "b"})

@@ -19,9 +19,9 @@ from keycluster.cluster.wire.errors import (
     KMSInvalidStateException,
     NotFoundException,
 )
-from keycluster.node.operations.handlers import HANDLERS, request_type, response_type
-from keycluster.node.operations.invocation import Invocation
-from keycluster.node.operations.node_context import NodeContext
+from keycluster.node.operations.framework.invocation import Invocation
+from keycluster.node.operations.framework.node_context import NodeContext
+from keycluster.node.operations.registry import HANDLERS, request_type, response_type
 from keycluster.node.system.environment import RealDisk
 from tests.context_on_memory import ACCOUNT, NOW, REGION, SeededEntropy
 from tests.key_machine import FOUNDING, OPERATOR_KEY

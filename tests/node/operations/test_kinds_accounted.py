@@ -18,20 +18,20 @@ from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError, ValidationException
 from keycluster.node.audit.call_result import CallDetails, CallResult
 from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
-from keycluster.node.audit.reading.files import list_files
-from keycluster.node.audit.reading.lifecycles import Month
-from keycluster.node.audit.reading.sources import DirectorySource
-from keycluster.node.audit.reading.usage import count_usage
 from keycluster.node.audit.record import AuditRecord, RequestOrigin
 from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.resources import find_resources
-from keycluster.node.operations.handlers import request_type
+from keycluster.node.audit_tools.reading.files import list_files
+from keycluster.node.audit_tools.reading.lifecycles import Month
+from keycluster.node.audit_tools.reading.sources import DirectorySource
+from keycluster.node.audit_tools.reading.usage import count_usage
+from keycluster.node.operations.registry import request_type
 from keycluster.simulations.benchmarks.trail_search import deliver
 from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
 from tests.key_material import RSA_AES, material_of
 from tests.kinds_region import KindsRegion
 from tests.node.api.region import KeptAtOnce
-from tests.node.audit.reading.delivered import Heard
+from tests.node.audit_tools.reading.delivered import Heard
 from tests.usual_requests import IMPORTING, P256, SYMMETRIC, Members, fitting_key, in_memory, new_key, usual_request
 
 SIGNING = {"signingAlgorithm": "ECDSA_SHA_256", "messageType": "RAW"}

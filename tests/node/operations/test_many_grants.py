@@ -16,7 +16,7 @@ from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import KeyId, LogIndex, RunningTime
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.operations import EncryptRequest
-from keycluster.node.operations.cached_grants import GrantCache
+from keycluster.node.operations.caches.grant_cache import GrantCache
 from tests.context_on_memory import NOW, ContextOnMemory
 from tests.key_machine import bytes_of
 

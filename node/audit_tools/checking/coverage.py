@@ -1,0 +1,81 @@
+"""Tells which files of a period can be trusted, and which times the trail doesn't cover: for `confirm-restore`."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from typing import Final
+
+from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
+
+from keycluster.node.audit_tools.checking.digest_chain import time_of
+from keycluster.node.audit_tools.checking.files import TrailFiles
+from keycluster.node.audit_tools.checking.removal_notes import check_notes
+from keycluster.node.audit_tools.checking.report import Finding
+from keycluster.node.audit_tools.checking.trail import AFTER_RESTORE, check_trail
+from keycluster.node.audit_tools.reading.sources import Source
+from keycluster.node.config import DELIVER_SECONDS_DEFAULT
+
+SPOOLED: Final = timedelta(seconds=DELIVER_SECONDS_DEFAULT)
+"""When one node delivers its last file, another one's spool may hold records that are this much older."""
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Gap:
+    """A period of which the trail may lack records."""
+
+    begin: datetime
+    end: datetime
+    reason: str
+
+
+@dataclass(slots=True)
+class Coverage:
+    """The files with records of a period, by how far they can be trusted."""
+
+    verified: dict[str, str] = field(default_factory=dict)
+    """Files that a digest with a valid signature names, each with the SHA-256 (hex) of its unpacked content."""
+    unsigned: list[str] = field(default_factory=list)
+    """Readable files that no such digest names. Anybody who can write to the store could have made them."""
+    findings: list[Finding] = field(default_factory=list)
+    """Everything else that is wrong, such as changed and missing files."""
+    gaps: list[Gap] = field(default_factory=list)
+
+
+def check_coverage(
+    sources: Sequence[Source],
+    *,
+    region: str,
+    keys: Mapping[str, RSAPublicKey],
+    since: datetime,
+    until: datetime,
+    progress: Callable[[int, int], object] = lambda done, total: None,
+) -> Coverage:
+    """Checks the region's files from the minute of `since` on. Gaps lie between `since` and `until`. Raises OSError.
+
+    The fork of a restore is no finding here: the old region's last digests are the evidence that is wanted.
+    """
+    coverage = Coverage()
+
+    def checked(name: str, sha256: str | None) -> None:
+        if sha256 is None:
+            coverage.unsigned.append(name)
+        else:
+            coverage.verified[name] = sha256
+
+    files = TrailFiles(sources, since=since.date())
+    minute = since.replace(second=0, microsecond=0)
+    report = check_trail(files, keys=keys, since=minute, region=region, checked=checked, progress=progress)
+    coverage.findings = [finding for finding in report.findings if not finding.problem.startswith(AFTER_RESTORE)]
+    # A file of the minute of `until` may be the restored region's.
+    last_minute = until.replace(second=0, microsecond=0)
+    times = filter(None, map(time_of, [*coverage.verified, *coverage.unsigned]))
+    delivered = max((time for time in times if time < last_minute), default=since)
+    gaps = [Gap(delivered - SPOOLED, until, "the nodes may not have delivered their last records")]
+    for lost in report.lost:
+        gaps.append(Gap((lost.delivered or since) - SPOOLED, lost.removed, f"{lost.node} was lost with its spool"))
+    removals = check_notes(files.notes, keys)
+    removed = [time for (where, _), time in removals.signed.items() if where == region]
+    gaps.append(Gap(since, max([*removed, removals.claimed_until(region)]), "retention has removed files"))
+    clipped = (Gap(max(gap.begin, since), min(gap.end, until), gap.reason) for gap in gaps)
+    coverage.gaps = sorted(gap for gap in clipped if gap.begin < gap.end)
+    return coverage

@@ -1,0 +1,128 @@
+"""Reads digests of an audit trail, and checks their signatures.
+
+Whoever can write to the store can put anything there, so nothing in these files is trusted before it is checked.
+"""
+
+import zlib
+from collections.abc import Iterable
+from hashlib import sha256
+from typing import Final
+
+import msgspec
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric.padding import PKCS1v15
+from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import load_pem_public_key
+from msgspec import Struct
+
+from keycluster.node.audit.digests.content import string_to_sign
+from keycluster.node.audit.digests.signing_key import encode_public_key, fingerprint_of
+from keycluster.node.audit_tools.reading.sources import ROOT
+
+FILE_BYTES_MAX: Final = 1 << 30
+"""Of a file, both packed and unpacked."""
+_GZIP: Final = zlib.MAX_WBITS | 16
+
+
+class FileDamaged(Exception):
+    """The file isn't what was delivered. The text says what it is or has instead."""
+
+
+class InvalidPublicKey(Exception):
+    """This is no public key that could have signed digests."""
+
+
+class NamedLog(Struct, rename="camel", frozen=True, gc=False):
+    """A file with records, as a digest names it."""
+
+    s3_object: str
+    hash_value: str
+
+
+class DigestFile(Struct, rename="camel", frozen=True):
+    """What a digest says."""
+
+    aws_account_id: str
+    digest_start_time: str
+    digest_end_time: str
+    digest_s3_bucket: str
+    digest_s3_object: str
+    digest_public_key_fingerprint: str
+    previous_digest_s3_object: str | None
+    previous_digest_hash_value: str | None
+    previous_digest_signature: str | None
+    log_files: tuple[NamedLog, ...]
+
+    @property
+    def previous(self) -> str | None:
+        """The name of the digest before, relative to the trail's root."""
+        return None if self.previous_digest_s3_object is None else name_in_trail(self.previous_digest_s3_object)
+
+
+_DIGEST: Final = msgspec.json.Decoder(DigestFile)
+
+
+def name_in_trail(name: str) -> str:
+    """An object's name without the prefix that all names in the bucket have."""
+    return name[max(0, name.rfind(ROOT)) :]
+
+
+def unpack(content: bytes) -> bytes:
+    """The one gzip member that the file consists of. Raises `FileDamaged`."""
+    member = zlib.decompressobj(_GZIP)
+    try:
+        unpacked = member.decompress(content, FILE_BYTES_MAX + 1)
+    except zlib.error:
+        raise FileDamaged("can't be unpacked") from None
+    if len(unpacked) > FILE_BYTES_MAX:
+        raise FileDamaged(f"has more than {FILE_BYTES_MAX:,} bytes when unpacked")
+    if not member.eof:
+        raise FileDamaged("was cut off")
+    if member.unused_data:
+        raise FileDamaged("was changed: something was added at its end")
+    return unpacked
+
+
+def decode_digest(content: bytes) -> DigestFile:
+    """Decodes an unpacked digest. Raises `FileDamaged`."""
+    try:
+        return _DIGEST.decode(content)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        raise FileDamaged("isn't a digest") from None
+
+
+def load_public_keys(files: Iterable[bytes]) -> dict[str, RSAPublicKey]:
+    """The RSA keys in PEM files, by their fingerprints. Raises `InvalidPublicKey`."""
+    keys = {}
+    for content in files:
+        try:
+            key = load_pem_public_key(content)
+        except ValueError:
+            raise InvalidPublicKey("this is no public key in PEM form") from None
+        if not isinstance(key, RSAPublicKey):
+            raise InvalidPublicKey("this is no RSA key")
+        keys[fingerprint_of(encode_public_key(key))] = key
+    return keys
+
+
+def is_signed(digest: DigestFile, content: bytes, signature: str, key: RSAPublicKey) -> bool:
+    """Whether `signature` is the key's for this digest at its place. `content` is the unpacked file."""
+    place = f"{digest.digest_s3_bucket}/{digest.digest_s3_object}"
+    signed = string_to_sign(digest.digest_end_time, place, content, digest.previous_digest_signature)
+    try:
+        return is_signature(bytes.fromhex(signature), signed, key)
+    except ValueError:
+        return False
+
+
+def is_signature(signature: bytes, signed: bytes, key: RSAPublicKey) -> bool:
+    try:
+        key.verify(signature, signed, PKCS1v15(), SHA256())
+    except (InvalidSignature, ValueError):
+        return False
+    return True
+
+
+def hash_of(content: bytes) -> str:
+    return sha256(content).hexdigest()

@@ -1,0 +1,319 @@
+"""Checks a whole audit trail and lists what is wrong with it.
+
+`aws cloudtrail validate-logs` checks each digest's signature and the files that it names. This also sees
+
+- that the newest digest is gone, if somebody has noted it (`head.py`);
+- a file that no digest names;
+- a history that was signed anew: a digest that isn't the one which the next digest follows on;
+- records that are missing inside a chain, also those that were lost before delivery;
+- a node that left the region without draining its spool.
+
+Only signed evidence excuses a finding: a removal note excuses absent files, and a confirmed restore excuses a fork.
+Nothing excuses a file that differs from its digest.
+"""
+
+import re
+from bisect import bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from typing import Final
+
+from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
+
+from keycluster.node.audit_tools.checking.digest_chain import DIGEST, check_digests, time_of
+from keycluster.node.audit_tools.checking.digest_files import (
+    FILE_BYTES_MAX,
+    FileDamaged,
+    hash_of,
+    name_in_trail,
+    unpack,
+)
+from keycluster.node.audit_tools.checking.files import TrailFiles
+from keycluster.node.audit_tools.checking.head import NotedDigest, TrailHead
+from keycluster.node.audit_tools.checking.incidents import Incidents
+from keycluster.node.audit_tools.checking.record_chains import ChainSegment, breaks_in, is_timeless, pieces_in
+from keycluster.node.audit_tools.checking.removal_notes import EARLIEST, Removals, check_notes
+from keycluster.node.audit_tools.checking.report import ConfirmedRestore, Finding, LostNode, Report
+from keycluster.node.audit_tools.reading.files import DATED
+from keycluster.node.audit_tools.reading.sources import FileTooLarge
+
+__all__ = ["AFTER_RESTORE", "DELIVERED_WITHIN", "EARLIEST", "SIGNED_WITHIN", "Finding", "Report", "check_trail"]
+
+DELIVERED_WITHIN: Final = timedelta(minutes=15)
+"""A file whose records are older than this when a digest is made is named by it, unless its node was cut off."""
+SIGNED_WITHIN: Final = timedelta(hours=2)
+"""Digests are made each hour."""
+
+_UNNAMED: Final = "no digest names it"
+_DEAD_END: Final = "no later digest follows on it"
+AFTER_RESTORE: Final = (_UNNAMED, _DEAD_END)
+"""The beginnings of the findings that a restore causes until it is confirmed."""
+
+_LOG: Final = re.compile(r"AWSLogs/([0-9]{12})/CloudTrail/([a-z0-9-]+)/.+", re.DOTALL)
+_UNFINISHED: Final = ".new"
+"""The end of a file's name while it is written. A crash may leave one."""
+_PACKED: Final = ".json.gz"
+_LATEST: Final = datetime.max.replace(tzinfo=UTC)
+
+Checked = Callable[[str, str | None], object]
+"""Callback for each readable file of records: gets its name, and its SHA-256 if a trusted digest names it."""
+
+
+@dataclass(slots=True)
+class _Chain:
+    """One account's trail in one region."""
+
+    region: str
+    account: str
+    digests: list[str] = field(default_factory=list)
+    logs: list[str] = field(default_factory=list)
+    noted: NotedDigest | None = None
+
+    # The rest is judged after all chains are read, because another account's records may tell of a restore.
+    signed_at: list[datetime] = field(default_factory=list)
+    """The ends of the trusted digests, and of the noted head, in order."""
+    digest_findings: list[Finding] = field(default_factory=list)
+    dead_ends: list[tuple[str, str]] = field(default_factory=list)
+    unnamed: list[str] = field(default_factory=list)
+
+
+def check_trail(
+    files: TrailFiles,
+    *,
+    keys: Mapping[str, RSAPublicKey],
+    head: TrailHead | None = None,
+    since: datetime | None = None,
+    progress: Callable[[int, int], object] = lambda done, total: None,
+    region: str | None = None,
+    checked: Checked = lambda name, sha256: None,
+) -> Report:
+    """Checks all files, or those of one region. Raises OSError.
+
+    `keys`: those that may have signed, by fingerprint. `since`: older files are left out, and all later ones must be
+    there, whatever retention has removed. `progress` gets the number of files that are done, and of all files.
+    """
+    chains, strays = _chains_in(files, head, since or EARLIEST)
+    chains = [chain for chain in chains if region in (None, chain.region)]
+    names = [name for chain in chains for name in (*chain.digests, *chain.logs)]
+    removals = check_notes(files.notes, keys) if since is None else Removals()
+    check = _Check(
+        files, keys, removals, since or EARLIEST, checked=checked, progress=lambda done: progress(done, len(names))
+    )
+    for chain in chains:
+        check.read_chain(chain)
+    times = sorted({*filter(None, map(time_of, names))})
+    for chain in chains:
+        check.judge_chain(chain, times)
+    check.finish()
+    check.report.findings += (Finding(name, _UNNAMED) for name in strays)
+    return check.report
+
+
+def _chains_in(files: TrailFiles, head: TrailHead | None, since: datetime) -> tuple[list[_Chain], list[str]]:
+    """All chains, and the files that belong to none although readers of the trail may take them for records."""
+    chains: dict[tuple[str, str], _Chain] = {}
+    strays = []
+
+    def chain_of(account: str, region: str) -> _Chain:
+        return chains.setdefault((account, region), _Chain(region, account))
+
+    for name in files.names:
+        if _is_before(name, since) or name.endswith(_UNFINISHED):
+            continue
+        if digest := DIGEST.fullmatch(name):
+            chain_of(digest[1], digest[2]).digests.append(name)
+        elif log := _LOG.fullmatch(name):
+            chain_of(log[1], log[2]).logs.append(name)
+        elif name.endswith(_PACKED):
+            strays.append(name)
+    if head is not None:
+        for noted in head.digests:
+            chain_of(noted.account, head.region).noted = noted
+    return [chain for _, chain in sorted(chains.items())], strays
+
+
+class _Check:
+    """Reads one chain after the other, and then judges what the trail's own records may explain."""
+
+    def __init__(
+        self,
+        files: TrailFiles,
+        keys: Mapping[str, RSAPublicKey],
+        removals: Removals,
+        since: datetime,
+        *,
+        checked: Checked,
+        progress: Callable[[int], object],
+    ) -> None:
+        self.report = Report(fingerprints=set(removals.fingerprints), removed=removals.signed)
+        self._files = files
+        self._keys = keys
+        self._removals = removals
+        self._since = since
+        self._checked = checked
+        self._progress = progress
+        self._incidents = defaultdict[str, Incidents](Incidents)
+        self._restores: dict[tuple[str, datetime], ConfirmedRestore] = {}
+        self._timeless: set[str] = set()
+        """Unsigned files of 1970. Nothing tells whether their digest is overdue."""
+        self._claimed = Counter[str]()
+        """By region: the absent files that only an unsigned note accounts for."""
+        self._delivered: dict[tuple[str, str], datetime] = {}
+        """By region and node: the minute of its newest file."""
+
+    def read_chain(self, chain: _Chain) -> None:
+        digests = check_digests(
+            chain.digests, files=self._files, read=self._read_digest, keys=self._keys, noted=chain.noted
+        )
+        chain.digest_findings = [*self._unexcused(chain, digests.missing), *digests.findings]
+        chain.dead_ends = digests.dead_ends
+        signed = [*digests.trusted, *([] if chain.noted is None else [name_in_trail(chain.noted.name)])]
+        chain.signed_at = sorted(filter(None, map(time_of, signed)))
+        self.report.findings += chain.digest_findings
+        trusted = digests.trusted.values()
+        self.report.fingerprints.update(digest.digest_public_key_fingerprint for digest in trusted)
+        named = {name_in_trail(log.s3_object): log.hash_value for digest in trusted for log in digest.log_files}
+        absent = (Finding(name, "is missing: a digest names it") for name in sorted(named) if name not in self._files)
+        self.report.findings += self._unexcused(chain, absent)
+        self._read_logs(chain, named)
+
+    def _unexcused(self, chain: _Chain, absent: Iterable[Finding]) -> list[Finding]:
+        """Drops the findings about files that retention has removed, or that are older than the check."""
+        excused = max(self._since, self._removals.signed_until(chain.region, chain.account))
+        left = [finding for finding in absent if not _is_before(finding.file, excused)]
+        claimed = self._removals.claimed_until(chain.region)
+        unclaimed = [finding for finding in left if not _is_before(finding.file, claimed)]
+        self._claimed[chain.region] += len(left) - len(unclaimed)
+        return unclaimed
+
+    def _read_logs(self, chain: _Chain, named: Mapping[str, str]) -> None:
+        removals, region = self._removals, chain.region
+        whole_from = max(self._since, removals.signed_until(region, chain.account), removals.claimed_until(region))
+        pieces: list[ChainSegment] = []
+        self._files.expect(chain.logs)
+        for name in chain.logs:
+            self.report.logs += 1
+            try:
+                inside = self._read_log(region, name, named.get(name))
+            except FileDamaged as error:
+                self._find(name, str(error))
+                continue
+            if not _is_before(name, whole_from):
+                pieces += inside
+            if name not in named:
+                (self.report.left_out if _is_before(name, whole_from) else chain.unnamed).append(name)
+        for name, problem in breaks_in(pieces, is_whole=whole_from == EARLIEST):
+            self._find(name, problem)
+
+    def _read_log(self, region: str, name: str, expected: str | None) -> list[ChainSegment]:
+        """`expected`: its hash, if a trusted digest names it. Raises `FileDamaged` or OSError."""
+        content = self._read(name)
+        if expected is not None and hash_of(content) != expected:
+            raise FileDamaged("was changed: it isn't the file that was signed")
+        pieces, count = pieces_in(name, content)
+        self.report.records += count
+        self._incidents[region].read(name, content, is_signed=expected is not None)
+        self._checked(name, expected)
+        if expected is None and _is_before(name, DATED) and is_timeless(content):
+            self._timeless.add(name)
+        if pieces and (time := time_of(name)) is not None:
+            writer = region, pieces[0].node
+            self._delivered[writer] = max(time, self._delivered.get(writer, time))
+        return pieces
+
+    def judge_chain(self, chain: _Chain, times: Sequence[datetime]) -> None:
+        """`times`: those in the names of all files of the trail, in order."""
+        incidents = self._incidents[chain.region]
+        for name, later in chain.dead_ends:
+            end, following = time_of(name) or EARLIEST, time_of(later) or EARLIEST
+            restored = min((time for time in incidents.restores if end <= time <= following), default=None)
+            if restored is None:
+                self._find(name, _DEAD_END)
+            elif incidents.is_confirmed(restored):
+                self._restore(chain.region, restored).forks.append(name)
+            else:
+                problem = f"{_DEAD_END}: the restore of {restored:%Y-%m-%d %H:%M} needs `keycluster confirm-restore`"
+                self._find(name, problem, is_damage=False)
+        confirmed = sorted(filter(incidents.is_confirmed, incidents.restores))
+        unproven = []
+        for name in chain.unnamed:
+            restored = next((time for time in confirmed if _awaited_digest(name, chain, times, at=time)), None)
+            if restored is not None and name not in self._timeless:
+                self._restore(chain.region, restored).never_signed.append(name)
+            elif name in self._timeless or _awaited_digest(name, chain, times, at=_LATEST):
+                self.report.unsigned.append(name)
+            else:
+                unproven.append(name)
+        self._tell_unproven(unproven, chain.digest_findings)
+
+    def _restore(self, region: str, time: datetime) -> ConfirmedRestore:
+        return self._restores.setdefault((region, time), ConfirmedRestore(region, time))
+
+    def _tell_unproven(self, names: Sequence[str], causes: Sequence[Finding]) -> None:
+        """`causes`: what is wrong with the chain's digests."""
+        if not causes:
+            for name in names:
+                self._find(name, _UNNAMED)
+        elif names:
+            others = f", nor {len(names) - 1} other files" if len(names) > 1 else ""
+            is_damage = any(cause.is_damage for cause in causes)
+            self._find(names[0], f"no digest that can be trusted names it{others}", is_damage=is_damage)
+
+    def finish(self) -> None:
+        """Reports what concerns whole regions."""
+        for region, note in sorted(self._removals.unsigned.items()):
+            problem = (
+                f"has an unsigned note, as release 0.2.0 wrote them, that files before {note.until:%Y-%m-%d %H:%M} "
+                f"were removed. Anybody could have written it; at least {self._claimed[region]:,} such files are "
+                "missing. If retention removed them, check from a later day with --since"
+            )
+            self._find(note.file, problem, is_damage=False)
+        for region, incidents in sorted(self._incidents.items()):
+            for node, (removed, file) in sorted(incidents.lost.items()):
+                lost = LostNode(region, node, removed, self._delivered.get((region, node)))
+                self.report.lost.append(lost)
+                after = "" if lost.delivered is None else f" after {lost.delivered:%Y-%m-%d %H:%M}"
+                problem = f"gap: {node} was removed at {removed:%Y-%m-%d %H:%M} without draining its spool"
+                self._find(file, f"{problem}: any records that it made{after} are lost", is_damage=False)
+            for time in filter(incidents.is_confirmed, incidents.restores):
+                self._restore(region, time)
+        self.report.restores = [restore for _, restore in sorted(self._restores.items())]
+
+    def _read_digest(self, name: str) -> bytes:
+        self.report.digests += 1
+        return self._read(name)
+
+    def _read(self, name: str) -> bytes:
+        """The unpacked file. Raises `FileDamaged` or OSError."""
+        self._progress(self.report.digests + self.report.logs)
+        try:
+            content = self._files.read(name, bytes_max=FILE_BYTES_MAX)
+        except FileTooLarge:
+            raise FileDamaged(f"has more than {FILE_BYTES_MAX:,} bytes") from None
+        for copy in self._files.others(name, content):
+            self._find(copy, "differs from another copy of the same file")
+        return unpack(content)
+
+    def _find(self, file: str, problem: str, *, is_damage: bool = True) -> None:
+        self.report.findings.append(Finding(file, problem, is_damage))
+
+
+def _awaited_digest(name: str, chain: _Chain, times: Sequence[datetime], *, at: datetime) -> bool:
+    """Whether the file existed at that time, and was so new that only a later digest would have named it."""
+    time = time_of(name)
+    if time is None or time > at:
+        return False
+    newest = _latest(times, at - timedelta(minutes=1))  # A file of a restore's own minute may be the new region's.
+    return _latest(chain.signed_at, at) - time < DELIVERED_WITHIN and newest - time < SIGNED_WITHIN
+
+
+def _latest(times: Sequence[datetime], until: datetime) -> datetime:
+    place = bisect_right(times, until)
+    return times[place - 1] if place else EARLIEST
+
+
+def _is_before(name: str, limit: datetime) -> bool:
+    time = None if limit == EARLIEST else time_of(name)
+    return time is not None and time < limit

@@ -1,0 +1,151 @@
+"""A bucket as a source of the trail's files.
+
+An answer takes long, and many at a time take hardly longer. So several requests are on their way while the first answer
+is used. They run in an event loop of their own, because what reads a trail is plain synchronous code.
+"""
+
+import os
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from errno import EIO, ENOENT
+from functools import partial
+from itertools import takewhile
+from typing import Final, TypeVar
+
+from anyio.from_thread import BlockingPortal, start_blocking_portal
+
+from keycluster.cluster.environment import NO_METADATA, ObjectReader, ObjectStoreFailed, ObjectTooLarge, StoredObject
+from keycluster.node.audit_tools.reading.sources import FileTooLarge, SourceFailed, Span, metadata_beside
+
+T = TypeVar("T")
+
+AHEAD: Final = 8
+"""How many requests are on their way."""
+AHEAD_BYTES_MAX: Final = 8 << 20
+"""A larger file is read only when it is its turn. So files that wait take at most 64 MiB of memory."""
+NAMES_PER_PAGE: Final = 1_000
+"""S3 lists no more at a time."""
+FAILURES_MAX: Final = 5
+"""When so many files in a row can't be read, it isn't the files."""
+
+
+@contextmanager
+def event_loop() -> Iterator[BlockingPortal]:
+    """For the requests of `BucketSource`. Those that are left at the end are cancelled."""
+    with start_blocking_portal("trio") as loop:
+        try:
+            yield loop
+        finally:
+            loop.call(loop.stop, True)
+
+
+class BucketSource:
+    """The `Source` interface."""
+
+    def __init__(self, bucket: ObjectReader, loop: BlockingPortal) -> None:
+        self._bucket = bucket
+        self._loop = loop
+        self._expected: Iterator[str] = iter(())
+        self._begun: dict[str, Future[StoredObject | None]] = {}
+        """The next of the expected files, in order."""
+        self._last: tuple[str, Mapping[str, str]] = "", NO_METADATA
+        """The name of the file that was read last, and its metadata."""
+        self._failures = 0
+
+    def folders(self, prefixes: Iterable[str]) -> Iterator[str]:
+        for found in self._each(partial(self._bucket.folders, prefix) for prefix in prefixes):
+            yield from found
+
+    def names(self, spans: Iterable[Span]) -> Iterator[str]:
+        spans = list(spans)
+        first_pages = self._each(partial(self._page, span, span.after) for span in spans)
+        for span, first in zip(spans, first_pages, strict=True):
+            page = first
+            while page:
+                wanted = [name for name in page if not span.before or name < span.before]
+                yield from (name for name in wanted if not name.endswith("/"))
+                is_last = len(wanted) < NAMES_PER_PAGE
+                page = () if is_last else self._answer(self._loop.start_task_soon(self._page, span, page[-1]))
+
+    async def _page(self, span: Span, after: str) -> Sequence[str]:
+        return await self._bucket.names(span.prefix, after=after, count=NAMES_PER_PAGE)
+
+    def expect(self, names: Iterable[str]) -> None:
+        for future in self._begun.values():
+            future.cancel()
+        self._begun.clear()
+        self._expected = iter(names)
+        self._read_ahead()
+
+    def read(self, name: str, bytes_max: int) -> bytes:
+        begun = self._take(name)
+        if begun is not None:
+            with suppress(FileTooLarge):  # Too large to be read ahead.
+                return self._content(name, begun, bytes_max)
+        return self._content(name, self._begin(name, bytes_max), bytes_max)
+
+    def metadata(self, name: str) -> Mapping[str, str]:
+        if self._last[0] != name:
+            self.read(name, AHEAD_BYTES_MAX)
+        return self._last[1] or metadata_beside(self, name)
+
+    def place(self, name: str) -> str:
+        return f"{self._bucket}/{name}"
+
+    def _begin(self, name: str, bytes_max: int) -> "Future[StoredObject | None]":
+        return self._loop.start_task_soon(partial(self._bucket.read, name, bytes_max=bytes_max))
+
+    def _read_ahead(self) -> None:
+        while len(self._begun) < AHEAD and (name := next(self._expected, None)) is not None:
+            self._begun[name] = self._begin(name, AHEAD_BYTES_MAX)
+
+    def _take(self, name: str) -> "Future[StoredObject | None] | None":
+        """The read that was begun ahead, if there is one. Then those before it aren't wanted any more."""
+        found = self._begun.get(name)
+        if found is not None:
+            for skipped in list(takewhile(lambda begun: begun != name, self._begun)):
+                self._begun.pop(skipped).cancel()
+            del self._begun[name]
+            self._read_ahead()
+        return found
+
+    def _content(self, name: str, request: "Future[StoredObject | None]", bytes_max: int) -> bytes:
+        try:
+            found = self._answer(request, name)
+        except OSError as error:
+            self._failures += error.errno == EIO
+            if self._failures >= FAILURES_MAX:
+                raise SourceFailed(f"{self._bucket}: {error.strerror}") from None
+            raise
+        self._failures = 0
+        if found is None:
+            raise FileNotFoundError(ENOENT, os.strerror(ENOENT), self.place(name))
+        if len(found.content) > bytes_max:
+            raise FileTooLarge(self.place(name))
+        self._last = name, found.metadata
+        return found.content
+
+    def _each(self, requests: Iterable[Callable[[], Awaitable[T]]]) -> Iterator[T]:
+        """The answers, in the requests' order."""
+        waiting = deque[Future[T]]()
+        try:
+            for request in requests:
+                waiting.append(self._loop.start_task_soon(request))
+                if len(waiting) == AHEAD:
+                    yield self._answer(waiting.popleft())
+            while waiting:
+                yield self._answer(waiting.popleft())
+        finally:
+            for unwanted in waiting:
+                unwanted.cancel()
+
+    def _answer(self, request: "Future[T]", name: str = "") -> T:
+        """Waits for it: every request ends by itself. Raises OSError."""
+        try:
+            return request.result()
+        except ObjectTooLarge:
+            raise FileTooLarge(self.place(name)) from None
+        except ObjectStoreFailed as failure:
+            raise OSError(EIO, str(failure), self.place(name).removesuffix("/")) from None

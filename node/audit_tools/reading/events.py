@@ -1,0 +1,279 @@
+"""Records as they are searched and counted: the members that matter for that, with their types.
+
+Decoding only these costs less than half of decoding whole records. Whoever wants the rest has the record's text.
+"""
+
+import re
+from collections.abc import Iterator
+from datetime import date, datetime, timedelta
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta, Raw, Struct
+
+from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.node.audit_tools.reading.catalogue import REGION_WRITES, UNLOGGED_WRITES, WRITES, name_of
+from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile
+
+CALL: Final = "AwsApiCall"
+"""The `type` of records that somebody asked for. The others tell what the region did by itself."""
+KEY: Final = "AWS::KMS::Key"
+RETRIES_WITHIN: Final = timedelta(minutes=3)
+"""The region remembers a request id for at least this long, and makes no second write under it."""
+
+Time = Annotated[datetime, Meta(tz=True)]
+
+
+class Identity(Struct, rename="camel", frozen=True, gc=False):
+    """A record's `userIdentity`."""
+
+    account_id: str = ""
+    access_key_id: str = ""
+    arn: str = ""
+    type: str = ""
+    principal_id: str = ""
+    user_name: str = ""
+
+    @property
+    def name(self) -> str:
+        """`root`, `user/NAME`, `assumed-role/ROLE/SESSION` or `web-identity/SUBJECT`. Empty if the record has none."""
+        if self.type == "WebIdentityUser":
+            return f"web-identity/{self.user_name}"
+        name = self.arn.split(":", 5)[-1]
+        return f"user/{name.rpartition('/')[2]}" if name.startswith("user/") else name
+
+    @property
+    def unique_id(self) -> str:
+        """The user's or role's unique id, without a session's name."""
+        return self.principal_id.partition(":")[0]
+
+
+class Resource(Struct, frozen=True, gc=False):
+    """A key or role that the call was authorised for or denied on."""
+
+    arn: str = msgspec.field(default="", name="ARN")
+    account_id: str = msgspec.field(default="", name="accountId")
+    type: str = KEY
+
+
+class Parameters(Struct, rename="camel", frozen=True, gc=False):
+    """Wherever a request names a key."""
+
+    key_id: str | None = None
+    source_key_id: str | None = None
+    destination_key_id: str | None = None
+    target_key_id: str | None = None
+    alias_name: str | None = None
+    kind: str | None = None
+    """The revocation that a ReplayRevocation repeats."""
+    dry_run: bool | None = None
+
+
+class KeyMetadata(Struct, rename="camel", frozen=True, gc=False):
+    key_id: str = ""
+    arn: str = ""
+    key_manager: str = ""
+
+
+class Credentials(Struct, rename="camel", frozen=True, gc=False):
+    access_key_id: str = ""
+
+
+class Response(Struct, rename="camel", frozen=True, gc=False):
+    """The fields of `responseElements` that readers need."""
+
+    key_id: str | None = None
+    key_metadata: KeyMetadata | None = None
+    credentials: Credentials | None = None
+    backup_time: Time | None = None
+    changed: bool | None = None
+
+
+class Chain(Struct, rename="camel", frozen=True, gc=False):
+    """A record's place among those of its writer and account."""
+
+    incarnation: str = ""
+    number: int = 0
+    applied_at: Time | None = None
+    """The time of a successful write in the Raft log. Regions in version 2 don't record it."""
+    repeat_of: str = ""
+    """The event id of the write that this call repeated, without effect."""
+
+
+class Additional(Struct, frozen=True, gc=False):
+    keycluster: Chain = Chain()
+    count: int = 1
+    """How many calls a record of `RefusedRequests` is about."""
+
+
+class ServiceDetails(Struct, rename="camel", frozen=True, gc=False):
+    rotation_type: str = ""
+
+
+class Event(Struct, rename="camel", frozen=True, gc=False):
+    """One record."""
+
+    event_id: str = msgspec.field(name="eventID")
+    event_time: Time
+    event_name: str
+    event_source: str = ""
+    event_type: str = CALL
+    aws_region: str = ""
+    recipient_account_id: str = ""
+    source_address: str = msgspec.field(default="", name="sourceIPAddress")
+    error_code: str = ""
+    user_identity: Identity = Identity()
+    request_parameters: Parameters | None = None
+    response_elements: Response | None = None
+    resources: list[Resource] | None = None
+    additional_event_data: Additional | None = None
+    service_event_details: ServiceDetails | None = None
+    request_id: str | None = msgspec.field(default=None, name="requestID")
+
+    @property
+    def operation(self) -> str:
+        """The name in the catalogue, such as `iam:CreateUser`."""
+        return name_of(self.event_name, self.event_source)
+
+    @property
+    def is_copy(self) -> bool:
+        """Whether it is an owner's copy of a record in another account's trail."""
+        return self.user_identity.type == "AWSAccount"
+
+    @property
+    def write_time(self) -> datetime:
+        return self.chain.applied_at or self.event_time
+
+    @property
+    def chain(self) -> Chain:
+        return Chain() if self.additional_event_data is None else self.additional_event_data.keycluster
+
+    @property
+    def key(self) -> str:
+        """The key that was used, made or changed, by its id or ARN. Empty if the call came to none."""
+        for resource in self.resources or ():
+            if resource.type == KEY:
+                return resource.arn
+        response = self.response_elements
+        if response is None:
+            return ""
+        if response.key_metadata is not None:
+            return response.key_metadata.arn or response.key_metadata.key_id
+        return response.key_id or ""
+
+    def key_names(self) -> Iterator[str]:
+        """All names of keys in the record: ids, ARNs and aliases."""
+        for resource in self.resources or ():
+            if resource.type == KEY:
+                yield resource.arn
+        if self.response_elements is not None:
+            yield self.key
+        asked = self.request_parameters
+        if asked is not None:
+            names = (asked.key_id, asked.source_key_id, asked.destination_key_id, asked.target_key_id, asked.alias_name)
+            yield from filter(None, names)
+
+
+class _Events(Struct, frozen=True, gc=False):
+    records: list[Event] = msgspec.field(name="Records")
+
+
+class _Texts(Struct, frozen=True, gc=False):
+    records: list[Raw] = msgspec.field(name="Records")
+
+
+_OTHER_FORMS: Final = re.compile(rb"\\[u/]")
+
+_NO_REQUEST_ID: Final = "00000000-0000-0000-0000-000000000000"
+_WITH_REQUEST_ID: Final = REGION_WRITES | {
+    operation.title for operation in OPERATIONS.values() if operation.plane in (Plane.WRITE, Plane.OPERATOR)
+}
+"""Events whose ids may repeat. All other ids are hashes of the record's place in its chain."""
+
+_EVENTS: Final = msgspec.json.Decoder(_Events)
+_TEXTS: Final = msgspec.json.Decoder(_Texts)
+_EVENT: Final = msgspec.json.Decoder(Event)
+
+
+def decode_events(content: bytes) -> list[Event]:
+    """All records of an unpacked file. Raises `DamagedFile`."""
+    try:
+        return _EVENTS.decode(content).records
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
+        raise DamagedFile(f"it isn't a file of the trail: {error}") from None
+
+
+def split_records(content: bytes) -> list[Raw]:
+    """The texts of a file's records. They keep `content` in memory. Raises `DamagedFile`."""
+    try:
+        return _TEXTS.decode(content).records
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
+        raise DamagedFile(f"it isn't a file of the trail: {error}") from None
+
+
+def decode_event(text: bytes) -> Event:
+    """One record. Raises `DamagedFile`."""
+    try:
+        return _EVENT.decode(text)
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
+        raise DamagedFile(f"it isn't a file of the trail: {error}") from None
+
+
+def is_plain(content: bytes) -> bool:
+    """Whether a word that isn't in the text isn't in its records either.
+
+    JSON has several forms for each character. Nodes write `\\u` for control characters alone, and never `\\/`.
+    """
+    return b"\\" not in content or _OTHER_FORMS.search(content) is None
+
+
+class SeenEvents:
+    """Tells which records were there before, in files that are read in order of time, forwards or backwards.
+
+    Ids are forgotten once no other file can have them (`FILE_SPAN`), so memory doesn't grow with the trail.
+    """
+
+    DAYS = 3
+    """Copies of a record may be in files of two days that follow each other. The third is for midnight between them."""
+
+    def __init__(self) -> None:
+        self._days: dict[date, set[str]] = {}
+        self._today: set[str] = set()
+        self._write_times: dict[date, dict[str, list[datetime]]] = {}
+        self._write_times_today: dict[str, list[datetime]] = {}
+
+    def turn_to(self, file: TrailFile) -> None:
+        """Must be called before the file's records."""
+        self._today = self._days.setdefault(file.newest.date(), set())
+        self._write_times_today = self._write_times.setdefault(file.newest.date(), {})
+        if len(self._days) > self.DAYS:
+            oldest = next(iter(self._days))
+            del self._days[oldest], self._write_times[oldest]
+
+    def is_first(self, event: Event) -> bool:
+        """Whether no earlier record was about the same event.
+
+        An id alone doesn't tell. In a region in version 2 it follows from the request id, which a caller may reuse. And
+        a restored region repeats the log indexes, from which other ids follow.
+        """
+        if event.event_name not in _WITH_REQUEST_ID:
+            return self.is_new(event.event_id)
+        name, chain = f"{event.event_id} {event.event_name}", event.chain
+        if chain.applied_at is not None:
+            return self.is_new(f"{name} {chain.applied_at}")
+        operation = event.operation
+        if operation not in WRITES or operation in UNLOGGED_WRITES or event.request_id == _NO_REQUEST_ID:
+            return self.is_new(f"{name} {chain.incarnation} {chain.number}")
+        earlier = (time for times in self._write_times.values() for time in times.get(name, ()))
+        if any(abs(time - event.event_time) < RETRIES_WITHIN for time in earlier):
+            return False
+        self._write_times_today.setdefault(name, []).append(event.event_time)
+        return True
+
+    def is_new(self, event_id: str) -> bool:
+        """Whether no record had this id. From now on, one has."""
+        for ids in self._days.values():  # Not by any(): that takes twice as long.
+            if event_id in ids:
+                return False
+        self._today.add(event_id)
+        return True

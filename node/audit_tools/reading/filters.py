@@ -1,0 +1,138 @@
+"""Parses the names that a search takes: operations, error codes, callers and keys, in any letter case.
+
+Each parser raises `NeverMatches` for a name that no record can have, so that a typo doesn't look like an empty result.
+"""
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from difflib import get_close_matches
+from fnmatch import fnmatchcase
+from typing import Final
+
+from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN, is_key_id
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.wire import errors
+from keycluster.node.audit_tools.reading.catalogue import EVENT_NAMES, title_of
+from keycluster.node.audit_tools.reading.events import Identity
+
+QUOTED_CHARACTERS_MAX: Final = 100
+CALLER_FORMS: Final = (
+    "a caller is an account, an access key id, root, user/NAME, role/NAME, assumed-role/ROLE/SESSION, the ARN of one "
+    "of these, or web-identity/SUBJECT"
+)
+
+_NAME: Final = r"[\w+=,.@-]{1,64}"
+_ARN: Final = re.compile(r"arn:aws[a-z-]*:(?:iam|sts)::([0-9]{12}):(.+)")
+_USER_OR_ROLE: Final = re.compile(rf"(user|role)/(?:[!-~]+/)?({_NAME})", re.ASCII)
+_SESSION: Final = re.compile(rf"assumed-role/({_NAME}/{_NAME})", re.ASCII)
+_WORD: Final = re.compile(r"[\w+=,.@-]{1,128}", re.ASCII)
+_ACCESS_KEY_ID: Final = re.compile(r"\w{16,128}", re.ASCII)
+_ALIAS: Final = re.compile(r"alias/[\w/:-]{1,250}", re.ASCII)
+_KEY_ARN: Final = re.compile(r"arn:aws[a-z-]*:kms:[a-z0-9-]+:[0-9]{12}:(?:key/(.+)|(alias/.+))")
+
+
+class NeverMatches(ValueError):
+    """No record can have this name. The message says what is expected instead."""
+
+
+def operations_named(text: str) -> frozenset[str]:
+    """The catalogue's names for `Decrypt`, `kms:decrypt`, a policy's action, or a pattern such as `kms:Generate*`."""
+    pattern = text.lower().replace("[", "[[]")
+    found = frozenset(name for name in EVENT_NAMES if any(fnmatchcase(one, pattern) for one in _spellings(name)))
+    if not found:
+        raise NeverMatches(f"there is no operation {_quoted(text)}{_suggestion(title_of(text), EVENT_NAMES)}")
+    return found
+
+
+def _spellings(name: str) -> list[str]:
+    operation = OPERATIONS.get(name)
+    if operation is None:
+        spellings = [name, f"keycluster:{name}"]
+    else:
+        title, actions = operation.title, (operation.action, operation.destination_action or operation.action)
+        spellings = [title, f"{operation.service}:{title}", *actions]
+    return [spelling.lower() for spelling in spellings]
+
+
+def error_codes_named(text: str) -> frozenset[str]:
+    """An error's code with and without `Exception`: a denial is `AccessDenied` or, in older records, the other."""
+    known = {code.removesuffix("Exception").lower(): code for code in _error_codes()}
+    code = known.get(text.lower().removesuffix("exception"))
+    if code is None:
+        raise NeverMatches(f"there is no error code {_quoted(text)}{_suggestion(text, known.values())}")
+    stem = code.removesuffix("Exception")
+    return frozenset({stem, f"{stem}Exception"})
+
+
+def _error_codes() -> set[str]:
+    kinds = (kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, errors.KmsError))
+    return {kind.code for kind in kinds if kind is not errors.KmsError}
+
+
+def check_key_name(text: str) -> None:
+    """Raises `NeverMatches` unless the text is a key id, an alias, or the ARN of either."""
+    arn = _KEY_ARN.fullmatch(text.lower())
+    name = text.lower() if arn is None else arn[1] or arn[2]
+    if not is_key_id(name) and _ALIAS.fullmatch(name) is None:
+        raise NeverMatches(f"{_quoted(text)} is not a key's id, its ARN, or an alias, which begins with alias/")
+
+
+@dataclass(frozen=True, slots=True)
+class CallerFilter:
+    """Selects records by their `userIdentity`. All strings are in lower case."""
+
+    account: str = ""
+    principals: tuple[str, ...] = ()
+    """Values of `Identity.name`. One that ends with `/` stands for all sessions of a role."""
+    identifier: str = ""
+    """An access key id, or the unique id of a user or role."""
+    word: str = ""
+    """A string that each matching record contains, in some letter case."""
+
+    def matches(self, who: Identity) -> bool:
+        if self.account and who.account_id != self.account:
+            return False
+        if not self.principals:
+            return True
+        if self.identifier and self.identifier in (who.access_key_id.lower(), who.unique_id.lower()):
+            return True
+        name = who.name.lower()
+        return any(name.startswith(one) if one.endswith("/") else name == one for one in self.principals)
+
+    @property
+    def access_key_id(self) -> str:
+        """The identifier if it may be an access key's, else empty."""
+        return self.identifier if _ACCESS_KEY_ID.fullmatch(self.identifier) else ""
+
+
+def caller_named(text: str) -> CallerFilter:
+    """Parses one of `CALLER_FORMS`, or the bare name of a user or role. Only an ARN limits the account."""
+    name = text.lower()
+    if ACCOUNT_PATTERN.fullmatch(name):
+        return CallerFilter(account=name, word=name)
+    arn = _ARN.fullmatch(name)
+    account, name = ("", name) if arn is None else (arn[1], arn[2])
+    if name == "root":
+        return CallerFilter(account, ("root",), word=":root")
+    if found := _USER_OR_ROLE.fullmatch(name):
+        principal = f"user/{found[2]}" if found[1] == "user" else f"assumed-role/{found[2]}/"
+        return CallerFilter(account, (principal,), word=found[2])
+    if _SESSION.fullmatch(name):
+        return CallerFilter(account, (name,), word=name)
+    if arn is None and name.startswith("web-identity/") and not name.endswith("/"):
+        return CallerFilter(principals=(name,), word="webidentityuser")
+    is_cut_off = name.isdigit() or (text.startswith(("AKIA", "ASIA")) and not _ACCESS_KEY_ID.fullmatch(name))
+    if arn is None and _WORD.fullmatch(name) and not is_cut_off:
+        return CallerFilter(principals=(f"user/{name}", f"assumed-role/{name}/"), identifier=name, word=name)
+    raise NeverMatches(f"{_quoted(text)} names no caller: {CALLER_FORMS}")
+
+
+def _suggestion(text: str, names: Iterable[str]) -> str:
+    by_title = {title_of(name).lower(): name for name in sorted(names)}
+    close = get_close_matches(text.lower()[:QUOTED_CHARACTERS_MAX], by_title, n=1)
+    return f"; did you mean {by_title[close[0]]}?" if close else ""
+
+
+def _quoted(text: str) -> str:
+    return repr(text[:QUOTED_CHARACTERS_MAX])

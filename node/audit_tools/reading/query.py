@@ -1,0 +1,234 @@
+"""Searches the trail: all records that a question asks for, in order of time, each of them once.
+
+Most questions name something rare. Then the text of a file is searched before anything is decoded, and of a file that
+has the words only those records that have them.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from functools import lru_cache, partial
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec import Raw
+
+from keycluster.node.audit_tools.reading.catalogue import WRITES, title_of
+from keycluster.node.audit_tools.reading.events import (
+    Event,
+    SeenEvents,
+    decode_event,
+    decode_events,
+    is_plain,
+    split_records,
+)
+from keycluster.node.audit_tools.reading.files import ALWAYS, Period, Reporter, TrailFile, read_each
+from keycluster.node.audit_tools.reading.filters import (
+    CallerFilter,
+    NeverMatches,
+    caller_named,
+    error_codes_named,
+    operations_named,
+)
+
+CHOICES_MAX: Final = 8
+"""With more operations or sessions, decoding a file is faster than searching its text for each."""
+
+
+@dataclass(frozen=True, slots=True)
+class Query:
+    """A search's filters. A record must match all that aren't empty.
+
+    Names are read as `filters.py` does, in any letter case. A name that it rejects matches only itself.
+    """
+
+    period: Period = ALWAYS
+    key: str = ""
+    """An id, an ARN, or an alias."""
+    caller: str = ""
+    """One of `CALLER_FORMS`."""
+    operation: str = ""
+    error: str = ""
+    refused: bool = False
+    """Only calls that were refused, whatever the error."""
+    writes: bool = False
+    """Only operations that change the region."""
+    sessions: frozenset[str] = frozenset()
+    """Access key ids that match `caller` too."""
+
+    @property
+    def words(self) -> list[bytes]:
+        """Strings that the text of each matching record contains."""
+        return [choices[0] for choices in _Filter.of(self).words if len(choices) == 1]
+
+    def matches(self, event: Event, time: datetime) -> bool:
+        """Whether the record is asked for. `time`: see `TrailFile.time_of`."""
+        return _Filter.of(self).matches(event, time)
+
+
+class _Filter:
+    """A question with its names parsed."""
+
+    def __init__(self, question: Query) -> None:
+        self._question = question
+        self._operations = _parsed(operations_named, question.operation)
+        if question.writes:
+            self._operations = WRITES if self._operations is None else self._operations & WRITES
+        self._errors = _parsed(error_codes_named, question.error)
+        self._caller = _caller_filter(question.caller) if question.caller else None
+        self._key = _fold(question.key)
+        self._short_key = _short(self._key)
+        self.words = list(self._exact_words())
+        """A matching record's text contains one string of each tuple."""
+        self.folded_words = list(self._folded_words())
+        """The same for its text in lower case."""
+
+    @staticmethod
+    @lru_cache(maxsize=8)
+    def of(question: Query) -> "_Filter":
+        return _Filter(question)
+
+    def _exact_words(self) -> Iterator[tuple[bytes, ...]]:
+        if self._operations is not None and len(self._operations) <= CHOICES_MAX:
+            yield tuple(msgspec.json.encode(title_of(name)) for name in self._operations)
+        if self._errors is not None:
+            yield tuple(map(msgspec.json.encode, self._errors))
+        if self._question.refused:
+            yield (b'"errorCode"',)
+
+    def _folded_words(self) -> Iterator[tuple[bytes, ...]]:
+        if self._key:
+            yield (_as_in_json(self._short_key),)
+        sessions = self._question.sessions
+        if self._caller is not None and len(sessions) <= CHOICES_MAX:
+            yield tuple(_as_in_json(word) for word in (self._caller.word, *map(_fold, sessions)))
+
+    def may_match(self, text: bytes) -> bool:
+        """Whether a file or record with this text can match."""
+        if not _contains(text, self.words):
+            return False
+        return not self.folded_words or _contains(text.lower(), self.folded_words)
+
+    def matches(self, event: Event, time: datetime) -> bool:
+        question, who = self._question, event.user_identity
+        return (
+            time in question.period
+            and (self._operations is None or event.operation in self._operations)
+            and (self._errors is None or event.error_code in self._errors)
+            and (not question.refused or event.error_code != "")
+            and (self._caller is None or who.access_key_id in question.sessions or self._caller.matches(who))
+            and (not self._key or self._names_key(event))
+        )
+
+    def _names_key(self, event: Event) -> bool:
+        """A key's id also matches its ARN and the other way round, and so does an alias."""
+        short = self._short_key
+        names = set(map(_fold, event.key_names()))
+        if short == self._key:
+            return short in names or any(_short(name) == short for name in names)
+        region, account = self._key.split(":")[3:5]
+        is_same_account = (event.aws_region, event.recipient_account_id) == (region, account)
+        return self._key in names or (is_same_account and short in names)
+
+
+def _parsed(parse: Callable[[str], frozenset[str]], text: str) -> frozenset[str] | None:
+    try:
+        return parse(text) if text else None
+    except NeverMatches:
+        return frozenset({text})
+
+
+def _caller_filter(text: str) -> CallerFilter:
+    try:
+        return caller_named(text)
+    except NeverMatches:
+        return CallerFilter(principals=(text.lower(),), identifier=text.lower(), word=_fold(text))
+
+
+def _contains(text: bytes, words: Iterable[tuple[bytes, ...]]) -> bool:
+    return all(any(word in text for word in choices) for choices in words)
+
+
+def _fold(text: str) -> str:
+    """Lowers ASCII letters alone, as `bytes.lower` does with a file's text."""
+    return text.lower() if text.isascii() else text.encode().lower().decode()
+
+
+def _as_in_json(text: str) -> bytes:
+    return msgspec.json.encode(text)[1:-1]
+
+
+def _short(name: str) -> str:
+    """A key's id or alias, without the rest of its ARN."""
+    parts = name.split(":", 5)
+    return parts[5].removeprefix("key/") if parts[0] == "arn" and len(parts) == 6 else name
+
+
+class MatchedRecord(NamedTuple):
+    """A record that was asked for."""
+
+    time: datetime
+    """See `TrailFile.time_of`."""
+    event: Event
+    text: bytes
+    """As it stands in its file."""
+
+
+def search(
+    files: Sequence[TrailFile], question: Query, *, newest_first: bool, reporter: Reporter
+) -> Iterator[MatchedRecord]:
+    """Yields the records in order of time. `files` are sorted as `list_files` does.
+
+    Newest first, a record leaves memory as soon as the next file can have no newer ones. Oldest first, the records of a
+    day are held: a file's name doesn't tell its oldest one.
+    """
+    seen = SeenEvents()
+    waiting: dict[int, list[MatchedRecord]] = {}
+    """By minute since 1970."""
+    ordered = files[::-1] if newest_first else files
+    for file, matching in read_each(ordered, partial(matching_records, question), reporter):
+        bound = _minute(file.newest if newest_first else file.oldest)
+        settled = [minute for minute in waiting if (minute > bound if newest_first else minute < bound)]
+        yield from _take(waiting, settled, newest_first=newest_first)
+        seen.turn_to(file)
+        for found in matching:
+            if seen.is_first(found.event):
+                waiting.setdefault(_minute(found.time), []).append(found)
+    yield from _take(waiting, list(waiting), newest_first=newest_first)
+
+
+def _minute(time: datetime) -> int:
+    return int(time.timestamp()) // 60
+
+
+def _take(
+    waiting: dict[int, list[MatchedRecord]], minutes: Iterable[int], *, newest_first: bool
+) -> Iterator[MatchedRecord]:
+    for minute in sorted(minutes, reverse=newest_first):
+        yield from sorted(waiting.pop(minute), key=_place, reverse=newest_first)
+
+
+def _place(found: MatchedRecord) -> tuple[datetime, str, int]:
+    """Within a second, records of one writer are in the order in which it wrote them."""
+    chain = found.event.chain
+    return found.time, chain.incarnation, chain.number
+
+
+def matching_records(question: Query, file: TrailFile, content: bytes) -> list[MatchedRecord]:
+    """A file's records that are asked for. Raises `DamagedFile`."""
+    wanted = _Filter.of(question)
+    has_words = bool(wanted.words or wanted.folded_words) and is_plain(content)
+    if has_words and not wanted.may_match(content):
+        return []
+    texts: Sequence[bytes | Raw] = split_records(content)
+    if has_words:
+        texts = [text for text in map(bytes, texts) if wanted.may_match(text)]
+        events = [decode_event(text) for text in texts]
+    else:
+        events = decode_events(content)  # Faster than one by one.
+    found = []
+    for event, text in zip(events, texts, strict=True):
+        time = file.time_of(event.event_time)
+        if wanted.matches(event, time):
+            found.append(MatchedRecord(time, event, bytes(text)))
+    return found

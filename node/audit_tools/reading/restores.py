@@ -1,0 +1,70 @@
+"""Finds a trail's restores. Each one undoes the writes that were made after its backup."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Final
+
+from keycluster.node.audit_tools.reading.events import Event
+from keycluster.node.audit_tools.reading.files import ALWAYS, DATED, Period, Reporter, list_files
+from keycluster.node.audit_tools.reading.query import Query, search
+from keycluster.node.audit_tools.reading.sources import Source
+
+REGION_ACCOUNT: Final = "000000000000"
+"""The account whose directory has the region's own events."""
+RESPONSE_DELAY: Final = timedelta(milliseconds=100)
+"""A record without the time of its write has that of the response, which is a little later."""
+
+
+@dataclass(frozen=True, slots=True)
+class Restore:
+    """One restore of a region."""
+
+    region: str
+    time: datetime
+    backup_time: datetime
+    """The backup has all writes up to this time."""
+    is_assumed: bool = False
+    """The record doesn't have the backup's time. It is that of the last backup before the restore."""
+
+
+def find_restores(sources: Sequence[Source], reporter: Reporter) -> list[Restore]:
+    """All restores, the oldest first. Raises OSError."""
+    files = list_files(sources, account=REGION_ACCOUNT, period=Period(DATED, ALWAYS.end))
+    records = list(search(files, Query(operation="RestoreRegion"), newest_first=False, reporter=reporter))
+    restores = []
+    for event in (record.event for record in records):
+        stated = None if event.response_elements is None else event.response_elements.backup_time
+        backup_time = stated or _last_backup(sources, event, reporter)
+        restores.append(Restore(event.aws_region, event.write_time, backup_time, is_assumed=stated is None))
+    return restores
+
+
+def _last_backup(sources: Sequence[Source], restore: Event, reporter: Reporter) -> datetime:
+    """The time of the last backup before the restore. If there is none, a node's disk was restored: nothing is lost."""
+    question = Query(period=Period(DATED, restore.event_time + timedelta(seconds=1)), operation="CreateBackup")
+    for record in search(list_files(sources, period=question.period), question, newest_first=True, reporter=reporter):
+        if record.event.aws_region == restore.aws_region and not record.event.error_code:
+            return record.time
+    return restore.write_time
+
+
+def history_after(restores: Sequence[Restore], events: Sequence[Event]) -> list[Event]:
+    """The writes that the region's state has after the last of `restores`, until the next restore."""
+    if not restores:
+        return list(events)
+    last = restores[-1]
+    earlier = [restore for restore in restores[:-1] if restore.time <= last.backup_time]
+    kept = history_after(earlier, [event for event in events if _is_in_backup(event, last)])
+    return kept + [event for event in events if is_after(event, last) and not _is_in_backup(event, last)]
+
+
+def is_after(event: Event, restore: Restore) -> bool:
+    """Whether the restored region made the write. A record without `appliedAt` has whole seconds."""
+    return event.write_time >= (restore.time if event.chain.applied_at else restore.time.replace(microsecond=0))
+
+
+def _is_in_backup(event: Event, restore: Restore) -> bool:
+    slack = timedelta(0) if event.chain.applied_at and not restore.is_assumed else RESPONSE_DELAY
+    time = event.event_time if restore.is_assumed else event.write_time
+    return time <= restore.backup_time + slack

@@ -1,0 +1,199 @@
+"""Counts what an account used in a month: its calls, and the hours of its keys.
+
+A call counts for the account that made it. Operators' calls and log-ins aren't usage. Calls over the account's quota
+have one record a minute, which tells how many they were. How long a key counts depends on
+its whole life, so all files of the account are read; those of other months only if they tell of such a life.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final, NamedTuple
+
+from keycluster.cluster.schema.services import is_managed
+from keycluster.cluster.wire.errors import DisabledException, KMSInvalidStateException
+from keycluster.node.audit.cloudtrail import KMS
+from keycluster.node.audit.record import REFUSALS
+from keycluster.node.audit_tools.reading.events import CALL, Event, SeenEvents, decode_events, is_plain
+from keycluster.node.audit_tools.reading.files import Reporter, TrailFile, read_each
+from keycluster.node.audit_tools.reading.lifecycles import EVENTS, REPLAY, KeyHistory, Month, full_hour, next_hour
+from keycluster.node.audit_tools.reading.restores import Restore
+
+UNKNOWN_OPERATION: Final = "UnknownOperationException"
+NO_OPERATION: Final = "Unknown"
+"""Stands for all operations that don't exist. Callers can make up any number of names."""
+
+OF_KEYS_THAT_EXIST: Final = frozenset({"", DisabledException.code, KMSInvalidStateException.code})
+"""What callers are told of keys that exist. Other refused calls may name any number of keys that don't."""
+
+AWS_ALIAS: Final = "alias/aws/"
+"""Begins the aliases of keys that are managed for the customer, and no others."""
+
+_TIME: Final = "%Y-%m-%d %H:%M UTC"
+
+_WORDS: Final = tuple(f'"{name}"'.encode() for name in sorted({*EVENTS, REPLAY}))
+
+
+class Key(NamedTuple):
+    """`key_id` is empty for calls that came to no key."""
+
+    region: str
+    key_id: str
+
+
+class CallCount(NamedTuple):
+    """The calls of one operation with one key."""
+
+    key: Key
+    operation: str
+    calls: int
+    refused: int
+    """How many of them were refused."""
+
+
+class KeyHours(NamedTuple):
+    """How long one key is charged."""
+
+    key: Key
+    created: datetime | None
+    """None if no record tells: the key is older than the files."""
+    rotations: int
+    """Before the month's end, as far as records tell."""
+    hours: int
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """An account's usage in a month."""
+
+    account: str
+    month: Month
+    until: datetime
+    """The end of the month, or of the present hour if the month isn't over."""
+    oldest: datetime | None
+    """The time of the account's oldest file, if there is one."""
+    calls: Sequence[CallCount]
+    keys: Sequence[KeyHours]
+    restores: Sequence[Restore] = ()
+    """Restores before the month's end."""
+
+    @property
+    def key_hours(self) -> int:
+        return sum(key.hours for key in self.keys)
+
+    def remarks(self) -> Iterator[str]:
+        """What the files don't tell, and other reasons to read the numbers with care."""
+        if self.oldest is None:
+            yield f"there is no file of account {self.account}"
+            return
+        if self.until < self.month.end:
+            yield f"the month isn't over: key-hours are counted until {self.until:{_TIME}}"
+        if self.oldest > self.month.begin:
+            yield f"the account's oldest file is of {self.oldest:{_TIME}}: calls from before, if any, are missing"
+        for restore in self.restores:
+            assumed = " (assumed: the last backup before it)" if restore.is_assumed else ""
+            yield (
+                f"{restore.region} was restored at {restore.time:{_TIME}} to its state of "
+                f"{restore.backup_time:{_TIME}}{assumed}: from then on, keys count as that state has them"
+            )
+        older = sum(key.created is None for key in self.keys)
+        yield (
+            f"keys from before the oldest file ({self.oldest:{_TIME}}) count only if a record names them, and without "
+            f"their earlier rotations; here these are {older}"
+        )
+
+
+def count_usage(
+    files: Sequence[TrailFile],
+    *,
+    account: str,
+    month: Month,
+    now: datetime,
+    reporter: Reporter,
+    restores: Sequence[Restore] = (),
+) -> Usage:
+    """Counts the account's month. `files` are all that it has, sorted as `list_files` does.
+
+    `restores` are the result of `find_restores`: they aren't in the account's own files.
+    """
+    counter = _Counter(account, month)
+    for file, events in read_each(files, counter.decode, reporter):
+        counter.count(file, events)
+    oldest = files[0].newest if files else None
+    until = min(month.end, next_hour(now))
+    keys = counter.keys(oldest, until, restores)
+    before_end = [restore for restore in restores if restore.time < month.end]
+    return Usage(account, month, until, oldest, counter.calls(), keys, before_end)
+
+
+class _Counter:
+    def __init__(self, account: str, month: Month) -> None:
+        self._account = account
+        self._own = f":{account}:key/"
+        """In the ARNs of the account's keys."""
+        self._period = month.period
+        self._seen = SeenEvents()
+        self._calls = Counter[tuple[Key, str]]()
+        self._refused = Counter[tuple[Key, str]]()
+        self._lives = dict[Key, KeyHistory]()
+
+    def decode(self, file: TrailFile, content: bytes) -> list[Event]:
+        """The file's records, or none if they can't matter. Raises `DamagedFile`."""
+        if file.may_have(self._period) or any(word in content for word in _WORDS) or not is_plain(content):
+            return decode_events(content)
+        return []
+
+    def count(self, file: TrailFile, events: Sequence[Event]) -> None:
+        """Counts the records that weren't there before."""
+        self._seen.turn_to(file)
+        for event in events:
+            if self._seen.is_first(event):
+                key = Key(event.aws_region, event.key.rpartition("/")[2])
+                if file.time_of(event.event_time) in self._period:
+                    self._count_call(event, key)
+                if _changes_key_hours(event) and key.key_id and self._is_own(event):
+                    self._lives.setdefault(key, KeyHistory()).note(event)
+
+    def _is_own(self, event: Event) -> bool:
+        """An operator's trail has replays on keys of other accounts."""
+        return self._own in event.key or ":key/" not in event.key
+
+    def _count_call(self, event: Event, key: Key) -> None:
+        is_call = event.event_type == CALL and (event.event_source == KMS or event.event_name == REFUSALS)
+        if not is_call or event.is_copy or event.user_identity.account_id != self._account:
+            return
+        additional = event.additional_event_data
+        calls = 1 if additional is None else additional.count
+        used = key, NO_OPERATION if event.error_code == UNKNOWN_OPERATION else event.event_name
+        self._calls[used] += calls
+        if event.error_code:
+            self._refused[used] += calls
+        if key.key_id and self._own in event.key and event.error_code in OF_KEYS_THAT_EXIST:
+            life = self._lives.setdefault(key, KeyHistory())
+            asked = event.request_parameters
+            if asked is not None and asked.key_id is not None and AWS_ALIAS in asked.key_id:
+                life.is_managed = True
+
+    def calls(self) -> list[CallCount]:
+        """By key and operation."""
+        return [CallCount(*used, calls, self._refused[used]) for used, calls in sorted(self._calls.items())]
+
+    def keys(self, oldest: datetime | None, until: datetime, restores: Sequence[Restore]) -> list[KeyHours]:
+        """The keys that are charged."""
+        begin = self._period.begin
+        known = begin if oldest is None else max(begin, full_hour(oldest))
+        found = []
+        for key, history in sorted(self._lives.items()):
+            of_region = [restore for restore in restores if restore.region == key.region]
+            created = history.created
+            hours = 0 if is_managed(key.key_id) else history.hours(begin if created else known, until, of_region)
+            if hours:
+                found.append(KeyHours(key, created, history.rotations(self._period.end, of_region), hours))
+        return found
+
+
+def _changes_key_hours(event: Event) -> bool:
+    return (event.event_name in EVENTS or event.event_name == REPLAY) and not (
+        event.error_code or event.chain.repeat_of
+    )

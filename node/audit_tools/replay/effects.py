@@ -1,0 +1,354 @@
+"""Classifies every write of the catalogue by its effect on access, and turns its record into steps of a replay.
+
+`RULES` needs a row for each name in `reading.catalogue.WRITES`. A test fails if one is missing.
+"""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from enum import StrEnum
+from typing import Any, Final, NamedTuple
+
+from keycluster.cluster.schema.replay_commands import Revocation
+from keycluster.cluster.schema.services import linked_role, name_in
+from keycluster.node.audit_tools.replay.writes import WriteRecord
+
+DELETION_DAYS_DEFAULT: Final = 30
+AWS_DATE: Final = "%b %d, %Y, %I:%M:%S %p"
+
+
+class Effect(StrEnum):
+    """A write's effect on access."""
+
+    REVOKES = "revokes"
+    GRANTS = "grants"
+    BOTH = "both"
+    """It replaces something that access depends on, and so may revoke as well as grant."""
+    NEITHER = "neither"
+    UNKNOWN = "unknown"
+    """The operation is from a later release."""
+
+
+class Incomplete(Exception):
+    """The record lacks a field that the replay needs."""
+
+
+class Step(NamedTuple):
+    """One revocation, with the fields of a ReplayRevocation request."""
+
+    kind: Revocation
+    target: str = ""
+    name: str = ""
+    value: str | None = None
+    account: str = ""
+    time: int | None = None
+    is_undo: bool = False
+    """The write grants again what this revocation takes away. Such a step is never replayed."""
+
+    @property
+    def slot(self) -> tuple[str, ...]:
+        """The part of the state that the step sets. A later step in the same slot supersedes it."""
+        name = "" if self.kind is Revocation.NARROW_ISSUER else self.name
+        target = self.target.lower() if self.kind in _OF_IDENTITIES else self.target
+        return _SLOTS.get(self.kind, self.kind), self.account, target, name
+
+
+_SLOTS: Final = {
+    Revocation.CANCEL_KEY_DELETION: Revocation.SCHEDULE_KEY_DELETION,
+    Revocation.EXPIRE_KEY_MATERIAL: Revocation.DELETE_KEY_MATERIAL,
+    Revocation.NARROW_ISSUER: Revocation.DEREGISTER_ISSUER,
+}
+_OF_IDENTITIES: Final = frozenset(
+    {
+        Revocation.DELETE_USER,
+        Revocation.DELETE_ROLE,
+        Revocation.NARROW_USER_POLICY,
+        Revocation.NARROW_ROLE_POLICY,
+        Revocation.NARROW_TRUST_POLICY,
+    }
+)
+
+Steps = Callable[[WriteRecord], Iterable[Step]]
+"""Raises `Incomplete`."""
+
+
+def _no_steps(_record: WriteRecord) -> Iterable[Step]:
+    return ()
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """The classification of one operation."""
+
+    effect: Effect
+    steps: Steps = _no_steps
+    advice: str = ""
+    """What is left to people after the restore."""
+
+
+# Fields of records.
+
+
+def _text(fields: Any, name: str) -> str:
+    value = fields.get(name) if isinstance(fields, dict) else None
+    if not isinstance(value, str):
+        raise Incomplete(name)
+    return value
+
+
+def _texts(fields: dict[str, Any], name: str) -> list[str]:
+    values = fields.get(name)
+    if not isinstance(values, list) or not all(isinstance(value, str) for value in values):
+        raise Incomplete(name)
+    return values
+
+
+def _key(record: WriteRecord, name: str = "keyId") -> str:
+    """The id of the key. Writes take no alias in its place."""
+    named = record.parameters.get(name) or record.event.key
+    if not isinstance(named, str) or not named:
+        raise Incomplete(name)
+    return named.rpartition("/")[2]
+
+
+def _account(record: WriteRecord) -> str:
+    return record.event.recipient_account_id
+
+
+def _seconds(time: datetime) -> int:
+    return int(time.timestamp())
+
+
+# Keys.
+
+
+def _on_key(kind: Revocation, *, is_undo: bool = False) -> Steps:
+    return lambda record: [Step(kind, _key(record), is_undo=is_undo)]
+
+
+def _schedule_deletion(record: WriteRecord) -> Iterable[Step]:
+    days = record.parameters.get("pendingWindowInDays") or DELETION_DAYS_DEFAULT
+    if not isinstance(days, int) or not 0 < days <= DELETION_DAYS_DEFAULT:
+        raise Incomplete("pendingWindowInDays")
+    date = _seconds(record.event.event_time) + timedelta(days=days) // timedelta(seconds=1)
+    return [Step(Revocation.SCHEDULE_KEY_DELETION, _key(record), time=date)]
+
+
+def _delete_key(record: WriteRecord) -> Iterable[Step]:
+    return [Step(Revocation.SCHEDULE_KEY_DELETION, _key(record), time=_seconds(record.event.event_time))]
+
+
+def _cancel_deletion(record: WriteRecord) -> Iterable[Step]:
+    """The key is disabled afterwards, even if the backup has it enabled."""
+    return [Step(Revocation.CANCEL_KEY_DELETION, _key(record)), Step(Revocation.DISABLE_KEY, _key(record))]
+
+
+def _import_material(record: WriteRecord) -> Iterable[Step]:
+    """Importing the same material again can bring its expiry forward."""
+    if record.parameters.get("validTo") is None:
+        return [Step(Revocation.DELETE_KEY_MATERIAL, _key(record), is_undo=True)]
+    try:
+        expiry = datetime.strptime(_text(record.parameters, "validTo"), AWS_DATE).replace(tzinfo=UTC)
+    except ValueError:
+        raise Incomplete("validTo") from None
+    return [Step(Revocation.EXPIRE_KEY_MATERIAL, _key(record), time=_seconds(expiry))]
+
+
+def _put_key_policy(record: WriteRecord) -> Iterable[Step]:
+    return [Step(Revocation.NARROW_KEY_POLICY, _key(record), value=_text(record.parameters, "policy"))]
+
+
+def _create_grant(record: WriteRecord) -> Iterable[Step]:
+    """A grant with a name gets the same id when it is created again."""
+    grant_id = record.response.get("grantId")
+    return [Step(Revocation.REVOKE_GRANT, _key(record), grant_id, is_undo=True)] if isinstance(grant_id, str) else []
+
+
+def _revoke_grant(record: WriteRecord) -> Iterable[Step]:
+    return [Step(Revocation.REVOKE_GRANT, _key(record), _text(record.parameters, "grantId"))]
+
+
+def _tag(record: WriteRecord) -> Iterable[Step]:
+    tags = record.parameters.get("tags")
+    if not isinstance(tags, list) or not tags:
+        raise Incomplete("tags")
+    return [Step(Revocation.SET_TAG, _key(record), _text(tag, "tagKey"), _text(tag, "tagValue")) for tag in tags]
+
+
+def _untag(record: WriteRecord) -> Iterable[Step]:
+    return [Step(Revocation.SET_TAG, _key(record), name) for name in _texts(record.parameters, "tagKeys")]
+
+
+def _set_alias(record: WriteRecord) -> Iterable[Step]:
+    alias, key = _text(record.parameters, "aliasName"), _key(record, "targetKeyId")
+    return [Step(Revocation.SET_ALIAS, alias, value=key, account=_account(record))]
+
+
+def _delete_alias(record: WriteRecord) -> Iterable[Step]:
+    return [Step(Revocation.SET_ALIAS, _text(record.parameters, "aliasName"), account=_account(record))]
+
+
+# Users, roles and access keys.
+
+
+def _on_identity(kind: Revocation, owner: str, *, name: str = "", value: str = "") -> Steps:
+    """`owner`, `name` and `value` are the parameters that have the step's target, name and value."""
+
+    def steps(record: WriteRecord) -> Iterable[Step]:
+        asked = record.parameters
+        document = _text(asked, value) if value else None
+        return [Step(kind, _text(asked, owner), name and _text(asked, name), document, _account(record))]
+
+    return steps
+
+
+def _create_identity(kind: Revocation, noun: str) -> Steps:
+    """A namesake doesn't undo a deletion: it has another unique id. The step's value keeps it from being deleted."""
+
+    def steps(record: WriteRecord) -> Iterable[Step]:
+        try:
+            name, unique_id = _text(record.parameters, f"{noun}Name"), _text(record.response.get(noun), f"{noun}Id")
+        except Incomplete:
+            return []
+        return [Step(kind, name, value=unique_id, account=_account(record), is_undo=True)]
+
+    return steps
+
+
+def _let_service_in(record: WriteRecord) -> Iterable[Step]:
+    role = linked_role(name_in(_text(record.parameters, "awsServiceName")))
+    return [Step(Revocation.DELETE_ROLE, role, account=_account(record), is_undo=True)]
+
+
+def _update_access_key(record: WriteRecord) -> Iterable[Step]:
+    access_key_id, status = _text(record.parameters, "accessKeyId"), _text(record.parameters, "status")
+    return [Step(Revocation.SUSPEND_ACCESS_KEY, access_key_id, is_undo=status == "Active")]
+
+
+def _named_by(kind: Revocation, parameter: str) -> Steps:
+    return lambda record: [Step(kind, _text(record.parameters, parameter))]
+
+
+# The region.
+
+
+def _register_issuer(record: WriteRecord) -> Iterable[Step]:
+    hashes, audiences = _texts(record.response, "keySha256"), _texts(record.parameters, "audiences")
+    return [Step(Revocation.NARROW_ISSUER, _text(record.parameters, "url"), "\n".join(hashes), "\n".join(audiences))]
+
+
+def _replace_authorities_if(parameter: str) -> Steps:
+    def steps(record: WriteRecord) -> Iterable[Step]:
+        step = Step(Revocation.REPLACE_AUTHORITIES, time=_seconds(record.event.event_time))
+        return [step] if record.parameters.get(parameter) else []
+
+    return steps
+
+
+def _replayed(record: WriteRecord) -> Iterable[Step]:
+    """A replay after an earlier restore. The trail may have lost the record that it came from."""
+    asked = record.parameters
+    try:
+        kind = Revocation(_text(asked, "kind"))
+    except ValueError:
+        raise Incomplete("kind") from None
+    target, name, account = (_text(asked, field) if field in asked else "" for field in ("target", "name", "account"))
+    value, time = _text(asked, "value") if "value" in asked else None, asked.get("time")
+    return [Step(kind, target, name, value, account, time if isinstance(time, int) else None)]
+
+
+_REVOKES, _GRANTS, _BOTH, _NEITHER = Effect.REVOKES, Effect.GRANTS, Effect.BOTH, Effect.NEITHER
+_BY_RESTORE: Final = Rule(_REVOKES)
+"""The restore itself has revoked it: all sessions, join tokens, connections to HSMs and the domain key."""
+_ROTATE_AGAIN: Final = Rule(_NEITHER, advice="the new key material is lost, and the old encrypts again: rotate the key")
+_STORE: Final = "the custom key store is disconnected: its owner must repeat this before connecting it"
+_NEW_CA: Final = "if the CAs get new keys, run `keycluster endpoints update` and give clients the new CA file"
+_DOCUMENT: Final = "policyDocument"
+
+RULES: Final[dict[str, Rule]] = {
+    "CreateKey": Rule(_GRANTS, advice="the key is lost, and so is all that was encrypted under it"),
+    "EnableKey": Rule(_GRANTS, _on_key(Revocation.DISABLE_KEY, is_undo=True)),
+    "DisableKey": Rule(_REVOKES, _on_key(Revocation.DISABLE_KEY)),
+    "ScheduleKeyDeletion": Rule(_REVOKES, _schedule_deletion),
+    "CancelKeyDeletion": Rule(_NEITHER, _cancel_deletion),
+    "DeleteKey": Rule(_REVOKES, _delete_key),
+    "UpdateKeyDescription": Rule(_NEITHER),
+    "PutKeyPolicy": Rule(_BOTH, _put_key_policy),
+    "TagResource": Rule(_BOTH, _tag),
+    "UntagResource": Rule(_BOTH, _untag),
+    "CreateAlias": Rule(_BOTH, _set_alias),
+    "UpdateAlias": Rule(_BOTH, _set_alias),
+    "DeleteAlias": Rule(_BOTH, _delete_alias),
+    "EnableKeyRotation": Rule(_NEITHER),
+    "DisableKeyRotation": Rule(_NEITHER),
+    "RotateKeyOnDemand": _ROTATE_AGAIN,
+    "RotateKey": _ROTATE_AGAIN,
+    "GetParametersForImport": Rule(_NEITHER),
+    "ImportKeyMaterial": Rule(_BOTH, _import_material),
+    "DeleteImportedKeyMaterial": Rule(_REVOKES, _on_key(Revocation.DELETE_KEY_MATERIAL)),
+    "DeleteExpiredKeyMaterial": Rule(_REVOKES, _on_key(Revocation.DELETE_KEY_MATERIAL)),
+    "CreateGrant": Rule(_GRANTS, _create_grant),
+    "RetireGrant": Rule(_REVOKES, _revoke_grant),
+    "RevokeGrant": Rule(_REVOKES, _revoke_grant),
+    # Custom key stores.
+    "CreateCustomKeyStore": Rule(_GRANTS),
+    "ConnectCustomKeyStore": Rule(_GRANTS),
+    "DisconnectCustomKeyStore": _BY_RESTORE,
+    "UpdateCustomKeyStore": Rule(_NEITHER, advice=_STORE),
+    "DeleteCustomKeyStore": Rule(_REVOKES, advice=_STORE),
+    "RegisterHsmCluster": Rule(_BOTH, advice=_STORE),
+    "DeregisterHsmCluster": Rule(_REVOKES, advice=_STORE),
+    # Users, roles and sessions.
+    "iam:CreateUser": Rule(_GRANTS, _create_identity(Revocation.DELETE_USER, "user")),
+    "iam:DeleteUser": Rule(_REVOKES, _on_identity(Revocation.DELETE_USER, "userName")),
+    "iam:CreateRole": Rule(_GRANTS, _create_identity(Revocation.DELETE_ROLE, "role")),
+    "iam:DeleteRole": Rule(_REVOKES, _on_identity(Revocation.DELETE_ROLE, "roleName")),
+    "iam:CreateServiceLinkedRole": Rule(_GRANTS, _let_service_in),
+    "iam:DeleteServiceLinkedRole": Rule(_REVOKES, _on_identity(Revocation.DELETE_ROLE, "roleName")),
+    "iam:UpdateAssumeRolePolicy": Rule(
+        _BOTH, _on_identity(Revocation.NARROW_TRUST_POLICY, "roleName", value=_DOCUMENT)
+    ),
+    "iam:PutUserPolicy": Rule(
+        _BOTH, _on_identity(Revocation.NARROW_USER_POLICY, "userName", name="policyName", value=_DOCUMENT)
+    ),
+    "iam:DeleteUserPolicy": Rule(_REVOKES, _on_identity(Revocation.NARROW_USER_POLICY, "userName", name="policyName")),
+    "iam:PutRolePolicy": Rule(
+        _BOTH, _on_identity(Revocation.NARROW_ROLE_POLICY, "roleName", name="policyName", value=_DOCUMENT)
+    ),
+    "iam:DeleteRolePolicy": Rule(_REVOKES, _on_identity(Revocation.NARROW_ROLE_POLICY, "roleName", name="policyName")),
+    "iam:CreateAccessKey": Rule(_GRANTS),
+    "iam:UpdateAccessKey": Rule(_REVOKES, _update_access_key),
+    "iam:DeleteAccessKey": Rule(_REVOKES, _named_by(Revocation.DEACTIVATE_ACCESS_KEY, "accessKeyId")),
+    "sts:AssumeRole": Rule(_GRANTS),
+    "sts:AssumeRoleWithWebIdentity": Rule(_GRANTS),
+    "RevokeRoleSessions": _BY_RESTORE,
+    # Operators.
+    "CreateAccessKey": Rule(_GRANTS),
+    "CreateScopedAccessKey": Rule(_GRANTS),
+    "RecoverAccessKey": Rule(_GRANTS),
+    "DeactivateAccessKey": Rule(_REVOKES, _named_by(Revocation.DEACTIVATE_ACCESS_KEY, "accessKeyId")),
+    "RegisterIssuer": Rule(_BOTH, _register_issuer, advice="register the issuer again to add its newer keys"),
+    "DeregisterIssuer": Rule(_REVOKES, _named_by(Revocation.DEREGISTER_ISSUER, "url")),
+    "RegisterService": Rule(_GRANTS),
+    "SetAccountQuota": Rule(_NEITHER, advice="the quota is that of the backup: set it again"),
+    "SetRecoveryKey": Rule(
+        _BOTH, advice="the old shares open new backups again: run `keycluster recovery-key create --replace`"
+    ),
+    "IssueJoinToken": Rule(_GRANTS),
+    "RevokeJoinToken": _BY_RESTORE,
+    "AdmitNode": Rule(_GRANTS),
+    "RemoveNode": Rule(_REVOKES, _replace_authorities_if("stolen"), advice=_NEW_CA),
+    "RecoverRegion": _BY_RESTORE,
+    "RotateDomainKey": _BY_RESTORE,
+    "ActivateDomainKey": Rule(_NEITHER),
+    "RetireDomainKey": _BY_RESTORE,
+    "RenewAuthorities": Rule(_BOTH, _replace_authorities_if("newKeys"), advice=_NEW_CA),
+    "ActivateAuthorities": Rule(_NEITHER),
+    "TransferLeadership": Rule(_NEITHER),
+    "ConfirmTime": Rule(_NEITHER),
+    "CreateBackup": Rule(_NEITHER),
+    "RecordBackup": Rule(_NEITHER),
+    "RestoreRegion": Rule(_NEITHER),
+    "ReplayRevocation": Rule(_REVOKES, _replayed),
+    "ConfirmRestore": Rule(_GRANTS),
+}

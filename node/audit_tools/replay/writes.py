@@ -1,0 +1,95 @@
+"""Reads the successful writes of a period from the audit trail, and tells which of them are signed."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from hashlib import sha256
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec import Struct
+
+from keycluster.node.audit_tools.checking.coverage import Coverage
+from keycluster.node.audit_tools.reading.catalogue import EVENT_NAMES, WRITES
+from keycluster.node.audit_tools.reading.events import Event, decode_events, split_records
+from keycluster.node.audit_tools.reading.files import DamagedFile, Reporter, TrailFile, read_each
+
+
+class _Details(Struct, rename="camel", frozen=True):
+    request_parameters: dict[str, Any] | None = None
+    response_elements: dict[str, Any] | None = None
+    user_agent: str = ""
+    tls_details: dict[str, Any] | None = None
+
+
+_DETAILS = msgspec.json.Decoder(_Details)
+
+
+class Moment(NamedTuple):
+    """A write's place in time. It sorts by the best guess; `is_after` tells whether the order is certain."""
+
+    time: datetime
+    writer: str
+    """The record's chain. Empty if its numbers don't follow the order of writes."""
+    number: int
+    is_exact: bool
+    """Whether `time` is that of the Raft log. Otherwise it is the second of the response."""
+
+    def is_after(self, other: "Moment") -> bool:
+        mine, theirs = self.time, other.time
+        if not (self.is_exact and other.is_exact):
+            mine, theirs = mine.replace(microsecond=0), theirs.replace(microsecond=0)
+        if mine != theirs:
+            return mine > theirs
+        return bool(self.writer) and self.writer == other.writer and self.number > other.number
+
+
+@dataclass(frozen=True, slots=True)
+class WriteRecord:
+    """The record of a successful write."""
+
+    event: Event
+    parameters: dict[str, Any]
+    response: dict[str, Any]
+    moment: Moment
+    is_signed: bool
+
+
+def read_writes(
+    files: Sequence[TrailFile], coverage: Coverage, *, since: datetime, reporter: Reporter
+) -> Iterator[WriteRecord]:
+    """Yields the writes in all files that `coverage` has as verified or unsigned. A write may have several records."""
+    unsigned = set(coverage.unsigned)
+
+    def decode(file: TrailFile, content: bytes) -> list[WriteRecord]:
+        is_signed = file.name in coverage.verified
+        if is_signed and sha256(content).hexdigest() != coverage.verified[file.name]:
+            raise DamagedFile("it isn't the file that was signed")
+        events = zip(decode_events(content), split_records(content), strict=True)
+        return [_record(event, bytes(text), is_signed=is_signed) for event, text in events if _is_write(event, since)]
+
+    wanted = [file for file in files if file.name in coverage.verified or file.name in unsigned]
+    for _, records in read_each(wanted, decode, reporter):
+        yield from records
+
+
+def _is_write(event: Event, since: datetime) -> bool:
+    """An operation that this release doesn't know may be a write."""
+    operation, asked = event.operation, event.request_parameters
+    if event.error_code or (operation not in WRITES and operation in EVENT_NAMES):
+        return False
+    is_dry_run = asked is not None and bool(asked.dry_run)
+    return event.write_time >= since and not (event.is_copy or event.chain.repeat_of or is_dry_run)
+
+
+def _record(event: Event, text: bytes, *, is_signed: bool) -> WriteRecord:
+    try:
+        details = _DETAILS.decode(text)
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise DamagedFile(f"it isn't a file of the trail: {error}") from None
+    chain = event.chain
+    # If the node that responded is lost, the leader records the write later, without details of the connection.
+    is_in_order = bool(details.user_agent or details.tls_details)
+    writer = f"{chain.incarnation}/{event.recipient_account_id}" if is_in_order else ""
+    moment = Moment(event.write_time, writer, chain.number, is_exact=chain.applied_at is not None)
+    return WriteRecord(event, details.request_parameters or {}, details.response_elements or {}, moment, is_signed)

@@ -1,0 +1,1 @@
+"""Per-process caches of keys, credentials, grants and policy decisions."""

@@ -1,0 +1,125 @@
+"""What policies said, kept together with all that it rests on.
+
+A verdict rests on key, identity, principal and action, by which `node/operations/framework/authoriser.py` finds a
+`DecisionCache`, and on what conditions asked of the request. Most ask nothing, and a few for the caller's address or
+for some pair of the encryption context. So a verdict is kept under just these facts, and is good for every request that
+has the same.
+
+Facts are kept as the request has them, not in the words in which conditions compare them: that is where the time would
+go. Conditions ignore the case of names in an encryption context, so all its names together say which pairs a condition
+means. Requests of one kind mostly have the same names.
+
+A verdict is that of the policies alone. Where they neither allow nor deny, grants are asked for every single request.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from operator import attrgetter, itemgetter
+from typing import Any, Final
+
+from keycluster.cluster.authorisation.request_context import (
+    CONTEXT_NAMES,
+    CONTEXT_PAIR,
+    FACTS_OF_CALLER,
+    FACTS_OF_REQUEST,
+    FACTS_OF_TIME,
+    SAME_KEY,
+    member_for,
+)
+from keycluster.cluster.policies import fold
+from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.types import SECOND, ClusterTime
+
+Now = Callable[[], ClusterTime]
+Asked = Iterable[tuple[str, str]]
+"""Condition keys with their parts, as `Context` gets them."""
+
+ASKED_MAX: Final = 16
+CHARACTERS_MAX: Final = 512
+"""Of the encryption context behind one verdict: its names, and the values that count."""
+
+# Memory, measured and rounded up.
+_VERDICT_BYTES: Final = 2_500
+_STRING_BYTES: Final = 200
+_CHARACTER_BYTES: Final = 4
+
+
+class DecisionCache:
+    """What policies say to one principal about one action on one key."""
+
+    __slots__ = ("_action", "_asked", "_asks_more", "_asks_time", "_by_names", "_context", "_of_caller", "_of_request")
+
+    def __init__(self, action: str) -> None:
+        self._action = action
+        self._asked: frozenset[tuple[str, str]] = frozenset()
+        self._context = ""
+        """The request's member with the encryption context, if a condition asks for that."""
+        self._asks_more = False
+        """Whether any asks for more than that. Then the next three say what."""
+        self._of_caller: Callable[[Caller], Any] = _nothing
+        self._of_request: tuple[str, ...] = ()
+        self._asks_time = False
+        self._by_names: dict[tuple[str, ...], tuple[Callable[[Any], Any], dict[Any, bool]]] = {}
+        """By the encryption context's names: what takes out the values that count, and the verdicts by facts."""
+
+    def find(self, caller: Caller, request: Any, now: Now) -> bool | None:
+        """Whether policies allow it. False: only a grant can. None: it isn't known."""
+        context = getattr(request, self._context, None) if self._context else None
+        known = self._by_names.get(tuple(context) if context else ())
+        if known is None:
+            return None
+        values_of, verdicts = known
+        facts = values_of(context)
+        return verdicts.get(self._with_more(facts, caller, request, now) if self._asks_more else facts)
+
+    def keep(self, asked: Asked, caller: Caller, request: Any, now: Now, *, allowed: bool) -> int:
+        """Keeps a verdict. Returns the most bytes that it takes, or 0 if it isn't kept.
+
+        `asked`: what conditions asked for.
+        """
+        if not self._ask(self._asked.union(asked)):
+            return 0
+        context: Mapping[str, str] = (getattr(request, self._context, None) if self._context else None) or {}
+        if len(context) > CHARACTERS_MAX:
+            return 0
+        parts = {part for name, part in self._asked if name == CONTEXT_PAIR}
+        chosen = [name for name in context if fold(name) in parts]
+        characters = sum(map(len, context)) + sum(len(context[name]) for name in chosen)
+        if characters > CHARACTERS_MAX:
+            return 0
+        take_out = itemgetter(*chosen) if chosen else _nothing
+        values_of, verdicts = self._by_names.setdefault(tuple(context), (take_out, {}))
+        facts = values_of(context)
+        verdicts[self._with_more(facts, caller, request, now) if self._asks_more else facts] = allowed
+        characters += len(caller.principal) + sum(len(part) for _, part in self._asked)
+        strings = len(context) + len(chosen) + 2 * len(self._asked)
+        return _VERDICT_BYTES + _STRING_BYTES * strings + _CHARACTER_BYTES * characters
+
+    def _with_more(self, facts: Any, caller: Caller, request: Any, now: Now) -> Any:
+        second = now() // SECOND if self._asks_time else 0
+        return (facts, self._of_caller(caller), second, *[getattr(request, name, None) for name in self._of_request])
+
+    def _ask(self, asked: frozenset[tuple[str, str]]) -> bool:
+        """Makes it all count that conditions asked for. What was kept under fewer facts is forgotten.
+
+        Returns False if that can't be kept, or is too much.
+        """
+        if asked == self._asked:
+            return True
+        names = {name for name, _ in asked}
+        if len(asked) > ASKED_MAX or SAME_KEY in names:
+            return False
+        self._asked = asked
+        if names & {CONTEXT_PAIR, CONTEXT_NAMES}:
+            self._context = member_for(self._action, "encryption_context")
+        of_caller = sorted(FACTS_OF_CALLER[name] for name in names & FACTS_OF_CALLER.keys())
+        self._of_caller = attrgetter(*of_caller) if of_caller else _nothing
+        of_request = sorted(FACTS_OF_REQUEST[name] for name in names & FACTS_OF_REQUEST.keys())
+        self._of_request = tuple(member_for(self._action, name) for name in of_request)
+        self._asks_time = bool(names & FACTS_OF_TIME)
+        self._asks_more = bool(of_caller or of_request or self._asks_time)
+        self._by_names.clear()
+        return True
+
+
+def _nothing(_: object) -> None:
+    """Takes nothing out."""

@@ -1,0 +1,90 @@
+"""A node's cache of who has grants on which key, beside its other cached rows.
+
+The step that moves the view drops what was made of rows that changed (`NodeContext.invalidate`). Every new and every
+deleted grant changes its grantee's row, so no answer is ever older than the view. What was found for a grantee is
+remembered under a number that is never given again: whoever's row changes gets another one.
+"""
+
+from collections.abc import Mapping
+from itertools import count
+from typing import Final, NamedTuple
+
+from keycluster.cluster.authorisation.grants import Grantee, grantee_names, use
+from keycluster.cluster.policies import Principal
+from keycluster.cluster.schema.grants import GranteeRecord, grantee_row
+from keycluster.cluster.schema.records import StateReader, Table, decode_record
+from keycluster.cluster.types import KeyId
+from keycluster.node.operations.caches.row_cache import RowCache
+
+# What a grantee takes in memory, measured and rounded up: see `node/operations/framework/node_context.py`.
+_ENTRY_BYTES: Final = 1_500
+_BYTES_PER_ROW_BYTE: Final = 4
+_STRING_BYTES: Final = 150
+_FORM_BYTES: Final = 400
+_ANSWER_BYTES: Final = 400
+
+ANSWER_BYTES_MAX: Final = 10 << 20
+"""Once the remembered answers take this much, all are forgotten."""
+CHARACTERS_MAX: Final = 512
+"""Of an encryption context whose answer is remembered."""
+
+_GRANTEES: Final = Table.GRANTEES  # A global name is found ten times as fast.
+_numbers: Final = count(1)
+
+_Question = tuple[int, str, tuple[tuple[str, str], ...] | None]
+"""The grantee's number, the action, and the encryption context if it can matter."""
+
+
+class _CachedGrantee(NamedTuple):
+    number: int
+    grantee: Grantee
+
+
+class GrantCache:
+    """One node's."""
+
+    def __init__(self, cache: RowCache) -> None:
+        self._cache = cache
+        self._answers: dict[_Question, str] = {}
+        self._answer_bytes = 0
+
+    def allowing(
+        self, state: StateReader, key_id: KeyId, principal: Principal, action: str, context: Mapping[str, str] | None
+    ) -> str:
+        """As `allowing_grant`: the id of a grant by which the principal may use the key like this, or an empty text."""
+        for identity in grantee_names(principal):
+            row = grantee_row(key_id, identity)
+            known = self._cache.get((_GRANTEES, row)) or self._load(state, row)
+            if known is None:
+                continue
+            number, grantee = known
+            question = number, action, tuple(context.items()) if context and grantee.has_constraints else None
+            answer = self._answers.get(question)
+            if answer is None:
+                answer = grantee.find(use(action, context))
+                self._remember(question, answer)
+            if answer:
+                return answer
+        return ""
+
+    def _load(self, state: StateReader, row: bytes) -> _CachedGrantee | None:
+        stored = state.get(_GRANTEES, row)
+        if stored is None:
+            return None
+        record = decode_record(stored, GranteeRecord)
+        known = _CachedGrantee(next(_numbers), Grantee(state, row, record))
+        weight = _ENTRY_BYTES + _BYTES_PER_ROW_BYTE * len(stored)
+        weight += sum(_FORM_BYTES + _STRING_BYTES * len(form.names) for form in record.forms)
+        self._cache.keep((_GRANTEES, row), known, weight, account=record.account)
+        return known
+
+    def _remember(self, question: _Question, answer: str) -> None:
+        pairs = question[2] or ()
+        characters = sum(len(name) + len(value) for name, value in pairs)
+        if characters > CHARACTERS_MAX:
+            return
+        if self._answer_bytes >= ANSWER_BYTES_MAX:
+            self._answers.clear()
+            self._answer_bytes = 0
+        self._answers[question] = answer
+        self._answer_bytes += _ANSWER_BYTES + 2 * _STRING_BYTES * len(pairs) + _BYTES_PER_ROW_BYTE * characters

@@ -1,0 +1,54 @@
+"""Finds the reason for a refusal of `apply`, for clients of the native API (`KmsError.reason`).
+
+`apply` stores only AWS's text, which often doesn't name the fault. The node that was asked has the request and has
+applied the command, so it repeats the failed check. Reasons aren't replicated and can be reworded in any release.
+"""
+
+from typing import Any
+
+from keycluster.cluster.policies import PolicyKind, read_policy
+from keycluster.cluster.state_machine.apply_identities import identities_behind
+from keycluster.cluster.state_machine.apply_imports import WRONG_MATERIAL
+from keycluster.cluster.types import KeyId
+from keycluster.cluster.wire import iam
+from keycluster.cluster.wire import operations as wire
+from keycluster.cluster.wire.errors import IncorrectKeyMaterialException, KmsError, MalformedPolicyDocumentException
+from keycluster.node.operations.framework.node_context import NodeContext
+
+EXPLAINABLE = (MalformedPolicyDocumentException, IncorrectKeyMaterialException)
+"""`apply` raises these only after it has authorised the caller."""
+
+
+def reason_for(refusal: KmsError, request: Any, node: NodeContext) -> str:
+    """Returns an empty string if there is nothing to add to the refusal's message."""
+    match request:
+        case wire.CreateKeyRequest() | wire.PutKeyPolicyRequest():
+            return _policy_fault(refusal, request.policy or "", PolicyKind.KEY, node)
+        case iam.PutUserPolicyRequest() | iam.PutRolePolicyRequest():
+            return _policy_fault(refusal, request.policy_document, PolicyKind.IDENTITY, node)
+        case iam.CreateRoleRequest():
+            return _policy_fault(refusal, request.assume_role_policy_document, PolicyKind.TRUST, node)
+        case iam.UpdateAssumeRolePolicyRequest():
+            return _policy_fault(refusal, request.policy_document, PolicyKind.TRUST, node)
+        case wire.ImportKeyMaterialRequest() if refusal.message == WRONG_MATERIAL:
+            return _material_size(KeyId(request.key_id.rpartition("/")[2]), node)
+    return ""
+
+
+def _policy_fault(refusal: KmsError, text: str, kind: PolicyKind, node: NodeContext) -> str:
+    try:
+        identities_behind(node.view, read_policy(text, kind, within_budget=True))
+    except KmsError as fault:
+        return fault.reason if fault.message == refusal.message else ""
+    return ""
+
+
+def _material_size(key_id: KeyId, node: NodeContext) -> str:
+    key = node.hot_key(key_id)
+    if key is None:
+        return ""
+    spec, sizes = key.spec, key.spec.material_bytes
+    if spec.is_pair:
+        return f"The key spec is {spec.name}."
+    size = f"exactly {sizes[0]}" if len(sizes) == 1 else f"{sizes[0]} to {sizes[-1]}"
+    return f"Key material for {spec.name} is {size} raw bytes, not Base64 or hex."

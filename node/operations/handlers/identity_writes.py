@@ -1,0 +1,206 @@
+"""Changes of users, roles and access keys, and roles that are taken: each handler returns the body of a command.
+
+Ids and secrets are made here. A command has its secret sealed, and so has the answer that applying it gives: the node
+that was asked opens it (`with_secret`). So no secret stands in clear in the log or among remembered answers, and a
+repeat gets the first one.
+"""
+
+from base64 import b64decode
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Purpose
+from keycluster.cluster.crypto.token import TokenInvalid, open_secret
+from keycluster.cluster.schema import identity_commands as commands
+from keycluster.cluster.schema.commands import Caller, CommandBody, web_identity_caller
+from keycluster.cluster.schema.identities import HOUR_S, IdentityKind, load_issuer
+from keycluster.cluster.schema.records import WebIdentity
+from keycluster.cluster.state_machine.apply_sessions import authorise_token
+from keycluster.cluster.types import AccountId
+from keycluster.cluster.wire import iam, sts
+from keycluster.cluster.wire.errors import KmsError, KMSInternalException, ValidationException
+from keycluster.node.identity.access_keys import generate_access_key, generate_unique_id, seal_credential
+from keycluster.node.identity.session_token import session_token
+from keycluster.node.identity.web_identity import verify_token
+from keycluster.node.operations.caches.cached_key import raise_unavailable
+from keycluster.node.operations.framework.invocation import Handler, Invocation
+from keycluster.node.operations.framework.node_context import NodeContext
+
+ACTIVE: Final = {"Active": True, "Inactive": False}
+
+
+def create_user(call: Invocation, request: iam.CreateUserRequest) -> commands.CreateUser:
+    unique_id = generate_unique_id(IdentityKind.USER, call.node.entropy)
+    return commands.CreateUser(request.user_name, request.path or "/", unique_id)
+
+
+def delete_user(call: Invocation, request: iam.DeleteUserRequest) -> commands.DeleteUser:
+    return commands.DeleteUser(request.user_name)
+
+
+def put_user_policy(call: Invocation, request: iam.PutUserPolicyRequest) -> commands.PutUserPolicy:
+    return commands.PutUserPolicy(request.user_name, request.policy_name, request.policy_document)
+
+
+def delete_user_policy(call: Invocation, request: iam.DeleteUserPolicyRequest) -> commands.DeleteUserPolicy:
+    return commands.DeleteUserPolicy(request.user_name, request.policy_name)
+
+
+def create_access_key(call: Invocation, request: iam.CreateAccessKeyRequest) -> commands.CreateUserAccessKey:
+    return commands.CreateUserAccessKey(user_asked_for(call, request.user_name), _credential(call))
+
+
+def update_access_key(call: Invocation, request: iam.UpdateAccessKeyRequest) -> commands.UpdateUserAccessKey:
+    if request.status not in ACTIVE:
+        raise ValidationException("An access key can be made Active or Inactive")
+    user = user_asked_for(call, request.user_name)
+    return commands.UpdateUserAccessKey(user, request.access_key_id, ACTIVE[request.status])
+
+
+def delete_access_key(call: Invocation, request: iam.DeleteAccessKeyRequest) -> commands.DeleteUserAccessKey:
+    return commands.DeleteUserAccessKey(user_asked_for(call, request.user_name), request.access_key_id)
+
+
+def create_role(call: Invocation, request: iam.CreateRoleRequest) -> commands.CreateRole:
+    return commands.CreateRole(
+        role=request.role_name,
+        path=request.path or "/",
+        unique_id=generate_unique_id(IdentityKind.ROLE, call.node.entropy),
+        trust_policy=request.assume_role_policy_document,
+        session_seconds_max=request.max_session_duration or HOUR_S,
+        description=request.description or "",
+    )
+
+
+def delete_role(call: Invocation, request: iam.DeleteRoleRequest) -> commands.DeleteRole:
+    return commands.DeleteRole(request.role_name)
+
+
+def update_assume_role_policy(
+    call: Invocation, request: iam.UpdateAssumeRolePolicyRequest
+) -> commands.UpdateAssumeRolePolicy:
+    return commands.UpdateAssumeRolePolicy(request.role_name, request.policy_document)
+
+
+def put_role_policy(call: Invocation, request: iam.PutRolePolicyRequest) -> commands.PutRolePolicy:
+    return commands.PutRolePolicy(request.role_name, request.policy_name, request.policy_document)
+
+
+def delete_role_policy(call: Invocation, request: iam.DeleteRolePolicyRequest) -> commands.DeleteRolePolicy:
+    return commands.DeleteRolePolicy(request.role_name, request.policy_name)
+
+
+def assume_role(call: Invocation, request: sts.AssumeRoleRequest) -> commands.AssumeRole:
+    return commands.AssumeRole(
+        role_arn=request.role_arn,
+        session=request.role_session_name,
+        seconds=request.duration_seconds or HOUR_S,
+        external_id=request.external_id or "",
+        credential=_credential(call, for_session=True),
+    )
+
+
+def assume_role_with_web_identity(
+    call: Invocation, request: sts.AssumeRoleWithWebIdentityRequest
+) -> commands.AssumeRoleWithWebIdentity:
+    """Verifies the token, and that the role trusts it. The command has the token's claims, not the token.
+
+    Anybody with a token can name any role. A command that `apply` would refuse must not reach the log, where it would
+    delay the commands of the role's account.
+    """
+    now = call.node.consensus.cluster_time()
+    if now is None:
+        raise KMSInternalException("This node doesn't know the time yet. Try another node of the region.")
+    token = verify_token(request.web_identity_token, lambda url: load_issuer(call.node.view, url), now)
+    call.details.web_identity = token.identity  # A denial is recorded for the role's owner.
+    body = commands.AssumeRoleWithWebIdentity(
+        role_arn=request.role_arn,
+        session=request.role_session_name,
+        seconds=request.duration_seconds or HOUR_S,
+        credential=_credential(call, for_session=True),
+        web_identity=token.identity,
+        token_expires=token.expires,
+    )
+    serving = call.node.consensus.may_serve()  # Rule L3: before the state is read.
+    caller = replace(caller_of(body, call.caller), secure=call.caller.secure)
+    try:
+        authorise_token(call.node.view, call.node.region_record, now, caller, body)
+    except KmsError:
+        if not serving:  # The role may be newer than this node's state.
+            raise KMSInternalException("This node can't serve at the moment. Try another node of the region.") from None
+        raise
+    return body
+
+
+def user_asked_for(call: Invocation, name: str | None) -> str:
+    """Without a name it is the caller, who has to be a user then."""
+    if name is not None:
+        return name
+    if ":user/" not in call.caller.principal:
+        raise ValidationException("Must specify userName when calling with non-User credentials")
+    return call.caller.principal.rpartition("/")[2]
+
+
+def _credential(call: Invocation, *, for_session: bool = False) -> commands.NewCredential:
+    access_key = generate_access_key(call.node.entropy, for_session=for_session)
+    return seal_credential(access_key, keyring=call.node.keyring, entropy=call.node.entropy)
+
+
+def caller_of(body: CommandBody, caller: Caller) -> Caller:
+    """On whose behalf the command is made: a token that was verified says who a stranger is."""
+    if not isinstance(body, commands.AssumeRoleWithWebIdentity):
+        return caller
+    account = AccountId("".join(body.role_arn.split(":", 5)[4:5]))
+    return web_identity_caller(account, body.web_identity, caller.source)
+
+
+def caller_answered(response: object, caller: Caller) -> Caller:
+    """The same for the answer. Its audit record must name whom the command names, or the change is recorded twice."""
+    if not isinstance(response, sts.AssumeRoleWithWebIdentityResponse):
+        return caller
+    claims = (("aud", (response.audience,)), ("sub", (response.subject_from_web_identity_token,)))
+    issuer = response.provider.rpartition(":oidc-provider/")[2]
+    account = AccountId(response.assumed_role_user.arn.split(":", 5)[4])
+    return web_identity_caller(account, WebIdentity(issuer, claims), caller.source)
+
+
+def with_secret(response: Struct, node: NodeContext) -> Struct:
+    """The response with the secret of its new access key opened. Any other as it is."""
+    if isinstance(response, iam.CreateAccessKeyResponse):
+        made = response.access_key
+        secret = _open(made.secret_access_key, made.access_key_id, node)
+        return replace(response, access_key=replace(made, secret_access_key=secret))
+    if isinstance(response, sts.AssumeRoleResponse | sts.AssumeRoleWithWebIdentityResponse):
+        given = response.credentials
+        secret = _open(given.secret_access_key, given.access_key_id, node)
+        opened = replace(given, secret_access_key=secret, session_token=session_token(secret.encode()))
+        return replace(response, credentials=opened)
+    return response
+
+
+def _open(sealed: str, access_key_id: str, node: NodeContext) -> str:
+    try:
+        return open_secret(node.keyring, Purpose.ACCESS_KEY, b64decode(sealed), owner=access_key_id.encode()).decode()
+    except (GenerationUnknown, TokenInvalid) as error:
+        raise_unavailable(error, f"the secret of access key {access_key_id}")
+
+
+HANDLERS: Final[dict[str, Handler]] = {
+    commands.CreateUser.operation: create_user,
+    commands.DeleteUser.operation: delete_user,
+    commands.PutUserPolicy.operation: put_user_policy,
+    commands.DeleteUserPolicy.operation: delete_user_policy,
+    commands.CreateUserAccessKey.operation: create_access_key,
+    commands.UpdateUserAccessKey.operation: update_access_key,
+    commands.DeleteUserAccessKey.operation: delete_access_key,
+    commands.CreateRole.operation: create_role,
+    commands.DeleteRole.operation: delete_role,
+    commands.UpdateAssumeRolePolicy.operation: update_assume_role_policy,
+    commands.PutRolePolicy.operation: put_role_policy,
+    commands.DeleteRolePolicy.operation: delete_role_policy,
+    commands.AssumeRole.operation: assume_role,
+    commands.AssumeRoleWithWebIdentity.operation: assume_role_with_web_identity,
+}
+"""By the operations' names."""

@@ -1,0 +1,51 @@
+"""Prepares the command of a ReplayRevocation. Narrowing a policy is too slow for `apply`, so the proposer does it."""
+
+from functools import partial
+from hashlib import sha256
+
+import trio
+from msgspec.structs import replace
+
+from keycluster.cluster.policies import PolicyKind, read_policy
+from keycluster.cluster.schema.records import RegionRecord, StateReader
+from keycluster.cluster.schema.replay_commands import ReplayRevocation, Revocation
+from keycluster.cluster.state_machine.apply_replay import POLICY_KINDS, current_unique_id, stored_policy
+from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.errors import ValidationException
+from keycluster.node.policy_narrowing.narrowing import NO_POLICY, Narrowing
+
+
+def replay_command(request: admin.ReplayRevocationRequest) -> ReplayRevocation:
+    """The command without its narrowed policy. Raises ValidationException."""
+    try:
+        kind = Revocation(request.kind)
+    except ValueError:
+        raise ValidationException(f"Kind must be one of: {', '.join(Revocation)}") from None
+    if request.value is None and POLICY_KINDS.get(kind, PolicyKind.IDENTITY) is not PolicyKind.IDENTITY:
+        raise ValidationException(f"{kind} needs a policy as its Value")
+    if request.time is None and kind in (Revocation.SCHEDULE_KEY_DELETION, Revocation.EXPIRE_KEY_MATERIAL):
+        raise ValidationException(f"{kind} needs a Time")
+    return ReplayRevocation(
+        kind=kind,
+        account=request.account or "",
+        target=request.target or "",
+        name=request.name or "",
+        value=request.value,
+        time=request.time or 0,
+        event_id=request.event_id or "",
+    )
+
+
+async def with_narrowed_policy(body: ReplayRevocation, view: StateReader, region: RegionRecord) -> ReplayRevocation:
+    """Adds the policy to store, if the revocation narrows one. Raises KmsError if the policies can't be combined."""
+    kind = POLICY_KINDS.get(body.kind)
+    stored = None if kind is None else stored_policy(view, region, body)
+    if kind is None or stored is None:
+        return body
+    names, bound = read_policy(stored.text, kind).names if stored.text else (), dict(stored.unique_ids)
+    deleted = {named.arn for named in names if current_unique_id(view, named) != bound.get(named.arn, "")}
+    narrow = Narrowing(kind, region.partition, key_arn=stored.resource).narrow
+    narrowed = await trio.to_thread.run_sync(
+        partial(narrow, stored.text, body.value or NO_POLICY, deleted=deleted), abandon_on_cancel=True
+    )
+    return replace(body, narrowed=narrowed, replaces=sha256(stored.text.encode()).digest())

@@ -1,0 +1,42 @@
+"""What Encrypt, Decrypt and ReEncrypt do with RSA keys. Rights, key state and algorithm were checked before."""
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Final
+
+from keycluster.cluster.crypto import key_pairs
+from keycluster.cluster.key_specs import KEY_SPECS, Family
+from keycluster.cluster.wire.errors import InvalidCiphertextException, ValidationException
+from keycluster.node.operations.caches.cached_key import CachedKey
+from keycluster.node.operations.framework.invocation import Invocation
+from keycluster.node.operations.framework.slow import with_key
+from keycluster.node.operations.handlers.use_checks import end_dry_run
+
+CIPHERTEXT_BYTES: Final = frozenset(spec.size // 8 for spec in KEY_SPECS.values() if spec.family is Family.RSA)
+
+
+def refuse_context(encryption_context: Mapping[str, str] | None) -> None:
+    """Nothing would bind it to the ciphertext, and policies would rely on it all the same."""
+    if encryption_context:
+        raise ValidationException("EncryptionContext is not supported with asymmetric KMS keys.")
+
+
+def encrypt(call: Invocation, key: CachedKey, algorithm: str, plaintext: bytes, *, dry_run: bool | None) -> bytes:
+    """The public key's work is quick."""
+    most = key_pairs.plaintext_bytes_max(key.spec, algorithm)
+    if len(plaintext) > most:
+        raise ValidationException(
+            f"Algorithm {algorithm} and key spec {key.spec.name} cannot encrypt data larger than {most} bytes."
+        )
+    end_dry_run(dry_run)
+    return call.node.entropy.encrypt(key.public, algorithm, plaintext)
+
+
+def decrypt(call: Invocation, key: CachedKey, algorithm: str, ciphertext: bytes) -> bytes:
+    """All refusals are one, without a text, and come the same way. In AWS's model no plaintext is empty."""
+    plaintext = with_key(call, key, partial(key_pairs.decrypt, key.private, algorithm, ciphertext))
+    if not plaintext:
+        size = key.spec.size // 8  # Public, like the ciphertext's: the reason depends on nothing that was decrypted.
+        wrong_size = f"A ciphertext of {key.spec.name} has {size} bytes, and this one has {len(ciphertext):,}."
+        raise InvalidCiphertextException(reason="" if len(ciphertext) == size else wrong_size)
+    return plaintext

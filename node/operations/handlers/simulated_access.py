@@ -1,0 +1,145 @@
+"""`SimulateAccess`: whether somebody may do something, and which statement or grant decides.
+
+Whoever asks must be allowed `iam:SimulatePrincipalPolicy` on the user or role, as at AWS, and gets to know what that
+principal would find out by trying. More than that needs the right to read it: of a key's or role's own policy only
+those are told who may get it, of a grant those who may list them. So nothing is told of another account's policies.
+"""
+
+from typing import Final
+
+from keycluster.cluster.authorisation.authorise import unseen
+from keycluster.cluster.authorisation.simulated_conditions import Conditions
+from keycluster.cluster.authorisation.simulated_request import (
+    SimulatedAction,
+    SimulatedCaller,
+    SimulatedRequest,
+    SimulationResult,
+    bearer,
+    find_principal,
+)
+from keycluster.cluster.crypto.encryption_context import ContextInvalid, canonical_context
+from keycluster.cluster.policies import Decision, PolicyKind, Reason, refusal
+from keycluster.cluster.schema.identities import load_issuer
+from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.wire import access
+from keycluster.cluster.wire.errors import (
+    AccessDeniedException,
+    KmsError,
+    KMSInternalException,
+    NoSuchEntityException,
+    ValidationException,
+)
+from keycluster.node.identity.web_identity import verify_token
+from keycluster.node.operations.framework.invocation import Invocation
+
+HIDDEN: Final = "there is no such key, or its account doesn't allow it"
+
+
+def simulate_access(call: Invocation, request: access.SimulateAccessRequest) -> access.SimulateAccessResponse:
+    now = call.node.consensus.cluster_time()
+    if now is None:
+        raise KMSInternalException("This node doesn't know the time yet. Try another node of the region.")
+    try:
+        canonical_context(request.encryption_context)
+    except ContextInvalid as error:
+        raise ValidationException(str(error)) from None
+    who = _who(call, request, now)
+    asked = SimulatedAction(
+        action=request.action_name,
+        resource=request.resource,
+        encryption_context=request.encryption_context or {},
+        conditions=Conditions.read((said.name, said.values) for said in request.conditions or ()),
+    )
+    found = SimulatedRequest(call.node.view, call.node.region_record, now, who, asked).simulate()
+    return _hidden(found) if found.is_hidden else _explained(call, found, who)
+
+
+def _who(call: Invocation, request: access.SimulateAccessRequest, now: ClusterTime) -> SimulatedCaller:
+    """Raises AccessDeniedException unless the caller may ask this about the principal. About the bearer of a token may
+    ask who may ask about the role."""
+    view, region = call.node.view, call.node.region_record
+    if (request.principal is None) is (request.web_identity_token is None):
+        raise ValidationException("Give either a Principal or a WebIdentityToken")
+    arn, who = find_principal(view, region, call.caller, request.principal or request.resource or "")
+    if arn.split(":")[4] != call.caller.account:
+        action = call.operation.action
+        raise AccessDeniedException(
+            f"User: {call.caller.principal} is not authorized to perform: {action} on resource: {arn} because no "
+            f"resource-based policy allows the {action} action"
+        )
+    call.authorise_on(arn)
+    if who is None:
+        raise NoSuchEntityException(f"There is no {arn}.")
+    if request.web_identity_token is None:
+        return who
+    token = verify_token(request.web_identity_token, lambda url: load_issuer(view, url), now)
+    return bearer(region, call.caller, token.identity)
+
+
+def _hidden(found: SimulationResult) -> access.SimulateAccessResponse:
+    question = found.question
+    return access.SimulateAccessResponse(
+        allowed=False,
+        principal=question.principal.arn,
+        resource=question.resource,
+        reason=HIDDEN,
+        message=unseen(question.principal.arn, question.action).message,
+    )
+
+
+def _explained(call: Invocation, found: SimulationResult, who: SimulatedCaller) -> access.SimulateAccessResponse:
+    question, verdict = found.question, found.verdict
+    reads_policy = _may_read(call, found)
+    near = (_statement(miss, reads_policy=reads_policy) for miss in found.near_misses)
+    return access.SimulateAccessResponse(
+        allowed=verdict.allowed,
+        principal=question.principal.arn,
+        subject=None if who.token is None else who.token.values("sub")[0],
+        resource=question.resource,
+        reason=verdict.reason.value,
+        message=None if verdict.allowed else refusal(question, verdict),
+        statement=_statement(verdict, reads_policy=reads_policy),
+        grant_id=verdict.grant if verdict.grant and _may(call, found.key, "kms:ListGrants") else None,
+        missing=_missing(found),
+        near_misses=tuple(statement for statement in near if statement is not None),
+    )
+
+
+def _missing(found: SimulationResult) -> str | None:
+    """The type of the policy that lacks a statement."""
+    if found.verdict.reason is Reason.NO_IDENTITY_POLICY:
+        return PolicyKind.IDENTITY.value
+    if found.verdict.reason is not Reason.NO_RESOURCE_POLICY:
+        return None
+    return PolicyKind.TRUST.value if found.role else PolicyKind.KEY.value
+
+
+def _may_read(call: Invocation, found: SimulationResult) -> bool:
+    """Whether the caller itself may read the policy of the key or role."""
+    if not found.role:
+        return _may(call, found.key, "kms:GetKeyPolicy")
+    try:
+        call.node.rights.check_on(call.caller, "iam:GetRole", found.role, None)
+    except AccessDeniedException:
+        return False
+    return True
+
+
+def _may(call: Invocation, key: str, action: str) -> bool:
+    """Whether the caller itself may do this with the key."""
+    try:
+        return bool(key) and call.node.resolve(key, call.caller, action=action) is not None
+    except KmsError:
+        return False
+
+
+def _statement(verdict: Decision, *, reads_policy: bool) -> access.Statement | None:
+    """Where the statement is that gave the verdict. None if there is none, or the caller may not read its policy."""
+    if verdict.kind is None or (verdict.kind is not PolicyKind.IDENTITY and not reads_policy):
+        return None
+    return access.Statement(
+        policy_type=verdict.kind.value,
+        policy_name=verdict.policy,
+        number=verdict.statement,
+        sid=verdict.sid or None,
+    )

@@ -1,0 +1,66 @@
+"""What the data plane asks of HSMs, for keys in custom key stores.
+
+Each function returns an `KeyStoreRequest`. Its `then` gets what the HSM made: a blob, a plaintext or random bytes. The
+caller's rights and the states of key and store were checked before.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, cast
+
+from keycluster.cluster.crypto.blob import Blob, StoreBlob, store_blob
+from keycluster.cluster.schema.key_stores import ConnectionState, load_own_key_store
+from keycluster.cluster.wire.errors import (
+    CustomKeyStoreInvalidStateException,
+    CustomKeyStoreNotFoundException,
+    InvalidCiphertextException,
+)
+from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, GenerateRandom, HsmMessage
+from keycluster.node.operations.caches.cached_key import CachedKey
+from keycluster.node.operations.framework.invocation import Invocation
+from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
+
+
+def encrypt_in_store(key: CachedKey, plaintext: bytes, context: bytes, then: Callable[[bytes], Any]) -> KeyStoreRequest:
+    """Encrypts under the key. `context` is the canonical encryption context."""
+    header = key.store_header
+
+    def with_blob(answers: Sequence[HsmMessage]) -> Any:
+        return then(store_blob(header, _content(answers)))
+
+    return KeyStoreRequest(key.store, (Encrypt(key.record.current.id, plaintext, header + context),), with_blob)
+
+
+def decrypt_in_store(
+    key: CachedKey, blob: Blob | StoreBlob, context: bytes, then: Callable[[bytes], Any]
+) -> KeyStoreRequest:
+    """Opens a blob that names the key. Raises InvalidCiphertextException if the key can't have made it."""
+    if isinstance(blob, Blob) or key.record.backing_key(blob.backing_key_id) is None:
+        raise InvalidCiphertextException
+
+    def with_plaintext(answers: Sequence[HsmMessage]) -> Any:
+        return then(_content(answers))
+
+    return KeyStoreRequest(
+        key.store, (Decrypt(blob.backing_key_id, blob.sealed, blob.header + context),), with_plaintext
+    )
+
+
+def random_from_store(call: Invocation, store_id: str, count: int, then: Callable[[bytes], Any]) -> KeyStoreRequest:
+    """Random bytes of an HSM. Another account's store is as unknown as one that doesn't exist."""
+    store = load_own_key_store(call.node.view, call.caller.account, store_id)
+    if store is None:
+        raise CustomKeyStoreNotFoundException(f"Custom key store {store_id} does not exist.")
+    if store.state is not ConnectionState.CONNECTED:
+        raise CustomKeyStoreInvalidStateException(
+            f"Custom key store {store_id} is {store.state}. It must be CONNECTED to generate random bytes."
+        )
+
+    def with_bytes(answers: Sequence[HsmMessage]) -> Any:
+        return then(_content(answers))
+
+    return KeyStoreRequest(store_id, (GenerateRandom(count),), with_bytes)
+
+
+def _content(answers: Sequence[HsmMessage]) -> bytes:
+    """Of the only answer. The link has checked its type."""
+    return cast(Content, answers[0]).content

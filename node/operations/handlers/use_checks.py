@@ -1,0 +1,61 @@
+"""The checks that the handlers of the data plane share. Codes and texts of errors are AWS's."""
+
+from typing import TypeVar
+
+from keycluster.cluster.schema.limits import check_offered
+from keycluster.cluster.wire.errors import (
+    DRY_RUN_SUCCEEDED,
+    DryRunOperationException,
+    InvalidKeyUsageException,
+    UnsupportedOperationException,
+    ValidationException,
+)
+from keycluster.cluster.wire.operations import RecipientInfo
+from keycluster.node.operations.caches.cached_key import CachedKey
+from keycluster.node.operations.framework.invocation import Invocation
+
+T = TypeVar("T")
+
+
+def usable_key(call: Invocation, reference: str, usage: str, algorithm: str) -> CachedKey:
+    """The key that `reference` names, if the caller's rights and the key's state and kind allow this use."""
+    key = call.resolve(reference)
+    call.check_state(key)
+    check_algorithm(call, key, usage, algorithm)
+    return key
+
+
+def check_algorithm(call: Invocation, key: CachedKey, usage: str, algorithm: str) -> None:
+    record = key.record
+    if record.usage != usage:
+        raise InvalidKeyUsageException(
+            f"{key.arn} key usage is {record.usage} which is not valid for {call.operation.name}."
+        )
+    if algorithm not in key.spec.algorithms[usage]:
+        if key.spec.is_pair:
+            check_offered("Algorithm", algorithm)
+        raise InvalidKeyUsageException(f"Algorithm {algorithm} is incompatible with key spec {record.spec}.")
+
+
+def check_recipient(recipient: RecipientInfo | None) -> None:
+    """Refuses requests with a Recipient. They want an answer that only an attested enclave can read, and would get one
+    in the clear.
+
+    AWS uses the same error for a parameter that is not supported.
+    """
+    if recipient is not None:
+        raise UnsupportedOperationException("The Recipient parameter is not supported.")
+
+
+def end_dry_run(dry_run: bool | None) -> None:
+    """Ends a dry run by AWS's error for success. Called after the last check that can refuse the request."""
+    if dry_run:
+        raise DryRunOperationException(DRY_RUN_SUCCEEDED)
+
+
+def required(value: T | None, member: str) -> T:
+    if value is None:
+        raise ValidationException(
+            f"1 validation error detected: Value at '{member}' failed to satisfy constraint: Member must not be null"
+        )
+    return value

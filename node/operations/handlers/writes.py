@@ -1,0 +1,260 @@
+"""Control-plane writes: each handler returns the body of a command, and applying the command gives the answer.
+
+Handlers refuse what the request alone shows to be wrong, before anything is in the log: invalid windows, tags and
+policies, and features that this region doesn't support. Everything that depends on state is left to `apply`, which
+authorises and decides in the order of the log. Ids, backing keys and nonces are made here, so that `apply` is
+deterministic.
+"""
+
+import uuid
+
+from msgspec.structs import replace
+
+from keycluster.cluster.authorisation.policy import POLICIES_SINCE, POLICY_NAME, check_policy
+from keycluster.cluster.authorisation.resolve import resolve
+from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, SYMMETRIC_DEFAULT, KeySpec
+from keycluster.cluster.policies import PolicyKind, read_policy
+from keycluster.cluster.schema import commands, limits
+from keycluster.cluster.schema.command_parts import NO_BACKING_KEY, NewBackingKey
+from keycluster.cluster.schema.key_stores import AWS_CLOUDHSM
+from keycluster.cluster.schema.records import AWS_KMS, EXTERNAL
+from keycluster.cluster.types import AccountId, KeyId
+from keycluster.cluster.wire import operations as wire
+from keycluster.cluster.wire.errors import (
+    KmsError,
+    NotAuthorizedException,
+    TagException,
+    UnsupportedOperationException,
+    ValidationException,
+)
+from keycluster.node.backing_keys import new_backing_key
+from keycluster.node.operations.framework.invocation import Invocation
+from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
+from keycluster.node.operations.framework.slow import new_key_pair
+from keycluster.node.operations.handlers.store_writes import create_key_in_store
+
+
+def create_key(call: Invocation, request: wire.CreateKeyRequest) -> commands.CreateKey | KeyStoreRequest:
+    spec, usage = _kind(request)
+    limits.check_description(request.description or "")
+    tags = _tags(request.tags or ())
+    if request.policy is not None:
+        _check_policy(call, request.policy)
+    bypasses = _bypasses(call, request.bypass_policy_lockout_safety_check)
+    key_id = KeyId(str(uuid.UUID(bytes=call.node.entropy.random_bytes(16), version=4)))
+    body = commands.CreateKey(
+        key_id=key_id,
+        backing=NO_BACKING_KEY,
+        description=request.description or "",
+        policy=request.policy,
+        tags=tags,
+        bypasses_lockout_check=bypasses,
+        key_spec=spec.name,
+        key_usage=usage,
+        is_imported=request.origin == EXTERNAL,
+        custom_key_store_id=request.custom_key_store_id,
+    )
+    if body.custom_key_store_id is not None:
+        if not _may_create(call, body):  # HSMs would keep a key that `apply` then refuses.
+            return body
+        return create_key_in_store(
+            call, body.custom_key_store_id, body.description, body.policy, tags, bypasses_lockout_check=bypasses
+        )
+    return body if body.is_imported else _with_material(call, body, spec)
+
+
+def _may_create(call: Invocation, body: commands.CreateKey) -> bool:
+    """Whether the caller has the permissions, in this node's state. `apply` decides."""
+    try:
+        call.node.rights.check_command(call.caller, call.operation.action, None, body)
+    except KmsError:
+        return False
+    return True
+
+
+def _with_material(call: Invocation, body: commands.CreateKey, spec: KeySpec) -> commands.CreateKey:
+    """No key pair is made for a command that will be refused. `apply` gives the refusal, or asks to try again."""
+    private_key = public_key = b""
+    if spec.is_pair:
+        commands.check_version(body, call.node.region_record.version)
+        if not _may_create(call, body):
+            return body
+        private, public_key = new_key_pair(call, spec)
+        private_key = private.der
+    backing = _new_backing_key(
+        call, call.caller.account, body.key_id, spec=spec.name, usage=body.key_usage, private_key=private_key
+    )
+    return replace(body, backing=backing, public_key=public_key)
+
+
+def _check_policy(call: Invocation, policy: str) -> None:
+    """Raises what `apply` would, as far as the text alone shows it."""
+    region = call.node.region_record
+    if region.version < POLICIES_SINCE:
+        check_policy(policy, call.caller.account, region.partition)
+    else:
+        read_policy(policy, PolicyKind.KEY, within_budget=True)
+
+
+def _bypasses(call: Invocation, asked: bool | None) -> bool:
+    """Version 1 takes no policy that could lock anybody out, so its commands don't say it."""
+    return bool(asked) and call.node.region_record.version >= POLICIES_SINCE
+
+
+def _kind(request: wire.CreateKeyRequest) -> tuple[KeySpec, str]:
+    """The key's spec and usage. Raises unless such a key can be made."""
+    if request.key_spec is not None and request.customer_master_key_spec is not None:
+        raise ValidationException("You cannot specify KeySpec and CustomerMasterKeySpec in the same request")
+    spec = request.key_spec or request.customer_master_key_spec or SYMMETRIC_DEFAULT
+    if request.key_usage is None and spec != SYMMETRIC_DEFAULT:
+        raise ValidationException(
+            "You must specify a KeyUsage value for all KMS keys except for symmetric encryption keys."
+        )
+    usage = request.key_usage or ENCRYPT_DECRYPT
+    known = limits.check_kind(spec, usage, is_imported=request.origin == EXTERNAL)
+    _check_origin(request)
+    if spec != SYMMETRIC_DEFAULT and request.custom_key_store_id is not None:
+        raise UnsupportedOperationException(f"KeySpec {spec} is not supported in a custom key store")
+    if request.multi_region:
+        raise UnsupportedOperationException("Multi-Region keys are not supported")
+    return known, usage
+
+
+def _check_origin(request: wire.CreateKeyRequest) -> None:
+    origin = request.origin or AWS_KMS
+    in_store = origin in ("AWS_CLOUDHSM", "EXTERNAL_KEY_STORE")
+    if in_store and request.custom_key_store_id is None:
+        raise ValidationException(f"You must specify a CustomKeyStoreId when the Origin is {origin}")
+    if (request.xks_key_id is None) == (origin == "EXTERNAL_KEY_STORE"):
+        raise ValidationException("XksKeyId is required when the Origin is EXTERNAL_KEY_STORE, and not valid otherwise")
+    if request.custom_key_store_id is not None:
+        if not in_store:
+            raise ValidationException(f"CustomKeyStoreId is not valid when the Origin is {origin}")
+        if origin == AWS_CLOUDHSM:
+            return
+    if origin not in (AWS_KMS, EXTERNAL):
+        raise UnsupportedOperationException(f"Origin {origin} is not supported")
+
+
+def enable_key(call: Invocation, request: wire.EnableKeyRequest) -> commands.EnableKey:
+    return commands.EnableKey(request.key_id)
+
+
+def disable_key(call: Invocation, request: wire.DisableKeyRequest) -> commands.DisableKey:
+    return commands.DisableKey(request.key_id)
+
+
+def schedule_key_deletion(call: Invocation, request: wire.ScheduleKeyDeletionRequest) -> commands.ScheduleKeyDeletion:
+    days = request.pending_window_in_days
+    if days is None:
+        days = limits.DELETION_WINDOW_DAYS_DEFAULT
+    limits.check_deletion_window(days)
+    return commands.ScheduleKeyDeletion(request.key_id, days)
+
+
+def cancel_key_deletion(call: Invocation, request: wire.CancelKeyDeletionRequest) -> commands.CancelKeyDeletion:
+    return commands.CancelKeyDeletion(request.key_id)
+
+
+def update_key_description(
+    call: Invocation, request: wire.UpdateKeyDescriptionRequest
+) -> commands.UpdateKeyDescription:
+    limits.check_description(request.description)
+    return commands.UpdateKeyDescription(request.key_id, request.description)
+
+
+def create_alias(call: Invocation, request: wire.CreateAliasRequest) -> commands.CreateAlias:
+    limits.check_alias_name(request.alias_name)
+    if request.alias_name.startswith(limits.RESERVED_ALIAS_PREFIX):
+        raise NotAuthorizedException(reason=f"Names that begin with {limits.RESERVED_ALIAS_PREFIX} are reserved.")
+    return commands.CreateAlias(request.alias_name, request.target_key_id)
+
+
+def update_alias(call: Invocation, request: wire.UpdateAliasRequest) -> commands.UpdateAlias:
+    limits.check_alias_name(request.alias_name)
+    return commands.UpdateAlias(request.alias_name, request.target_key_id)
+
+
+def delete_alias(call: Invocation, request: wire.DeleteAliasRequest) -> commands.DeleteAlias:
+    limits.check_alias_name(request.alias_name)
+    return commands.DeleteAlias(request.alias_name)
+
+
+def tag_resource(call: Invocation, request: wire.TagResourceRequest) -> commands.TagResource:
+    return commands.TagResource(request.key_id, _tags(request.tags))
+
+
+def untag_resource(call: Invocation, request: wire.UntagResourceRequest) -> commands.UntagResource:
+    limits.check_tag_keys(request.tag_keys)
+    return commands.UntagResource(request.key_id, request.tag_keys)
+
+
+def put_key_policy(call: Invocation, request: wire.PutKeyPolicyRequest) -> commands.PutKeyPolicy:
+    if request.policy_name not in (None, POLICY_NAME):
+        raise ValidationException("Invalid policy name", reason=f"The only name is {POLICY_NAME}.")
+    _check_policy(call, request.policy)
+    bypasses = _bypasses(call, request.bypass_policy_lockout_safety_check)
+    return commands.PutKeyPolicy(request.key_id, request.policy, bypasses)
+
+
+def enable_key_rotation(call: Invocation, request: wire.EnableKeyRotationRequest) -> commands.EnableKeyRotation:
+    days = request.rotation_period_in_days
+    if days is None:
+        days = limits.ROTATION_PERIOD_DAYS_DEFAULT
+    limits.check_rotation_period(days)
+    return commands.EnableKeyRotation(request.key_id, days)
+
+
+def disable_key_rotation(call: Invocation, request: wire.DisableKeyRotationRequest) -> commands.DisableKeyRotation:
+    return commands.DisableKeyRotation(request.key_id)
+
+
+def rotate_key_on_demand(call: Invocation, request: wire.RotateKeyOnDemandRequest) -> commands.RotateKeyOnDemand:
+    """Makes the new backing key. Its token is bound to fields of the KMS key, so the key is looked up here.
+
+    If that fails, the command is proposed without a token, because a node without a lease may not know the key yet.
+    `apply` then refuses the command with the right error, or with one that asks the caller to try again.
+    """
+    try:
+        key = resolve(
+            call.node.view,
+            request.key_id,
+            call.caller,
+            call.node.region_record,
+            action=call.operation.action,
+            aliases=False,
+        )
+    except KmsError:
+        return commands.RotateKeyOnDemand(request.key_id, None)
+    backing = _new_backing_key(call, key.account, key.key_id)  # `apply` rotates no other kind of key.
+    return commands.RotateKeyOnDemand(request.key_id, backing)
+
+
+def _new_backing_key(
+    call: Invocation,
+    account: AccountId,
+    key_id: KeyId,
+    *,
+    spec: str = SYMMETRIC_DEFAULT,
+    usage: str = ENCRYPT_DECRYPT,
+    private_key: bytes = b"",
+) -> NewBackingKey:
+    node = call.node
+    return new_backing_key(
+        keyring=node.keyring,
+        generation=node.region_record.generation,
+        entropy=node.entropy,
+        account=account,
+        key_id=key_id,
+        spec=spec,
+        usage=usage,
+        private_key=private_key,
+    )
+
+
+def _tags(tags: tuple[wire.Tag, ...]) -> tuple[tuple[str, str], ...]:
+    pairs = tuple((tag.tag_key, tag.tag_value) for tag in tags)
+    if len(pairs) > limits.TAGS_PER_KEY_MAX:
+        raise TagException("Too many tags", reason=f"A key has at most {limits.TAGS_PER_KEY_MAX}.")
+    limits.check_tags(pairs)
+    return pairs

@@ -1,0 +1,73 @@
+"""Finds the handler and the types of each operation by its name.
+
+`CreateKey` takes a `CreateKeyRequest` and is carried out by the function `create_key` in a module of its plane.
+What operators ask of the region is in `handlers/admin.py`. IAM and STS are in `IDENTITY_HANDLERS`.
+"""
+
+from typing import Final
+
+from keycluster.cluster.invariant import require
+from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane, Service
+from keycluster.cluster.wire import access, admin, hsm_clusters, iam, nodes, sts
+from keycluster.cluster.wire import operations as wire
+from keycluster.node.operations.framework.invocation import Handler
+from keycluster.node.operations.handlers import (
+    asymmetric,
+    data,
+    grants,
+    identity_reads,
+    identity_writes,
+    imports,
+    macs,
+    multi_region,
+    reads,
+    role_sessions,
+    service_roles,
+    simulated_access,
+    store_writes,
+    writes,
+)
+
+_IDENTITY: Final = {Service.IAM: iam, Service.STS: sts}
+_MODULES: Final = {
+    Plane.DATA: (data, asymmetric, macs),
+    Plane.READ: (reads, grants, simulated_access, multi_region, role_sessions),
+    Plane.WRITE: (writes, store_writes, grants, imports, role_sessions),
+}
+IDENTITY_HANDLERS: Final[dict[str, Handler]] = {
+    **identity_reads.HANDLERS,
+    **identity_writes.HANDLERS,
+    **service_roles.HANDLERS,
+}
+"""By the operations' names. Those of the catalogue that are missing here are refused as not offered."""
+
+
+def _handler(operation: Operation) -> Handler:
+    found = (getattr(module, operation.function, None) for module in _MODULES[operation.plane])
+    handler: Handler | None = next(filter(None, found), None)
+    require(handler is not None, f"{operation.name} has no handler {operation.function}")
+    return handler  # type: ignore[return-value]  # `require` has checked that it isn't None.
+
+
+HANDLERS: Final = {
+    operation.name: _handler(operation)
+    for operation in OPERATIONS.values()
+    if operation.plane is not Plane.OPERATOR and operation.service not in _IDENTITY
+} | IDENTITY_HANDLERS
+"""The handlers of all that an account may ask for, by the operations' names."""
+
+
+def request_type(operation: Operation) -> type[wire.Shape]:
+    return _type(operation, "Request")
+
+
+def response_type(operation: Operation) -> type[wire.Shape]:
+    return _type(operation, "Response")
+
+
+def _type(operation: Operation, role: str) -> type[wire.Shape]:
+    name = f"{operation.title}{role}"
+    own = next((module for module in (admin, hsm_clusters, access, nodes) if hasattr(module, name)), None)
+    module = _IDENTITY.get(operation.service) or (wire if operation.is_aws else own)
+    found: type[wire.Shape] = getattr(module, name)
+    return found

@@ -1,0 +1,181 @@
+"""Narrows a restored policy by the policy that replaced it after the backup.
+
+Replacing a policy can grant and revoke at once. Only the revocation may be repeated. So the result allows what both
+policies allow, and denies what either denies. The one exception keeps a key from becoming unmanageable: `_manageable`.
+"""
+
+import json
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from keycluster.cluster.policies import (
+    AccessRequest,
+    PolicyKind,
+    Principal,
+    compile_policy,
+    decide,
+    read_policy,
+    root,
+    session,
+    user,
+)
+from keycluster.cluster.policies.document import CURRENT
+from keycluster.cluster.wire.errors import KmsError, LimitExceededException, MalformedPolicyDocumentException
+from keycluster.node.policy_narrowing.statements import EVERYBODY, Statement
+
+STATEMENTS_MAX: Final = 1_000
+"""More than fit into any policy."""
+PUT_KEY_POLICY: Final = "kms:PutKeyPolicy"
+NO_POLICY: Final = ""
+
+_ADMINISTRATOR: Final = (
+    '{"Version":"2012-10-17","Statement":{"Effect":"Allow","Action":"kms:PutKeyPolicy","Resource":"*"}}'
+)
+_NOTHING: Final = {PolicyKind.KEY: "kms:ListKeys", PolicyKind.TRUST: "sts:AssumeRole"}
+"""A policy needs a statement. Denying these actions changes nothing in one that allows nothing."""
+
+
+@dataclass(frozen=True, slots=True)
+class Narrowing:
+    """Narrows one policy."""
+
+    kind: PolicyKind
+    partition: str
+    key_arn: str = ""
+    """The key that a key policy belongs to."""
+
+    def narrow(self, restored: str, later: str, *, deleted: Collection[str] = ()) -> str:
+        """The narrowed policy, or `restored` itself if `later` revokes nothing. `NO_POLICY` stands for an absent one.
+
+        `deleted`: the ARNs in `restored` of users and roles that no longer exist; a namesake must not get their
+        permissions. Raises LimitExceededException or MalformedPolicyDocumentException if there is no such policy.
+        """
+        old = list(_without(self._read(restored), deleted))
+        new = self._read(later)
+        allows = _common_allows(_with_effect(old, "Allow"), _with_effect(new, "Allow"))
+        denies = _with_effect(old, "Deny")
+        added = _new_denies(new, old)
+        if not added and allows == _with_effect(old, "Allow"):
+            return restored
+        statements = [*_distinct(allows), *denies, *added]
+        if self.kind is PolicyKind.KEY:
+            statements = self._manageable(statements, new)
+        if len(statements) == len(old) and all(one in old for one in statements):
+            return restored
+        return self._write(statements)
+
+    def _manageable(self, statements: list[Statement], later: Sequence[Statement]) -> list[Statement]:
+        """Makes sure that somebody can replace the key policy, since not even an operator could.
+
+        If the two policies have no administrator in common, those of the later one get kms:PutKeyPolicy, but only
+        together with an identity policy, which their account has to give them.
+        """
+        if self._has_administrator(statements):
+            return statements
+        written = {"Sid": "AfterRestore", "Effect": "Allow", "Principal": {"AWS": self._account}}
+        account = Statement.read(written | {"Action": PUT_KEY_POLICY}, self.partition)
+        rescues = [rescue for allow in _with_effect(later, "Allow") for rescue in account.intersect(allow)]
+        statements = [*_distinct([*_with_effect(statements, "Allow"), *rescues]), *_with_effect(statements, "Deny")]
+        if not rescues or self._has_administrator(statements):
+            return statements
+        kept = [one for one in statements if one.effect == "Allow" or PUT_KEY_POLICY not in one.actions]
+        return kept + _new_denies(later, kept)
+
+    def _has_administrator(self, statements: Sequence[Statement]) -> bool:
+        """Whether the key's account can certainly replace this policy. Its root can act as any user or role."""
+        document = read_policy(self._write(statements), self.kind)
+        limited_to = (arn for one in statements for values in one.conditions.values() for arn in values)
+        arns = sorted({*(named.arn for named in document.names), *limited_to})
+        unique_ids = {arn: f"ID{number}" for number, arn in enumerate(arns)}
+        policy = compile_policy(document, unique_ids)
+        own = [compile_policy(read_policy(_ADMINISTRATOR, PolicyKind.IDENTITY), {})]
+        questions = (
+            AccessRequest(principal, PUT_KEY_POLICY, self.key_arn, self._account, lambda _key, _part: ())
+            for principal in self._principals(unique_ids)
+        )
+        return any(decide(question, resource_policy=policy, identity_policies=own).allowed for question in questions)
+
+    def _principals(self, unique_ids: dict[str, str]) -> Iterator[Principal]:
+        yield root(self._account, self.partition)
+        prefix = f"arn:{self.partition}:iam::{self._account}:"
+        for arn, unique_id in unique_ids.items():
+            if arn.startswith(f"{prefix}user/"):
+                yield user(arn, unique_id)
+            elif arn.startswith(f"{prefix}role/"):
+                yield session(arn, unique_id, "administrator")
+
+    @property
+    def _account(self) -> str:
+        return self.key_arn.split(":")[4]
+
+    def _read(self, text: str) -> list[Statement]:
+        if text == NO_POLICY:
+            return []
+        read_policy(text, self.kind)
+        document = json.loads(text, parse_int=str, parse_float=str)
+        if document.get("Version") != CURRENT and "${" in json.dumps(document):
+            raise MalformedPolicyDocumentException(f"A policy with `${{` can only be narrowed in version {CURRENT}")
+        statements = document["Statement"]
+        listed = statements if isinstance(statements, list) else [statements]
+        return [Statement.read(statement, self.partition) for statement in listed]
+
+    def _write(self, statements: Sequence[Statement]) -> str:
+        if not statements and self.kind is PolicyKind.IDENTITY:
+            return NO_POLICY
+        if not statements:
+            nothing = {"Sid": "NobodyIsAllowed", "Effect": "Deny", "Action": _NOTHING[self.kind]}
+            statements = [Statement.read(nothing, self.partition)]
+        sids = [statement.sid for statement in statements]
+        written = [
+            (statement if sids.index(statement.sid) == place else replace(statement, sid="")).write(
+                has_principal=self.kind is not PolicyKind.IDENTITY, has_resource=self.kind is not PolicyKind.TRUST
+            )
+            for place, statement in enumerate(statements)
+        ]
+        text = json.dumps({"Version": CURRENT, "Statement": written}, separators=(",", ":"), ensure_ascii=False)
+        try:
+            read_policy(text, self.kind, within_budget=True)
+        except KmsError as refusal:
+            raise type(refusal)(f"The two policies can't be combined: {refusal.message}") from None
+        return text
+
+
+def _with_effect(statements: Iterable[Statement], effect: str) -> list[Statement]:
+    return [statement for statement in statements if statement.effect == effect]
+
+
+def _new_denies(statements: Iterable[Statement], present: Iterable[Statement]) -> list[Statement]:
+    denies = _with_effect(present, "Deny")
+    return [deny for deny in _with_effect(statements, "Deny") if deny.actions and not any(map(deny.is_within, denies))]
+
+
+def _without(statements: Iterable[Statement], deleted: Collection[str]) -> Iterator[Statement]:
+    for statement in statements:
+        left = frozenset(principal for principal in statement.principals if principal[1] not in deleted)
+        if left:
+            yield replace(statement, principals=left)
+        elif statement.excludes_principals:
+            yield replace(statement, principals=frozenset({EVERYBODY}), excludes_principals=False)
+
+
+def _common_allows(old: Sequence[Statement], new: Sequence[Statement]) -> list[Statement]:
+    common: list[Statement] = []
+    for statement in old:
+        # A statement without known actions is for another service, and allows nothing here.
+        if (new and not statement.actions) or any(map(statement.is_within, new)):
+            common.append(statement)
+        else:
+            common += (part for other in new for part in statement.intersect(other))
+        if len(common) > STATEMENTS_MAX:
+            raise LimitExceededException("The two policies can't be combined: the result is too long")
+    return common
+
+
+def _distinct(allows: Sequence[Statement]) -> list[Statement]:
+    """The statements without those that another one includes."""
+    kept: list[Statement] = []
+    for statement in allows:
+        if not any(map(statement.is_within, kept)):
+            kept = [*(other for other in kept if not other.is_within(statement)), statement]
+    return kept

@@ -1,0 +1,64 @@
+"""`keycluster audit head`: what a witness keeps is what `audit verify --head` reads."""
+
+import io
+import sys
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+
+from keycluster.cli import audit_verify
+from keycluster.cli.main import main
+from keycluster.cluster.types import RunningTime
+from keycluster.cluster.wire import admin
+from keycluster.node.operations.handlers.admin import AdminHandlers, OperatorCall
+from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
+from tests.node.audit.digests.signed_region import HOUR_S, SignedRegion
+from tests.node.audit_tools.checking.small_trail import SmallTrail
+
+
+async def heads(region: SignedRegion, **members: Any) -> admin.ListAuditHeadsResponse:
+    request = admin.ListAuditHeadsRequest(**members)
+    call = OperatorCall(request, region.machine.caller, bytes(16), bytes(32), RunningTime(0))
+    answer = await AdminHandlers(region.context, "a", region.context.consensus).list_audit_heads(call)
+    assert isinstance(answer, admin.ListAuditHeadsResponse)
+    return answer
+
+
+async def test_heads_are_listed_by_pages() -> None:
+    """In the order of their accounts. Before the first digest there is neither a head nor a key."""
+    region = SignedRegion()
+    assert await heads(region) == admin.ListAuditHeadsResponse(heads=())
+    region.announce(1)
+    region.announce(2, account=OTHER_ACCOUNT)
+    region.machine.pass_time(HOUR_S)
+    await region.maker().look()
+    first = await heads(region, limit=1)
+    second = await heads(region, limit=1, marker=first.next_marker)
+    assert [page.heads[0].account for page in (first, second)] == [ACCOUNT, OTHER_ACCOUNT]
+    assert (second.next_marker, second.public_key) == (None, first.public_key)
+
+
+def test_printed_head_is_read_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """From a file or standard input. It also has the public key."""
+    trail = SmallTrail(tmp_path)
+    trio.run(trail.make)
+
+    async def ask(limit: int, marker: str | None, **_: object) -> admin.ListAuditHeadsResponse:
+        return await heads(trail.region, limit=limit, marker=marker)
+
+    def with_client(options: object, act: Callable[[Any], Awaitable[Any]]) -> Any:
+        return trio.run(act, SimpleNamespace(list_audit_heads=ask))
+
+    monkeypatch.setattr(audit_verify, "with_client", with_client)
+    monkeypatch.setattr(audit_verify, "read_region", lambda path, region: SimpleNamespace(region=REGION))
+    assert main(["audit", "head", "--endpoints", "any"]) == 0
+    printed = capsys.readouterr().out
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(printed.encode())))
+    assert main(["audit", "verify", str(tmp_path), "--head", "-"]) == 0
+    assert capsys.readouterr().out.startswith("sound; 3 digests")

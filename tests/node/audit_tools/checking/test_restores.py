@@ -1,0 +1,140 @@
+"""A restore's fork: `audit verify` accepts it on signed evidence only, and `check_coverage` reads both branches."""
+
+import gzip
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from keycluster.cluster.schema.commands import AnnouncedFile, AnnounceFiles
+from keycluster.cluster.schema.records import Table, account_row, delete_rows
+from keycluster.cluster.types import SECOND
+from keycluster.node.audit.digests.content import FORK, iso_time
+from keycluster.node.audit.digests.signing_key import to_pem
+from keycluster.node.audit.frames import encode_frame
+from keycluster.node.audit.packing import PackRequest, pack
+from keycluster.node.audit.record import AuditRecord, RequestOrigin
+from keycluster.node.audit_tools.checking.coverage import check_coverage
+from keycluster.node.audit_tools.checking.digest_files import hash_of, load_public_keys
+from keycluster.node.audit_tools.checking.files import TrailFiles
+from keycluster.node.audit_tools.checking.report import Report
+from keycluster.node.audit_tools.checking.trail import check_trail
+from keycluster.node.audit_tools.reading.sources import DirectorySource
+from tests.context_on_memory import ACCOUNT, REGION
+from tests.node.audit_tools.checking.small_trail import SmallTrail, digests, logs, records_in, write_records
+
+
+class RestoredTrail(SmallTrail):
+    """One digest, a backup, two more digests and an unsigned file; then the restored region's first digest."""
+
+    async def make(self) -> None:
+        machine = self.region.machine
+        self.deliver(2)
+        await self.sign()
+        self.backed_up, backup = self.now, machine.state.get(Table.AUDIT_CHAINS, account_row(ACCOUNT))
+        for _ in range(2):
+            self.deliver(2)
+            await self.sign()
+        self.old_head, self.last_file = self.head(), self.deliver(1)
+        machine.pass_time(5 * 3600)
+        delete_rows(machine.state, Table.AUDIT_FILES)
+        machine.state.put(Table.AUDIT_CHAINS, account_row(ACCOUNT), backup)
+        self.restored, self.restored_ns = self.now, machine.time
+        self.record("Encrypt", account=ACCOUNT)
+        await self.sign()
+
+    @property
+    def now(self) -> datetime:
+        return datetime.fromtimestamp(self.region.machine.time // SECOND, UTC)
+
+    @property
+    def keys(self) -> Any:
+        return load_public_keys([to_pem(self.key.public_key)])
+
+    def record(self, operation: str, *, account: str = "", time: int = 0, **fields: Any) -> None:
+        """Delivers and announces one record, as the first of a new process."""
+        machine = self.region.machine
+        machine.pass_time(60)
+        record = AuditRecord(account, 1, time or machine.time, operation, "", "", RequestOrigin(), **fields)
+        segment = encode_frame([msgspec.msgpack.encode(record)])
+        (file,) = pack(PackRequest(REGION, "n2", f"life{machine.time}", 1, segment, {})).files
+        (self.folder / file.name).parent.mkdir(parents=True, exist_ok=True)
+        (self.folder / file.name).write_bytes(file.content)
+        announced = AnnouncedFile(file.account, "keycluster", file.name, bytes.fromhex(file.sha256), 0, file.newest)
+        machine.ok(AnnounceFiles((announced,)), caller=machine.region_speaks)
+
+    def confirm(self, restored_ns: int = 0) -> None:
+        self.record(FORK, is_region=True, shown={"RestoredAt": iso_time(restored_ns or self.restored_ns)})
+
+    def check(self, **more: Any) -> Report:
+        return check_trail(TrailFiles([DirectorySource(self.folder)]), keys=self.keys, head=self.old_head, **more)
+
+
+@pytest.fixture
+async def trail(tmp_path: Path) -> RestoredTrail:
+    made = RestoredTrail(tmp_path)
+    await made.make()
+    return made
+
+
+def problems(report: Report) -> list[str]:
+    return [finding.problem for finding in report.findings]
+
+
+async def test_fork_is_accepted_once_the_confirmation_is_signed(trail: RestoredTrail) -> None:
+    """Both branches are still checked."""
+    trail.confirm()
+    assert problems(trail.check()) == ["no later digest follows on it", "no digest names it"]
+    await trail.sign()
+    report = trail.check()
+    (restore,) = report.restores
+    assert (report.verdict, restore.time, restore.never_signed) == ("sound", trail.restored, [trail.last_file])
+    assert restore.forks == [trail.old_head.digests[0].name]
+    old = next(path for path in logs(trail.folder) if len(records_in(path)) == 2)
+    write_records(old, records_in(old)[:1])
+    assert trail.check().verdict == "broken"
+
+
+async def test_restore_at_another_time_excuses_no_fork(trail: RestoredTrail) -> None:
+    trail.confirm(trail.restored_ns - 6 * 3600 * SECOND)
+    trail.confirm(trail.region.machine.time)
+    await trail.sign()
+    assert "no later digest follows on it" in problems(trail.check())
+
+
+async def test_fork_shows_although_its_root_is_left_out(trail: RestoredTrail) -> None:
+    assert "no later digest follows on it" in problems(trail.check(since=trail.backed_up + timedelta(seconds=1)))
+
+
+async def test_records_of_release_0_2_0_confirm_a_restore_too(trail: RestoredTrail) -> None:
+    """A ConfirmRestore that was denied doesn't."""
+    trail.record("RestoreRegion", time=trail.restored_ns, is_region=True)
+    trail.record("ConfirmRestore", account=ACCOUNT, error="AccessDeniedException")
+    await trail.sign()
+    assert "needs `keycluster confirm-restore`" in problems(trail.check())[0]
+    trail.record("ConfirmRestore", account=ACCOUNT)
+    await trail.sign()
+    assert trail.check().findings == []
+
+
+async def test_coverage_has_the_old_regions_files_before_the_confirmation(trail: RestoredTrail) -> None:
+    """A changed file is neither verified nor merely unsigned."""
+
+    def coverage() -> Any:
+        sources = [DirectorySource(trail.folder)]
+        return check_coverage(sources, region=REGION, keys=trail.keys, since=trail.backed_up, until=trail.restored)
+
+    found = coverage()
+    assert (len(found.verified), found.unsigned, found.findings) == (3, [trail.last_file], [])
+    for name, sha256 in found.verified.items():
+        assert hash_of(gzip.decompress((trail.folder / name).read_bytes())) == sha256
+    (gap,) = found.gaps
+    assert (gap.end, gap.end - gap.begin > timedelta(hours=5)) == (trail.restored, True)
+    changed = min(found.verified)
+    write_records(trail.folder / changed, [])
+    found = coverage()
+    assert changed not in {*found.verified, *found.unsigned}
+    assert changed in [finding.file for finding in found.findings]
+    assert len(digests(trail.folder)) == 4

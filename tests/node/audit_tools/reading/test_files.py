@@ -1,0 +1,92 @@
+"""Which files are read, and what becomes of damaged ones."""
+
+import gzip
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from keycluster.node.audit_tools.reading import files
+from keycluster.node.audit_tools.reading.files import ALWAYS, DamagedFile, Period, list_files, newest_in, unpack
+from keycluster.node.audit_tools.reading.sources import DirectorySource
+from keycluster.simulations.benchmarks.trail_search import deliver
+from tests.node.audit_tools.reading.delivered import ACCOUNT, OTHER, moment, record
+
+
+def test_only_files_that_can_have_the_time_are_read(tmp_path: Path) -> None:
+    """By their names. A file may have older records than its name says, but none a day older."""
+    for number, time in enumerate(("2026-12-01T10:00", "2026-12-02T10:00", "2026-12-03T10:00", "2026-12-05T10:00"), 1):
+        deliver(tmp_path, [record(number, time)], segment=number)
+
+    def days(period: Period) -> list[str]:
+        return [f"{file.newest:%d}" for file in list_files([DirectorySource(tmp_path)], period=period)]
+
+    assert days(ALWAYS) == ["01", "02", "03", "05"]
+    assert days(Period(moment("2026-12-02T10:00:59"), ALWAYS.end)) == ["02", "03", "05"]
+    assert days(Period(moment("2026-12-02T10:01"), ALWAYS.end)) == ["03", "05"]
+    assert days(Period(moment("2026-12-02"), moment("2026-12-02T12:00"))) == ["02", "03"]
+
+
+def test_folders_are_read_as_one(tmp_path: Path) -> None:
+    """Of all accounts, or of one. Whatever else is there isn't read: digests, files that are being written."""
+    deliver(tmp_path / "n1", [record(1, "2026-12-01T10:00"), record(1, "2026-12-01T10:00", account=OTHER)])
+    deliver(tmp_path / "n2", [record(1, "2026-12-01T09:00")], node="n2", incarnation="b")
+    sources = [DirectorySource(tmp_path / "n1"), DirectorySource(tmp_path / "n2")]
+    assert [file.source for file in list_files(sources)] == [sources[1], sources[0], sources[0]]
+    own = list_files(sources, account=ACCOUNT)
+    assert [file.name.split("/")[1] for file in own] == [ACCOUNT, ACCOUNT]
+    folder = (tmp_path / "n1" / own[-1].name).parent
+    digest = f"{ACCOUNT}_CloudTrail-Digest_us-east-1_trail_us-east-1_20261201T100000Z.json.gz"
+    for name in (digest, f".{Path(own[-1].name).name}.new", "notes.json.gz"):
+        (folder / name).write_bytes(b"")
+    assert list_files(sources, account=ACCOUNT) == own
+
+
+def test_no_folder_is_left_out_silently(tmp_path: Path) -> None:
+    """Linked ones are read. One that can't be listed is an error; only one that isn't there has no files."""
+    deliver(tmp_path / "there", [record(1, "2026-12-01T10:00")])
+    (tmp_path / "here").mkdir()
+    (tmp_path / "here/AWSLogs").symlink_to(tmp_path / "there/AWSLogs")
+    assert len(list_files([DirectorySource(tmp_path / "here")])) == 1
+    assert list_files([DirectorySource(tmp_path / "nowhere")]) == []
+    (tmp_path / "file").mkdir()
+    (tmp_path / "file/AWSLogs").write_bytes(b"")
+    with pytest.raises(NotADirectoryError):
+        list_files([DirectorySource(tmp_path / "file")])
+
+
+@pytest.mark.parametrize("minute", ["20261301T0000Z", "20260230T0000Z", "19691231T2359Z", "20261201T2460Z"])
+def test_a_name_needs_a_time(minute: str) -> None:
+    """Nodes write no others."""
+    assert newest_in(f"AWSLogs/x/{ACCOUNT}_CloudTrail_us-east-1_{minute}_A.json.gz") is None
+
+
+CONTENT = bytes(range(256)) * 20
+PACKED = gzip.compress(CONTENT, mtime=0)
+
+
+@given(st.integers(0, len(PACKED) - 1), st.integers(0, 255))
+def test_no_damage_goes_unnoticed(place: int, value: int) -> None:
+    """A changed byte, or a missing end. Only the header has bytes that don't matter."""
+    changed = PACKED[:place] + bytes([value]) + PACKED[place + 1 :]
+    for content in (changed, PACKED[:place]):
+        try:
+            assert unpack(content) in (CONTENT, b"")
+        except DamagedFile:
+            continue
+        assert content in (b"", PACKED) or place < 10
+
+
+def test_other_tools_compress_in_several_members() -> None:
+    """As `cat a.gz b.gz` makes them."""
+    assert unpack(PACKED + gzip.compress(b"more")) == CONTENT + b"more"
+
+
+def test_files_have_a_largest_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Few bytes can be unpacked to any number."""
+    monkeypatch.setattr(files, "FILE_BYTES_MAX", len(CONTENT))
+    assert unpack(PACKED) == CONTENT
+    for content in (gzip.compress(CONTENT + b"x"), PACKED + gzip.compress(b"x"), b"x" * (len(CONTENT) + 1)):
+        with pytest.raises(DamagedFile, match="more than 5,120 bytes"):
+            unpack(content)

@@ -1,0 +1,121 @@
+"""Folders and buckets give the same names and contents, and only those that are asked for."""
+
+from collections.abc import Iterator
+from datetime import date
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+from anyio.from_thread import BlockingPortal
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from keycluster.node.audit_tools.reading import buckets
+from keycluster.node.audit_tools.reading.buckets import AHEAD, FAILURES_MAX, BucketSource, event_loop
+from keycluster.node.audit_tools.reading.files import Period, list_files
+from keycluster.node.audit_tools.reading.sources import (
+    RECORDS,
+    DirectorySource,
+    FileTooLarge,
+    Source,
+    SourceFailed,
+    Span,
+    spans_of,
+)
+from keycluster.simulations.benchmarks.trail_search import deliver
+from tests.node.audit_tools.reading.delivered import ACCOUNT, OTHER, moment, record
+from tests.node.audit_tools.reading.memory_reader import MemoryReader
+
+# Parts that sort in another order with the "/" behind them than without it.
+PARTS = st.lists(st.sampled_from(("0", "01", "1", "a", "a-", "a.b", "é")), min_size=1, max_size=4)
+NAMES = PARTS.map(lambda parts: "/".join(["t", *parts]) + ".gz")
+BOUNDS = st.one_of(st.just(""), NAMES, PARTS.map(lambda parts: "/".join(["t", *parts])))
+
+
+@pytest.fixture(scope="module")
+def loop() -> Iterator[BlockingPortal]:
+    with event_loop() as running:
+        yield running
+
+
+def copy(objects: dict[str, bytes], root: str) -> DirectorySource:
+    for name, content in objects.items():
+        path = Path(root, name)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content)
+    return DirectorySource(Path(root))
+
+
+@settings(max_examples=50)
+@given(names=st.sets(NAMES, max_size=12), prefix=st.sampled_from(("t/", "t/a/", "t/0/1/")), after=BOUNDS, before=BOUNDS)
+def test_names_of_a_span(loop: BlockingPortal, names: set[str], prefix: str, after: str, before: str) -> None:
+    """In order, with both bounds left out: what a reader of all names would choose."""
+    expected = sorted(n for n in names if n.startswith(prefix) and n > after and (not before or n < before))
+    objects = dict.fromkeys(names, b"")
+    span = Span(prefix, after, before)
+    with TemporaryDirectory() as root, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(buckets, "NAMES_PER_PAGE", 3)
+        sources: list[Source] = [copy(objects, root), BucketSource(MemoryReader(objects), loop)]
+        assert [list(source.names([span, span])) for source in sources] == [expected * 2] * 2
+
+
+def test_days_narrow_what_is_listed(loop: BlockingPortal, tmp_path: Path) -> None:
+    """A bucket of years answers for one day with one page for each account."""
+    for number, day in enumerate(("2026-11-30", "2026-12-01", "2026-12-02", "2026-12-04"), 1):
+        both = [record(number, f"{day}T10:00"), record(number, f"{day}T10:00", account=OTHER)]
+        deliver(tmp_path, both, segment=number)
+    objects = {path.relative_to(tmp_path).as_posix(): path.read_bytes() for path in tmp_path.rglob("*.gz")}
+    reader = MemoryReader(objects)
+    source = BucketSource(reader, loop)
+    period = Period(moment("2026-12-01T09:00"), moment("2026-12-01T12:00"))
+    found = list_files([source], period=period)
+    assert [file.name for file in found] == [
+        file.name for file in list_files([DirectorySource(tmp_path)], period=period)
+    ]
+    assert [f"{file.newest:%d}" for file in found] == ["01", "01", "02", "02"]
+    assert reader.listed == [
+        (prefix := f"AWSLogs/{account}/CloudTrail/us-east-1/", f"{prefix}2026/12/01") for account in (ACCOUNT, OTHER)
+    ]
+    assert len(spans_of(source, RECORDS, account=OTHER, last=date(2026, 12, 1))) == 1
+
+
+def test_files_come_ahead(loop: BlockingPortal) -> None:
+    """So many at a time, each once, and no more than are waited for."""
+    names = [f"{number:02}.gz" for number in range(3 * AHEAD)]
+    reader = MemoryReader({name: name.encode() for name in names})
+    reader.together = AHEAD
+    source = BucketSource(reader, loop)
+    source.expect(names)
+    assert source.read(names[0], 100) == b"00.gz"
+    assert source.read(names[5], 100) == b"05.gz", "those between aren't wanted"
+    assert len(reader.reads) <= 5 + 1 + AHEAD
+    assert [source.read(name, 100) for name in names[6:]] == [name.encode() for name in names[6:]]
+    assert set(reader.reads.values()) == {1}
+
+
+def test_large_files_wait_for_their_turn(loop: BlockingPortal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """So memory is bounded. Too large ones don't come at all."""
+    monkeypatch.setattr(buckets, "AHEAD_BYTES_MAX", 10)
+    source = BucketSource(MemoryReader({"small": b"x", "large": b"x" * 11}), loop)
+    source.expect(["small", "large"])
+    assert [len(source.read(name, 11)) for name in ("small", "large")] == [1, 11]
+    source.expect(["large"])
+    with pytest.raises(FileTooLarge):
+        source.read("large", 10)
+    with pytest.raises(FileNotFoundError, match="s3://trail/nothing"):
+        source.read("nothing", 10)
+
+
+def test_bucket_that_fails_is_left(loop: BlockingPortal) -> None:
+    """One file that can't be read is that file's matter. With several in a row it makes no sense to go on."""
+    reader = MemoryReader({"file": b"x"})
+    source = BucketSource(reader, loop)
+    for reader.failure in ("SlowDown", "", "ExpiredToken"):
+        for _ in range(FAILURES_MAX - 1):
+            if reader.failure:
+                with pytest.raises(OSError, match=reader.failure):
+                    source.read("file", 10)
+            else:
+                assert source.read("file", 10) == b"x"
+    with pytest.raises(SourceFailed, match=r"^s3://trail: ExpiredToken$"):
+        source.read("file", 10)

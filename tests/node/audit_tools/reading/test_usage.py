@@ -1,0 +1,140 @@
+"""Usage equals what clients counted, to the call."""
+
+import random
+import shutil
+from collections import Counter
+from datetime import UTC, datetime
+from pathlib import Path
+
+from keycluster.node.audit.record import REFUSALS
+from keycluster.node.audit_tools.reading.files import list_files
+from keycluster.node.audit_tools.reading.lifecycles import Month
+from keycluster.node.audit_tools.reading.sources import DirectorySource
+from keycluster.node.audit_tools.reading.usage import Usage, count_usage
+from keycluster.simulations.benchmarks.trail_search import deliver
+from tests.node.audit_tools.reading.delivered import ACCOUNT, OTHER, Heard, arn, record
+
+MONTH = Month.parse("2026-12")
+LATER = datetime(2027, 6, 1, tzinfo=UTC)
+PARAMETERS = {"Decrypt": 3, "GenerateDataKey": 4, "DescribeKey": 1, "ListKeys": 2}
+
+
+def used(*folders: Path, now: datetime = LATER, heard: Heard | None = None) -> Usage:
+    files = list_files(map(DirectorySource, folders), account=ACCOUNT)
+    return count_usage(files, account=ACCOUNT, month=MONTH, now=now, reporter=heard or Heard())
+
+
+def counts(usage: Usage) -> dict[tuple[str, str], tuple[int, int]]:
+    return {(one.key.key_id, one.operation): (one.calls, one.refused) for one in usage.calls}
+
+
+def test_calls_are_those_that_clients_made(tmp_path: Path) -> None:
+    """On several nodes, around both ends of the month, with files that are there twice."""
+    draw = random.Random(3)
+    calls, refused = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
+    for segment in range(1, 60):
+        node = draw.choice(("n1", "n2"))
+        day = draw.choice(("11-30", "12-01", "12-15", "12-31", "01-01"))
+        time = f"{2027 if day == '01-01' else 2026}-{day}T{draw.choice(('00:00:00', '12:00:00', '23:59:59'))}"
+        records = []
+        for number in range(segment * 100, segment * 100 + draw.randrange(1, 20)):
+            operation, key = draw.choice([*PARAMETERS]), draw.choice(("k1", "k2"))
+            account = draw.choice((ACCOUNT, ACCOUNT, OTHER))
+            error = draw.choice(("", "", "DisabledException"))
+            resource = "" if operation == "ListKeys" else arn(key, account)
+            asked = (None,) * PARAMETERS[operation]
+            records.append(
+                record(number, time, operation, account=account, resource=resource, parameters=asked, error=error)
+            )
+            if account == ACCOUNT and "2026-12" in time:
+                calls["" if operation == "ListKeys" else key, operation] += 1
+                refused["" if operation == "ListKeys" else key, operation] += error != ""
+        deliver(tmp_path / node, records, node=node, incarnation=node, segment=segment)
+    for path in sorted((tmp_path / "n1").rglob("*.json.gz"))[::2]:
+        shutil.copy(path, path.with_name(path.name.replace(".json", "B.json")))
+    expected = {used: (count, refused[used]) for used, count in calls.items()}
+    assert counts(used(tmp_path / "n1", tmp_path / "n2", tmp_path / "n1")) == expected
+
+
+def test_only_calls_of_the_kms_count(tmp_path: Path) -> None:
+    """Not what operators do, nor what the region does by itself. Names that callers made up are counted as one."""
+    unknown = [
+        record(number, "2026-12-02T10:00", f"Made{number}Up", error="UnknownOperationException")
+        for number in range(1, 4)
+    ]
+    over_quota = record(4, "2026-12-02T10:00", REFUSALS, error="ThrottlingException", count=70)
+    rotation = record(5, "2026-12-02T10:00", "RotateKey", resource=arn("k"), is_region=True)
+    deliver(tmp_path, [*unknown, over_quota, rotation, record(6, "2026-12-02T10:00", "NodeStatus")])
+    usage = used(tmp_path)
+    assert counts(usage) == {("", "Unknown"): (3, 3), ("", REFUSALS): (70, 70)}
+    assert [(key.key.key_id, key.rotations) for key in usage.keys] == [("k", 1)]
+
+
+def test_names_of_keys_that_do_not_exist_cost_nothing(tmp_path: Path) -> None:
+    """Whoever mistypes one is refused. A disabled key refuses, too, and is charged."""
+    refusals = {"mistyped": "NotFoundException", "elsewhere": "InvalidArnException", "disabled": "DisabledException"}
+    for number, (key, error) in enumerate(refusals.items(), 1):
+        facts = {"parameters": (arn(key), None, None), "error": error}
+        deliver(tmp_path, [record(number, "2026-12-02T10:00", **facts)], segment=number)
+    usage = used(tmp_path)
+    assert counts(usage) == {(key, "Decrypt"): (1, 1) for key in refusals}
+    assert [key.key.key_id for key in usage.keys] == ["disabled"]
+
+
+def test_managed_keys_are_free(tmp_path: Path) -> None:
+    """Their ids say what they are, whatever records there are of them."""
+    managed, own = "0a397e2b-b67b-8288-9dd4-b94ca888ef87", "0a397e2b-b67b-4288-9dd4-b94ca888ef87"
+    facts = [{"parameters": (None,) * 3, "resource": arn(key)} for key in (managed, own)]
+    rotation = record(3, "2026-12-02T11:00", "RotateKey", resource=arn(managed), is_region=True)
+    deliver(tmp_path, [*(record(at, "2026-12-02T10:00", **each) for at, each in enumerate(facts, 1)), rotation])
+    usage = used(tmp_path)
+    assert counts(usage) == {(managed, "Decrypt"): (1, 0), (own, "Decrypt"): (1, 0)}
+    assert [key.key.key_id for key in usage.keys] == [own]
+
+
+def test_keys_count_by_their_whole_lives(tmp_path: Path) -> None:
+    """Which are told in other months too."""
+    made = {"keyMetadata": {"arn": arn("made"), "keyId": "made", "keyManager": "CUSTOMER"}}
+    lives = [
+        ("2026-10-05T10:00", "CreateKey", {"parameters": (None,) * 11, "shown": made}),
+        ("2026-11-05T10:00", "RotateKeyOnDemand", {"parameters": ("made",), "resource": arn("made")}),
+        ("2026-12-03T00:00", "ScheduleKeyDeletion", {"parameters": ("made", 30), "resource": arn("made")}),
+        ("2026-12-20T00:00", "Decrypt", {"parameters": (None,) * 3, "resource": arn("older")}),
+        ("2026-12-21T00:00", "Decrypt", {"parameters": ("alias/aws/s3", None, None), "resource": arn("managed")}),
+        ("2027-01-02T00:00", "CancelKeyDeletion", {"parameters": ("made",), "resource": arn("made"), "error": "X"}),
+        ("2027-01-02T10:00", "CancelKeyDeletion", {"parameters": ("made",), "resource": arn("made")}),
+    ]
+    for number, (time, operation, facts) in enumerate(lives[:-1], 1):
+        deliver(tmp_path, [record(number, time, operation, **facts)], segment=number)
+    usage = used(tmp_path)
+    assert {key.key.key_id: (key.hours, key.rotations) for key in usage.keys} == {
+        "made": (2 * 48, 1),
+        "older": (744, 0),
+    }
+    time, operation, facts = lives[-1]
+    deliver(tmp_path, [record(7, time, operation, **facts)], segment=7)
+    usage = used(tmp_path)
+    assert {key.key.key_id: key.hours for key in usage.keys} == {"made": 2 * 744, "older": 744}
+    assert any("from before the oldest file (2026-10-05 10:00 UTC)" in remark for remark in usage.remarks())
+
+
+def test_what_cannot_be_known_is_said(tmp_path: Path) -> None:
+    """What came before the oldest file; the rest of the month; that there is nothing at all."""
+    assert list(used(tmp_path).remarks()) == [f"there is no file of account {ACCOUNT}"]
+    deliver(tmp_path, [record(1, "2026-12-10T12:30", parameters=(None,) * 3, resource=arn("k"))])
+    usage = used(tmp_path, now=datetime(2026, 12, 11, 12, 10, tzinfo=UTC))
+    assert usage.key_hours == 25
+    remarks = " ".join(usage.remarks())
+    assert "the month isn't over: key-hours are counted until 2026-12-11 13:00 UTC" in remarks
+    assert "the account's oldest file is of 2026-12-10 12:30 UTC" in remarks
+
+
+def test_a_damaged_file_is_named_and_the_others_count(tmp_path: Path) -> None:
+    """Never silently."""
+    for number in (1, 2, 3):
+        deliver(tmp_path, [record(number, "2026-12-10T12:30", "ListKeys", parameters=(None, None))], segment=number)
+    name = list_files([DirectorySource(tmp_path)])[1].name
+    (tmp_path / name).write_bytes((tmp_path / name).read_bytes()[:-1])
+    heard = Heard()
+    assert counts(used(tmp_path, heard=heard)) == {("", "ListKeys"): (2, 0)}
+    assert heard.unreadable == {name: "its end is missing"}

@@ -1,0 +1,165 @@
+"""Every write is classified, and a revocation is replayed unless a signed write certainly superseded it."""
+
+import gzip
+from hashlib import sha256
+
+import pytest
+
+from keycluster.cluster.state_machine.journal import REGIONS_CHANGES
+from keycluster.node.audit.writes import event_name
+from keycluster.node.audit_tools.checking.coverage import Coverage
+from keycluster.node.audit_tools.reading.catalogue import REGION_WRITES, WRITES
+from keycluster.node.audit_tools.reading.files import list_files
+from keycluster.node.audit_tools.reading.sources import DirectorySource
+from keycluster.node.audit_tools.replay.effects import RULES
+from keycluster.node.audit_tools.replay.plan import MARGIN, Status, plan_replay
+from keycluster.node.audit_tools.replay.writes import read_writes
+from tests.node.audit_tools.reading.delivered import OTHER, Heard, arn, moment
+from tests.node.audit_tools.reading.plain_records import event, write_files
+
+BACKUP, RESTORE = moment("2025-12-01T10:00:00.5"), moment("2025-12-01T12:00")
+KEY = {"keyId": arn("k")}
+UNSIGNED = {"unsigned": True}
+
+
+def test_every_write_is_classified():
+    """A new operation that writes needs a row in `RULES`, and a call in tests/region/every_write.py."""
+    assert RULES.keys() == WRITES
+    assert {event_name(body(*[None] * len(body.__struct_fields__))) for body in REGIONS_CHANGES} == REGION_WRITES
+
+
+def write(seconds, operation, parameters=KEY, node="a", **fields):
+    """A record of a region in version 2, this many seconds after 10:00."""
+    time = f"2025-12-01T10:{seconds // 60:02}:{seconds % 60:02}" if seconds >= 0 else f"2025-12-01T09:59:{60 + seconds}"
+    chain = {"incarnation": node, **fields.pop("chain", {})}
+    return event(time, operation, parameters, chain=chain, userAgent="test", **fields)
+
+
+def applied(fraction, operation, node):
+    return write(5, operation, node=node, chain={"appliedAt": f"2025-12-01T10:00:05.{fraction}Z"})
+
+
+def tag(value):
+    return KEY | {"tags": [{"tagKey": "team", "tagValue": value}]}
+
+
+@pytest.fixture
+def plan(tmp_path):
+    def planned(*records, **options):
+        write_files(tmp_path, *records)
+        files, coverage, heard = list_files([DirectorySource(tmp_path)]), Coverage(), Heard()
+        for file in files:
+            content = gzip.decompress((tmp_path / file.name).read_bytes())
+            if b'"unsigned"' in content:
+                coverage.unsigned.append(file.name)
+            else:
+                coverage.verified[file.name] = sha256(content).hexdigest()
+        found = read_writes(files, coverage, since=BACKUP - MARGIN, reporter=heard)
+        writes = plan_replay(found, backup_time=BACKUP, restore_time=RESTORE, **options)
+        assert heard.unreadable == {}
+        return writes
+
+    return planned
+
+
+def replayed(writes):
+    tasks = (task for one in writes for task in one.tasks if task.status is Status.TO_REPLAY)
+    return [" ".join(filter(None, (task.step.kind, task.step.value))) for task in tasks]
+
+
+@pytest.mark.parametrize(
+    ("records", "expected"),
+    [
+        ([write(1, "DisableKey")], ["DisableKey"]),
+        ([write(1, "DisableKey", errorCode="AccessDenied")], []),
+        ([write(1, "DisableKey"), write(2, "EnableKey")], []),
+        ([write(1, "EnableKey"), write(2, "DisableKey")], ["DisableKey"]),
+        ([write(1, "DisableKey"), write(2, "EnableKey", {"keyId": "another"})], ["DisableKey"]),
+        ([write(1, "DisableKey"), write(2, "EnableKey", errorCode="AccessDenied")], ["DisableKey"]),
+        ([write(1, "DisableKey"), write(2, "EnableKey", **UNSIGNED)], ["DisableKey"]),
+        ([write(1, "DisableKey", **UNSIGNED)], []),
+        # Within a second, only one node's chain or the time in the log tells the order.
+        ([write(1, "DisableKey"), write(1, "EnableKey")], []),
+        ([write(1, "DisableKey"), write(1, "EnableKey", node="b")], ["DisableKey"]),
+        ([applied("1", "DisableKey", "b"), applied("2", "EnableKey", "a")], []),
+        ([applied("2", "DisableKey", "a"), applied("1", "EnableKey", "a")], ["DisableKey"]),
+        # Repeating the request of an earlier EnableKey succeeds, and enables nothing.
+        (
+            [write(1, "EnableKey", eventID="e"), write(2, "DisableKey"), write(3, "EnableKey", eventID="e")],
+            ["DisableKey"],
+        ),
+        ([write(2, "DisableKey"), write(3, "EnableKey", chain={"repeatOf": "e"})], ["DisableKey"]),
+        (
+            [write(1, "DisableKey", eventID="e"), write(2, "EnableKey"), write(700, "DisableKey", eventID="e")],
+            ["DisableKey"],
+        ),
+        ([write(1, "ScheduleKeyDeletion"), write(2, "CancelKeyDeletion")], ["CancelKeyDeletion", "DisableKey"]),
+        (
+            [write(1, "CancelKeyDeletion"), write(1, "ScheduleKeyDeletion", node="b")],
+            ["CancelKeyDeletion", "DisableKey"],
+        ),
+        ([write(1, "DeleteImportedKeyMaterial"), write(2, "ImportKeyMaterial")], []),
+        ([write(1, "TagResource", tag("red")), write(2, "TagResource", tag("blue"))], ["SetTag blue"]),
+        (
+            [
+                write(1, "PutKeyPolicy", KEY | {"policy": "1"}),
+                write(1, "PutKeyPolicy", KEY | {"policy": "2"}, node="b"),
+            ],
+            ["NarrowKeyPolicy 1", "NarrowKeyPolicy 2"],
+        ),
+        (
+            [
+                write(1, "RevokeGrant", KEY | {"grantId": "g"}),
+                write(2, "CreateGrant", responseElements={"grantId": "g"}),
+                write(3, "RevokeGrant", KEY | {"grantId": "h"}, userIdentity={"type": "AWSAccount"}),
+            ],
+            [],
+        ),
+        (
+            [
+                write(1, "iam:DeleteUser", {"userName": "Alice"}),
+                write(2, "iam:CreateUser", {"userName": "alice"}, responseElements={"user": {"userId": "NEW"}}),
+                write(
+                    3,
+                    "iam:CreateUser",
+                    {"userName": "alice"},
+                    responseElements={"user": {"userId": "X"}},
+                    account=OTHER,
+                ),
+            ],
+            ["DeleteUser NEW"],
+        ),
+        ([write(1, "RemoveNode", {"nodeId": "n1"}), write(2, "RemoveNode", {"stolen": True})], ["ReplaceAuthorities"]),
+        ([write(1, "ReplayRevocation", {"kind": "DisableKey", "target": "k", "dryRun": True})], []),
+        ([write(1, "ReplayRevocation", {"kind": "DisableKey", "target": "k"})], ["DisableKey"]),
+        ([write(-1, "DisableKey")], ["DisableKey"]),
+    ],
+)
+def test_revocations_to_replay(plan, records, expected):
+    assert replayed(plan(*records)) == expected
+
+
+def test_an_operator_judges_unsigned_records_and_an_attackers_writes(plan):
+    records = write(1, "DisableKey", **UNSIGNED), write(2, "EnableKey", eventID="attack")
+    assert replayed(plan(*records, accepts_unsigned=True, ignored={"attack"})) == ["DisableKey"]
+
+
+def test_an_unsigned_cancellation_of_a_signed_deletion_is_left_open(plan):
+    """The backup has no deletion to cancel. But after the replay it has, and the key would be destroyed."""
+    _, cancellation = plan(write(1, "ScheduleKeyDeletion"), write(2, "CancelKeyDeletion", **UNSIGNED))
+    assert cancellation.status is Status.UNSIGNED
+    assert any(task.contradicts for task in cancellation.tasks)
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        write(1, "RetireGrant", None),  # By its token, in release 0.2.0.
+        write(1, "RegisterIssuer", {"url": "https://issuer.example.net", "audiences": ["a"]}),
+        write(1, "TagResource", KEY | {"tags": [7]}),
+        write(1, "ScheduleKeyDeletion", KEY | {"pendingWindowInDays": "soon"}),
+        write(1, "OperationOfALaterRelease"),
+    ],
+)
+def test_a_record_that_cannot_be_replayed_is_left_open(plan, record):
+    assert [one.status for one in plan(record)] == [Status.INCOMPLETE]

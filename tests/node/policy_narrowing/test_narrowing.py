@@ -1,0 +1,205 @@
+"""A narrowed policy allows nothing that the restored or the later policy refuses. The real evaluator judges that."""
+
+import itertools
+import json
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from keycluster.cluster.policies import (
+    AccessRequest,
+    PolicyKind,
+    as_service,
+    compile_policy,
+    decide,
+    read_policy,
+    root,
+    session,
+    user,
+    web_identity,
+)
+from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
+from keycluster.node.policy_narrowing.narrowing import NO_POLICY, Narrowing
+
+ACCOUNT, OTHER = "111122223333", "444455556666"
+ROOT, ALICE, ADMIN = (f"arn:aws:iam::{ACCOUNT}:{name}" for name in ("root", "user/alice", "role/admin"))
+GUEST = f"arn:aws:iam::{OTHER}:user/guest"
+PROVIDER, SERVICE = f"arn:aws:iam::{ACCOUNT}:oidc-provider/issuer.example.net", "objects.amazonaws.com"
+KEYS = [f"arn:aws:kms:us-east-1:{account}:key/{name}" for account in (ACCOUNT, OTHER) for name in ("a1", "b1")]
+IDS = {ALICE: "AIDAALICE", ADMIN: "AROAADMIN", GUEST: "AIDAGUEST"}
+CALLERS = {
+    "root": root(ACCOUNT),
+    "alice": user(ALICE, IDS[ALICE]),
+    "admin": session(ADMIN, IDS[ADMIN], "s1"),
+    "guest": user(GUEST, IDS[GUEST]),
+    "pod": web_identity(PROVIDER),
+    "service": as_service(root(OTHER), SERVICE),
+}
+ACTIONS = {
+    PolicyKind.KEY: ("kms:Encrypt", "kms:Decrypt", "kms:DescribeKey", "kms:PutKeyPolicy"),
+    PolicyKind.IDENTITY: ("kms:Encrypt", "kms:Decrypt", "kms:DescribeKey"),
+    PolicyKind.TRUST: ("sts:AssumeRole", "sts:AssumeRoleWithWebIdentity"),
+}
+CONTEXTS = [
+    {},
+    *(
+        {"aws:SourceIp": (ip,), "aws:ResourceTag": (tag,)}
+        for ip, tag in itertools.product(("10.0.0.1", "10.1.0.1"), ("red", "rose"))
+    ),
+]
+
+
+def policy(*statements):
+    return json.dumps({"Version": "2012-10-17", "Statement": statements})
+
+
+def allow(action, principal=None, **elements):
+    return {
+        "Effect": "Allow",
+        "Action": action,
+        "Resource": "*",
+        **({"Principal": {"AWS": principal}} if principal else {}),
+        **elements,
+    }
+
+
+EVERYTHING = compile_policy(read_policy(policy(allow("*")), PolicyKind.IDENTITY), {})
+
+
+def allowed(kind, text):
+    """Requests that the policy allows, for callers with and without another policy that allows everything."""
+    compiled = [compile_policy(read_policy(text, kind), IDS)] if text else []
+    is_identity = kind is PolicyKind.IDENTITY
+    requests = itertools.product(
+        ["alice"] if is_identity else CALLERS,
+        ACTIONS[kind],
+        KEYS if is_identity else KEYS[:1],
+        range(len(CONTEXTS)),
+        (False, True),
+    )
+
+    def is_allowed(caller, action, resource, context, has_policy):
+        question = AccessRequest(
+            CALLERS[caller], action, resource, ACCOUNT, lambda key, _: CONTEXTS[context].get(key, ())
+        )
+        own = [EVERYTHING] if has_policy and caller not in ("pod", "service") else []
+        if is_identity:
+            return decide(question, resource_policy=None, identity_policies=[*compiled, *own]).allowed
+        return decide(question, resource_policy=compiled[0], identity_policies=own).allowed
+
+    return {request for request in requests if is_allowed(*request)}
+
+
+def narrow(kind, restored, later, **options):
+    return Narrowing(kind, "aws", KEYS[0]).narrow(restored, later, **options)
+
+
+def some(*values):
+    return st.lists(st.sampled_from(values), min_size=1, max_size=2, unique=True)
+
+
+CONDITIONS = st.fixed_dictionaries(
+    {},
+    optional={
+        "IpAddress": st.fixed_dictionaries({"aws:SourceIp": some("10.0.0.0/8", "10.1.0.0/16", "10.0.0.0/16")}),
+        "StringLike": st.fixed_dictionaries({"aws:ResourceTag/team": some("r*", "red", "*e")}),
+        "StringNotEquals": st.fixed_dictionaries({"aws:ResourceTag/team": some("red", "rose", "blue")}),
+    },
+)
+
+
+@st.composite
+def statements(draw, kind):
+    effect = draw(st.sampled_from(["Allow", "Allow", "Allow", "Deny"]))
+    statement = {"Effect": effect, "Sid": draw(st.sampled_from(["", "A"])) if kind is PolicyKind.KEY else ""}
+    principals = {"AWS": draw(some("*", ACCOUNT, ROOT, ALICE, ADMIN, GUEST, OTHER))}
+    if kind is PolicyKind.TRUST:
+        others = st.sampled_from([{}, {"Federated": PROVIDER}, {"Service": SERVICE}])
+        return statement | {"Principal": principals | draw(others), "Action": draw(some(*ACTIONS[kind]))}
+    if kind is PolicyKind.KEY:
+        statement[draw(st.sampled_from(["Principal", "Principal" if effect == "Allow" else "NotPrincipal"]))] = (
+            principals
+        )
+    statement[draw(st.sampled_from(["Action", "Action", "NotAction"]))] = draw(
+        some("kms:*", "kms:De*", "kms:*crypt", "KMS:encrypt", "s3:*")
+    )
+    patterns = ("*", *KEYS, f"arn:aws:kms:*:{ACCOUNT}:key/*", "arn:aws:kms:*", "arn:aws:kms:*:*:key/a?")
+    resources = draw(some(*patterns)) if kind is PolicyKind.IDENTITY else "*"
+    statement[draw(st.sampled_from(["Resource", "Resource", "NotResource"]))] = resources
+    return statement | {"Condition": draw(st.just({}) | CONDITIONS)}
+
+
+@pytest.mark.parametrize("kind", PolicyKind)
+@settings(max_examples=120, derandomize=True)
+@given(data=st.data())
+def test_the_result_allows_only_what_both_allow(kind, data):
+    restored, later = (policy(*data.draw(st.lists(statements(kind), min_size=1, max_size=3))) for _ in range(2))
+    narrowed = narrow(kind, restored, later)
+    result, at_loss = allowed(kind, narrowed), allowed(kind, later)
+    assert result <= at_loss
+    gained = result - allowed(kind, restored)
+    assert {action for _, action, *_ in gained} <= {"kms:PutKeyPolicy"}
+    if any(request[1] == "kms:PutKeyPolicy" and request[3] == 0 for request in at_loss) and narrowed != restored:
+        assert any(action == "kms:PutKeyPolicy" for _, action, *_ in result), "the replay locked the key"
+    assert allowed(kind, narrow(kind, narrowed, later)) == result
+    assert narrow(kind, restored, restored) == restored
+
+
+@pytest.mark.parametrize(
+    ("wide", "slim"),
+    [
+        (allow("kms:*"), allow(["kms:Encrypt", "kms:Decrypt"])),
+        (allow("kms:*"), allow("kms:*", Resource=KEYS[0])),
+        (allow("kms:*", Resource=f"arn:aws:kms:*:{ACCOUNT}:key/*"), allow("kms:*", Resource=KEYS[:1])),
+        (allow("kms:*"), allow("kms:*", Condition={"IpAddress": {"aws:SourceIp": "10.1.0.0/16"}})),
+        (
+            allow("kms:*", Condition={"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}),
+            allow("kms:*", Condition={"IpAddress": {"aws:SourceIp": "10.1.0.0/16"}}),
+        ),
+    ],
+)
+def test_a_usual_change_loses_nothing_that_both_allow(wide, slim):
+    kind = PolicyKind.IDENTITY
+    assert allowed(kind, policy(slim)) < allowed(kind, policy(wide))
+    for restored, later in ((wide, slim), (slim, wide)):
+        assert allowed(kind, narrow(kind, policy(restored), policy(later))) == allowed(kind, policy(slim))
+
+
+def test_a_write_that_only_grants_changes_nothing():
+    restored = policy(allow("kms:*", ACCOUNT))
+    assert narrow(PolicyKind.KEY, restored, policy(allow("kms:*", ROOT), allow("kms:Decrypt", GUEST))) is restored
+    assert narrow(PolicyKind.IDENTITY, NO_POLICY, policy(allow("kms:*"))) == NO_POLICY
+
+
+def test_a_deleted_policy_keeps_its_denials():
+    denial = allow("kms:Decrypt") | {"Effect": "Deny"}
+    assert narrow(PolicyKind.IDENTITY, policy(allow("kms:*"), allow("s3:*")), NO_POLICY) == NO_POLICY
+    assert json.loads(narrow(PolicyKind.IDENTITY, policy(allow("kms:*"), denial), NO_POLICY))["Statement"] == [denial]
+
+
+@pytest.mark.parametrize("former", [ACCOUNT, ALICE])
+def test_a_new_administrator_needs_an_identity_policy(former):
+    narrowed = narrow(PolicyKind.KEY, policy(allow("kms:*", former)), policy(allow("kms:*", ADMIN)))
+    found = allowed(PolicyKind.KEY, narrowed)
+    assert {(caller, has_policy) for caller, *_, has_policy in found} == {("admin", True)}
+    actions = {action for _, action, *_ in found}
+    assert actions == ({"kms:PutKeyPolicy"} if former == ALICE else set(ACTIONS[PolicyKind.KEY]))
+
+
+def test_the_namesake_of_a_deleted_user_gets_nothing():
+    restored = policy(allow("kms:*", ACCOUNT), allow("kms:Decrypt", [ALICE, GUEST]))
+    later = policy(allow("kms:*", ACCOUNT), allow("kms:Decrypt", ALICE))
+    assert ALICE not in narrow(PolicyKind.KEY, restored, later, deleted={ALICE})
+
+
+def test_policies_that_cannot_be_combined_are_refused():
+    def denials(first):
+        resources = [f"{KEYS[0]}{'x' * 200}{number}" for number in range(first, first + 80)]
+        return policy({"Effect": "Deny", "Action": "kms:*", "Resource": resources})
+
+    with pytest.raises(LimitExceededException, match="can't be combined"):
+        narrow(PolicyKind.IDENTITY, denials(0), denials(100))
+    literal = json.dumps({"Statement": allow("kms:*", ACCOUNT, Condition={"StringEquals": {"aws:userid": "${x}"}})})
+    with pytest.raises(MalformedPolicyDocumentException, match="version 2012-10-17"):
+        narrow(PolicyKind.KEY, literal, policy(allow("kms:*", ACCOUNT)))
