@@ -7,7 +7,7 @@ import itertools
 import os
 import random
 
-from keycluster.cli.dev_settings import is_free
+from keycluster.cli.dev.settings import is_free
 
 PORTS_FROM, WORKER_PORTS, WORKERS = 10_000, 1_000, 8  # Below those of `keycluster dev` and of outgoing connections.
 

@@ -1,2 +1,3 @@
-"""The command line. `main` picks the command. Each module here has some commands, and imports most of what they need
-only when they run."""
+"""The command line. `main.py` selects the command, each subpackage has the commands of one subject, and `common/` has
+the code that they share. Commands import most of their dependencies only when they run, which keeps `--help` fast.
+"""

@@ -4,7 +4,7 @@ import argparse
 from collections.abc import Iterator
 from pathlib import Path
 
-from keycluster.cli.output import Output
+from keycluster.cli.common.output import Output
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -23,9 +23,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 def _completion(options: argparse.Namespace, output: Output) -> None:
     import shtab
 
-    from keycluster.cli.main import build_parser
-
-    whole = build_parser()
+    whole = options.root_parser
     for action in _actions(whole):
         if action.type is Path:
             action.complete = shtab.FILE  # type: ignore[attr-defined]  # Where shtab looks for it.

@@ -27,9 +27,9 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, Trans
 from rich.table import Table
 
 from keycluster import KeyClient, errors
-from keycluster.cli.dev_folder import OBJECTS
+from keycluster.cli.common.trail_files import ReadProgress
+from keycluster.cli.dev.directory import OBJECTS
 from keycluster.cli.main import INTERRUPTED
-from keycluster.cli.trail_files import ReadProgress
 from keycluster.node.audit_tools.reading.files import list_files
 from keycluster.node.audit_tools.reading.query import MatchedRecord, Query, search
 from keycluster.node.audit_tools.reading.sources import DirectorySource

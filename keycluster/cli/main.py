@@ -13,33 +13,24 @@ import sys
 from collections.abc import Sequence
 from typing import Any, Final, NoReturn
 
-from keycluster.cli import (
-    account_commands,
+from keycluster.cli import completion_command
+from keycluster.cli.access import account_commands, grant_commands, iam_commands, service_commands
+from keycluster.cli.audit import audit_commands, usage_command
+from keycluster.cli.backup import backup_commands
+from keycluster.cli.common.output import CommandFailed, Output, reason
+from keycluster.cli.dev import dev_command
+from keycluster.cli.hsm import hsm_commands, key_store_commands
+from keycluster.cli.keys import data_commands, key_commands, signature_commands
+from keycluster.cli.region import (
     admin_commands,
-    audit_commands,
-    backup_commands,
-    bench_command,
-    completion_command,
     config_commands,
-    confirm_restore,
-    data_commands,
     endpoints_command,
-    grant_commands,
-    hsm_commands,
-    iam_commands,
-    key_commands,
-    key_store_commands,
-    region_commands,
+    node_commands,
     rotation_commands,
     seal_command,
-    service_commands,
-    signature_commands,
-    simulate_command,
-    torture_command,
-    usage_command,
 )
 from keycluster.cli.linux_only import check_system, mark_server_commands
-from keycluster.cli.output import CommandFailed, Output, reason
+from keycluster.cli.output import bench_command, simulate_command, torture_command
 
 DESCRIPTION: Final = "A key management service on machines you own. To try it: `keycluster dev --dir DIR`."
 EPILOG: Final = (
@@ -48,9 +39,17 @@ EPILOG: Final = (
 GROUPS: Final = (
     (
         "regions and nodes",
-        (region_commands, config_commands, seal_command, admin_commands, rotation_commands, endpoints_command),
+        (
+            dev_command,
+            node_commands,
+            config_commands,
+            seal_command,
+            admin_commands,
+            rotation_commands,
+            endpoints_command,
+        ),
     ),
-    ("backups", (backup_commands, confirm_restore)),
+    ("backups", (backup_commands,)),
     ("keys and data", (key_commands, data_commands, signature_commands)),
     ("who may do what", (account_commands, iam_commands, grant_commands, service_commands)),
     ("dedicated HSMs", (hsm_commands, key_store_commands)),
@@ -106,7 +105,7 @@ def build_parser() -> argparse.ArgumentParser:
     """The whole command line."""
     parser = _WholeParser(prog="keycluster", description=DESCRIPTION, epilog=EPILOG)
     parser.add_argument("-V", "--version", action=_Version, nargs=0, help="show the version and exit")
-    parser.set_defaults(failed=1)
+    parser.set_defaults(failed=1, root_parser=parser)
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True, parser_class=_Parser)
     parser.groups = []
     for title, modules in GROUPS:

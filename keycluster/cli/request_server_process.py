@@ -35,7 +35,7 @@ def _serve(log_level: str, log_format: str, inheritance: str) -> int:
 
     import trio
 
-    from keycluster.cli.server_process import SWITCH_S, set_up_logging, spare_collector
+    from keycluster.cli.common.server_process import SWITCH_S, set_up_logging, spare_collector
     from keycluster.cluster.store.errors import StoreError
     from keycluster.cluster.wire.struct_types import learn_struct_types
     from keycluster.node.actors import describe

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cli import backup_commands, region_commands
+from keycluster.cli.backup import backup_commands
 from keycluster.cli.main import main
+from keycluster.cli.region import node_commands
 from keycluster.cluster.schema.records import load_recovery_key
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.types import ClusterTime, LogIndex
@@ -43,7 +44,7 @@ class Operator:
 @pytest.fixture
 def operator(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Operator:
     """After `init --shares-to`, and a backup of what that made."""
-    for module in (backup_commands, region_commands):  # It would lock the memory of all tests.
+    for module in (backup_commands, node_commands):  # It would lock the memory of all tests.
         monkeypatch.setattr(module, "hardened", lambda: None)
     monkeypatch.chdir(tmp_path)
     for name in ("old", "new"):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from keycluster.cli.backup_status import BACKUP_AGE_S_MAX, HOUR_S, backup_lines, backup_warning
+from keycluster.cli.common.backup_status import BACKUP_AGE_S_MAX, HOUR_S, backup_lines, backup_warning
 from keycluster.cluster.wire.admin import BackupStatus, NodeStatusResponse
 from tests.shipped_monitoring import RULES
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cli.bootstrap import init_region
-from keycluster.cli.output import CommandFailed
+from keycluster.cli.common.bootstrap import init_region
+from keycluster.cli.common.output import CommandFailed
 from keycluster.node.system.environment import real_environment
 from tests.node.region_on_disk import ACCOUNT, node_config
 

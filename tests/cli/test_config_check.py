@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cli.config_check import check_config
 from keycluster.cli.main import main
+from keycluster.cli.region.config_check import check_config
 from keycluster.node.config import ConfigError
 from tests.ports import free_port
 from tests.region.machines import Machines

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cli.dev import Dev
-from keycluster.cli.dev_settings import FILE_NAME, DevSettings, settle
+from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.cli.dev.runner import Dev
+from keycluster.cli.dev.settings import FILE_NAME, DevSettings, settle
 from keycluster.cli.main import build_parser
-from keycluster.cli.output import CommandFailed, Output
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm.token.pkcs11 import softhsm
 from keycluster.node.system.hardening import Hardening

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cli.endpoints import write_private
+from keycluster.cli.common.endpoints_file import write_private
 
 
 def test_private_file_is_there_after_a_power_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

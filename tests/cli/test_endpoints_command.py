@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from keycluster.cli import endpoints_command
 from keycluster.cli.main import main
+from keycluster.cli.region import endpoints_command
 from keycluster.cluster.wire.nodes import ListNodesResponse, RegionNode
 
 

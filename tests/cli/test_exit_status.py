@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cli.exit_status import restartable
-from keycluster.cli.output import CommandFailed
+from keycluster.cli.common.exit_status import restartable
+from keycluster.cli.common.output import CommandFailed
 from keycluster.cluster.environment import FolderInUse
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import DiskFull, StoreDamaged, StoreFailed

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cli.files import written
-from keycluster.cli.output import CommandFailed
+from keycluster.cli.common.files import written
+from keycluster.cli.common.output import CommandFailed
 
 
 @pytest.fixture(params=["unnamed", "named"])
@@ -86,7 +86,7 @@ def test_an_open_file_is_appended_to(name: str, tmp_path: Path) -> None:
     notes.write_bytes(b"notes, ")
     (tmp_path / "link").symlink_to("/dev/stdout")
     program = (
-        "import sys; from pathlib import Path; from keycluster.cli.files import written\n"
+        "import sys; from pathlib import Path; from keycluster.cli.common.files import written\n"
         "with written(Path(sys.argv[1])) as file: file.write(b'more'); assert file.is_standard_output"
     )
     with notes.open("ab") as output:

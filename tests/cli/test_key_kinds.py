@@ -3,8 +3,8 @@
 import pytest
 
 from keycluster import errors
-from keycluster.cli import encryption_algorithms as algorithms
-from keycluster.cli.key_kinds import usage_for
+from keycluster.cli.common.key_kinds import usage_for
+from keycluster.cli.keys import encryption_algorithms as algorithms
 from keycluster.cli.main import build_parser, main
 
 

@@ -13,8 +13,8 @@ from cryptography.hazmat.primitives.serialization import (
     PublicFormat,
 )
 
-from keycluster.cli.key_material import material_of
-from keycluster.cli.output import CommandFailed
+from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.keys.key_material import material_of
 from keycluster.cluster.crypto.key_pairs import pkcs8
 from keycluster.cluster.key_specs import KEY_SPECS
 

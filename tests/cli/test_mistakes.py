@@ -124,7 +124,7 @@ def test_ctrl_c_is_quiet_in_odd_places(body: str) -> None:
 import signal, sys
 from keycluster import __main__
 from keycluster.cli import admin_commands
-from keycluster.cli.output import CommandFailed
+from keycluster.cli.common.output import CommandFailed
 def interrupt(*_): signal.raise_signal(signal.SIGINT)
 def command(options, output): {body}
 admin_commands._status = command
@@ -154,8 +154,8 @@ def test_help_on_a_terminal_that_knows_ascii_alone() -> None:
 
 def test_a_join_token_is_read_as_people_save_it(tmp_path: Path) -> None:
     """In any Unicode form, and as `token --json` prints it. Other text is refused by its cause."""
-    from keycluster.cli.join_tokens import read_token
-    from keycluster.cli.output import CommandFailed
+    from keycluster.cli.common.output import CommandFailed
+    from keycluster.cli.region.join_tokens import read_token
 
     file, answer = tmp_path / "token", '{\n  "Token": "kc-join-x",\n  "Expires": 1.0\n}\n'
     for content in (b"kc-join-x", "kc-join-x\r\n".encode("utf-8-sig"), answer.encode(), answer.encode("utf-16")):
@@ -165,7 +165,9 @@ def test_a_join_token_is_read_as_people_save_it(tmp_path: Path) -> None:
         file.write_bytes(content)
         with pytest.raises(CommandFailed, match="has no join token"):
             read_token(file)
-    piped = "import os; from keycluster.cli.join_tokens import read_token; print(read_token(None), os.read(0, 99))"
+    piped = (
+        "import os; from keycluster.cli.region.join_tokens import read_token; print(read_token(None), os.read(0, 99))"
+    )
     for given in ("kc-join-x\npassphrase", answer + "passphrase"):
         done = subprocess.run([sys.executable, "-c", piped], input=given, capture_output=True, text=True, check=True)
         assert done.stdout == "kc-join-x b'passphrase'\n"

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from keycluster.cli.new_credentials import NewCredentials, hand_over
-from keycluster.cli.output import CommandFailed, Output
+from keycluster.cli.common.new_credentials import NewCredentials, hand_over
+from keycluster.cli.common.output import CommandFailed, Output
 
 MADE = NewCredentials(
     {}, "ASIA234567ABCDEFGHIJ", "secret/+", session_token="token/+=", expires=2e9, account="210987654321"

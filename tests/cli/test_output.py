@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keycluster.cli.output import CommandFailed, Output, printable, when
+from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cluster.wire.operations import EncryptResponse
 
 

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.main import build_parser, main
-from keycluster.cli.output import CommandFailed
 
 
 def arguments(parser: argparse.ArgumentParser, words: tuple[str, ...] = ()) -> Iterator[tuple[str, argparse.Action]]:

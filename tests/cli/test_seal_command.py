@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from keycluster.cli.config_check import check_config
 from keycluster.cli.main import main
+from keycluster.cli.region.config_check import check_config
 from keycluster.node.config import SealConfig, SealKind, load_config
 from keycluster.node.data_directory import lock_data
 from keycluster.node.identity.seal_source import new_seal, opens
@@ -25,7 +25,7 @@ def typed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """A node with a key file in the working folder, and what its operator will type."""
     lines: list[str] = []
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("keycluster.cli.seal_command.hardened", lambda: None)
+    monkeypatch.setattr("keycluster.cli.region.seal_command.hardened", lambda: None)
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr("getpass.getpass", lambda _: lines.pop(0))
     FILE.write_text(TEXT % BY_KEY_FILE)

@@ -12,16 +12,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keycluster.cli.output import CommandFailed
-from keycluster.cli.recovery_shares import ask_for_recovery_key, new_recovery_key
-from keycluster.cli.share_input import ShareSplitter
+from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.recovery_shares import ask_for_recovery_key, new_recovery_key
+from keycluster.cli.common.share_input import ShareSplitter
 from keycluster.node.identity.recovery_key import recovery_key_id
 from keycluster.node.identity.recovery_shares import WORDS, is_share, words_in
 from keycluster.node.system.environment import RealEntropy
 
 ASK = """
 import os, sys
-from keycluster.cli.recovery_shares import ask_for_recovery_key
+from keycluster.cli.common.recovery_shares import ask_for_recovery_key
 ask_for_recovery_key([], sys.argv[1])
 print("opened", b"" if os.isatty(0) else os.read(0, 99))
 """

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import pytest
 import trio
 
-from keycluster.cli.node_process import failure_of
+from keycluster.cli.common.node_process import failure_of
 from keycluster.cluster.environment import DEFAULT_LIMITS, ServeLimits
 from keycluster.cluster.schema.records import MemberRole, load_authority, load_member
 from keycluster.cluster.store.errors import DiskFull

@@ -22,7 +22,7 @@ class CommandLine:
         monkeypatch.setenv("KEYCLUSTER_ENDPOINTS", str(region.endpoints_file))
         # These would lock the memory and redirect the logging of all tests.
         monkeypatch.setattr("keycluster.node.system.hardening.harden", lambda: None)
-        monkeypatch.setattr("keycluster.cli.operator_recovery.set_up_logging", lambda *_, **__: None)
+        monkeypatch.setattr("keycluster.cli.region.operator_recovery.set_up_logging", lambda *_, **__: None)
 
     def run(self, line: str) -> tuple[int, str, str]:
         """The exit status, standard output and standard error."""

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Self
 from unittest.mock import patch
 
-from keycluster.cli.dev_settings import settle
+from keycluster.cli.dev.settings import settle
 from keycluster.cli.main import build_parser
 from keycluster.cluster.schema.records import MemberRole
 from keycluster.cluster.types import NodeId

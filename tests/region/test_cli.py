@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cli import key_names
+from keycluster.cli.common import key_names
 from keycluster.cli.main import main
 from tests.region.dev_region import DevRegion, dev_region
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import keycluster.cli
-from keycluster.cli.file_kinds import IRREPLACEABLE, FileKind, kind_of
+from keycluster.cli.common.file_kinds import IRREPLACEABLE, FileKind, kind_of
 from keycluster.cli.main import build_parser
 from tests.cli.test_parser import arguments
 from tests.region.cli_shell import CommandLine
@@ -204,20 +204,21 @@ def test_every_argument_that_names_a_file_is_listed() -> None:
 def test_no_command_writes_a_file_past_the_writer() -> None:
     """The exceptions append to logs or fill a temporary directory."""
     found = set()
-    for module in Path(keycluster.cli.__file__).parent.glob("*.py"):
+    cli_directory = Path(keycluster.cli.__file__).parent
+    for module in cli_directory.rglob("*.py"):
         for call in ast.walk(ast.parse(module.read_text())):
             if isinstance(call, ast.Call):
                 source = ast.unparse(call)
                 if re.match(
                     r"[^'\"]*(\.write_(text|bytes)\(|disk\.(create|replace)\()|.*\bopen\((.*, )?'[wax]", source
                 ):
-                    found.add(module.name)
+                    found.add(module.relative_to(cli_directory).as_posix())
     assert found == {
         "demo.py",  # A temporary directory.
-        "backup_places.py",  # A download into a temporary directory.
-        "dev.py",  # Its log.
-        "dev_processes.py",  # The nodes' logs.
-        "secret_delivery.py",  # /dev/null.
+        "backup/destinations.py",  # A download into a temporary directory.
+        "dev/runner.py",  # Its log.
+        "dev/processes.py",  # The nodes' logs.
+        "common/secret_delivery.py",  # /dev/null.
     }
 
 

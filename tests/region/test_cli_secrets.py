@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from keycluster import KeyClient
-from keycluster.cli.files import Target
-from keycluster.cli.output import Output
+from keycluster.cli.common.files import Target
+from keycluster.cli.common.output import Output
 from tests.region.cli_shell import CommandLine
 from tests.region.dev_region import DevRegion, dev_region
 

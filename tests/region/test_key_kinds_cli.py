@@ -16,12 +16,12 @@ from cryptography.hazmat.primitives.serialization import load_der_private_key, l
 
 from keycluster import KeyClient
 from keycluster.cli import main as command_line
-from keycluster.cli import messages
+from keycluster.cli.keys import signature_inputs
 from tests.key_material import material_of
 from tests.region.dev_region import DevRegion, dev_region
 from tests.region.test_cli import Shell
 
-LONG = os.urandom(messages.PIECE_BYTES + 1)
+LONG = os.urandom(signature_inputs.PIECE_BYTES + 1)
 PSS = padding.PSS(padding.MGF1(hashes.SHA256()), 32)
 build_once = cache(command_line.build_parser)  # It takes longer than most commands.
 
@@ -126,13 +126,13 @@ def test_out_replaces_nothing_unasked_and_leaves_nothing_half(desk: Desk) -> Non
 def test_an_alias_that_moves_while_ml_dsa_hashes(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     """The hash is bound to the first key, so the second one's signature would verify nowhere."""
     desk.key("ml_dsa_44", "--alias", "alias/moving")
-    second, hash_file = desk.key("ml_dsa_44"), messages.message_to_sign
+    second, hash_file = desk.key("ml_dsa_44"), signature_inputs.message_to_sign
 
     def move_and_hash(*arguments: Any) -> tuple[bytes, str]:
         desk.says("alias", "update", "alias/moving", second)
         return hash_file(*arguments)
 
-    monkeypatch.setattr(messages, "message_to_sign", move_and_hash)
+    monkeypatch.setattr(signature_inputs, "message_to_sign", move_and_hash)
     assert "was moved" in desk.ends(1, "sign", "--key", "alias/moving", "--in", "message")
 
 

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from keycluster import KeyClient
-from keycluster.cli.dev import DELIVER_SECONDS, DIGEST_SECONDS
+from keycluster.cli.dev.runner import DELIVER_SECONDS, DIGEST_SECONDS
 from keycluster.node.monitoring.listener import KEPT_S
 from keycluster.simulations.benchmarks.processes import processor_seconds
 from tests.region.dev_region import DevRegion, NodeEndpoint

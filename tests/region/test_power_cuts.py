@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from keycluster.cli.bootstrap import init_region
+from keycluster.cli.common.bootstrap import init_region
 from keycluster.cluster.raft.messages import Entry, EntryKind, Membership
 from keycluster.cluster.schema.commands import UpdateMemberAddresses, encode_command, region_caller, stamp
 from keycluster.cluster.schema.records import load_access_key, load_key, load_members, region_version

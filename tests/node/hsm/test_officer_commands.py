@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from keycluster.cli.hsm_tenant import read_secret, read_secret_variants, unlock_tenant
+from keycluster.cli.common.hsm_tenant import read_secret, read_secret_variants, unlock_tenant
 from keycluster.cli.main import main
 from keycluster.cluster.wire.hsm import KeyMade, MakeKey
 from keycluster.node.hsm.tenant import KnownCluster, TenantMissing, new_tenant, write_known, write_tenant
@@ -56,7 +56,7 @@ class Desk:
 
 @pytest.fixture
 def desk(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("keycluster.cli.hsm_commands.hardened", lambda: None)
+    monkeypatch.setattr("keycluster.cli.hsm.hsm_commands.hardened", lambda: None)
 
     @asynccontextmanager
     async def opened():

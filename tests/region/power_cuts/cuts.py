@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from keycluster.cli.output import CommandFailed
+from keycluster.cli.common.output import CommandFailed
 from keycluster.cluster.store.errors import StoreError
 from keycluster.node.data_directory import DirectoryTaken
 from keycluster.node.identity.sealing import SealError

@@ -5,7 +5,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from keycluster import KeyClient
-from keycluster.cli.bootstrap import init_region
+from keycluster.cli.common.bootstrap import init_region
 from keycluster.cluster.schema.records import load_key
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.node.config import load_config

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import trio
 
-from keycluster.cli import usage_command
+from keycluster.cli.audit import usage_command
 from keycluster.cli.main import main
 from keycluster.client.endpoints import Credentials
 from keycluster.cluster.schema.limits import DAY

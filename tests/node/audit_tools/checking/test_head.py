@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from keycluster.cli import audit_verify
+from keycluster.cli.audit import verify
 from keycluster.cli.main import main
 from keycluster.cluster.types import RunningTime
 from keycluster.cluster.wire import admin
@@ -55,8 +55,8 @@ def test_printed_head_is_read_again(
     def with_client(options: object, act: Callable[[Any], Awaitable[Any]]) -> Any:
         return trio.run(act, SimpleNamespace(list_audit_heads=ask))
 
-    monkeypatch.setattr(audit_verify, "with_client", with_client)
-    monkeypatch.setattr(audit_verify, "read_region", lambda path, region: SimpleNamespace(region=REGION))
+    monkeypatch.setattr(verify, "with_client", with_client)
+    monkeypatch.setattr(verify, "read_region", lambda path, region: SimpleNamespace(region=REGION))
     assert main(["audit", "head", "--endpoints", "any"]) == 0
     printed = capsys.readouterr().out
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(printed.encode())))

@@ -1,0 +1,1 @@
+"""Commands for accounts, IAM, grants and services."""

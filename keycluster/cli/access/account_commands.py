@@ -1,0 +1,64 @@
+"""`keycluster account list`.
+
+A region has no register of accounts. An account begins with the access key of its root, or as a service's account. A
+root's access key is deactivated but never deleted, so these two lists name every account.
+"""
+
+import argparse
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+from keycluster.cli.common.connection import region_command, with_client
+from keycluster.cli.common.listings import all_access_keys, all_services
+from keycluster.cli.common.output import Output, when
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds `account` to the command line."""
+    accounts = commands.add_parser("account", help="the region's accounts").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    region_command(accounts, "list", "list the accounts, with their keys and access keys (operators)", _list)
+
+
+def _list(options: argparse.Namespace, output: Output) -> None:
+    accounts = with_client(options, _accounts)
+    rows = [
+        [
+            account["Account"],
+            f"{account['Keys']:,}",
+            f"{account['BytesUsed']:,}",
+            f"{account['ActiveAccessKeys']:,}",
+            account["Service"] or "-",
+            when(account["Created"]),
+        ]
+        for account in accounts
+    ]
+    output.table(["ACCOUNT", "KEYS", "BYTES", "ACCESS KEYS", "SERVICE", "CREATED"], rows, value={"Accounts": accounts})
+
+
+async def _accounts(client: "KeyClient") -> list[dict[str, Any]]:
+    access_keys, services = await all_access_keys(client), await all_services(client)
+    events = [(key.created, key.account) for key in access_keys] + [(s.registered, s.account) for s in services]
+    created = {account: time for time, account in sorted(events, reverse=True)}  # The earliest comes last, and stays.
+    active = Counter(key.account for key in access_keys if key.active)
+    service_names = {service.account: service.name for service in services}
+    accounts = []
+    for account in sorted(created):
+        quota = await client.describe_account(account=account)
+        accounts.append(
+            {
+                "Account": account,
+                "Keys": quota.keys,
+                "KeysMax": quota.keys_max,
+                "BytesUsed": quota.bytes_used,
+                "BytesMax": quota.bytes_max,
+                "ActiveAccessKeys": active[account],
+                "Service": service_names.get(account),
+                "Created": created[account],
+            }
+        )
+    return accounts

@@ -1,0 +1,105 @@
+"""`keycluster grant …`: rights on one key for one user, role or account."""
+
+import argparse
+from typing import TYPE_CHECKING, Any, Final
+
+import keycluster
+from keycluster.cli.common.arguments import context_of
+from keycluster.cli.common.connection import region_command
+from keycluster.cli.common.key_names import KEY_HELP, with_key
+from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.cli.common.policy_documents import whole_arn
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+
+GRANTS_PER_PAGE: Final = 100
+WHO: Final = "an ARN, or its end, as in user/alice, role/backup or service/objects"
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds `grant` to the command line."""
+    grants = commands.add_parser("grant", help="rights on one key that come and go").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    create = region_command(grants, "create", "allow somebody operations on a key; prints the grant's id", _create)
+    create.add_argument("key", metavar="KEY", help=KEY_HELP)
+    create.add_argument("who", metavar="WHO", help=WHO)
+    create.add_argument("--allow", required=True, metavar="OPERATION[,OPERATION]", help="as in Encrypt,Decrypt")
+    create.add_argument("--name", help="the same grant again, if it is created again under this name")
+    create.add_argument("--retired-by", metavar="WHO", help="who may delete it, beside the key's administrators")
+    create.add_argument(
+        "--context",
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="only with an encryption context that has this; may be given several times",
+    )
+    create.add_argument("--exact-context", action="store_true", help="and nothing else")
+    listed = region_command(grants, "list", "list a key's grants", _list)
+    listed.add_argument("key", metavar="KEY", help=KEY_HELP)
+    revoke = region_command(grants, "revoke", "end a grant, everywhere at once", _revoke)
+    revoke.add_argument("key", metavar="KEY", help=KEY_HELP)
+    revoke.add_argument("grant_id", metavar="ID")
+    retire = region_command(grants, "retire", "retire a grant, as its grantee or retiring principal", _retire)
+    retire.add_argument("key", metavar="KEY", help="the key's ARN, alias or alias ARN")
+    retire.add_argument("grant_id", metavar="ID")
+
+
+def _create(options: argparse.Namespace, output: Output) -> None:
+    context = context_of(options.context)
+    if options.exact_context and context is None:
+        raise CommandFailed("--exact-context needs --context")
+    exact, subset = (context, None) if options.exact_context else (None, context)
+    constraints = keycluster.GrantConstraints(encryption_context_equals=exact, encryption_context_subset=subset)
+
+    async def act(client: "KeyClient", key: str) -> Any:
+        retired_by = options.retired_by
+        return await client.create_grant(
+            key_id=key,
+            grantee_principal=await whole_arn(client, options.who),
+            retiring_principal=None if retired_by is None else await whole_arn(client, retired_by),
+            operations=[operation.strip() for operation in options.allow.split(",")],
+            constraints=None if context is None else constraints,
+            name=options.name,
+        )
+
+    answer, _ = with_key(options, act)
+    output.result(answer, lines=[answer.grant_id])
+
+
+def _list(options: argparse.Namespace, output: Output) -> None:
+    async def act(client: "KeyClient", key: str) -> list[Any]:
+        grants: list[Any] = []
+        marker, more = None, True
+        while more:
+            page = await client.list_grants(key_id=key, limit=GRANTS_PER_PAGE, marker=marker)
+            grants += page.grants
+            marker, more = page.next_marker, bool(page.truncated)
+        return grants
+
+    grants, _ = with_key(options, act)
+    rows = [
+        [grant.grant_id, grant.grantee_principal, ", ".join(grant.operations), _constraint(grant.constraints)]
+        for grant in grants
+    ]
+    output.table(["GRANT", "FOR", "OPERATIONS", "CONTEXT"], rows, value={"Grants": grants})
+
+
+def _constraint(constraints: Any) -> str:
+    if constraints is None:
+        return "any"
+    exact = constraints.encryption_context_equals
+    context = exact if exact is not None else constraints.encryption_context_subset or {}
+    pairs = ", ".join(f"{name}={value}" for name, value in context.items())
+    return f"only {pairs}" if exact is not None else f"with {pairs}" if pairs else "any"
+
+
+def _revoke(options: argparse.Namespace, output: Output) -> None:
+    with_key(options, lambda client, key: client.revoke_grant(key_id=key, grant_id=options.grant_id))
+    output.result({"GrantId": options.grant_id}, lines=[f"{options.grant_id} allows nothing any more"])
+
+
+def _retire(options: argparse.Namespace, output: Output) -> None:
+    with_key(options, lambda client, key: client.retire_grant(key_id=key, grant_id=options.grant_id))
+    output.result({"GrantId": options.grant_id}, lines=[f"{options.grant_id} allows nothing any more"])

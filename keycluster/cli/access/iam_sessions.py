@@ -1,0 +1,55 @@
+"""`keycluster iam session …`: lists and revokes the sessions of the account's roles."""
+
+import argparse
+from typing import TYPE_CHECKING
+
+from keycluster.cli.common.connection import with_client
+from keycluster.cli.common.output import Output, when
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+    from keycluster.cluster.wire.access import RoleSession
+
+
+def list_sessions(options: argparse.Namespace, output: Output) -> None:
+    async def act(client: "KeyClient") -> "list[RoleSession]":
+        sessions: list[RoleSession] = []
+        marker, more = None, True
+        while more:
+            page = await client.list_role_sessions(role_name=_role_name(options.role), marker=marker)
+            sessions += page.sessions
+            marker, more = page.next_marker, page.next_marker is not None
+        return sessions
+
+    sessions = sorted(with_client(options, act), key=lambda session: session.created)
+    rows = [
+        [
+            session.access_key_id,
+            f"{session.role_name}/{session.session_name}",
+            session.started_by or "unknown",
+            session.source_access_key_id or "-",
+            when(session.created),
+            when(session.expires),
+        ]
+        for session in sessions
+    ]
+    heads = ["ACCESS KEY", "ROLE/SESSION", "STARTED BY", "WITH ACCESS KEY", "CREATED", "EXPIRES"]
+    output.table(heads, rows, value={"Sessions": sessions})
+
+
+def revoke(options: argparse.Namespace, output: Output) -> None:
+    role, access_key_id = _role_name(options.role), options.access_key_id
+    answer = with_client(
+        options, lambda client: client.revoke_role_sessions(role_name=role, access_key_id=access_key_id)
+    )
+    if access_key_id:
+        lines = [f"revoked session {access_key_id} of {answer.role_arn}, and all sessions chained from it"]
+    else:
+        lines = [f"revoked all sessions of {answer.role_arn}, and all sessions chained from them"]
+    lines.append("callers that the role trusts can start new sessions")
+    output.result(answer, lines=lines)
+
+
+def _role_name(role: str | None) -> str | None:
+    """Accepts `role/NAME`, as other commands do. An ARN is passed on and rejected: it may be another account's."""
+    return role.rpartition("/")[2] if role and role.startswith("role/") else role

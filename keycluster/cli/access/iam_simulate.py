@@ -1,0 +1,101 @@
+"""`keycluster iam simulate`: whether somebody may do something, and why."""
+
+import argparse
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import keycluster
+from keycluster.cli.common.arguments import context_of, pair
+from keycluster.cli.common.connection import with_client
+from keycluster.cli.common.output import Output
+from keycluster.cli.common.text_files import read_text_file
+
+if TYPE_CHECKING:
+    from keycluster import ConditionKeyValues
+    from keycluster.cluster.wire.access import SimulateAccessResponse, Statement
+
+NOT_ALLOWED: Final = 1
+FROM_FILE: Final = "token:"
+TOKEN_BYTES_MAX: Final = 65_536
+POLICIES: Final = {"key policy": "the key policy", "trust policy": "the role's trust policy"}
+
+
+def simulate(options: argparse.Namespace, output: Output) -> int:
+    token = _token(options.who)
+    answer = with_client(
+        options,
+        lambda client: client.simulate_access(
+            principal=options.who if token is None else None,
+            web_identity_token=token,
+            action_name=options.action,
+            resource=options.resource,
+            encryption_context=context_of(options.context),
+            conditions=_conditions(options.condition),
+        ),
+    )
+    output.result(answer, lines=list(_explained(answer, options.action)))
+    return 0 if answer.allowed else NOT_ALLOWED
+
+
+def _token(who: str) -> str | None:
+    """The identity token in the file that `token:FILE` names. None if `who` is somebody."""
+    if not who.startswith(FROM_FILE):
+        return None
+    return read_text_file(Path(who.removeprefix(FROM_FILE)), "an identity token", bytes_max=TOKEN_BYTES_MAX).strip()
+
+
+def _conditions(texts: list[str]) -> "list[ConditionKeyValues] | None":
+    """Those given several times have several values."""
+    found: dict[str, list[str]] = {}
+    for name, value in map(pair, texts):
+        found.setdefault(name, []).append(value)
+    return [keycluster.ConditionKeyValues(name=name, values=tuple(values)) for name, values in found.items()] or None
+
+
+def _explained(answer: "SimulateAccessResponse", action: str) -> Iterator[str]:
+    yield f"{'allowed' if answer.allowed else 'not allowed'}: {answer.reason}"
+    if answer.statement is not None:
+        yield f"  decided by {_place(answer.statement)}"
+    if answer.grant_id is not None:
+        yield f"  decided by grant {answer.grant_id}"
+    if answer.message is not None:
+        yield f"  the caller is told: {answer.message}"
+    for miss in answer.near_misses:
+        elsewhere = "" if miss.policy_type == "trust policy" else "on another resource, or "
+        yield f"  {_place(miss)} allows it {elsewhere}under conditions that aren't met"
+    if answer.missing is not None:
+        yield f"  missing in {_whose(answer)}: {json.dumps(_missing(answer, action))}"
+
+
+def _place(statement: "Statement") -> str:
+    sid = f" ({statement.sid})" if statement.sid else ""
+    name = POLICIES.get(statement.policy_type, f"{statement.policy_type} {statement.policy_name}")
+    return f"statement {statement.number}{sid} of {name}"
+
+
+def _whose(answer: "SimulateAccessResponse") -> str:
+    if answer.missing in POLICIES:
+        return POLICIES[answer.missing]
+    kind, *names = answer.principal.rpartition(":")[2].split("/")
+    return f"a policy of role {names[0]}" if kind == "assumed-role" else f"a policy of {kind} {names[-1]}"
+
+
+def _missing(answer: "SimulateAccessResponse", action: str) -> dict[str, Any]:
+    """A statement that would allow the call."""
+    if answer.subject is not None:
+        of_token = {"StringEquals": {f"{answer.principal.partition('/')[2]}:sub": answer.subject}}
+        issuer = {"Federated": answer.principal}
+        return {"Effect": "Allow", "Principal": issuer, "Action": action, "Condition": of_token}
+    if answer.missing in POLICIES:
+        statement = {"Effect": "Allow", "Principal": {"AWS": _named(answer.principal)}, "Action": action}
+        return {**statement, "Resource": "*"} if answer.missing == "key policy" else statement
+    return {"Effect": "Allow", "Action": action, "Resource": answer.resource}
+
+
+def _named(principal: str) -> str:
+    """A role for its sessions, whose names may differ from one to the next."""
+    _, partition, _, _, account, name = principal.split(":", 5)
+    kind, *names = name.split("/")
+    return f"arn:{partition}:iam::{account}:role/{names[0]}" if kind == "assumed-role" else principal

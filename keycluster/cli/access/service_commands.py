@@ -1,0 +1,73 @@
+"""`keycluster service …`: programs that use keys for other accounts, as AWS's own services do."""
+
+import argparse
+from typing import TYPE_CHECKING, Any
+
+from keycluster.cli.common.connection import region_command, with_client
+from keycluster.cli.common.listings import all_services
+from keycluster.cli.common.new_credentials import NewCredentials, add_file_options, hand_over
+from keycluster.cli.common.output import CommandFailed, Output, when
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds `service` to the command line."""
+    services = commands.add_parser("service", help="programs that use keys for other accounts").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    create = region_command(services, "create", "register a service; prints its access key (operators)", _create)
+    create.add_argument("name", metavar="NAME", help="2 to 32 small letters and digits, as in objects")
+    create.add_argument("--account", metavar="DIGITS", help="the service's own account (default: a new one)")
+    add_file_options(create)
+    region_command(services, "list", "list the region's services (operators)", _list)
+    allow = region_command(services, "allow", "let a service use keys of this account; it gets one of its own", _allow)
+    remove = region_command(services, "remove", "throw a service out, everywhere at once", _remove)
+    for parser in (allow, remove):
+        parser.add_argument("name", metavar="NAME")
+
+
+def _create(options: argparse.Namespace, output: Output) -> None:
+    registered: list[str] = []
+
+    async def act(client: "KeyClient") -> Any:
+        service = await client.register_service(name=options.name, account=options.account)
+        registered.append(service.account)
+        return await client.create_access_key(account=service.account)
+
+    def create() -> NewCredentials:
+        return NewCredentials.of_root(with_client(options, act))
+
+    try:
+        hand_over(options, output, create)
+    except CommandFailed as failure:
+        if registered:  # A second `service create` would be refused.
+            retry = (
+                f"the service is registered: `keycluster access-key create --account {registered[0]}` gives it a key"
+            )
+            failure.hint = retry if failure.hint is None else f"{failure.hint}; {retry}"
+        raise
+
+
+def _list(options: argparse.Namespace, output: Output) -> None:
+    services = with_client(options, all_services)
+    rows = [[service.name, service.principal, service.account, when(service.registered)] for service in services]
+    output.table(["SERVICE", "PRINCIPAL", "ACCOUNT", "REGISTERED"], rows, value={"Services": services})
+
+
+def _allow(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.cluster.schema.services import managed_alias, principal_of
+
+    principal = principal_of(options.name)
+    answer = with_client(options, lambda client: client.iam.create_service_linked_role(aws_service_name=principal))
+    arn = "" if answer.role is None else answer.role.arn
+    output.result(answer, lines=[arn, f"{options.name} may use {managed_alias(options.name)}"])
+
+
+def _remove(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.cluster.schema.services import linked_role, managed_alias
+
+    role = linked_role(options.name)
+    with_client(options, lambda client: client.iam.delete_service_linked_role(role_name=role))
+    output.result({"RoleName": role}, lines=[f"{options.name} is out. {managed_alias(options.name)} stays"])

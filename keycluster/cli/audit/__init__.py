@@ -1,0 +1,1 @@
+"""Commands that search and verify the audit trail, and report usage."""

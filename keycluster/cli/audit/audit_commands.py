@@ -1,0 +1,233 @@
+"""The commands for auditors: `keycluster audit …`. They read delivered files, and need no region."""
+
+import argparse
+import itertools
+import json
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Final
+
+from keycluster.cli.audit import verify
+from keycluster.cli.common.arguments import moment_of
+from keycluster.cli.common.output import CommandFailed, Output, printable
+from keycluster.cli.common.trail_files import MISTAKEN, add_places, listing, open_sources, readings, word
+
+if TYPE_CHECKING:
+    from keycluster.node.audit_tools.reading.events import Event
+    from keycluster.node.audit_tools.reading.files import Period
+    from keycluster.node.audit_tools.reading.query import MatchedRecord, Query
+    from keycluster.node.audit_tools.reading.sources import Source
+
+COLUMNS: Final = ("TIME", "OPERATION", "KEY", "ACCOUNT", "CALLER", "ACCESS KEY", "FROM", "ERROR")
+ROWS: Final = 1_000
+"""Of the table, unless --limit says otherwise."""
+CELL_CHARACTERS_MAX: Final = 80
+"""Callers can send names of any length. --json has them whole."""
+
+Add = Callable[["argparse._SubParsersAction[argparse.ArgumentParser]"], None]
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds `audit` to the command line."""
+    audit = commands.add_parser("audit", help="search and check the audit trail").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    for add in SUBCOMMANDS:
+        add(audit)
+
+
+def _add_query(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    help_text = "search the records of delivered files"
+    parser = commands.add_parser("query", help=help_text, description=f"{help_text}. See docs/audit-search.md.")
+    add_places(parser)
+    which = parser.add_argument_group("which records", "With several of these, records that match all of them.")
+    which.add_argument("--key", type=word, help="a key's id, its ARN, or an alias as the caller gave it")
+    which.add_argument(
+        "--caller",
+        type=word,
+        help="user/NAME, role/NAME, root, the ARN of one of these, an account, or an access key id. An access key id "
+        "also finds the role sessions that it started, and sessions chained from those",
+    )
+    which.add_argument(
+        "--no-sessions", action="store_true", help="only the access key's own calls; files before --from aren't read"
+    )
+    which.add_argument("--operation", type=word, metavar="NAME", help="such as Decrypt, kms:Decrypt or 'iam:Put*'")
+    which.add_argument("--writes", action="store_true", help="only operations that change the region")
+    which.add_argument("--error", type=word, metavar="CODE", help="such as AccessDenied")
+    which.add_argument("--refused", action="store_true", help="only calls that were refused, whatever the error")
+    which.add_argument(
+        "--from", type=moment_of, dest="begin", metavar="TIME", help="a day or a time in UTC, as in 2026-12-20T04:00"
+    )
+    which.add_argument("--to", type=_last_moment, dest="end", metavar="TIME", help="the same, included")
+    parser.add_argument("--oldest-first", action="store_true", help="(default: newest first)")
+    parser.add_argument(
+        "--limit", type=_positive, metavar="N", help=f"how many at most (default: {ROWS:,}; with --json all)"
+    )
+    parser.add_argument("--json", action="store_true", help="print JSON, one record a line, as it stands in its file")
+    parser.set_defaults(run=_query)
+
+
+SUBCOMMANDS: Final[tuple[Add, ...]] = (_add_query, verify.add_to)
+"""Each adds a command to `audit`. Those of other modules belong here, too."""
+
+
+def _query(options: argparse.Namespace, output: Output) -> int:
+    from keycluster.node.audit_tools.reading.files import list_files
+    from keycluster.node.audit_tools.reading.query import search
+
+    question = _question(options)
+    limit = options.limit if output.json else options.limit or ROWS
+    with open_sources(options.places) as sources:
+        unreadable: dict[str, str] = {}
+        if not options.no_sessions:
+            question = _with_sessions(question, sources, unreadable)
+        with listing() as listed:
+            files = list_files(sources, period=question.period, listed=listed)
+        with readings(len(files), prints=output.json) as reading:
+            reading.unreadable |= unreadable
+            found = search(files, question, newest_first=not options.oldest_first, reporter=reading)
+            first = list(itertools.islice(found, 1))
+            if not first and question.key:
+                _check_key(question.key)
+            shown = itertools.islice(itertools.chain(first, found), limit)
+            if output.json:
+                _print_records(shown)
+                events, has_more = [], False
+            else:
+                events, has_more = [one.event for one in shown], next(found, None) is not None
+    if not output.json:
+        output.table(COLUMNS, [_row(event) for event in events], value=None)
+        for note in _notes(question, events, has_more=has_more):
+            print(f"keycluster: {printable(note)}", file=sys.stderr)
+    return reading.report(output)
+
+
+def _question(options: argparse.Namespace) -> "Query":
+    """Raises CommandFailed for filters that no record can match."""
+    from keycluster.node.audit_tools.reading.catalogue import WRITES
+    from keycluster.node.audit_tools.reading.filters import (
+        NeverMatches,
+        caller_named,
+        error_codes_named,
+        operations_named,
+    )
+    from keycluster.node.audit_tools.reading.query import Query
+
+    parsers = (("caller", caller_named), ("operation", operations_named), ("error", error_codes_named))
+    for option, parse in parsers:
+        try:
+            if (text := getattr(options, option)) is not None:
+                parse(text)
+        except NeverMatches as error:
+            raise CommandFailed(f"--{option}: {error}", status=MISTAKEN) from None
+    if options.writes and options.operation and operations_named(options.operation).isdisjoint(WRITES):
+        raise CommandFailed(f"--writes: {options.operation} is not a write", status=MISTAKEN)
+    return Query(
+        period=_period(options.begin, options.end),
+        key=options.key or "",
+        caller=options.caller or "",
+        operation=options.operation or "",
+        error=options.error or "",
+        refused=options.refused,
+        writes=options.writes,
+    )
+
+
+def _check_key(name: str) -> None:
+    """Called after a search without results: the record of a refused call has whatever its caller sent as a key."""
+    from keycluster.node.audit_tools.reading.filters import NeverMatches, check_key_name
+
+    try:
+        check_key_name(name)
+    except NeverMatches as error:
+        raise CommandFailed(f"--key: {error}", status=MISTAKEN) from None
+
+
+def _with_sessions(question: "Query", sources: "Sequence[Source]", unreadable: dict[str, str]) -> "Query":
+    """Adds the sessions that the caller started, if it is an access key. Notes damaged files in `unreadable`."""
+    from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files
+    from keycluster.node.audit_tools.reading.filters import caller_named
+    from keycluster.node.audit_tools.reading.sessions import sessions_started_by
+
+    access_key_id = question.caller and caller_named(question.caller).access_key_id
+    if not access_key_id:
+        return question
+    with listing() as listed:
+        files = list_files(sources, period=Period(ALWAYS.begin, question.period.end), listed=listed)
+    with readings(len(files)) as reading:
+        sessions = sessions_started_by(access_key_id, files, reading)
+    unreadable |= reading.unreadable
+    return replace(question, sessions=sessions)
+
+
+def _notes(question: "Query", events: "Sequence[Event]", *, has_more: bool) -> Iterable[str]:
+    if not events:
+        yield "no record matches"
+    if question.sessions:
+        yield f"role sessions started by this access key are included: {len(question.sessions):,}; see --no-sessions"
+    keys = sorted({event.key.rpartition(":key/")[2] for event in events} - {""})
+    if "alias/" in question.key.lower() and keys:
+        yield f"these calls named the alias; for all calls with its key, give the key's id: {', '.join(keys[:3])}"
+    if has_more:
+        yield f"there are more than {len(events):,} records; see --limit"
+
+
+def _period(begin: datetime | None, end: datetime | None) -> "Period":
+    from keycluster.node.audit_tools.reading.files import ALWAYS, Period
+
+    period = Period(begin or ALWAYS.begin, end or ALWAYS.end)
+    if period.begin >= period.end:
+        raise CommandFailed("--from is after --to", status=2)
+    return period
+
+
+def _print_records(found: "Iterable[MatchedRecord]") -> None:
+    """A terminal gets escapes for characters that could command it; JSON's readers take them for the same."""
+    if sys.stdout is None:  # The user closed it.
+        return
+    write = sys.stdout.buffer.write
+    is_terminal = sys.stdout.isatty()
+    for one in found:
+        text = b" ".join(one.text.splitlines())  # Nodes write a record in one line. Other tools may fold it.
+        if is_terminal:
+            text = _harmless(text.decode(errors="replace")).encode()
+        write(text + b"\n")
+
+
+def _harmless(text: str) -> str:
+    return "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in text)
+
+
+def _row(event: "Event") -> list[str]:
+    key = event.key or next(event.key_names(), "")
+    who = event.user_identity
+    cells = [
+        event.event_time.strftime("%Y-%m-%dT%H:%M:%SZ"),
+        event.event_name,
+        key.rpartition(":key/")[2],
+        who.account_id,
+        who.name or (who.principal_id if event.is_copy else ""),
+        who.access_key_id,
+        event.source_address,
+        event.error_code,
+    ]
+    return [_short(cell) or "-" for cell in cells]
+
+
+def _short(text: str) -> str:
+    return text if len(text) <= CELL_CHARACTERS_MAX else f"{text[: CELL_CHARACTERS_MAX - 1]}…"
+
+
+def _last_moment(text: str) -> datetime:
+    """The end of the day or the second that the text names."""
+    length = timedelta(days=1) if len(text) <= len("2026-12-20") else timedelta(seconds=1)
+    return min(moment_of(text), datetime.max.replace(tzinfo=UTC) - length) + length
+
+
+def _positive(text: str) -> int:
+    number = int(text)
+    if number < 1:
+        raise ValueError
+    return number

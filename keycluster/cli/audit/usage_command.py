@@ -1,0 +1,198 @@
+"""`keycluster usage`: what an account used in a month, by the audit trail's delivered files, and what that costs."""
+
+import argparse
+import csv
+import sys
+import unicodedata
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from keycluster.cli.common.output import CommandFailed, Output, printable, reason
+from keycluster.cli.common.trail_files import ReadProgress, account, add_places, listing, open_sources, readings
+
+if TYPE_CHECKING:
+    from keycluster.node.audit_tools.reading.lifecycles import Month
+    from keycluster.node.audit_tools.reading.prices import Bill, Prices
+    from keycluster.node.audit_tools.reading.usage import Usage
+
+COLUMNS: Final = (
+    "account", "month", "kind", "region", "key", "item", "quantity", "refused", "free", "amount", "currency",
+)  # fmt: skip
+"""Of the CSV. `kind` is `calls`, `key-hours` or `charge`."""
+
+FORMULA: Final = "=+-@"
+"""Spreadsheets calculate cells that begin so, or with a wide form of these."""
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds the command."""
+    help_text = "count what an account used in a month, and what it costs"
+    parser = commands.add_parser("usage", help=help_text, description=f"{help_text}. See docs/audit-search.md.")
+    add_places(parser)
+    parser.add_argument("--account", type=account, required=True, metavar="DIGITS", help="twelve digits")
+    parser.add_argument("--month", type=_month, required=True, metavar="YYYY-MM", help="a calendar month in UTC")
+    parser.add_argument("--prices", type=Path, metavar="FILE", help="a price file: adds what the usage costs")
+    form = parser.add_mutually_exclusive_group()
+    form.add_argument("--csv", action="store_true", help="print CSV")
+    form.add_argument("--json", action="store_true", help="print JSON")
+    parser.set_defaults(run=_usage)
+
+
+def _month(text: str) -> "Month":
+    from keycluster.node.audit_tools.reading.lifecycles import Month
+
+    try:
+        return Month.parse(text)
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"a month, as in 2026-12, not {text[:40]!r}") from None
+
+
+def _usage(options: argparse.Namespace, output: Output) -> int:
+    from keycluster.node.audit_tools.reading.files import ALWAYS, DATED, Period, list_files
+    from keycluster.node.audit_tools.reading.prices import make_bill
+    from keycluster.node.audit_tools.reading.restores import find_restores
+    from keycluster.node.audit_tools.reading.usage import count_usage
+
+    prices = None if options.prices is None else _prices(options.prices)
+    with open_sources(options.places) as sources:
+        with listing() as listed:
+            files = list_files(sources, account=options.account, period=Period(DATED, ALWAYS.end), listed=listed)
+            restores = find_restores(sources, earlier := ReadProgress(lambda _done: None))
+        with readings(len(files)) as reading:
+            reading.unreadable |= earlier.unreadable
+            usage = count_usage(
+                files,
+                account=options.account,
+                month=options.month,
+                now=datetime.now(UTC),
+                reporter=reading,
+                restores=restores,
+            )
+    bill = None if prices is None else make_bill(usage, prices)
+    remarks = [*_remarks(usage, bill, len(reading.unreadable))]
+    if output.json:
+        output.result(_as_json(usage, bill, remarks, sorted(reading.unreadable)))
+    elif options.csv:
+        writer = csv.writer(sys.stdout, lineterminator="\n")
+        writer.writerow(COLUMNS)
+        writer.writerows([_cell(value) for value in row] for row in _rows(usage, bill))
+    else:
+        _print_tables(usage, bill, output)
+    if not output.json:
+        for remark in remarks:
+            print(f"note: {remark}", file=sys.stderr if options.csv else sys.stdout)
+    return reading.report(output)
+
+
+def _prices(path: Path) -> "Prices":
+    from keycluster.node.audit_tools.reading.prices import PricesMalformed, load_prices
+
+    try:
+        return load_prices(path)
+    except PricesMalformed as error:
+        raise CommandFailed(str(error)) from None
+    except OSError as error:
+        raise CommandFailed(reason(error)) from None
+
+
+def _remarks(usage: "Usage", bill: "Bill | None", unreadable: int) -> Iterator[str]:
+    if unreadable:
+        yield f"{unreadable} files can't be read, and what is in them isn't counted"
+    yield from usage.remarks()
+    if bill is not None and bill.without_price:
+        yield f"{bill.without_price:,} calls aren't charged: no family of the price file has their operations"
+
+
+def _print_tables(usage: "Usage", bill: "Bill | None", output: Output) -> None:
+    print(f"account {usage.account}, {usage.month}\n")
+    calls = [
+        [one.key.region, one.key.key_id or "-", one.operation, f"{one.calls:,}", f"{one.refused:,}"]
+        for one in usage.calls
+    ]
+    sums = (sum(one.calls for one in usage.calls), sum(one.refused for one in usage.calls))
+    total = ["total", "", "", *(f"{number:,}" for number in sums)]
+    output.table(["REGION", "KEY", "OPERATION", "CALLS", "REFUSED"], [*calls, total], value=None)
+    print()
+    keys = [
+        [one.key.region, one.key.key_id, _time(one.created) or "before", str(one.rotations), f"{one.hours:,}"]
+        for one in usage.keys
+    ]
+    total = ["total", "", "", "", f"{usage.key_hours:,}"]
+    output.table(["REGION", "KEY", "CREATED", "ROTATIONS", "KEY-HOURS"], [*keys, total], value=None)
+    print()
+    if bill is not None:
+        charges = [
+            [one.item, f"{one.quantity:,} {one.unit}", f"{one.free:,}", one.price, str(one.amount)]
+            for one in bill.lines
+        ]
+        total = ["total", "", "", "", str(bill.total)]
+        output.table(["CHARGE", "QUANTITY", "FREE", "PRICE", bill.currency], [*charges, total], value=None)
+        print()
+
+
+def _time(moment: datetime | None) -> str | None:
+    """As records have it."""
+    return None if moment is None else moment.strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def _as_json(usage: "Usage", bill: "Bill | None", remarks: list[str], unreadable: list[str]) -> dict[str, Any]:
+    shown: dict[str, Any] = {
+        "account": usage.account,
+        "month": str(usage.month),
+        "calls": [
+            {
+                "region": one.key.region,
+                "key": one.key.key_id or None,
+                "operation": one.operation,
+                "calls": one.calls,
+                "refused": one.refused,
+            }
+            for one in usage.calls
+        ],
+        "keys": [
+            {
+                "region": one.key.region,
+                "key": one.key.key_id,
+                "created": _time(one.created),
+                "rotations": one.rotations,
+                "key_hours": one.hours,
+            }
+            for one in usage.keys
+        ],
+        "remarks": remarks,
+        "unreadable": unreadable,
+    }
+    if bill is not None:
+        charges = [
+            {
+                "item": line.item,
+                "quantity": line.quantity,
+                "unit": line.unit,
+                "free": line.free,
+                "amount": str(line.amount),
+            }
+            for line in bill.lines
+        ]
+        shown["bill"] = {"currency": bill.currency, "charges": charges, "total": str(bill.total)}
+    return shown
+
+
+def _rows(usage: "Usage", bill: "Bill | None") -> Iterator[tuple[object, ...]]:
+    """Of the CSV."""
+    whose = usage.account, str(usage.month)
+    for count in usage.calls:
+        yield *whose, "calls", *count.key, count.operation, count.calls, count.refused, "", "", ""
+    for key in usage.keys:
+        yield *whose, "key-hours", *key.key, "", key.hours, "", "", "", ""
+    if bill is not None:
+        for line in bill.lines:
+            yield *whose, "charge", "", "", line.item, line.quantity, "", line.free, line.amount, bill.currency
+
+
+def _cell(value: object) -> str:
+    """Text stays text: spreadsheets calculate formulas, and some begin a new row at any line end."""
+    text = printable(str(value))
+    first = unicodedata.normalize("NFKC", text[:1])
+    return f"'{text}" if first and first in FORMULA else text

@@ -1,0 +1,293 @@
+"""The commands that prove an audit trail: `keycluster audit verify`, `head` and `serve`.
+
+`verify` and `serve` read files alone, and need no region. `head` asks the region.
+"""
+
+import argparse
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from keycluster.cli.common.connection import add_connection_options, endpoints_file, read_region, with_client
+from keycluster.cli.common.output import CommandFailed, Output, printable, when
+from keycluster.cli.common.text_files import read_text_file
+from keycluster.cli.common.trail_files import MISTAKEN, add_places, listing, open_sources
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
+
+    from keycluster import KeyClient
+    from keycluster.node.audit_tools.checking.head import TrailHead
+    from keycluster.node.audit_tools.checking.report import Report
+    from keycluster.node.audit_tools.checking.serve import TrailServer
+    from keycluster.node.audit_tools.reading.sources import Source
+
+HEADS_PER_PAGE: Final = 1000
+KEY_BYTES_MAX: Final = 65_536
+BROKEN: Final = 1
+TRAILS_SHOWN: Final = 5
+STANDARD_INPUT: Final = "-"
+
+VERIFY_DESCRIPTION: Final = (
+    "Checks an audit trail from its files alone: signatures, the files that were signed, and the chain that records "
+    "form. Prints a line for each thing that is wrong. Exit status: 0 sound, 1 broken or incomplete, 2 wrong "
+    "command line."
+)
+HEAD_DESCRIPTION: Final = (
+    "Prints the newest signed digest of every account, for a witness outside the region to keep. `audit verify --head` "
+    "then sees whether anything before it was changed, whoever did it."
+)
+SERVE_DESCRIPTION: Final = (
+    "Lets `aws cloudtrail validate-logs` read a trail wherever it is: answers what it asks of CloudTrail and S3, on "
+    "loopback, until stopped with Ctrl-C. Changes nothing."
+)
+
+
+def add_to(audit: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds these commands to `keycluster audit`."""
+    verify = _command(audit, "verify", "check that no record is missing or changed", VERIFY_DESCRIPTION, _verify)
+    _add_files(verify)
+    verify.add_argument("--head", metavar="FILE", help="what `audit head` printed earlier; - is standard input")
+    verify.add_argument(
+        "--since",
+        type=_day,
+        metavar="DAY",
+        help="all files since then must be there: 2026-12-31 (default: all but those with a signed removal note)",
+    )
+    verify.set_defaults(failed=MISTAKEN)
+    head = _command(audit, "head", "print the newest digests, for a witness", HEAD_DESCRIPTION, _head)
+    add_connection_options(head)
+    serve = _command(audit, "serve", "let the AWS CLI validate a trail", SERVE_DESCRIPTION, _serve)
+    _add_files(serve)
+    serve.add_argument("--port", type=_port, default=0, metavar="PORT", help="(default: a free one)")
+
+
+def _command(
+    audit: "argparse._SubParsersAction[argparse.ArgumentParser]",
+    name: str,
+    help_text: str,
+    description: str,
+    run: Callable[[argparse.Namespace, Output], int | None],
+) -> argparse.ArgumentParser:
+    parser = audit.add_parser(name, help=help_text, description=description)
+    parser.add_argument("--json", action="store_true", help="print JSON")
+    parser.set_defaults(run=run)
+    return parser
+
+
+def _add_files(parser: argparse.ArgumentParser) -> None:
+    add_places(parser)
+    parser.add_argument(
+        "--public-key",
+        type=Path,
+        metavar="FILE",
+        help="the region's key that signs digests, PEM (default: the one that the trail brings along)",
+    )
+
+
+def _verify(options: argparse.Namespace, output: Output) -> int:
+    from keycluster.node.audit_tools.checking.files import TrailFiles
+    from keycluster.node.audit_tools.checking.trail import check_trail
+
+    head = _read_head(options.head)
+    with open_sources(options.places) as sources:
+        keys = _public_keys(options, sources, head)
+        with listing() as listed:
+            files = TrailFiles(sources, since=options.since and options.since.date(), listed=listed)
+        with _progress(output) as progress:
+            report = check_trail(files, keys=keys, head=head, since=options.since, progress=progress)
+    if not output.json:
+        for finding in report.findings:
+            print(printable(str(finding)))
+    is_pinned = options.public_key is not None or (head is not None and bool(head.public_key))
+    is_noted = head is not None and bool(head.digests)
+    output.result(
+        _summary(report), lines=[printable(line) for line in _verdict(report, is_pinned=is_pinned, is_noted=is_noted)]
+    )
+    return BROKEN if report.findings else 0
+
+
+def _summary(report: "Report") -> dict[str, Any]:
+    return {
+        "sound": not report.findings,
+        "verdict": report.verdict,
+        "findings": [{"file": finding.file, "problem": finding.problem} for finding in report.findings],
+        "digests": report.digests,
+        "files": report.logs,
+        "records": report.records,
+        "unsigned": report.unsigned,
+        "keys": sorted(report.fingerprints),
+        "removed": [
+            {"region": region, "account": account or None, "before": until.timestamp()}
+            for (region, account), until in sorted(report.removed.items())
+        ],
+        "left_out": report.left_out,
+        "lost": [
+            {"region": lost.region, "node": lost.node, "removed": lost.removed.timestamp()} for lost in report.lost
+        ],
+        "restores": [{**asdict(restore), "time": restore.time.timestamp()} for restore in report.restores],
+    }
+
+
+def _verdict(report: "Report", *, is_pinned: bool, is_noted: bool) -> Iterator[str]:
+    """The last lines for people: what was checked, and what no check of these files alone can tell."""
+    count = len(report.findings)
+    findings = f": {count} finding{'' if count == 1 else 's'}" if count else ""
+    checked = f"{report.digests:,} digests, {report.logs:,} files, {report.records:,} records"
+    yield f"{report.verdict}{findings}; {checked}"
+    if report.unsigned:
+        yield f"not signed yet: {len(report.unsigned):,} new files, which the next digest will name"
+    for restore in report.restores:
+        yield (
+            f"restored: {restore.region} at {restore.time:%Y-%m-%d %H:%M}, confirmed by an operator. The digests of "
+            f"{len(restore.forks):,} accounts fork there; {len(restore.never_signed):,} files from just before it "
+            "aren't signed, and records that the old nodes hadn't delivered are lost"
+        )
+    for (region, account), until in sorted(report.removed.items()):
+        whose = f"account {account} in {region}" if account else region
+        yield f"removed by retention: files of {whose} before {until:%Y-%m-%d %H:%M}; --since insists on them"
+    if report.left_out:
+        yield f"not checked: {len(report.left_out):,} files of a time whose digests were removed"
+    if not is_pinned:
+        keys = ", ".join(sorted(report.fingerprints)) or "nobody"
+        yield f"signed by {keys}; --public-key or --head say whether that is the region's key"
+    if not is_noted:
+        yield "without --head nobody can tell whether the newest digests are missing"
+
+
+def _read_head(file: str | None) -> "TrailHead | None":
+    from keycluster.node.audit_tools.checking.head import HEAD_BYTES_MAX, HeadMalformed, decode_head
+
+    if file is None:
+        return None
+    text = read_text_file(None if file == STANDARD_INPUT else Path(file), "a head", bytes_max=HEAD_BYTES_MAX)
+    try:
+        return decode_head(text.encode())
+    except HeadMalformed as error:
+        raise CommandFailed(f"{'standard input' if file == STANDARD_INPUT else file}: {error}") from None
+
+
+def _public_keys(
+    options: argparse.Namespace, sources: "Sequence[Source]", head: "TrailHead | None" = None
+) -> "dict[str, RSAPublicKey]":
+    """The keys that may have signed: those that the user names or a witness noted, else the trail's own."""
+    from keycluster.node.audit_tools.checking.digest_files import InvalidPublicKey, load_public_keys
+    from keycluster.node.audit_tools.checking.files import public_keys
+
+    named: dict[str, bytes] = {}
+    if options.public_key is not None:
+        text = read_text_file(options.public_key, "a public key", bytes_max=KEY_BYTES_MAX)
+        named[str(options.public_key)] = text.encode()
+    elif head is not None and head.public_key:
+        named["--head"] = head.public_key.encode()
+    else:
+        named = dict(public_keys(sources))
+    keys: dict[str, RSAPublicKey] = {}
+    for name, content in named.items():
+        try:
+            keys |= load_public_keys([content])
+        except InvalidPublicKey as error:
+            raise CommandFailed(f"{name}: {error}") from None
+    return keys
+
+
+@contextmanager
+def _progress(output: Output) -> Iterator[Callable[[int, int], object]]:
+    """A progress bar on stderr if that is a terminal."""
+    if output.json or not sys.stderr.isatty():
+        yield lambda done, total: None
+        return
+    from rich.console import Console  # Imported only here, because it is slow.
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+    with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
+        task = bar.add_task("checking", total=None)
+        yield lambda done, total: bar.update(task, completed=done, total=total)
+
+
+def _head(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.node.audit.digests.signing_key import to_pem
+    from keycluster.node.audit_tools.checking.head import NotedDigest, TrailHead
+
+    region = read_region(endpoints_file(options), options.region).region
+
+    async def ask(client: "KeyClient") -> TrailHead:
+        digests: list[NotedDigest] = []
+        marker: str | None = None
+        while True:
+            page = await client.list_audit_heads(limit=HEADS_PER_PAGE, marker=marker, timeout=options.timeout)
+            digests += [
+                NotedDigest(head.account, head.name, when(head.ended), head.sha256.hex(), head.signature.hex())
+                for head in page.heads
+            ]
+            marker = page.next_marker
+            if marker is None:
+                key = b"" if page.public_key is None else to_pem(page.public_key)
+                return TrailHead(region, key.decode(), tuple(digests))
+
+    # For people too: the file that a witness keeps is what `audit verify --head` reads.
+    Output(json=True).result(with_client(options, ask))
+
+
+def _serve(options: argparse.Namespace, output: Output) -> None:
+    import secrets
+
+    from keycluster.node.audit.digests.signing_key import encode_public_key
+    from keycluster.node.audit_tools.checking.serve import TrailServer
+
+    with open_sources(options.places) as sources:
+        keys = _public_keys(options, sources)
+        server = TrailServer(
+            sources,
+            public_keys=map(encode_public_key, keys.values()),
+            access_key_id=f"AKIA{secrets.token_hex(16).upper()}",
+            port=options.port,
+        )
+        with server, suppress(KeyboardInterrupt):
+            _tell_how_to_ask(server, output)
+            server.serve_forever()
+
+
+def _tell_how_to_ask(server: "TrailServer", output: Output) -> None:
+    from keycluster.node.audit_tools.checking.serve import HOST
+
+    trails = list(server.trails())
+    endpoint = f"http://{HOST}:{server.server_port}"
+    variables = {
+        "AWS_ENDPOINT_URL_CLOUDTRAIL": endpoint,
+        "AWS_ENDPOINT_URL_S3": endpoint,  # AWS_ENDPOINT_URL would leave the one that readers of a bucket have set.
+        "AWS_ACCESS_KEY_ID": server.access_key_id,
+        "AWS_SECRET_ACCESS_KEY": "any",
+        "AWS_DEFAULT_REGION": trails[0].home_region if trails else "us-east-1",
+    }
+    output.result(
+        {"Environment": variables, "Trails": [trail.trail_arn for trail in trails]},
+        lines=[
+            "in another terminal, until Ctrl-C here:",
+            *(f"export {name}={value}" for name, value in variables.items()),
+            *(
+                f"aws cloudtrail validate-logs --start-time 2000-01-01 --trail-arn {trail.trail_arn}"
+                for trail in trails[:TRAILS_SHOWN]
+            ),
+        ],
+    )
+    sys.stdout.flush()
+
+
+def _day(text: str) -> datetime:
+    try:
+        return datetime.strptime(text, "%Y-%m-%d").replace(tzinfo=UTC)
+    except ValueError:
+        raise argparse.ArgumentTypeError("a day is written like 2026-12-31") from None
+
+
+def _port(text: str) -> int:
+    port = int(text)
+    if not 0 <= port <= 65_535:
+        raise argparse.ArgumentTypeError("a port is 1 to 65535")
+    return port

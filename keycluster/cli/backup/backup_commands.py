@@ -1,0 +1,485 @@
+"""`keycluster backup` and `restore`, and the recovery key that they need."""
+
+import argparse
+import hashlib
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from keycluster.cli.common.arguments import moment_of
+from keycluster.cli.common.connection import endpoints_file, read_region, region_command, with_client
+from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, config_and_environment, hardened
+from keycluster.cli.common.output import CommandFailed, Output, printable, when
+from keycluster.cli.common.progress import file_progress
+from keycluster.cli.common.recovery_shares import add_asking_options, add_share_options
+from keycluster.cli.common.trail_files import MISTAKEN, listing, open_sources, parse_place, readings, word
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
+
+    from keycluster import KeyClient
+    from keycluster.cli.backup.replay_report import Review
+    from keycluster.cluster.environment import Bucket, Environment
+    from keycluster.cluster.wire.admin import DescribeRestoreResponse
+    from keycluster.node.audit_tools.replay.plan import Task
+    from keycluster.node.backup.file import BackupFile
+    from keycluster.node.backup.format import BackupHead, OpenedBackup
+    from keycluster.node.config import NodeConfig
+    from keycluster.node.identity.recovery_key import OpenRecoveryKey, RecoveryKey
+
+COPY_S: Final = 300.0
+"""The longest that a node may take to copy its state."""
+SECOND_NS: Final = 10**9
+VERIFY: Final = "verify"
+BUCKET_SCHEME: Final = "s3://"
+HOURS_MAX: Final = 24 * 366
+REFUSED: Final = "ConflictException"
+"""The region has a recovery key already."""
+
+BACKUP_DESCRIPTION: Final = (
+    "`keycluster backup FILE` writes all that a region knows, as of now, into a file that only its recovery key opens. "
+    "The region goes on meanwhile. `keycluster backup verify FILE` says what a backup is of, and whether it is whole. "
+    "`keycluster backup --to PLACE --every 24 --keep 14` keeps those of the last two weeks."
+)
+RESTORE_DESCRIPTION: Final = (
+    "Makes the first node of a new region from a backup, with the same keys, ARNs and policies. It asks for the shares "
+    "of the recovery key. What was cut off goes on when it is called again."
+)
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds these commands to the command line."""
+    backup = region_command(
+        commands, "backup", "write a region's backup into a file, or check one", _backup, description=BACKUP_DESCRIPTION
+    )
+    backup.usage = (
+        "keycluster backup [options] FILE\n       keycluster backup [options] --to PLACE [--every HOURS] [--keep N]\n"
+        "       keycluster backup verify FILE [--open] [--record]"
+    )
+    backup.add_argument(
+        "words", nargs="*", metavar="[verify] FILE", help="the backup; verify also takes s3://BUCKET/NAME"
+    )
+    backup.add_argument("--force", action="store_true", help="replace FILE even if it isn't a backup of this region")
+    backup.add_argument(
+        "--to",
+        type=parse_place,
+        metavar="PLACE",
+        help="a folder or s3://BUCKET[/PREFIX] where each backup gets its own name",
+    )
+    backup.add_argument(
+        "--every", type=_hours, metavar="HOURS", help="with --to: goes on, and makes one whenever the newest is so old"
+    )
+    backup.add_argument(
+        "--keep", type=_positive, metavar="N", help="with --to: keep this region's newest N, remove its older ones"
+    )
+    backup.add_argument(
+        "--open", action="store_true", help="with verify: open it with the recovery key, and check that it is authentic"
+    )
+    backup.add_argument(
+        "--record",
+        action="store_true",
+        help="with verify: tell the region of this backup, for `status` and alerts. Only needed if it went to a pipe",
+    )
+    add_asking_options(backup)
+    restore = commands.add_parser("restore", help="make a new region from a backup", description=RESTORE_DESCRIPTION)
+    restore.add_argument(
+        "backup",
+        metavar="BACKUP",
+        help="a file, s3://BUCKET/NAME, or the data directory of a stopped node whose seal is lost",
+    )
+    restore.add_argument(
+        "--config", type=Path, required=True, metavar="FILE", help="the configuration of the region's first node (TOML)"
+    )
+    restore.add_argument(
+        "--endpoints",
+        type=Path,
+        required=True,
+        metavar="FILE",
+        help="where to write addresses and the new operator's access key (0600); it is shown nowhere else",
+    )
+    restore.add_argument(
+        "--account",
+        default=DEFAULT_ACCOUNT,
+        metavar="DIGITS",
+        help=f"whose root that access key is, twelve digits (default: {DEFAULT_ACCOUNT})",
+    )
+    add_asking_options(restore)
+    restore.add_argument("--json", action="store_true", help="print JSON")
+    restore.set_defaults(run=_restore)
+    recovery_key = commands.add_parser("recovery-key", help="the key that opens backups").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    region_command(
+        recovery_key, "status", "show the recovery key's id and the last verified backup", _recovery_key_status
+    )
+    create = region_command(
+        recovery_key, "create", "make a recovery key for a region, and show its shares once", _create_recovery_key
+    )
+    add_share_options(create)
+    create.add_argument(
+        "--replace",
+        action="store_true",
+        help="the region may have one already; backups made until now need the old one's shares",
+    )
+    _add_confirm_restore(commands)
+
+
+# Making and checking backups.
+
+
+def _backup(options: argparse.Namespace, output: Output) -> None:
+    if options.to is None and (options.every is not None or options.keep is not None):
+        raise CommandFailed("--every and --keep need --to", status=2)
+    match options.words:
+        case [] if options.to is not None:
+            _keep(options, output)
+        case [name] if name != VERIFY and options.to is None:
+            _write(name, options, output)
+        case ["verify", name] if options.to is None:
+            _verify(name, options, output)
+        case _:
+            raise CommandFailed("name one file, `backup FILE` or `backup verify FILE`, or a place by --to", status=2)
+
+
+def _write(name: str, options: argparse.Namespace, output: Output) -> None:
+    if name.startswith(BUCKET_SCHEME):
+        raise CommandFailed("a backup goes into a bucket with --to s3://BUCKET[/PREFIX]", status=2)
+    path = Path(name)
+    with_client(options, lambda client: _fetch(client, path, options, output))
+    if path.is_file():  # A pipe or a device can't be read back.
+        head = _read(path, name).head
+        _record_or_warn(head, options)
+        _report(head, name, output, f"backup of region {head.region}: {name}")
+
+
+def _keep(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.cli.backup.destinations import keep_backups, open_place
+    from keycluster.node.backup.format import BackupOrigin
+
+    def origin() -> BackupOrigin | None:
+        status = with_client(options, lambda client: client.node_status(timeout=options.timeout))
+        if status.backups is None:
+            return None
+        return BackupOrigin(status.region, status.region_id or "", status.backups.recovery_key or "")
+
+    def make(path: Path) -> None:
+        with_client(options, lambda client: _fetch(client, path, options, output))
+        _read(path, str(path))
+
+    region = read_region(endpoints_file(options), options.region).region
+    keep_backups(
+        open_place(options.to, output),
+        region,
+        make,
+        keep=options.keep,
+        every=options.every,
+        output=output,
+        origin=origin,
+        record=lambda head: _record_or_warn(head, options),
+    )
+
+
+async def _fetch(client: "KeyClient", path: Path, options: argparse.Namespace, output: Output) -> None:
+    from keycluster.cli.common.file_kinds import FileKind
+    from keycluster.cli.common.files import written
+    from keycluster.cli.common.progress import byte_progress
+    from keycluster.node.backup.format import BackupRefused, read_head
+
+    head: BackupHead | None = None
+
+    def check_origin(old: Path) -> None:
+        """The writer calls this again before it replaces the file, and then the new head is known."""
+        if head is not None and not options.force and old.stat().st_size:
+            _check_same_region(old, head)
+
+    with written(path, replaces=FileKind.BACKUP, force=options.force, check=check_origin) as file:
+        begun = await client.create_backup(with_region_id=True, timeout=max(options.timeout, COPY_S))
+        try:
+            head = read_head(begun.head)
+        except BackupRefused:
+            raise CommandFailed("this release can't read the node's backup: install the nodes' release") from None
+        digest = hashlib.sha256(begun.head)
+        file.write(begun.head)
+        node, done = client.at(begun.node_id), 0
+        with byte_progress("fetching", head.snapshot_bytes, output) as show:
+            for number in range(begun.parts):
+                part = (await node.read_backup(backup_id=begun.backup_id, number=number, timeout=options.timeout)).part
+                digest.update(part)
+                done += file.write(part)
+                show(done)
+        file.write(digest.digest())
+
+
+def _check_same_region(old: Path, new: "BackupHead") -> None:
+    from keycluster.node.backup.format import START_BYTES_MAX, BackupRefused, head_at_start
+
+    hint = "choose another name, or replace it with --force"
+    try:
+        with old.open("rb") as file:
+            head = head_at_start(file.read(START_BYTES_MAX))
+    except BackupRefused as refusal:
+        raise CommandFailed(f"{old} exists, and {refusal}", hint=hint) from None
+    if not new.origin.made(head):
+        raise CommandFailed(f"{old} exists and is a backup of {head.origin}, not of {new.origin}", hint=hint)
+
+
+def _record(head: "BackupHead", options: argparse.Namespace) -> None:
+    with_client(
+        options,
+        lambda client: client.record_backup(taken=head.taken, recovery_key=head.recovery_key, timeout=options.timeout),
+    )
+
+
+def _record_or_warn(head: "BackupHead", options: argparse.Namespace) -> None:
+    """The backup is good even if the region can't be told of it."""
+    from keycluster.cluster.schema.commands import RecordBackup
+
+    if head.version < RecordBackup.since:
+        return
+    try:
+        _record(head, options)
+    except CommandFailed as failure:
+        print(f"warning: `status` and alerts won't know of this backup: {printable(failure.message)}", file=sys.stderr)
+
+
+def _verify(name: str, options: argparse.Namespace, output: Output) -> None:
+    if options.open:
+        _protect_secrets()
+    from keycluster.cli.backup.destinations import local_copy
+
+    with local_copy(_address(name), output) as path:
+        file = _read(path, name)
+        if options.open:
+            _open_all(file, name, options)
+    if options.record:
+        _record(file.head, options)
+    proven = "whole, authentic, and opens with these shares" if options.open else "whole"
+    _report(file.head, name, output, f"{name} is {proven}: a backup of region {file.head.region}")
+
+
+def _open_all(file: "BackupFile", name: str, options: argparse.Namespace) -> None:
+    from keycluster.cli.common.recovery_shares import ask_for_recovery_key
+    from keycluster.node.backup.format import BackupRefused
+    from keycluster.node.system.environment import RealDisk, RealEntropy
+
+    key = ask_for_recovery_key(options.shares_file, file.head.recovery_key)
+    try:
+        for _part in file.open(key, disk=RealDisk(), entropy=RealEntropy()).content():
+            pass
+    except BackupRefused as refusal:
+        raise CommandFailed(f"{name}: {refusal}") from None
+
+
+def _address(name: str) -> "Path | Bucket":
+    if not name.startswith(BUCKET_SCHEME):
+        return Path(name)
+    try:
+        return parse_place(name)
+    except argparse.ArgumentTypeError:
+        raise CommandFailed(f"not s3://BUCKET/NAME: {name[:100]!r}", status=2) from None
+
+
+def _read(path: Path, name: str) -> "BackupFile":
+    """Verifies the file. `name` is how the user named it."""
+    from keycluster.node.backup.file import BackupFile
+    from keycluster.node.backup.format import BackupRefused
+    from keycluster.node.system.environment import RealDisk
+
+    try:
+        return BackupFile.read(path, RealDisk())
+    except BackupRefused as refusal:
+        raise CommandFailed(f"{name}: {refusal}") from None
+
+
+def _report(head: "BackupHead", name: str, output: Output, first: str) -> None:
+    taken = head.taken / SECOND_NS
+    lines = [first, f"as of {when(taken)}; it opens with the shares of recovery key {head.recovery_key}"]
+    if head.region_id:
+        lines.append(f"region id: {head.region_id}")
+    output.result(
+        {
+            "File": name,
+            "Region": head.region,
+            "RegionId": head.region_id or None,
+            "StateOf": taken,
+            "AppliedIndex": head.index,
+            "RecoveryKey": head.recovery_key,
+        },
+        lines=list(map(printable, lines)),
+    )
+
+
+def _hours(text: str) -> timedelta:
+    hours = float(text)
+    if not 0 < hours <= HOURS_MAX:
+        raise argparse.ArgumentTypeError(f"more than 0 and at most {HOURS_MAX:,} hours")
+    return timedelta(hours=hours)
+
+
+def _positive(text: str) -> int:
+    number = int(text)
+    if number < 1:
+        raise argparse.ArgumentTypeError("1 or more")
+    return number
+
+
+# Restoring.
+
+
+def _restore(options: argparse.Namespace, output: Output) -> None:
+    hardened()
+    from keycluster.cli.backup.destinations import local_copy
+
+    config, environment = config_and_environment(options)
+    with local_copy(_address(options.backup), output) as path:
+        _restore_from(path, config, environment, options, output)
+
+
+def _restore_from(
+    path: Path, config: "NodeConfig", environment: "Environment", options: argparse.Namespace, output: Output
+) -> None:
+    from keycluster.cli.common.bootstrap import begin_region
+    from keycluster.cli.common.recovery_shares import ask_for_recovery_key
+    from keycluster.cluster.types import AccountId
+    from keycluster.node.identity.access_keys import AccessKeySecret
+    from keycluster.node.membership.restoring import RestoredRegion, restore_region
+
+    recovery_key, opened = _source(path, options.backup, config, environment)
+    restored: list[RestoredRegion] = []
+
+    def make(access_key: AccessKeySecret) -> RestoredRegion:
+        with opened(ask_for_recovery_key(options.shares_file, recovery_key)) as backup:
+            restored.append(
+                restore_region(
+                    config, backup, account=AccountId(options.account), access_key=access_key, environment=environment
+                )
+            )
+        return restored[0]
+
+    begin_region(config, make, account=options.account, endpoints=options.endpoints, environment=environment)
+    result: dict[str, Any] = {"Region": config.region, "Node": config.node, "Endpoints": str(options.endpoints)}
+    lines = [f"region {config.region} is restored; its first node is {config.node}"]
+    for region in restored:
+        change, digest = region.last_change / SECOND_NS, region.last_digest / SECOND_NS or None
+        result |= {"LastChange": change, "LastDigest": digest}
+        lines.append(f"it has nothing that was changed after {when(change)}")
+        if digest is not None:
+            lines.append(f"the newest digest of the audit trail that it knows ended at {when(digest)}")
+    lines += [
+        f"addresses and the operator's access key: {options.endpoints} (keep it safe: it is shown nowhere else)",
+        f"start the node: keycluster node --config {options.config}",
+        "no other access key works before you have said `keycluster confirm-restore`: see docs/operations.md",
+    ]
+    output.result(result, lines=lines)
+
+
+def _source(
+    path: Path, name: str, config: "NodeConfig", environment: "Environment"
+) -> "tuple[str, Callable[[OpenRecoveryKey], AbstractContextManager[OpenedBackup]]]":
+    """The id of the recovery key that opens a backup's file or a node's data folder, and how it does that.
+
+    Raises CommandFailed for what can't be restored, before people come together to type their shares.
+    """
+    from keycluster.cluster.store.errors import StoreError
+    from keycluster.node.backup.data_directory import opened_folder, read_recovery_key
+    from keycluster.node.backup.format import BackupRefused
+    from keycluster.node.identity.recovery_key import recovery_key_id
+
+    disk, entropy = environment.disk, environment.entropy
+    if path.is_dir():
+        try:
+            record = read_recovery_key(path, disk)
+        except (BackupRefused, StoreError) as refusal:
+            raise CommandFailed(f"{path}: {refusal}") from None
+        return recovery_key_id(record.public_key), lambda key: opened_folder(
+            path, key, region=config.region, environment=environment
+        )
+    file = _read(path, name)
+    try:
+        file.check_version()
+    except BackupRefused as refusal:
+        raise CommandFailed(f"{name}: {refusal}") from None
+    if file.head.region != config.region:
+        raise CommandFailed(
+            f"this is a backup of region {file.head.region}, and the configuration is for {config.region}",
+            hint="the ARNs of all keys have the region's name: it stays",
+        )
+    return file.head.recovery_key, lambda key: nullcontext(file.open(key, disk=disk, entropy=entropy))
+
+
+def _recovery_key_status(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.cli.common.backup_status import backup_lines, backup_warning
+
+    status = with_client(options, lambda client: client.node_status(timeout=options.timeout))
+    if status.backups is None:
+        raise CommandFailed(f"node {status.node_id} runs an older release, which doesn't report its recovery key")
+    output.result(
+        {
+            "Region": status.region,
+            "RegionId": status.region_id,
+            "RecoveryKey": status.backups.recovery_key,
+            "Created": status.backups.recovery_key_created,
+            "LastBackup": status.backups.last_backup,
+        },
+        lines=backup_lines(status),
+    )
+    stale = None if status.serving else f"node {status.node_id} doesn't serve, so this may be out of date"
+    for warning in filter(None, (stale, None if output.json else backup_warning(status))):
+        print(f"warning: {printable(warning)}", file=sys.stderr)
+
+
+def _create_recovery_key(options: argparse.Namespace, output: Output) -> None:
+    _protect_secrets()
+    from keycluster.cli.common.recovery_shares import can_hand_out, new_recovery_key
+    from keycluster.cli.common.secret_delivery import uninterrupted
+    from keycluster.node.identity.recovery_key import recovery_key_id
+    from keycluster.node.system.environment import RealEntropy
+
+    if not can_hand_out(options, json=output.json):
+        raise CommandFailed(
+            "the shares would be shown to nobody, or to a log", hint="run it at a terminal, or give --shares-to DIR"
+        )
+    region = read_region(endpoints_file(options), options.region).region
+    made = new_recovery_key(options, region, RealEntropy())
+    key = made.key
+    with uninterrupted():  # Ctrl-C between the two steps would silently leave shares that open nothing.
+        made.hand_out()  # First: a region must not have a recovery key that nobody can put together.
+        _set_recovery_key(key, options)
+    name = recovery_key_id(key.public_key)
+    output.result(
+        {"Region": region, "RecoveryKey": name},
+        lines=[f"backups of region {region} are encrypted to recovery key {name} from now on"],
+    )
+
+
+def _set_recovery_key(key: "RecoveryKey", options: argparse.Namespace) -> None:
+    try:
+        with_client(
+            options,
+            lambda client: client.set_recovery_key(
+                public_key=key.public_key,
+                authentication_key=key.authentication_key,
+                replace=options.replace or None,
+                timeout=options.timeout,
+            ),
+        )
+    except CommandFailed as failure:
+        failure.hint = (
+            "these shares open nothing: destroy them. With --replace the region gets a new recovery key"
+            if failure.code == REFUSED
+            else "keep these shares: the region may have got the key. See `keycluster recovery-key status`"
+        )
+        raise
+
+
+def _protect_secrets() -> None:
+    """Hardens this process before it handles the recovery key, as far as the operating system allows."""
+    from keycluster.client import system
+
+    if system.PLATFORM == "linux":
+        hardened()
+    else:
+        system.disable_core_dumps()

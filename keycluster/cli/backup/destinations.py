@@ -1,0 +1,294 @@
+"""Keeps a region's backups in a directory or a bucket: makes one when it is due, and removes the oldest.
+
+A file is removed only if it has a name that this command gives, its head shows that it is this region's, and a newer
+backup is stored and verified. The name alone proves nothing: two regions may have the same one.
+"""
+
+import os
+import re
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from keycluster.cli.common.output import CommandFailed, Output, printable, reason
+from keycluster.cli.common.progress import byte_progress
+from keycluster.node.backup.format import START_BYTES_MAX, BackupHead, BackupOrigin, BackupRefused, head_at_start
+
+if TYPE_CHECKING:
+    from keycluster.cluster.environment import Bucket
+
+SUFFIX: Final = ".kcbackup"
+STAMP: Final = "%Y%m%dT%H%M%SZ"
+TRY_AGAIN: Final = timedelta(minutes=10)
+"""After a failure, if the next backup is due later."""
+VERSIONS_REMAIN: Final = (
+    "the bucket keeps versions, so removed backups remain as old versions, with keys that were deleted since: "
+    "expire them with a lifecycle rule"
+)
+QUIET: Final = Output(json=True)
+"""Shows no progress bar."""
+
+Make = Callable[[Path], None]
+"""Writes a new backup into the file, and verifies it. Raises CommandFailed or OSError."""
+
+
+class Destination(Protocol):
+    """A directory or a bucket. Methods raise CommandFailed or OSError."""
+
+    keeps_versions: bool
+    """Whether a removed backup remains as an old version. It is known after `add`."""
+
+    def names(self) -> list[str]: ...
+
+    def add(self, name: str, make: Make) -> None: ...
+
+    def read_start(self, name: str, length: int) -> bytes: ...
+
+    def remove(self, name: str) -> None: ...
+
+
+class DirectoryDestination:
+    keeps_versions = False
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def __str__(self) -> str:
+        return str(self._folder)
+
+    def names(self) -> list[str]:
+        return [path.name for path in self._folder.iterdir() if path.is_file()]
+
+    def add(self, name: str, make: Make) -> None:
+        make(self._folder / name)
+
+    def read_start(self, name: str, length: int) -> bytes:
+        with (self._folder / name).open("rb") as file:
+            return file.read(length)
+
+    def remove(self, name: str) -> None:
+        (self._folder / name).unlink(missing_ok=True)
+
+
+class BucketDestination:
+    """Each backup passes through the directory for temporary files."""
+
+    def __init__(self, bucket: "Bucket", output: Output = QUIET) -> None:
+        """Raises CommandFailed."""
+        from keycluster.cluster.environment import ObjectStoreUnfit
+
+        try:
+            from keycluster.node.system.bucket_files import BucketFiles
+        except ImportError:
+            raise CommandFailed(f"{bucket} needs the package obstore: pip install 'keycluster[s3]'") from None
+        try:
+            self._files = BucketFiles(bucket, os.environ)
+        except ObjectStoreUnfit as error:
+            raise CommandFailed(str(error)) from None
+        self._bucket = bucket
+        self._output = output
+        self.keeps_versions = False
+
+    def __str__(self) -> str:
+        return str(self._bucket)
+
+    def names(self) -> list[str]:
+        return list(self._ask(self._files.names))
+
+    def add(self, name: str, make: Make) -> None:
+        with tempfile.TemporaryDirectory(prefix="keycluster-") as folder:
+            path = Path(folder) / name
+            make(path)
+            size = path.stat().st_size
+            with byte_progress("uploading", size, self._output) as show:
+                self.keeps_versions = self._ask(self._files.put, name, path, size, show)
+
+    def read_start(self, name: str, length: int) -> bytes:
+        return bytes(self._ask(self._files.read, name, 0, length))
+
+    def download(self, name: str, path: Path) -> bool:
+        """Returns False if there is no such object."""
+        size = self._ask(self._files.size, name)
+        if size is None:
+            return False
+        with path.open("xb") as file, byte_progress("downloading", size, self._output) as show:
+            self._ask(self._files.get, name, file, size, show)
+        return True
+
+    def remove(self, name: str) -> None:
+        self._ask(self._files.remove, name)
+
+    def _ask(self, request: Callable[..., Any], *details: object) -> Any:
+        import trio
+
+        from keycluster.cluster.environment import ObjectStoreFailed
+
+        try:
+            return trio.run(request, *details)
+        except ObjectStoreFailed as failure:
+            raise CommandFailed(f"{self._bucket}: {failure}") from None
+
+
+def open_place(place: "Path | Bucket", output: Output = QUIET) -> Destination:
+    return DirectoryDestination(place) if isinstance(place, Path) else BucketDestination(place, output)
+
+
+@contextmanager
+def local_copy(backup: "Path | Bucket", output: Output) -> Iterator[Path]:
+    """The path itself, or a temporary copy of the object that an s3:// address names. Raises CommandFailed."""
+    if isinstance(backup, Path):
+        yield backup
+        return
+    from keycluster.cluster.environment import Bucket
+
+    prefix, _, name = backup.prefix.rpartition("/")
+    with tempfile.TemporaryDirectory(prefix="keycluster-") as folder:
+        path = Path(folder) / "backup"
+        try:
+            is_there = bool(name) and BucketDestination(Bucket(backup.name, prefix), output).download(name, path)
+        except OSError as error:
+            hint = "set TMPDIR to a directory with enough free space for the backup"
+            raise CommandFailed(f"{backup} can't be copied to {folder}: {error.strerror}", hint=hint) from None
+        if not is_there:
+            below = [other for other in BucketDestination(backup).names() if other.endswith(SUFFIX)]
+            found = f"the last backup below that prefix is {backup}/{max(below)}" if below else None
+            raise CommandFailed(f"{backup}: there is no such object", hint=found)
+        yield path
+
+
+def keep_backups(
+    place: Destination,
+    region: str,
+    make: Make,
+    *,
+    keep: int | None,
+    every: timedelta | None,
+    output: Output,
+    origin: Callable[[], BackupOrigin | None] = lambda: None,
+    record: Callable[[BackupHead], None] = lambda _: None,
+) -> None:
+    """Makes a backup, or with `every` one whenever the newest is that old, until the process is stopped.
+
+    After a restart it keeps the schedule, because the place shows when the newest was made.
+    `origin` asks the region who it is; an older release doesn't say. `record` tells it that a backup is stored.
+    """
+    while True:
+        try:
+            if every is not None:
+                _sleep(_next(place, region, origin(), every))
+            _add(place, region, make, record, keep=keep, output=output)
+        except (CommandFailed, OSError) as error:
+            if every is None:
+                raise
+            output.error(error if isinstance(error, CommandFailed) else CommandFailed(str(error)))
+            _sleep(min(every, TRY_AGAIN))
+        if every is None:
+            return
+
+
+def backups_of(region: str, names: list[str]) -> list[str]:
+    """The names that backups of a region with this name would have, oldest first."""
+    form = re.compile(rf"{re.escape(region)}-\d{{8}}T\d{{6}}Z{re.escape(SUFFIX)}", re.ASCII)
+    return sorted(name for name in names if form.fullmatch(name))
+
+
+def _add(
+    place: Destination,
+    region: str,
+    make: Make,
+    record: Callable[[BackupHead], None],
+    *,
+    keep: int | None,
+    output: Output,
+) -> None:
+    try:
+        earlier = backups_of(region, place.names())
+    except CommandFailed:  # Without --keep, credentials that may only write are enough.
+        if keep is not None:
+            raise
+        earlier = []
+    while (name := f"{region}-{_now().strftime(STAMP)}{SUFFIX}") in earlier:
+        _sleep(timedelta(seconds=1))
+    head = _store(place, name, make)
+    removed, skipped = list[str](), dict[str, str]()
+    if isinstance(head, BackupHead):
+        record(head)
+        if keep is not None:
+            removed, skipped = _remove_oldest(place, earlier, head.origin, keep=keep - 1)
+    versions_remain = bool(removed) and place.keeps_versions
+    output.result(
+        {"Place": str(place), "Name": name, "Removed": removed, "Skipped": skipped, "VersionsRemain": versions_remain},
+        lines=[f"{place}: {name}" + (f"; removed {', '.join(removed)}" if removed else "")],
+    )
+    sys.stdout.flush()  # The next line may come in a day.
+    if not output.json:
+        for other, why in skipped.items():
+            print(f"warning: --keep leaves {other} alone: {printable(why)}", file=sys.stderr)
+        if versions_remain:
+            print(f"warning: {VERSIONS_REMAIN}", file=sys.stderr)
+
+
+def _store(place: Destination, name: str, make: Make) -> BackupHead | str:
+    """Adds a backup and returns its head, read from the local file: the bucket's credentials may only allow writing."""
+    heads: list[BackupHead | str] = []
+
+    def make_and_read(path: Path) -> None:
+        make(path)
+        heads.append(_head(DirectoryDestination(path.parent), path.name))
+
+    place.add(name, make_and_read)
+    return heads[0]
+
+
+def _remove_oldest(
+    place: Destination, names: list[str], origin: BackupOrigin, *, keep: int
+) -> tuple[list[str], dict[str, str]]:
+    """Returns the removed names, and the reason for each name that isn't provably this region's."""
+    own: list[tuple[int, str]] = []
+    skipped: dict[str, str] = {}
+    for name in names:
+        head = _head(place, name)
+        if isinstance(head, str):
+            skipped[name] = head
+        elif origin.made(head):
+            own.append((head.taken, name))  # Cluster time: the name has the time of whichever machine wrote it.
+        else:
+            skipped[name] = f"it is of {head.origin}"
+    removed = [name for _, name in sorted(own)[: max(0, len(own) - keep)]]
+    for name in removed:
+        place.remove(name)
+    return removed, skipped
+
+
+def _head(place: Destination, name: str) -> BackupHead | str:
+    """The backup's head, or why it can't be read."""
+    try:
+        return head_at_start(place.read_start(name, START_BYTES_MAX))
+    except (BackupRefused, CommandFailed) as error:
+        return str(error)
+    except OSError as error:
+        return reason(error)
+
+
+def _next(place: Destination, region: str, origin: BackupOrigin | None, every: timedelta) -> timedelta:
+    """The time until the next backup is due. Another region's backups don't postpone it."""
+    for name in reversed(backups_of(region, place.names())):
+        head = _head(place, name)
+        # An unreadable one counts: with credentials that can't read, backups would otherwise be made without a pause.
+        if origin is None or isinstance(head, str) or origin.made(head):
+            newest = datetime.strptime(name.removeprefix(f"{region}-"), STAMP + SUFFIX).replace(tzinfo=UTC)
+            return min(max(newest + every - _now(), timedelta()), every)
+    return timedelta()
+
+
+def _now() -> datetime:
+    return datetime.now(UTC)
+
+
+def _sleep(length: timedelta) -> None:
+    time.sleep(length.total_seconds())

@@ -1,0 +1,150 @@
+"""Prints the writes since a backup, and what `keycluster confirm-restore` does about each."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final
+
+from keycluster.cli.common.output import Output, printable
+from keycluster.cluster.schema.replay_commands import Revocation
+from keycluster.node.audit_tools.checking.coverage import Gap
+from keycluster.node.audit_tools.replay.effects import Effect
+from keycluster.node.audit_tools.replay.plan import Status, Task, Write
+
+COLUMNS: Final = ("TIME", "ACCOUNT", "CALLER", "OPERATION", "TARGET", "EFFECT", "SIGNED", "STATUS", "EVENT")
+TARGET_CHARACTERS_MAX: Final = 80
+TARGETS: Final = (
+    "aliasName", "userName", "roleName", "roleArn", "policyName", "accessKeyId", "awsServiceName", "url", "nodeId",
+    "customKeyStoreId", "clusterId", "account",
+)  # fmt: skip
+"""The parameters that say what a write is about, besides its key."""
+OBSTACLES: Final = {
+    Status.UNSIGNED: "unsigned records would change the region",
+    Status.INCOMPLETE: "records don't say enough to be replayed",
+    Status.FAILED: "revocations can't be replayed",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Review:
+    """The writes since a backup, and how far the trail can be trusted."""
+
+    writes: Sequence[Write]
+    backup_time: datetime
+    gaps: Sequence[Gap]
+    problems: Sequence[str]
+    """Files that are changed, missing or unreadable."""
+    warnings: Sequence[str]
+    """Records or signatures that the old region lost. They don't stop the confirmation."""
+
+    def tasks(self, *statuses: Status) -> list[Task]:
+        return [task for write in self.writes for task in write.tasks if task.status in statuses]
+
+    def obstacles(self) -> list[str]:
+        """The reasons not to confirm the restore."""
+        counts = Counter(write.status for write in self.writes)
+        found = [f"{text} ({counts[status]:,})" for status, text in OBSTACLES.items() if counts[status]]
+        return [*found, f"the trail is damaged or incomplete ({len(self.problems):,})"] if self.problems else found
+
+    def print(self, output: Output) -> None:
+        """Prints the writes as a table, and below it all that an operator has to know."""
+        listed = self._listed()
+        output.table(COLUMNS, [_row(write) for write in listed], value=None)
+        counts = Counter(write.status for write in listed)
+        summary = ", ".join(f"{counts[status]:,} {status}" for status in Status if counts[status])
+        print(f"\n{len(listed):,} writes since the backup of {_time(self.backup_time)}{summary and ': '}{summary}")
+        for line in self._remarks(listed):
+            print(printable(line))
+
+    def _remarks(self, listed: Sequence[Write]) -> Iterator[str]:
+        for write in listed:
+            for note in _notes(write):
+                yield f"{write.status}: {write.record.event.event_id}: {note}"
+        if any(task.step.kind in (Revocation.SET_TAG, Revocation.SET_ALIAS) for task in self.tasks(Status.TO_REPLAY)):
+            yield "note: tags and aliases get their last values. A policy with conditions on them may then allow more"
+        advice = Counter((write.record.event.operation, write.rule.advice) for write in listed if write.rule.advice)
+        for (operation, text), count in advice.items():
+            yield f"left to you: {operation} ({count:,}): {text}"
+        for problem in self.problems:
+            yield f"not trusted: {problem}"
+        for warning in self.warnings:
+            yield f"warning: {warning}"
+        for gap in self._gaps():
+            yield f"not covered: {_time(gap.begin)} to {_time(gap.end)}: {gap.reason}"
+
+    def outcome(self, tasks: Sequence[Task]) -> Iterator[str]:
+        """The lines for people after these tasks were sent."""
+        for task in tasks:
+            if task.status is Status.FAILED:
+                yield printable(f"failed: {task.event_id}: {task.note}")
+        yield f"replayed {sum(task.status is Status.REPLAYED for task in tasks):,} revocations"
+
+    def as_json(self, *, is_confirmed: bool) -> dict[str, Any]:
+        return {
+            "BackupTime": _time(self.backup_time),
+            "Writes": [_as_json(write) for write in self._listed()],
+            "NotCovered": [
+                {"From": _time(gap.begin), "To": _time(gap.end), "Reason": gap.reason} for gap in self._gaps()
+            ],
+            "NotTrusted": list(self.problems),
+            "Warnings": list(self.warnings),
+            "Confirmed": is_confirmed,
+        }
+
+    def _listed(self) -> list[Write]:
+        return [write for write in self.writes if write.is_listed]
+
+    def _gaps(self) -> list[Gap]:
+        gaps = (gap for gap in self.gaps if gap.end > self.backup_time)
+        return [Gap(max(gap.begin, self.backup_time), gap.end, gap.reason) for gap in gaps]
+
+
+def _row(write: Write) -> list[str]:
+    event, target = write.record.event, _target(write)
+    cells = [
+        _time(write.first.time),
+        event.recipient_account_id,
+        event.user_identity.name,
+        event.operation,
+        target if len(target) <= TARGET_CHARACTERS_MAX else f"{target[: TARGET_CHARACTERS_MAX - 1]}…",
+        write.effect,
+        "yes" if write.is_signed else "no",
+        write.status,
+        event.event_id,
+    ]
+    return [cell or "-" for cell in cells]
+
+
+def _as_json(write: Write) -> dict[str, Any]:
+    event = write.record.event
+    return {
+        "Time": _time(write.first.time),
+        "Account": event.recipient_account_id,
+        "Caller": event.user_identity.name or None,
+        "Operation": event.operation,
+        "Target": _target(write) or None,
+        "Parameters": write.record.parameters,
+        "Effect": write.effect.value,
+        "Signed": write.is_signed,
+        "Status": write.status.value,
+        "EventId": event.event_id,
+        "Notes": [*_notes(write), *filter(None, [write.rule.advice])],
+    }
+
+
+def _target(write: Write) -> str:
+    named = (write.record.parameters.get(name) for name in TARGETS)
+    key = str(write.record.parameters.get("targetKeyId") or write.record.event.key).rpartition("/")[2]
+    return " ".join(name for name in (key, *named) if isinstance(name, str) and name)
+
+
+def _notes(write: Write) -> list[str]:
+    if write.status is Status.INCOMPLETE:
+        is_unknown = write.effect is Effect.UNKNOWN
+        return ["this release doesn't know the operation" if is_unknown else f"the record has no {write.missing}"]
+    return sorted({task.note for task in write.tasks if task.note and task.status is not Status.NOTHING_TO_REVOKE})
+
+
+def _time(moment: datetime) -> str:
+    return moment.strftime("%Y-%m-%dT%H:%M:%SZ")

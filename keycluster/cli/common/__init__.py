@@ -1,0 +1,1 @@
+"""Code that commands of several subjects share. It imports no command."""

@@ -1,0 +1,33 @@
+"""Parsers of argument values that several commands take."""
+
+import argparse
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+from keycluster.cli.common.output import CommandFailed
+
+if TYPE_CHECKING:
+    pass
+
+
+def pair(text: str) -> tuple[str, str]:
+    """The parts of KEY=VALUE. Raises CommandFailed."""
+    name, equals, value = text.partition("=")
+    if not equals or not name:
+        raise CommandFailed(f"'{text}' is not KEY=VALUE")
+    return name, value
+
+
+def context_of(texts: list[str]) -> dict[str, str] | None:
+    """The encryption context of KEY=VALUE options, None without any. Raises CommandFailed."""
+    return dict(map(pair, texts)) or None
+
+
+def moment_of(text: str) -> datetime:
+    """Parses a day, or a time. Without a time zone it is in UTC."""
+    try:
+        moment = datetime.fromisoformat(text)
+        return moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment.astimezone(UTC)
+    except (ValueError, OverflowError):
+        example = "2026-12-20 or 2026-12-20T04:00"
+        raise argparse.ArgumentTypeError(f"a day or a time, as in {example}, not {text[:40]!r}") from None

@@ -1,0 +1,176 @@
+"""`keycluster init` and `restore`: make a region's first node, and the endpoints file with its only access key.
+
+The order matters. The access key is durable in the endpoints file before the region that knows it is founded, so that a
+crash in between can't lose it. The CA's certificate is written last, beside that file. While it is missing, the same
+command continues where it was interrupted.
+"""
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from keycluster.cli.common.endpoints_file import EndpointNode, Endpoints, write_endpoints, write_private
+from keycluster.cli.common.file_kinds import FileKind
+from keycluster.cli.common.output import CommandFailed
+from keycluster.cluster.environment import Environment, FolderInUse
+from keycluster.cluster.store.errors import StoreError
+from keycluster.cluster.text import read_text
+from keycluster.cluster.types import AccountId
+from keycluster.node.backup.format import BackupRefused
+from keycluster.node.config import ConfigError, NodeConfig
+from keycluster.node.data_directory import MARK_NAME, DirectoryTaken, holds_node
+from keycluster.node.identity.access_keys import (
+    AccessKeySecret,
+    InvalidAccessKey,
+    check_access_key,
+    generate_access_key,
+)
+from keycluster.node.identity.pki import to_pem
+from keycluster.node.identity.recovery_key import NewRecoveryKey
+from keycluster.node.identity.seal_source import open_seal
+from keycluster.node.identity.sealing import SealError, open_secrets
+from keycluster.node.membership.bootstrap import FoundedRegion, found_region
+from keycluster.node.membership.restoring import RestoreFailed
+
+EXPECTED: Final = (
+    DirectoryTaken,
+    FolderInUse,
+    SealError,
+    InvalidAccessKey,
+    ConfigError,
+    StoreError,
+    BackupRefused,
+    RestoreFailed,
+    OSError,
+)
+"""Errors whose text says what an operator has to do."""
+
+
+class _PartialEndpoints(msgspec.Struct):
+    """The fields of an endpoints file by which an interrupted `init` recognises its own."""
+
+    regions: dict[str, dict[str, list[dict[str, str]]]]
+    account: str
+    access_key_id: str
+    secret_access_key: str
+    ca_file: str
+
+    def __repr__(self) -> str:
+        return f"_Begun(regions={sorted(self.regions)}, account={self.account!r})"
+
+
+def init_region(
+    config: NodeConfig,
+    *,
+    account: str,
+    endpoints: Path,
+    environment: Environment,
+    recovery: NewRecoveryKey | None = None,
+) -> None:
+    """Founds a region and writes its endpoints file. Blocking. Raises CommandFailed or OSError.
+
+    No shares of the recovery key are handed out if an earlier `init` has founded the region.
+    """
+
+    def found(access_key: AccessKeySecret) -> FoundedRegion:
+        return found_region(
+            config,
+            account=AccountId(account),
+            access_key=access_key,
+            environment=environment,
+            recovery=recovery,
+        )
+
+    begin_region(config, found, account=account, endpoints=endpoints, environment=environment)
+
+
+def begin_region(
+    config: NodeConfig,
+    make: Callable[[AccessKeySecret], FoundedRegion],
+    *,
+    account: str,
+    endpoints: Path,
+    environment: Environment,
+) -> None:
+    """Has `make` make a region's first node, unless an earlier call has, and writes the endpoints file. Blocking.
+
+    Raises CommandFailed or OSError.
+    """
+    if not endpoints.name or endpoints.is_dir():
+        raise CommandFailed(f"{endpoints} is a folder: name a file in it")
+    node = EndpointNode.of(config, pid=None)
+    ca_file = endpoints.with_suffix(".ca.pem").absolute()
+    begun = _begun(endpoints, ca_file, Endpoints({config.region: [node]}, account, "", "", ca_file.name))
+    access_key = begun or generate_access_key(environment.entropy)
+    is_written = False
+    try:
+        check_access_key(AccountId(account), access_key)
+        if begun is None:
+            _check_unused(config, environment)
+            write_endpoints(
+                endpoints,
+                Endpoints(
+                    regions={config.region: [node]},
+                    account=account,
+                    access_key_id=access_key.access_key_id,
+                    secret_access_key=access_key.secret,
+                    ca_file=ca_file.name,
+                ),
+                replaces=FileKind.EMPTY,
+            )
+            is_written = True
+        client_ca = _client_ca(config, make, access_key, environment)
+    except (*EXPECTED, CommandFailed) as error:
+        if is_written and not holds_node(config.data, environment.disk):  # No region knows this access key.
+            endpoints.unlink(missing_ok=True)
+        raise error if isinstance(error, CommandFailed) else CommandFailed(str(error)) from None
+    write_private(ca_file, to_pem(client_ca), replaces=FileKind.EMPTY)
+
+
+def _begun(path: Path, ca_file: Path, wanted: Endpoints) -> AccessKeySecret | None:
+    """The access key of an earlier `init` that was interrupted, or None. Raises CommandFailed if a file isn't its."""
+    try:
+        found = msgspec.json.decode(read_text(path.read_bytes()), type=_PartialEndpoints)
+    except FileNotFoundError:
+        if os.path.lexists(ca_file):
+            raise CommandFailed(
+                f"{ca_file} exists: another endpoints file needs it", hint="choose another name for --endpoints"
+            ) from None
+        return None
+    except (msgspec.MsgspecError, ValueError):
+        found = None
+    nodes = {region: {"nodes": [node.as_json() for node in nodes]} for region, nodes in wanted.regions.items()}
+    is_ours = (
+        found is not None
+        and (found.regions, found.account) == (nodes, wanted.account)
+        and found.ca_file in (wanted.ca_file, str(ca_file))  # Release 0.1.0 wrote the whole path.
+    )
+    if found is None or not is_ours or os.path.lexists(ca_file):
+        raise CommandFailed(
+            f"{path} exists", hint="it may hold another region's access key: choose another name for --endpoints"
+        )
+    return AccessKeySecret(found.access_key_id, found.secret_access_key)
+
+
+def _check_unused(config: NodeConfig, environment: Environment) -> None:
+    """Raises CommandFailed if the data folder is taken, before anything is written. `found_region` checks again, under
+    the folder's lock."""
+    if holds_node(config.data, environment.disk):
+        raise CommandFailed(f"{config.data} holds a node already: choose another folder")
+
+
+def _client_ca(
+    config: NodeConfig,
+    make: Callable[[AccessKeySecret], FoundedRegion],
+    access_key: AccessKeySecret,
+    environment: Environment,
+) -> bytes:
+    """The certificate of the region's client CA. Makes the node unless that is done."""
+    if not holds_node(config.data, environment.disk):
+        return make(access_key).client_ca
+    environment.disk.remove(config.data / MARK_NAME)  # It is gone, but perhaps not for good yet.
+    seal = open_seal(config, disk=environment.disk)
+    return open_secrets(seal, region=config.region, node=config.node, data=config.data, disk=environment.disk).client_ca

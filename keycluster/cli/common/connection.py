@@ -1,0 +1,175 @@
+"""Connects a command to a region, by an endpoints file that an option or an environment variable names."""
+
+import argparse
+import os
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import keycluster
+from keycluster.cli.common.output import CommandFailed, Output, reason
+
+if TYPE_CHECKING:
+    from keycluster import Endpoints, KeyClient
+    from keycluster.cluster.wire.errors import KmsError
+
+T = TypeVar("T")
+
+ENDPOINTS_FILE = "endpoints.json"  # In the folder of a `keycluster dev` region.
+ENDPOINTS_VARIABLE = "KEYCLUSTER_ENDPOINTS"
+DEFAULT_TIMEOUT_S = 30.0
+TIMEOUT_S_MAX = 3600.0
+
+EXPLAINED: Final = {
+    "InvalidCiphertextException": "the ciphertext doesn't open. It needs the --context that it was encrypted with, "
+    "and it must be whole, unchanged and from this region",
+    "NotAuthorizedException": "names that begin with alias/aws/ are reserved",
+    "MalformedPolicyDocumentException": "the policy is not valid JSON",
+    "KeyUnavailableException": "the node that was asked can't use the key now; its log says why",
+    "KMSInternalException": "the node that was asked met a fault; its log says more",
+}
+"""What the CLI says where AWS, and so a node, sends an error without a message."""
+
+HINTS: Final = (
+    ("Invalid keyId", "a key is named by its id, its ARN, or an alias, which begins with alias/"),
+    ("Alias must start with", "an alias begins with alias/, as in alias/app"),
+    ("Algorithm SYMMETRIC_DEFAULT is incompatible", "an RSA key can't encrypt files or make data keys"),
+    ("Cannot delete entity", "--all deletes these too"),
+    ("The security token included in the request is expired", "take the role again: `keycluster iam assume-role`"),
+    ("Roles may not be assumed by root", "--endpoints FILE with the access key of a user whom the role trusts"),
+)
+"""What to do about refusals whose text begins so."""
+
+
+def add_connection_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options that every command on a region takes."""
+    group = parser.add_argument_group("region")
+    group.add_argument("--dir", type=Path, metavar="DIR", help="the folder of a `keycluster dev` region")
+    group.add_argument(
+        "--endpoints",
+        type=Path,
+        metavar="FILE",
+        help=f"an endpoints file (default: ${ENDPOINTS_VARIABLE})",
+    )
+    group.add_argument("--region", metavar="NAME", help="which region of the file (default: its first)")
+    group.add_argument(
+        "--timeout",
+        type=seconds,
+        default=DEFAULT_TIMEOUT_S,
+        metavar="SECONDS",
+        help=f"how long to try, other nodes included (default: {DEFAULT_TIMEOUT_S:.0f})",
+    )
+
+
+def region_command(
+    commands: "argparse._SubParsersAction[argparse.ArgumentParser]",
+    name: str,
+    help_text: str,
+    run: Callable[[argparse.Namespace, Output], int | None],
+    *,
+    description: str = "",
+) -> argparse.ArgumentParser:
+    """Adds a command on a region, with the options that all of these take."""
+    parser = commands.add_parser(name, help=help_text, description=description or help_text)
+    parser.add_argument("--json", action="store_true", help="print JSON")
+    add_connection_options(parser)
+    parser.set_defaults(run=run)
+    return parser
+
+
+def endpoints_file(options: argparse.Namespace) -> Path:
+    """The endpoints file that the options or the environment variable name. Raises CommandFailed if there is none."""
+    path: Path | None = options.endpoints
+    if path is None and options.dir is not None:
+        path = options.dir / ENDPOINTS_FILE
+    if path is None and os.environ.get(ENDPOINTS_VARIABLE):
+        path = Path(os.environ[ENDPOINTS_VARIABLE])
+    if path is None:
+        raise CommandFailed("which region?", hint=f"give --dir DIR or --endpoints FILE, or set {ENDPOINTS_VARIABLE}")
+    return path
+
+
+def read_region(path: Path, region: str | None) -> "Endpoints":
+    """One region of an endpoints file. Raises CommandFailed."""
+    from keycluster.client.endpoints import read_endpoints
+
+    try:
+        return read_endpoints(path, region)
+    except FileNotFoundError as error:
+        raise CommandFailed(
+            f"{error.filename} does not exist", hint="is the region running? `keycluster dev --dir DIR` starts one"
+        ) from None
+    except OSError as error:
+        raise CommandFailed(f"{path}: {error.strerror}") from None
+    except ValueError as error:
+        raise CommandFailed(str(error)) from None
+
+
+def region_names(path: Path) -> list[str]:
+    """The names of all regions in an endpoints file. Raises CommandFailed."""
+    from keycluster.client.endpoints import read_region_names
+
+    read_region(path, None)  # Raises CommandFailed if the file is missing or malformed.
+    return list(read_region_names(path))
+
+
+def client_for(endpoints: "Endpoints", seconds_max: float, *, az: str | None = None) -> "KeyClient":
+    """A client that the caller has to open with `async with`. Prefers nodes in `az`. Raises CommandFailed if the CA's
+    file can't be used.
+
+    It keeps to the nodes in `endpoints`: a command is over soon, and only what it was asked for shall be on record.
+    """
+    import ssl
+
+    try:
+        return keycluster.KeyClient(endpoints, az=az, timeout=seconds_max, follows=False)
+    except FileNotFoundError:
+        raise CommandFailed(
+            f"{endpoints.ca_file} is not there: the certificate by which clients know the region's nodes",
+            hint="`keycluster dev` writes it again when it starts; else copy it from where the endpoints file is from",
+        ) from None
+    except OSError as error:  # It doesn't name the file, and OpenSSL's text for a malformed one doesn't help.
+        why = "no certificate is in it" if isinstance(error, ssl.SSLError) else error.strerror
+        raise CommandFailed(f"{endpoints.ca_file}: {why}") from None
+
+
+def with_client(options: argparse.Namespace, act: "Callable[[KeyClient], Awaitable[T]]") -> T:
+    """Runs `act` with a connected client. Raises CommandFailed for all expected errors."""
+    region = client_for(read_region(endpoints_file(options), options.region), options.timeout)
+
+    async def run() -> T:
+        async with region as client:
+            return await act(client)
+
+    return run_calls(run)
+
+
+def run_calls(run: "Callable[[], Awaitable[T]]") -> T:
+    """Runs what calls a region. Raises CommandFailed for all expected errors."""
+    import trio
+
+    try:
+        return trio.run(run)
+    except keycluster.errors.KmsError as refusal:
+        raise refused(refusal) from None
+    except BrokenPipeError:  # The reader of our output has ended.
+        raise
+    except OSError as error:
+        raise CommandFailed(reason(error)) from None
+    except (keycluster.errors.KeyClientError, ValueError, OverflowError) as error:  # msgpack can't encode a value.
+        raise CommandFailed(str(error) or type(error).__name__) from None
+
+
+def refused(refusal: "KmsError") -> CommandFailed:
+    """A node's refusal for people: with a text of ours if it has none, and with what to do where that isn't plain."""
+    text = refusal.message or EXPLAINED.get(refusal.code, "refused")
+    hint = next((hint for beginning, hint in HINTS if text.startswith(beginning)), None)
+    return CommandFailed(text, code=refusal.code, hint=hint)
+
+
+def seconds(text: str) -> float:
+    """Parses a duration on the command line."""
+    value = float(text)
+    if not 0 < value <= TIMEOUT_S_MAX:
+        raise argparse.ArgumentTypeError(f"more than 0 and at most {TIMEOUT_S_MAX:.0f} seconds")
+    return value

@@ -1,0 +1,265 @@
+"""The one writer for the files that commands create, with the one overwrite rule.
+
+The rule: an existing file is replaced only if it is empty or of the same kind as the new one (file_kinds.py). So a
+backup replaces a backup, and a new secret replaces nothing. --force lifts the rule, except for files whose loss would
+lock their owner out.
+
+A regular file appears, or is replaced, only once it is whole. Until then it has no name if the file system can do that
+(O_TMPFILE), so that nothing is left of it, however the process ends. Elsewhere it has a hidden one, which is removed at
+every signal that can be caught. Anything else, such as a device, a pipe or /dev/stdout, is written to as it is.
+"""
+
+import io
+import itertools
+import os
+import re
+import signal
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from types import FrameType
+from typing import Any, BinaryIO, Final
+
+from keycluster.cli.common.file_kinds import IRREPLACEABLE, KEY_FILE_BYTES, FileKind, kind_of, kind_of_content
+from keycluster.cli.common.output import CommandFailed, reason
+from keycluster.client import system
+
+FILE_MODE: Final = 0o600
+LINKS_MAX: Final = 40  # As many as the kernel follows.
+_DESCRIPTOR: Final = re.compile(r"(?:/proc/(\d+)(?:/task/\d+)?|/dev)/fd/(\d+)")  # Linux, macOS.
+
+Check = Callable[[Path], None]
+"""Raises CommandFailed if the file that is there must not be replaced."""
+
+
+class Target(io.FileIO):
+    """An open file that is written for the user. Its errors name it, and `write` writes all that it is given."""
+
+    def __init__(self, descriptor: int, shown: Path) -> None:
+        super().__init__(descriptor, "wb")
+        self._shown = shown
+
+    def write(self, content: Any, /) -> int:
+        left = memoryview(content)
+        try:
+            while left:
+                left = left[super().write(left) :]
+        except OSError as error:
+            raise OSError(error.errno, error.strerror, str(self._shown)) from None
+        return len(content)
+
+    @property
+    def is_standard_output(self) -> bool:
+        """Whether what this process prints goes to the same file."""
+        try:
+            return os.path.samestat(os.fstat(self.fileno()), os.fstat(1))
+        except OSError:  # Standard output is closed.
+            return False
+
+
+def open_source(path: Path) -> BinaryIO:
+    """Opens a file to read. Raises CommandFailed."""
+    try:
+        return path.open("rb")
+    except OSError as error:
+        raise CommandFailed(reason(error)) from None
+
+
+@contextmanager
+def written(
+    path: Path,
+    *,
+    replaces: FileKind | None = None,
+    force: bool | None = None,
+    check: Check | None = None,
+    is_public: bool = False,
+    reserve: int = 0,
+) -> Iterator[Target]:
+    """Opens a file to write. A regular file appears, with mode 0600, only if the block doesn't raise.
+
+    `replaces`: the kind of file that is written, and so may be replaced. `FileKind.EMPTY` for output that can't be
+    recognised later or holds a new secret. None if only the content will show the kind, as after a decryption.
+    `force`: the command's --force, or None if it has no such option.
+    `check`: a further condition for replacing a file, which --force doesn't lift.
+    `is_public`: the file has no secret, and gets the mode that the umask gives.
+    `reserve`: disk space to allocate before the block runs, so that a full disk stops the work before it begins.
+    Raises CommandFailed or OSError.
+    """
+
+    def check_replaceable(target: Path, kind: FileKind | None) -> None:
+        if check is not None:
+            check(target)
+        if kind is not None:
+            _check_kind(target, path, kind, force=force)
+
+    def check_again(target: Path) -> None:
+        check_replaceable(target, replaces or _kind_by_content(file, target))
+
+    try:
+        target, descriptor = _resolved(path)
+        if descriptor is not None:
+            with Target(os.dup(descriptor), path) as file:
+                yield file
+        elif target.exists() and not target.is_file():
+            with Target(system.open_binary(target, os.O_WRONLY), path) as file:
+                yield file
+        else:
+            if target.exists():
+                check_replaceable(target, replaces)
+            with _replaced(target, path, check_again) as file:
+                if is_public:
+                    system.apply_umask(file.fileno())
+                if reserve:
+                    system.allocate(file.fileno(), reserve)
+                yield file
+                if reserve:
+                    file.truncate()
+    except OSError as error:  # It may name a file that the user never heard of, or none.
+        raise OSError(error.errno, error.strerror, str(path)) from None
+
+
+def write_file(
+    path: Path, content: bytes, *, replaces: FileKind | None, force: bool | None = None, is_public: bool = False
+) -> None:
+    """Writes a whole file by `written`. Raises CommandFailed or OSError."""
+    with written(path, replaces=replaces, force=force, is_public=is_public) as file:
+        file.write(content)
+
+
+def write_new_files(directory: Path, files: Mapping[str, bytes]) -> None:
+    """Writes all of these files (0600) or none, and replaces nothing. Creates the directory (0700) if it is missing.
+
+    Raises CommandFailed or OSError.
+    """
+    is_new = not directory.is_dir()
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    done: list[Path] = []
+    try:
+        for name, content in files.items():
+            write_file(directory / name, content, replaces=FileKind.EMPTY)
+            done.append(directory / name)
+        system.sync_directory(directory.parent)
+    except BaseException:
+        with suppress(OSError):
+            for path in done:
+                path.unlink()
+            if is_new:
+                directory.rmdir()
+        raise
+
+
+def _check_kind(target: Path, shown: Path, kind: FileKind, *, force: bool | None) -> None:
+    """The overwrite rule. Raises CommandFailed unless a file of this kind may replace the target."""
+    found = kind_of(target)
+    if found in (FileKind.EMPTY, kind) or (force and found not in IRREPLACEABLE):
+        return
+    if found is not FileKind.OTHER:
+        message = f"{shown} exists and is {found.value}"
+    elif kind is FileKind.EMPTY:
+        message = f"{shown} exists"
+    else:
+        message = f"{shown} exists and isn't {kind.value}"
+    may_force = force is not None and found not in IRREPLACEABLE
+    raise CommandFailed(message, hint="choose another name" + (", or replace it with --force" if may_force else ""))
+
+
+def _kind_by_content(file: Target, target: Path) -> FileKind:
+    """The kind of a new file whose writer doesn't know it, for comparison with the target that it would replace."""
+    found = kind_of(target)
+    if found is FileKind.OTHER:  # The user's own data, which looks the same as an earlier output.
+        return found
+    with open(file.fileno(), "rb", closefd=False) as new:
+        new.seek(0)
+        if found is FileKind.SEAL_KEY and new.read(KEY_FILE_BYTES + 1) == target.read_bytes():
+            return found
+        new.seek(0)
+        return kind_of_content(new)
+
+
+def _resolved(path: Path) -> tuple[Path, int | None]:
+    """The file behind all links, and the descriptor of this process that the path names, if it names one.
+
+    Such a descriptor has a position and may append. A file that was opened anew by its name would have neither.
+    """
+    here = os.path.abspath(path)
+    for _ in range(LINKS_MAX):
+        here = os.path.join(os.path.realpath(os.path.dirname(here)), os.path.basename(here))
+        opened = _DESCRIPTOR.fullmatch(here)
+        if opened is not None and opened[1] in (None, str(os.getpid())):
+            return path, int(opened[2])
+        if not os.path.islink(here):
+            break
+        here = os.path.join(os.path.dirname(here), os.readlink(here))
+    return Path(here), None
+
+
+@contextmanager
+def _replaced(target: Path, shown: Path, check: Check) -> Iterator[Target]:
+    system.check_directory(target.parent)
+    unnamed = system.open_unnamed(target.parent, FILE_MODE)
+    if unnamed is None:
+        with _named(target, shown, check) as file:
+            yield file
+    else:
+        with Target(unnamed, shown) as file:
+            yield file
+            os.fsync(file.fileno())
+            _give_name(unnamed, target, check)
+    system.sync_directory(target.parent)
+
+
+def _give_name(unnamed: int, target: Path, check: Check) -> None:
+    try:
+        system.link_unnamed(unnamed, target)
+    except FileExistsError:
+        check(target)  # Again: it may have been created in the meantime.
+        # No system call replaces a file by one without a name. It has a second name for a moment.
+        with system.signals_blocked():
+            hidden = target.parent / _hidden_name(target.parent)
+            system.link_unnamed(unnamed, hidden)
+            os.replace(hidden, target)
+
+
+def _hidden_name(folder: Path) -> str:
+    """A name that nothing has. It is short, whatever the target's length."""
+    names = (f".keycluster-{os.getpid()}-{number}" for number in itertools.count())
+    return next(name for name in names if not os.path.lexists(folder / name))
+
+
+@contextmanager
+def _named(target: Path, shown: Path, check: Check) -> Iterator[Target]:
+    hidden = target.parent / _hidden_name(target.parent)
+    with (
+        _removed_at_signals(hidden),
+        Target(system.open_binary(hidden, os.O_RDWR | os.O_CREAT | os.O_EXCL, FILE_MODE), shown) as file,
+    ):
+        try:
+            with file:  # Windows neither renames nor removes an open file.
+                yield file
+                os.fsync(file.fileno())
+                if target.exists():
+                    check(target)  # Again: it may have been created in the meantime.
+            os.replace(hidden, target)
+        except BaseException:
+            hidden.unlink(missing_ok=True)
+            raise
+
+
+@contextmanager
+def _removed_at_signals(path: Path) -> Iterator[None]:
+    """Removes the file before a signal ends this process."""
+
+    def end(number: int, frame: FrameType | None) -> None:
+        with suppress(OSError):  # Windows doesn't remove an open file.
+            path.unlink()
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+
+    caught = [number for number in system.fatal_signals() if signal.getsignal(number) is signal.SIG_DFL]
+    for number in caught:
+        signal.signal(number, end)
+    try:
+        yield
+    finally:
+        for number in caught:
+            signal.signal(number, signal.SIG_DFL)

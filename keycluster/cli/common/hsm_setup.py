@@ -1,0 +1,63 @@
+"""Steps in setting up an HSM cluster that `keycluster hsm` and `keycluster dev --hsm` share."""
+
+from base64 import b32encode
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_der_private_key
+
+from keycluster.cluster.environment import Entropy, Environment, TlsIdentity
+from keycluster.cluster.wire.hsm_clusters import Hsm
+from keycluster.node.hsm.tenant import (
+    Tenant,
+    certify,
+)
+from keycluster.node.hsm_link import HsmMember
+from keycluster.node.identity.pki import to_pem
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+
+
+PASSWORD_BYTES = 20
+
+
+def new_password(entropy: Entropy) -> str:
+    """32 letters and digits, which is as long as a user's password may be."""
+    return b32encode(entropy.random_bytes(PASSWORD_BYTES)).decode().lower()
+
+
+CERTIFICATE: Final = "client.pem"
+KEY: Final = "client.key"
+CA: Final = "ca.pem"
+
+
+def client_files(identity: TlsIdentity, ca: bytes) -> dict[str, bytes]:
+    """What a client is configured with, PEM, by the files' names."""
+    key = load_der_private_key(identity.private_key, None)
+    return {
+        KEY: key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()),
+        CERTIFICATE: to_pem(identity.certificate).encode(),
+        CA: to_pem(ca).encode(),
+    }
+
+
+CLIENT_NAME: Final = "kms"
+"""In the region's certificate. The HSM nodes' status and logs show it."""
+
+
+async def tell_region(
+    client: "KeyClient", tenant: Tenant, members: Sequence[HsmMember], environment: Environment, *, renew: bool = False
+) -> None:
+    """Registers the cluster for the client's account."""
+    hsms = [
+        Hsm(node_id=member.node, az=member.az, address=member.address, identity_key=member.identity_key)
+        for member in members
+    ]
+    told = await client.register_hsm_cluster(cluster_id=tenant.cluster_id, trust_anchor=tenant.ca, hsms=hsms)
+    if renew or not told.active:
+        now = environment.clock.wall()
+        certificate = certify(tenant, CLIENT_NAME, told.public_key, entropy=environment.entropy, now=now)
+        await client.register_hsm_cluster(
+            cluster_id=tenant.cluster_id, trust_anchor=tenant.ca, hsms=hsms, client_certificate=certificate
+        )

@@ -1,0 +1,157 @@
+"""Opens the tenant's folder for the officer's commands, and runs them."""
+
+import argparse
+import codecs
+import getpass
+import sys
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, BinaryIO, Final, TypeVar
+
+import trio
+
+from keycluster.cli.common.files import open_source
+from keycluster.cli.common.output import CommandFailed, Output, printable, reason
+from keycluster.cluster.environment import Disk, Environment
+from keycluster.cluster.store.errors import StoreError
+from keycluster.cluster.text import read_text
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.hsm import HsmRefusal
+from keycluster.node.config import ConfigError
+from keycluster.node.hsm.officer import Officer, OfficerFailed
+from keycluster.node.hsm.tenant import KnownCluster, Tenant, TenantMissing, open_tenant, read_known, write_known
+from keycluster.node.hsm.token.interface import TokenError
+from keycluster.node.hsm_link import LinkLost
+from keycluster.node.identity.sealing import PASSPHRASE_BYTES_MAX, SealError
+from keycluster.node.system.environment import real_environment
+
+EXPECTED: Final = (OfficerFailed, TenantMissing, SealError, StoreError, TokenError, LinkLost, ConfigError)
+PASSPHRASE_QUESTION: Final = "Passphrase of the tenant's directory"  # noqa: S105
+NOT_REACHED: Final = 1
+"""The exit status if a member doesn't know of the change yet, or doesn't serve."""
+REGIONS_TEXT: Final = (
+    "regions with a connected store learn of this within seconds. If a store is disconnected or FAILED, or a region or "
+    "member runs release 0.2.0, run `keycluster hsm register` again"
+)
+
+T = TypeVar("T")
+
+
+def read_secret(path: Path | None, question: str, *, confirm: bool = False) -> str:
+    """The first line of a file, or what is typed at the terminal or comes through standard input. Raises
+    CommandFailed."""
+    return read_secret_variants(path, question, confirm=confirm)[0]
+
+
+def read_secret_variants(path: Path | None, question: str, *, confirm: bool = False) -> list[str]:
+    """Reads like `read_secret`, and adds the line as release 0.2.0 read it, with a BOM as part of the secret."""
+    if path is not None:
+        with open_source(path) as file:
+            return _first_line(file, str(path))
+    if sys.stdin is None:
+        raise CommandFailed(f"{question}: standard input is closed")
+    if not sys.stdin.isatty():
+        return _first_line(sys.stdin.buffer, "standard input")
+    try:
+        given = getpass.getpass(f"{question}: ")
+        if confirm and getpass.getpass("Once more: ") != given:
+            raise CommandFailed("the two differ")
+    except EOFError:
+        raise CommandFailed(f"{question}: nothing was entered") from None
+    return [given]
+
+
+def _first_line(file: BinaryIO, place: str) -> list[str]:
+    line = whole = file.readline(2 * PASSPHRASE_BYTES_MAX + 8)
+    if len(line) % 2 and (line.startswith(codecs.BOM_UTF16_LE) or line[1:2] == b"\0"):
+        whole += b"\0"  # The second byte of the line feed.
+    try:
+        text = read_text(whole).partition("\n")[0] if line.strip() else ""
+    except ValueError as error:
+        raise CommandFailed(f"{place}: {error}") from None
+    if not text:
+        raise CommandFailed(f"{place} has no passphrase, password or PIN in its first line")
+    with suppress(UnicodeDecodeError):
+        return list(dict.fromkeys([text, line.decode().rstrip("\r\n")]))
+    return [text]
+
+
+def unlock_tenant(folder: Path, passphrases: Sequence[str], *, disk: Disk) -> Tenant:
+    """Opens the tenant's directory with the first passphrase that fits. Raises `TenantMissing`."""
+    for passphrase in passphrases[:-1]:
+        with suppress(TenantMissing):
+            return open_tenant(folder, passphrase.encode(), disk=disk)
+    return open_tenant(folder, passphrases[-1].encode(), disk=disk)
+
+
+def warn(text: str) -> None:
+    print(f"warning: {printable(text)}", file=sys.stderr)
+
+
+def warn_of_missing(missing: Mapping[NodeId, str]) -> None:
+    for node, why in missing.items():
+        warn(f"{node} is missing from this result: {why}")
+
+
+def unless_at(missing: Mapping[NodeId, str]) -> str:
+    """The end of a "there is no ..." message, if some members couldn't be asked."""
+    return f", unless at {', '.join(missing)}, which didn't respond" if missing else ""
+
+
+def report_change(output: Output, value: Mapping[str, Any], lines: Sequence[str], missing: Sequence[NodeId]) -> int:
+    """Prints the result of a change that all members must learn. Returns the exit status."""
+    if missing:
+        lines = [*lines, f"not yet at {', '.join(missing)}: they learn of it once they reach another member"]
+    output.result({**value, "Missing": list(missing)}, lines=[printable(line) for line in lines])
+    return NOT_REACHED if missing else 0
+
+
+def run_officer(act: Callable[[], Awaitable[T]]) -> T:
+    """Runs a command. Raises CommandFailed for all expected errors."""
+    try:
+        return trio.run(act)
+    except HsmRefusal as refusal:
+        raise CommandFailed(refusal.message or refusal.code, code=refusal.code) from None
+    except EXPECTED as error:
+        raise CommandFailed(str(error)) from None
+
+
+class OfficerSession:
+    """The opened tenant's directory. The passphrase is read once, however often `run` is called."""
+
+    def __init__(self, options: argparse.Namespace) -> None:
+        """Raises CommandFailed."""
+        self._folder: Path = options.tenant
+        self._environment = real_environment()
+        passphrases = read_secret_variants(options.passphrase_file, PASSPHRASE_QUESTION)
+        try:
+            self._tenant = unlock_tenant(self._folder, passphrases, disk=self._environment.disk)
+        except TenantMissing as error:
+            raise CommandFailed(str(error)) from None
+
+    def run(self, act: Callable[[Officer, KnownCluster, Environment], Awaitable[T]]) -> T:
+        """Runs `act`, and notes who the members are now. Raises CommandFailed."""
+        disk = self._environment.disk
+
+        async def run() -> T:
+            known = read_known(self._folder, disk=disk)
+            before = replace(known, logs=dict(known.logs))
+            officer = Officer(self._tenant, known.members, environment=self._environment)
+            try:
+                return await act(officer, known, self._environment)
+            finally:
+                known.cluster_id, known.members = self._tenant.cluster_id, officer.members
+                try:
+                    if known != before:
+                        write_known(self._folder, known, disk=disk)
+                except OSError as error:  # The command's result must not be lost over this: it may hold a secret.
+                    warn(f"the list of members in {self._folder} can't be updated: {reason(error)}")
+
+        return run_officer(run)
+
+
+def with_officer(options: argparse.Namespace, act: Callable[[Officer, KnownCluster, Environment], Awaitable[T]]) -> T:
+    """Opens the folder, runs `act`, and notes who the members are now. Raises CommandFailed."""
+    return OfficerSession(options).run(act)

@@ -1,0 +1,86 @@
+"""Lets every command take a key by its alias, though most of AWS's operations want the key's id or ARN."""
+
+import argparse
+import re
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import keycluster
+from keycluster.cli.common.connection import with_client
+from keycluster.cli.common.output import CommandFailed
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+    from keycluster.cluster.wire.operations import AliasListEntry, CustomKeyStoresListEntry
+
+KEY_HELP: Final = "key id, ARN, alias or alias ARN"
+ALIASES_PER_PAGE: Final = 100  # The most that ListAliases returns at once.
+
+T = TypeVar("T")
+
+
+def is_alias(key: str) -> bool:
+    return key.startswith("alias/") or (key.startswith("arn:") and ":alias/" in key)
+
+
+def with_key(options: argparse.Namespace, act: "Callable[[KeyClient, str], Awaitable[T]]") -> tuple[T, str]:
+    """Runs `act` with the id or ARN of the command's key. Raises CommandFailed.
+
+    Also returns the key's name for messages. It shows which key an alias stood for, because aliases move.
+    """
+
+    async def run(client: "KeyClient") -> tuple[T, str]:
+        key = await key_id_of(client, options.key)
+        name = key if key == options.key else f"{options.key} ({key.rpartition(':key/')[2]})"
+        return await act(client, key), name
+
+    return with_client(options, run)
+
+
+async def key_id_of(client: "KeyClient", key: str) -> str:
+    """The ARN of the key that an alias names. Any other name is returned unchanged, without a request.
+
+    The caller needs kms:DescribeKey on the key, or kms:ListAliases. Raises CommandFailed or KmsError.
+    """
+    if not is_alias(key):
+        return key
+    try:
+        metadata = (await client.describe_key(key_id=key)).key_metadata
+    except keycluster.errors.AccessDeniedException as denied:
+        try:
+            aliases = await all_aliases(client)
+        except keycluster.errors.AccessDeniedException:
+            aliases = []
+        for alias in aliases:
+            if key in (alias.alias_name, alias.alias_arn) and alias.target_key_id is not None:
+                return f"{alias.alias_arn.partition(':alias/')[0]}:key/{alias.target_key_id}"
+        hint = "looking up an alias needs kms:DescribeKey or kms:ListAliases; the key's id or ARN needs neither"
+        raise CommandFailed(denied.message, code=denied.code, hint=hint) from None
+    return metadata.arn or metadata.key_id
+
+
+async def all_aliases(client: "KeyClient", key_id: str | None = None) -> "list[AliasListEntry]":
+    """The aliases in the caller's account, or those of one key."""
+    aliases: list[AliasListEntry] = []
+    marker, more = None, True
+    while more:
+        page = await client.list_aliases(key_id=key_id, limit=ALIASES_PER_PAGE, marker=marker)
+        aliases += page.aliases
+        marker, more = page.next_marker, page.truncated
+    return aliases
+
+
+STORE_ID: Final = re.compile(r"cks-[0-9a-f]{17}")
+
+
+async def store_id_of(client: "KeyClient", store: str) -> str:
+    """The id of a store that is given by name or id. A name needs kms:DescribeCustomKeyStores."""
+    return store if STORE_ID.fullmatch(store) else (await find_store(client, store)).custom_key_store_id
+
+
+async def find_store(client: "KeyClient", store: str) -> "CustomKeyStoresListEntry":
+    if STORE_ID.fullmatch(store):
+        found = await client.describe_custom_key_stores(custom_key_store_id=store)
+    else:
+        found = await client.describe_custom_key_stores(custom_key_store_name=store)
+    return found.custom_key_stores[0]

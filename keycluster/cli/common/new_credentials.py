@@ -1,0 +1,173 @@
+"""Gives a new access key to its user: printed, or in a file that a program can use at once.
+
+The file is opened, and its disk space reserved, before the key is created. If the key can't be delivered all the same,
+it is revoked.
+"""
+
+import argparse
+import json
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from keycluster.cli.common.connection import endpoints_file, read_region, with_client
+from keycluster.cli.common.output import CommandFailed, Output, when
+from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+    from keycluster.cluster.wire import admin, iam
+
+SECRET_BYTES_MAX: Final = 8_192
+"""Disk space to reserve for an access key with its session token."""
+
+
+@dataclass(frozen=True, slots=True)
+class NewCredentials:
+    answer: Any
+    """The region's, for --json."""
+    access_key_id: str
+    secret_access_key: str
+    session_token: str = ""
+    """Of temporary credentials."""
+    expires: float | None = None
+    account: str = ""
+    """Empty: the account of the caller."""
+    revoke: "Callable[[KeyClient], Awaitable[object]] | None" = None
+    revoke_command: str = ""
+    """The `keycluster` command that does the same."""
+
+    @classmethod
+    def of_root(cls, response: "admin.CreateAccessKeyResponse") -> Self:
+        key = response.access_key_id
+        return cls(
+            response,
+            key,
+            response.secret_access_key,
+            account=response.account,
+            revoke=lambda client: client.deactivate_access_key(access_key_id=key),
+            revoke_command=f"access-key deactivate {key}",
+        )
+
+    @classmethod
+    def of_user(cls, response: "iam.CreateAccessKeyResponse") -> Self:
+        key, user = response.access_key.access_key_id, response.access_key.user_name
+        return cls(
+            response,
+            key,
+            response.access_key.secret_access_key,
+            revoke=lambda client: client.iam.delete_access_key(access_key_id=key, user_name=user),
+            revoke_command=f"iam access-key delete {key} --user {user}",
+        )
+
+    def __repr__(self) -> str:
+        return f"NewCredentials({self.access_key_id})"
+
+
+def add_file_options(parser: argparse.ArgumentParser) -> None:
+    files = parser.add_mutually_exclusive_group()
+    files.add_argument(
+        "--save",
+        type=Path,
+        metavar="FILE",
+        help="write it into a new endpoints file (0600) instead of printing it",
+    )
+    files.add_argument(
+        "--save-env",
+        type=Path,
+        metavar="FILE",
+        help="the same as environment variables, by which AWS's SDKs and tools find region and key",
+    )
+
+
+def hand_over(options: argparse.Namespace, output: Output, create: Callable[[], NewCredentials]) -> None:
+    """Calls `create`, and prints or saves the new access key as the options say, or else revokes it."""
+    path: Path | None = options.save or options.save_env
+    with uninterrupted():
+        if path is None:
+            _print(options, output, create)
+        else:
+            _save(path, options, output, create)
+
+
+def _print(options: argparse.Namespace, output: Output, create: Callable[[], NewCredentials]) -> None:
+    check_stdout()
+    made = create()
+    lines = [f"access key id:     {made.access_key_id}", f"secret access key: {made.secret_access_key}"]
+    if made.session_token:
+        lines += [f"session token:     {made.session_token}", f"good until:        {when(made.expires)}"]
+    with _delivering(made, options):
+        output.result(made.answer, lines=lines)
+
+
+def _save(path: Path, options: argparse.Namespace, output: Output, create: Callable[[], NewCredentials]) -> None:
+    from keycluster.cli.common.file_kinds import FileKind
+    from keycluster.cli.common.files import written
+
+    render = _endpoints if options.save else _variables
+    size = len(render(NewCredentials(None, "", ""), options)) + SECRET_BYTES_MAX  # Raises now what it would raise then.
+    with ExitStack() as delivery, written(path, replaces=FileKind.EMPTY, reserve=size) as file:
+        made = create()
+        delivery.enter_context(_delivering(made, options))  # It also covers the sync and the naming of the file.
+        file.write(render(made, options).encode())
+    summary = {"AccessKeyId": made.access_key_id, "Endpoints" if options.save else "Variables": str(path)}
+    about = f" of account {made.account}" if made.account else ""
+    if made.expires is not None:
+        about = f", good until {when(made.expires)}"
+    output.result(summary, lines=[f"access key {made.access_key_id}{about}: {path}"])
+
+
+def _delivering(made: NewCredentials, options: argparse.Namespace) -> AbstractContextManager[None]:
+    def revoke() -> None:
+        if made.revoke is None:
+            raise CommandFailed("this command can't")
+        with_client(options, made.revoke)
+
+    remedies = [f"revoke it with `keycluster {made.revoke_command}`"] if made.revoke_command else []
+    if made.expires is not None:
+        remedies.append(f"it expires at {when(made.expires)}")
+    return revoked_unless_delivered(f"access key {made.access_key_id}", revoke, by_hand="; ".join(remedies))
+
+
+def _endpoints(made: NewCredentials, options: argparse.Namespace) -> str:
+    """An endpoints file with the addresses in the command's own, and the new access key."""
+    from keycluster.client.endpoints import read_json
+
+    path = endpoints_file(options)
+    ca_file = Path(read_region(path, None).ca_file).absolute()
+    is_beside = ca_file.parent == options.save.absolute().parent
+    own = read_json(path)
+    content = {
+        "regions": own["regions"],
+        "account": made.account or own.get("account"),
+        "access_key_id": made.access_key_id,
+        "secret_access_key": made.secret_access_key,
+        "session_token": made.session_token,
+        "expires": made.expires,
+        "ca_file": ca_file.name if is_beside else str(ca_file),
+    }
+    return json.dumps({name: value for name, value in content.items() if value}, indent=2) + "\n"
+
+
+def _variables(made: NewCredentials, options: argparse.Namespace) -> str:
+    """Lines that shells, systemd and `docker --env-file` read alike."""
+    from keycluster.client.endpoints import read_json
+
+    path = endpoints_file(options)
+    region = read_region(path, options.region)
+    addresses = [node.get("aws") for node in read_json(path)["regions"][region.region]["nodes"]]
+    address = next(filter(None, addresses), None)
+    if address is None:
+        raise CommandFailed(f"{path} has no node's address for the AWS API")
+    variables = {
+        "AWS_ACCESS_KEY_ID": made.access_key_id,
+        "AWS_SECRET_ACCESS_KEY": made.secret_access_key,
+        "AWS_SESSION_TOKEN": made.session_token,
+        "AWS_REGION": region.region,
+        "AWS_DEFAULT_REGION": region.region,
+        "AWS_ENDPOINT_URL": address,
+        "AWS_CA_BUNDLE": str(Path(region.ca_file).absolute()) if address.startswith("https:") else "",
+    }
+    return "".join(f"{name}={value}\n" for name, value in variables.items() if value)

@@ -1,0 +1,171 @@
+"""`keycluster node`: runs one node in this process, until a signal stops it or it must not go on.
+
+The node is opened first, with blocking calls that need the seal; then the event loop starts. A node that must not serve
+(damaged or rolled-back store, removed from the region, wrong seal) ends with one line and status 1. The region goes on
+without it. Faults that a restart may fix have other statuses (`exit_status.py`).
+"""
+
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from functools import partial
+from importlib.metadata import version
+from typing import Final, cast
+
+import structlog
+import trio
+
+from keycluster.cli.common.output import CommandFailed, reason
+from keycluster.cli.common.server_process import SWITCH_S, Logging, run_until_signal, spare_collector
+from keycluster.cluster.environment import Environment, FolderInUse, ObjectStoreUnfit
+from keycluster.cluster.invariant import InvariantBroken
+from keycluster.cluster.replica import StateDiverged
+from keycluster.cluster.store.errors import StoreError
+from keycluster.cluster.wire.struct_types import learn_struct_types
+from keycluster.cluster.witness import RolledBack
+from keycluster.node.actors import describe
+from keycluster.node.api import IS_COMPILED
+from keycluster.node.config import NodeConfig
+from keycluster.node.consensus.peers import RejectedByPeer
+from keycluster.node.data_directory import Stores, holds_node, lock_data, open_stores
+from keycluster.node.identity.seal_source import open_seal, seal_warning
+from keycluster.node.identity.sealing import NodeSecrets, Seal, SealError, open_secrets
+from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX
+from keycluster.node.run import Node
+from keycluster.node.system.children import RealChildren, outlive_children
+from keycluster.node.system.hardening import Hardening
+from keycluster.node.system.network import RealNetwork
+from keycluster.node.system.resources import usable_cores, usable_memory
+from keycluster.node.system.row_sums import sum_on_all_cores
+
+REQUEST_SERVER_MODULE: Final = "keycluster.cli.request_server_process"
+CACHE_PART: Final = 8
+CACHE_BYTES_DEFAULT_MAX: Final = 1 << 30
+PROCESSES_DEFAULT_MAX: Final = 4
+PROCESS_MEMORY: Final = 512 << 20
+"""By default a node has no more processes than its memory has of these. Each takes 80 MiB, and its cache."""
+
+STOPPED_BY = (StoreError, RolledBack, StateDiverged, RejectedByPeer, InvariantBroken, OSError)
+"""The errors that may end a node and whose text helps an operator. Any other one is a bug and shows its traceback."""
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class OpenDataDirectory:
+    """A stopped node's data folder, locked, unsealed and verified."""
+
+    seal: Seal
+    secrets: NodeSecrets
+    stores: Stores
+    close: Callable[[], None]
+
+
+def open_node(
+    config: NodeConfig, *, environment: Environment, hardening: Hardening, logging: Logging | None = None
+) -> tuple[Node, Callable[[], None]]:
+    """A node that isn't running yet, and the function that closes it. Blocking. Raises CommandFailed.
+
+    `logging`: for its request servers. Without it the node is one process.
+    """
+    sys.setswitchinterval(SWITCH_S)
+    with ExitStack() as opened:
+        folder = open_folder(config, environment=environment)
+        opened.callback(folder.close)
+        memory, processes = usable_memory(), 1
+        if logging is not None and sys.maxsize > 1 << 32:  # The words that they share must be written in one piece.
+            processes = config.processes or default_processes(usable_cores(), memory)
+            children = _children(config, environment, logging)
+            opened.callback(children.close)
+            environment = replace(environment, children=children)
+        cache_bytes = config.cache_bytes or processes * default_cache_bytes(memory // processes)
+        try:
+            node = Node(
+                replace(config, cache_bytes=cache_bytes, processes=processes),
+                environment=environment,
+                secrets=folder.secrets,
+                seal=folder.seal,
+                stores=folder.stores,
+                hardening=replace(hardening, seal_warning=seal_warning(config)),
+            )
+        except (SealError, StoreError, ObjectStoreUnfit) as error:
+            raise CommandFailed(str(error)) from None
+        return node, opened.pop_all().close
+
+
+def _children(config: NodeConfig, environment: Environment, logging: Logging) -> RealChildren:
+    python = [sys.executable, "-P", "-m", REQUEST_SERVER_MODULE]  # -P: nothing from the working folder.
+    command = [*python, version("keycluster"), logging.level, "json" if logging.json else "text"]
+    return RealChildren(command, data=config.data, network=cast(RealNetwork, environment.network), log=logging.file)
+
+
+def default_processes(cores: int, memory: int) -> int:
+    """For a node that may take so many cores and so much memory."""
+    return max(1, min(cores, memory // PROCESS_MEMORY, PROCESSES_DEFAULT_MAX))
+
+
+def default_cache_bytes(memory: int) -> int:
+    """For a process that may take so much memory. The cache grows only as keys are used."""
+    return max(CACHE_BYTES_MAX, min(memory // CACHE_PART, CACHE_BYTES_DEFAULT_MAX))
+
+
+def open_folder(config: NodeConfig, *, environment: Environment) -> OpenDataDirectory:
+    """Opens the node's folder; the caller closes it. Blocking. Raises CommandFailed."""
+    learn_struct_types()
+    if not holds_node(config.data, environment.disk):
+        raise CommandFailed(f"{config.data} holds no node yet", hint="run `keycluster init`, or `keycluster join`")
+    try:
+        unlock = lock_data(config.data, environment.disk)
+    except PermissionError as error:
+        raise CommandFailed(reason(error), hint="run the node as the user that ran `init` or `join`") from None
+    except OSError as error:
+        raise CommandFailed(reason(error)) from None
+    except FolderInUse as error:
+        raise CommandFailed(str(error)) from None
+    try:
+        outlive_children(config.data)
+        seal = open_seal(config, disk=environment.disk)
+        secrets = open_secrets(seal, region=config.region, node=config.node, data=config.data, disk=environment.disk)
+        on_all_cores = partial(sum_on_all_cores, environment.helpers)
+        stores = open_stores(config, secrets, environment=environment, sum_elsewhere=on_all_cores)
+    except (SealError, StoreError, FolderInUse) as error:
+        unlock()
+        raise CommandFailed(str(error)) from None
+    except BaseException:
+        unlock()
+        raise
+
+    def close() -> None:
+        stores.log.close()
+        stores.state.close()
+        unlock()
+
+    return OpenDataDirectory(seal, secrets, stores, close)
+
+
+async def run_node(node: Node) -> None:
+    """Runs the node until SIGINT or SIGTERM. Raises CommandFailed if it must not go on."""
+    log.info("node starts", release=version("keycluster"), compiled=IS_COMPILED)
+    try:
+        await run_until_signal(node, node.member.consensus.may_serve)
+    except BaseExceptionGroup as group:
+        raise failure_of(node, group) from None
+
+
+def failure_of(node: Node, group: BaseExceptionGroup[BaseException]) -> CommandFailed:
+    """The errors in `STOPPED_BY` as one CommandFailed. Raises the group itself if it has any other error."""
+    expected, others = group.split(STOPPED_BY)
+    if others is not None or expected is None:
+        raise group
+    return CommandFailed(f"node {node.config.node} stops: {describe(expected)}")
+
+
+def run_node_process(config: NodeConfig, *, environment: Environment, hardening: Hardening, logging: Logging) -> None:
+    """Opens, runs and closes the node. Blocks until it ends. Raises CommandFailed."""
+    node, close = open_node(config, environment=environment, hardening=hardening, logging=logging)
+    try:
+        spare_collector()
+        trio.run(run_node, node)
+    finally:
+        close()

@@ -1,0 +1,46 @@
+"""First steps of commands that work on a node: harden the process, load the configuration, check ownership."""
+
+import argparse
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from keycluster.cli.common.output import CommandFailed
+
+if TYPE_CHECKING:
+    from keycluster.cluster.environment import Environment
+    from keycluster.node.config import NodeConfig
+    from keycluster.node.system.hardening import Hardening
+
+
+DEFAULT_ACCOUNT = "123456789012"
+
+
+def hardened() -> "Hardening":
+    """Protects this process before it has secrets. Raises CommandFailed."""
+    from keycluster.node.system.hardening import (  # Before the import of any module that handles secrets.
+        HardeningRefused,
+        harden,
+    )
+
+    try:
+        return harden()
+    except HardeningRefused as refused:
+        raise CommandFailed(str(refused)) from None
+
+
+def config_and_environment(options: argparse.Namespace) -> "tuple[NodeConfig, Environment]":
+    """The configuration that --config names. Raises CommandFailed."""
+    from keycluster.node.config import ConfigError, load_config
+    from keycluster.node.system.environment import real_environment
+
+    try:
+        return load_config(options.config), real_environment()
+    except ConfigError as error:
+        raise CommandFailed(str(error)) from None
+
+
+def check_owner(data: Path) -> None:
+    """For commands that write into a node's data folder. Raises CommandFailed if it is another user's."""
+    if data.exists() and data.stat().st_uid != os.geteuid():
+        raise CommandFailed(f"run this as the user who owns {data}: the node couldn't read your files")

@@ -1,0 +1,191 @@
+"""Hands out the shares of a new recovery key, and asks for them when a backup is to be opened.
+
+Shares are printed at a terminal, or written to files that the user names. They never go to where a terminal isn't: all
+of them together, in some log, would be the recovery key.
+"""
+
+import argparse
+import os
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from keycluster.cli.common.output import CommandFailed, printable
+from keycluster.cli.common.text_files import ascii_content, input_lines, read_bytes
+
+if TYPE_CHECKING:
+    from keycluster.cli.common.share_input import ShareCollector
+    from keycluster.cluster.environment import Entropy
+    from keycluster.node.identity.recovery_key import NewRecoveryKey, OpenRecoveryKey
+
+DEFAULT_SHARES: Final = (3, 5)
+WORDS_IN_LINE: Final = 6
+INPUT_BYTES_MAX: Final = 262_144  # A share with its heading has about 1,200 in UTF-16.
+CLEARED: Final = "\x1b[H\x1b[2J\x1b[3J"
+"""Clears a terminal, with what scrolled out of it."""
+
+
+def add_share_options(parser: argparse.ArgumentParser) -> None:
+    """How many shares a new recovery key has, and where they go."""
+    threshold, count = DEFAULT_SHARES
+    parser.add_argument(
+        "--shares",
+        type=_numbers,
+        default=DEFAULT_SHARES,
+        metavar="M/N",
+        help=f"any M of N shares give the recovery key (default: {threshold}/{count})",
+    )
+    parser.add_argument(
+        "--shares-to",
+        type=Path,
+        metavar="DIR",
+        help="write each share into a file of its own (0600) in this new folder, instead of printing it",
+    )
+
+
+def add_asking_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--shares-file",
+        type=Path,
+        action="append",
+        default=[],
+        metavar="FILE",
+        help="a file with a share; may be given several times (default: they are asked for)",
+    )
+
+
+def new_recovery_key(options: argparse.Namespace, region: str, entropy: "Entropy") -> "NewRecoveryKey":
+    """Makes a recovery key whose shares go where the options say. Raises CommandFailed."""
+    from keycluster.node.identity.recovery_key import (
+        SECRET_BYTES,
+        NewRecoveryKey,
+        derive_recovery_key,
+        recovery_key_id,
+    )
+    from keycluster.node.identity.recovery_shares import split_secret
+
+    threshold, count = options.shares
+    secret = entropy.random_bytes(SECRET_BYTES)
+    try:
+        shares = split_secret(secret, threshold=threshold, count=count)
+    except ValueError as error:
+        raise CommandFailed(f"--shares: {error}", status=2) from None
+    key = derive_recovery_key(secret).for_nodes
+    name = f"recovery key {recovery_key_id(key.public_key)} of region {region}"
+
+    def hand_out() -> None:
+        texts = [
+            f"share {number} of {count} of {name}; any {threshold} open its backups\n\n{_in_lines(share)}\n"
+            for number, share in enumerate(shares, start=1)
+        ]
+        if options.shares_to is None:
+            _print_shares(texts)
+        else:
+            _write_shares(texts, options.shares_to)
+
+    return NewRecoveryKey(key, hand_out)
+
+
+def can_hand_out(options: argparse.Namespace, *, json: bool) -> bool:
+    """Whether there is somebody, or a folder, to give the shares to."""
+    return options.shares_to is not None or (not json and sys.stdout is not None and sys.stdout.isatty())
+
+
+def ask_for_recovery_key(files: "list[Path]", wanted: str) -> "OpenRecoveryKey":
+    """The recovery key from its shares: from files, the terminal or the lines of standard input.
+
+    `wanted`: the id of the key that opens what shall be opened. Raises CommandFailed.
+    """
+    from keycluster.cli.common.share_input import ShareCollector
+    from keycluster.node.identity.recovery_shares import ShareOfOtherSet, ShareRefused
+
+    collector = ShareCollector(wanted)
+    at_terminal = not files and sys.stdin is not None and sys.stdin.isatty()
+    if at_terminal:
+        print(f"The backup opens with the shares of recovery key {wanted}.", file=sys.stderr)
+    problems: list[str] = []
+    for where, text in _from_files(files, problems) if files else _from_input(collector, at_terminal=at_terminal):
+        try:
+            key = collector.add(text)
+        except ShareRefused as refusal:
+            if not at_terminal:
+                problems.append(f"{where}: {refusal}")
+            else:
+                advice = "both are kept" if isinstance(refusal, ShareOfOtherSet) else "type the share again"
+                print(f"{refusal}; {advice}", file=sys.stderr)
+            continue
+        if key is not None:
+            for problem in problems:
+                print(f"keycluster: ignored {printable(problem)}", file=sys.stderr)
+            return key
+    shares = collector.largest
+    if shares.needed is not None:
+        problems.append(f"{shares.needed} shares are needed, and there are {shares.count}")
+    raise CommandFailed("; ".join(problems) or "no share was given")
+
+
+def _from_files(files: "list[Path]", problems: list[str]) -> Iterator[tuple[str, str]]:
+    """Each share's file and text. Adds files without a share to `problems`."""
+    from keycluster.cli.common.share_input import ShareSplitter
+
+    for path in files:
+        try:
+            content = read_bytes(path, "recovery shares", bytes_max=INPUT_BYTES_MAX)
+        except CommandFailed as failure:
+            problems.append(failure.message)
+            continue
+        texts = list(ShareSplitter().split(ascii_content(content).splitlines()))
+        if not texts:
+            problems.append(f"{path}: there is no share in it")
+        yield from ((str(path), text) for text in texts)
+
+
+def _from_input(collector: "ShareCollector", *, at_terminal: bool) -> Iterator[tuple[str, str]]:
+    """Each share's number and text, from standard input."""
+    from keycluster.cli.common.share_input import ShareSplitter
+
+    splitter, lines = ShareSplitter(), input_lines(bytes_max=INPUT_BYTES_MAX)
+
+    def ask() -> str:
+        if at_terminal:
+            shares = collector.largest
+            of = f" of {shares.needed}" if shares.needed else ""
+            print(
+                f"share {shares.count + 1}{of}, word {splitter.word_count + 1}: ", end="", file=sys.stderr, flush=True
+            )
+        return next(lines, "")
+
+    for number, text in enumerate(splitter.split(iter(ask, "")), start=1):
+        if at_terminal:  # The next person at this terminal must not see this share.
+            print(CLEARED, end="", file=sys.stderr, flush=True)
+        yield f"share {number}", text
+
+
+def _print_shares(texts: list[str]) -> None:
+    print("Write down each share, and give each to another person. They are shown only now:\n")
+    for text in texts:
+        print(text)
+    sys.stdout.flush()
+
+
+def _write_shares(texts: list[str], folder: Path) -> None:
+    from keycluster.cli.common.files import write_new_files
+
+    if os.path.lexists(folder):
+        raise CommandFailed(f"{folder} exists", hint="shares are only written into a new folder")
+    write_new_files(folder, {f"share-{number}.txt": text.encode() for number, text in enumerate(texts, start=1)})
+
+
+def _in_lines(share: str) -> str:
+    words = [f"{number:2} {word:<10}" for number, word in enumerate(share.split(), start=1)]
+    lines = (words[at : at + WORDS_IN_LINE] for at in range(0, len(words), WORDS_IN_LINE))
+    return "\n".join("  ".join(line).rstrip() for line in lines)
+
+
+def _numbers(text: str) -> tuple[int, int]:
+    found = re.fullmatch(r"(\d{1,2})/(\d{1,2})", text, re.ASCII)
+    if found is None:
+        raise argparse.ArgumentTypeError(f"two numbers as in 3/5, not {text[:20]!r}")
+    return int(found[1]), int(found[2])

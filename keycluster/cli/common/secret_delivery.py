@@ -1,0 +1,83 @@
+"""Ensures that a new secret either reaches its user or is revoked: on a full disk, a closed stdout, or Ctrl-C."""
+
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from types import FrameType
+
+from keycluster.cli.common.output import CommandFailed, reason
+from keycluster.client import system
+
+
+def check_stdout() -> None:
+    """Raises CommandFailed if standard output is closed. Python would discard what is printed, without an error."""
+    if sys.stdout is None:
+        raise CommandFailed("standard output is closed, so the new secret couldn't be shown: nothing was created")
+
+
+@contextmanager
+def uninterrupted() -> Iterator[None]:
+    """Postpones Ctrl-C, SIGTERM and SIGHUP until the block ends. A second signal stops the process immediately.
+
+    Wrap the creation of a secret and its delivery in it: a request that is cancelled midway may still take effect.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    received: list[int] = []
+    before = {number: signal.getsignal(number) for number in system.stop_signals()}
+    before = {number: handler for number, handler in before.items() if handler not in (None, signal.SIG_IGN)}
+
+    def postpone(number: int, frame: FrameType | None) -> None:
+        if received:
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+        received.append(number)
+        with suppress(OSError):  # Not `print`: this may interrupt one.
+            os.write(2, b"keycluster: finishing first, so that no secret is lost; a second signal stops immediately\n")
+
+    for number in before:
+        signal.signal(number, postpone)
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+    if received:  # Not after an error: its message says what became of the secret.
+        signal.raise_signal(received[0])
+
+
+@contextmanager
+def revoked_unless_delivered(what: str, revoke: Callable[[], object], *, by_hand: str) -> Iterator[None]:
+    """Calls `revoke` if the block, which prints or saves a new secret, fails. Raises CommandFailed that says both.
+
+    `what` names the secret without revealing it. `by_hand` says how to revoke it if `revoke` fails too.
+    """
+    try:
+        yield
+        if sys.stdout is not None:
+            sys.stdout.flush()
+    except (OSError, CommandFailed) as error:
+        cause = reason(error) if isinstance(error, OSError) else error.message
+        if isinstance(error, OSError) and error.filename is None:
+            cause = f"standard output: {cause}"
+            _discard_stdout()
+        try:
+            revoke()
+        except (OSError, CommandFailed) as failure:
+            message = f"{cause}; {what} wasn't delivered and is STILL VALID: revoking it failed ({failure})"
+            raise CommandFailed(message, hint=by_hand) from None
+        raise CommandFailed(f"{cause}; {what} wasn't delivered and has been revoked") from None
+    except BaseException:
+        with suppress(OSError, CommandFailed):
+            revoke()
+        raise
+
+
+def _discard_stdout() -> None:
+    """Keeps Python from writing the buffered secret at exit, which would fail again."""
+    with suppress(OSError, ValueError, AttributeError), open(os.devnull, "wb") as null:
+        os.dup2(null.fileno(), sys.stdout.fileno())

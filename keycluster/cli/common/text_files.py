@@ -1,0 +1,86 @@
+"""The one reader for the text files that commands take: UTF-8 or UTF-16, with or without a BOM, with any line ends.
+
+Binary input (plaintexts, messages, key files) doesn't come here: `files.open_source` opens it unchanged.
+"""
+
+import codecs
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from keycluster.cli.common.output import CommandFailed
+from keycluster.cluster.text import read_text
+
+BYTES_MAX: Final = 1 << 20
+STANDARD_INPUT: Final = "standard input"
+
+
+class TooLong(CommandFailed):
+    """The input has more bytes than its limit."""
+
+
+def read_text_file(path: Path | None, what: str, *, bytes_max: int = BYTES_MAX) -> str:
+    """The text of a file, or of standard input if `path` is None, with `\\n` line ends and without a BOM.
+
+    `what` names the expected content in errors, as in "a policy". Raises CommandFailed, also for an empty file.
+    """
+    content = read_bytes(path, what, bytes_max=bytes_max)
+    try:
+        return read_text(content)
+    except ValueError as error:
+        raise CommandFailed(f"{path or STANDARD_INPUT}: {error}") from None
+
+
+def read_bytes(path: Path | None, what: str, *, bytes_max: int = BYTES_MAX) -> bytes:
+    """The bytes of a small file that may be text or binary, such as PEM or DER. Raises CommandFailed."""
+    name = path or STANDARD_INPUT
+    try:
+        if path is not None:
+            with path.open("rb") as file:
+                content = file.read(bytes_max + 1)
+        elif sys.stdin is None:
+            raise CommandFailed(f"{name} is closed")
+        else:
+            content = sys.stdin.buffer.read(bytes_max + 1)
+    except OSError as error:
+        raise CommandFailed(f"{name}: {error.strerror}") from None
+    if len(content) > bytes_max:
+        raise TooLong(f"{name} is too long for {what}: it has more than {bytes_max:,} bytes")
+    return content
+
+
+def input_lines(*, bytes_max: int = BYTES_MAX) -> Iterator[str]:
+    """The lines of standard input, decoded like a file. Raises CommandFailed.
+
+    Nothing is read beyond the line that was asked for, because the next one may be the passphrase of a seal. The
+    encoding may change from line to line, as in `cat FILE FILE`.
+    """
+    if sys.stdin is None:
+        raise CommandFailed(f"{STANDARD_INPUT} is closed")
+    left, is_little_endian = bytes_max, False
+    while line := _read_line(left + 1):
+        if len(line) > 1:
+            is_little_endian = line.startswith(codecs.BOM_UTF16_LE) or line[1] == 0 != line[0]
+        if is_little_endian and line.endswith(b"\n"):
+            line += os.read(0, 1)  # The second byte of the line feed.
+        left -= len(line)
+        if left < 0:
+            raise TooLong(f"{STANDARD_INPUT} is too long: it has more than {bytes_max:,} bytes")
+        yield ascii_content(line)
+
+
+def ascii_content(content: bytes) -> str:
+    """Decodes text of which only the ASCII characters matter, so that a note in a legacy code page does no harm."""
+    try:
+        return read_text(content)
+    except ValueError:
+        return content.decode(errors="replace")
+
+
+def _read_line(bytes_max: int) -> bytes:
+    line = bytearray()
+    while len(line) < bytes_max and not line.endswith(b"\n") and (byte := os.read(0, 1)):
+        line += byte
+    return bytes(line)

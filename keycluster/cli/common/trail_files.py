@@ -1,0 +1,152 @@
+"""What the commands that read the audit trail's delivered files have in common."""
+
+import argparse
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from keycluster.cli.common.output import CommandFailed, Output, reason
+from keycluster.cli.common.progress import Show, file_progress
+
+if TYPE_CHECKING:
+    from keycluster.cluster.environment import Bucket
+    from keycluster.node.audit_tools.reading.files import TrailFile
+    from keycluster.node.audit_tools.reading.sources import Source
+
+ACCOUNT: Final = re.compile("[0-9]{12}")
+MISTAKEN: Final = 2
+"""The exit status if the place is wrong, or can't be reached as it should."""
+SHOWN_EVERY: Final = 500
+"""So many files: showing takes longer than listing."""
+
+
+def add_places(parser: argparse.ArgumentParser) -> None:
+    """Adds the argument that says where the files are."""
+    parser.add_argument(
+        "places",
+        nargs="+",
+        type=parse_place,
+        metavar="PLACE",
+        help="where the trail is: the folder of a node or of a `keycluster dev` region, a copy of its files, or "
+        "s3://BUCKET[/PREFIX]; several are read as one",
+    )
+
+
+def parse_place(text: str) -> "Path | Bucket":
+    """Parses a folder or a bucket on the command line."""
+    from keycluster.node.config import ConfigError, parse_objects
+
+    try:
+        parsed = parse_objects("", text, Path())
+    except ConfigError:
+        raise argparse.ArgumentTypeError(f"neither a folder nor s3://BUCKET[/PREFIX]: {text[:100]!r}") from None
+    return Path(text) if isinstance(parsed, Path) else parsed
+
+
+@contextmanager
+def open_sources(places: "Sequence[Path | Bucket]") -> "Iterator[list[Source]]":
+    """Where the files are. Raises CommandFailed if one of the places has no trail: an empty answer would mislead."""
+    from keycluster.node.audit_tools.reading.sources import SourceFailed, folders_in
+
+    found: list[Source] = []
+    for folder in (place for place in places if isinstance(place, Path)):
+        roots = folders_in(folder)
+        if not roots:
+            raise _no_trail(folder) if folder.is_dir() else CommandFailed(f"{folder} is no folder", status=MISTAKEN)
+        found += (root for root in roots if root not in found)
+    buckets = [place for place in places if not isinstance(place, Path)]
+    try:
+        with _open_buckets(buckets) if buckets else nullcontext(()) as others:
+            yield [*found, *others]
+    except SourceFailed as failure:
+        raise CommandFailed(str(failure)) from None
+
+
+@contextmanager
+def _open_buckets(buckets: "Sequence[Bucket]") -> "Iterator[list[Source]]":
+    from keycluster.cluster.environment import ObjectStoreUnfit
+    from keycluster.node.audit_tools.reading.buckets import BucketSource, event_loop
+    from keycluster.node.audit_tools.reading.sources import ROOT
+    from keycluster.node.system.environment import read_bucket
+
+    try:
+        readers = [read_bucket(bucket) for bucket in buckets]
+    except ObjectStoreUnfit as error:
+        raise CommandFailed(str(error), status=MISTAKEN) from None
+    with event_loop() as loop:
+        found: list[Source] = [BucketSource(reader, loop) for reader in readers]
+        for bucket, source in zip(buckets, found, strict=True):
+            try:
+                has_trail = any(source.folders([ROOT]))
+            except OSError as error:
+                is_denied = error.strerror == "AccessDenied"
+                hint = "reading a trail needs s3:ListBucket and s3:GetObject" if is_denied else ""
+                raise CommandFailed(f"{bucket}: {error.strerror}", hint=hint, status=MISTAKEN) from None
+            if not has_trail:
+                raise _no_trail(bucket)
+        yield found
+
+
+def _no_trail(place: "Path | Bucket") -> CommandFailed:
+    hint = "AWSLogs/ is expected in it. A node delivers its first files within a few minutes"
+    return CommandFailed(f"{place} has no audit trail", hint=hint, status=MISTAKEN)
+
+
+@contextmanager
+def listing() -> "Iterator[Callable[[int], object]]":
+    """For the listing of files: a progress bar, which takes how many there are so far, and the exit status."""
+    try:
+        with file_progress("listing", None, prints=False) as show:
+            yield lambda count: None if count % SHOWN_EVERY else show(count)
+    except OSError as error:
+        raise CommandFailed(reason(error), status=MISTAKEN) from None
+
+
+class ReadProgress:
+    """Shows how the reading of files goes on, and remembers those that can't be read."""
+
+    def __init__(self, show: Show) -> None:
+        self.unreadable: dict[str, str] = {}
+        """For each such file, why."""
+        self._show = show
+        self._done = 0
+
+    def reads(self, file: "TrailFile") -> None:
+        self._show(self._done)
+        self._done += 1
+
+    def cannot_read(self, file: "TrailFile", why: str) -> None:
+        self.unreadable[file.place] = why
+
+    def report(self, output: Output) -> int:
+        """Prints a line for each file that can't be read. Returns the command's exit status."""
+        for place, why in self.unreadable.items():
+            output.error(CommandFailed(f"{place}: {why}"))
+        return 1 if self.unreadable else 0
+
+
+@contextmanager
+def readings(count: int, *, prints: bool = False) -> Iterator[ReadProgress]:
+    """With a progress bar over so many files. `prints`: as in `file_progress`."""
+    with file_progress("reading", count, prints=prints) as show:
+        yield ReadProgress(show)
+
+
+def account(text: str) -> str:
+    """Parses an account on the command line."""
+    if not ACCOUNT.fullmatch(text):
+        raise argparse.ArgumentTypeError("twelve digits")
+    return text
+
+
+def word(text: str) -> str:
+    """Parses a text to look for. No record has what isn't valid Unicode."""
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise argparse.ArgumentTypeError("not valid text") from None
+    if not text:
+        raise argparse.ArgumentTypeError("empty")
+    return text

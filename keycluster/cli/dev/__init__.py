@@ -1,0 +1,1 @@
+"""`keycluster dev`: regions on one machine, for development."""

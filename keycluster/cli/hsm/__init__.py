@@ -1,0 +1,1 @@
+"""Commands for dedicated HSMs and custom key stores."""

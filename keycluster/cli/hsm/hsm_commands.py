@@ -1,0 +1,225 @@
+"""The tenant's commands for dedicated HSMs: `keycluster hsm …`.
+
+All but `hsm node` are the officer's. They need the tenant's folder and its pass phrase, and may run on any machine that
+reaches the members; `init`, `join` and `renew` run on the member's.
+"""
+
+import argparse
+import signal
+from collections.abc import Callable
+from importlib import import_module
+from pathlib import Path
+from typing import Final
+
+from keycluster.cli.common.connection import add_connection_options
+from keycluster.cli.common.node_setup import hardened
+from keycluster.cli.common.output import Output
+
+DESCRIPTION: Final = (
+    "Dedicated HSM nodes: one tenant's keys, in two or more AZs, closed to the region's operator. docs/hsm.md has the "
+    "ceremony."
+)
+NODE_DESCRIPTION: Final = (
+    "Runs an HSM node that `hsm init` or `hsm join` made, until SIGINT or SIGTERM. It serves once another member has "
+    "told it what it missed."
+)
+INIT_DESCRIPTION: Final = (
+    "Makes a cluster: the tenant's folder with its CA, the first member in its data folder, and the user kmsuser, "
+    "whose password is printed once. What was cut off goes on when it is called again."
+)
+JOIN_DESCRIPTION: Final = (
+    "Makes another member in its data folder, through one that serves. What was cut off goes on when called again. A "
+    "member whose address has changed in the configuration moves there."
+)
+REMOVE_DESCRIPTION: Final = (
+    "Removes a member permanently, once the other members have all its keys, KMIP objects, deletions and revocations. "
+    "It destroys its keys now, or when it next reaches another member. A member that nobody reaches counts as lost."
+)
+RENEW_DESCRIPTION: Final = (
+    "Gives a stopped member a new certificate for the addresses in its configuration, and announces a changed address "
+    "to the other members. With PIN files, it also stores the token's changed PINs."
+)
+REGISTER_DESCRIPTION: Final = (
+    "Registers the cluster for an account of a region, or tells the region who the members are now. Then the account "
+    "can make a custom key store with it: aws kms create-custom-key-store."
+)
+ZEROISE_DESCRIPTION: Final = (
+    "Destroys all keys in all members that can be reached, for ever, and all that was encrypted with them."
+)
+KMIP_CLIENT_DESCRIPTION: Final = (
+    "Issues a certificate for a KMIP client, with a new key or for the key in a CSR, as PEM files. To renew one, issue "
+    "another under the same name, and revoke the old one with `hsm kmip-certs revoke`."
+)
+
+Run = Callable[[argparse.Namespace, Output], int | None]
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds these commands to the command line."""
+    parser = commands.add_parser("hsm", help="dedicated HSM nodes and their officer", description=DESCRIPTION)
+    group = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
+    _add_node(group)
+    for name, help_text, description, run in (
+        ("init", "make a cluster and its first member", INIT_DESCRIPTION, _later("ceremony", "init")),
+        ("join", "make another member", JOIN_DESCRIPTION, _later("ceremony", "join")),
+        ("renew", "renew a member's certificate, or move it", RENEW_DESCRIPTION, _later("ceremony", "renew")),
+    ):
+        command = _officers(group, name, help_text, run, description=description)
+        _add_config(command)
+        for flag, whose in (("--so-pin-file", "security officer's"), ("--user-pin-file", "user's")):
+            command.add_argument(
+                flag, type=Path, metavar="FILE", help=f"the {whose} PIN of a PKCS #11 token that you have initialised"
+            )
+    remove = _officers(
+        group, "remove", "remove a member for ever", _later("officer", "remove"), description=REMOVE_DESCRIPTION
+    )
+    remove.add_argument("node", metavar="NODE")
+    remove.add_argument("--force", action="store_true", help="don't compare its records: what only it has is destroyed")
+    _officers(group, "status", "how every member is", _later("officer", "status"))
+    _add_users(group)
+    _add_keys(group)
+    register = _officers(
+        group,
+        "register",
+        "tell a region of the cluster",
+        _later("register", "register"),
+        description=REGISTER_DESCRIPTION,
+    )
+    add_connection_options(register)
+    register.add_argument("--renew", action="store_true", help="also give the region a new client certificate")
+    client = _officers(
+        group,
+        "kmip-client",
+        "certify a client of KMIP",
+        _later("kmip", "certify_client"),
+        description=KMIP_CLIENT_DESCRIPTION,
+    )
+    client.add_argument("name", metavar="NAME", help="CLIENT, or GROUP/CLIENT: a group's clients share their objects")
+    client.add_argument("--out", type=Path, required=True, metavar="DIR", help="a new folder for the client's files")
+    client.add_argument("--csr", type=Path, metavar="FILE", help="certify this request's key instead of generating one")
+    _add_certificates(group)
+    log = _officers(group, "log", "read and check a member's own log", _later("log", "show_log"), needs_tenant=False)
+    log.add_argument("node", metavar="NODE", nargs="?", help="(default: the only member)")
+    log.add_argument("--data", type=Path, metavar="DIR", help="read it in a stopped node's data folder instead")
+    zeroise = _officers(
+        group, "zeroise", "destroy all keys for ever", _later("officer", "zeroise"), description=ZEROISE_DESCRIPTION
+    )
+    zeroise.add_argument("--cluster", required=True, metavar="ID", help="the cluster's id, to be sure")
+
+
+def _add_node(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    node = group.add_parser("node", help="run an HSM node", description=NODE_DESCRIPTION)
+    _add_config(node)
+    node.add_argument("--json", action="store_true", help="print JSON")
+    node.add_argument(
+        "--log-level",
+        default="info",
+        choices=["debug", "info", "warning", "error"],
+        help="what is logged on stderr (default: info)",
+    )
+    node.add_argument("--parent", type=int, help=argparse.SUPPRESS)  # From `dev`: the node ends with it.
+    node.set_defaults(run=_node)
+
+
+def _add_users(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    users = group.add_parser("users", help="who may use keys").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    _officers(users, "list", "list the users", _later("officer", "list_users"))
+    change = _officers(
+        users, "set", "make a user, or give one a new password: that unlocks it", _later("officer", "set_user")
+    )
+    change.add_argument("user", metavar="NAME")
+    change.add_argument(
+        "--password-file", type=Path, metavar="FILE", help="its new password (default: a generated one, printed once)"
+    )
+    delete = _officers(
+        users,
+        "delete",
+        "delete a user, or shut a KMIP client out and revoke its certificates",
+        _later("officer", "delete_user"),
+    )
+    delete.add_argument("user", metavar="NAME", help="a user, or kmip/CLIENT")
+    delete.add_argument("--force", action="store_true", help="accept a KMIP client that has no listed certificate")
+
+
+def _add_certificates(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    certificates = group.add_parser("kmip-certs", help="list and revoke KMIP client certificates").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    _officers(certificates, "list", "list the certificates", _later("kmip", "list_certificates"))
+    revoke = _officers(
+        certificates, "revoke", "revoke one certificate permanently", _later("kmip", "revoke_certificate")
+    )
+    revoke.add_argument("serial", metavar="SERIAL", help="its serial number, in hexadecimal")
+    revoke.add_argument("--force", action="store_true", help="accept a serial number that isn't listed")
+
+
+def _add_keys(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    keys = group.add_parser("keys", help="the cluster's keys, and those that no region knows").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    _officers(
+        keys,
+        "list",
+        "list the keys; one that was never used may belong to no KMS key",
+        _later("officer", "list_keys"),
+    )
+    delete = _officers(
+        keys,
+        "delete",
+        "delete a key for ever, with all that was encrypted under it",
+        _later("officer", "delete_key"),
+    )
+    delete.add_argument("key", metavar="KEY", help="its name, 32 hexadecimal digits")
+
+
+def _add_config(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--config", type=Path, required=True, metavar="FILE", help="the node's configuration (TOML)")
+
+
+def _officers(
+    group: "argparse._SubParsersAction[argparse.ArgumentParser]",
+    name: str,
+    help_text: str,
+    run: Run,
+    *,
+    description: str = "",
+    needs_tenant: bool = True,
+) -> argparse.ArgumentParser:
+    parser = group.add_parser(name, help=help_text, description=description or help_text)
+    parser.add_argument("--json", action="store_true", help="print JSON")
+    parser.add_argument("--tenant", type=Path, required=needs_tenant, metavar="DIR", help="the tenant's folder")
+    parser.add_argument(
+        "--passphrase-file",
+        type=Path,
+        metavar="FILE",
+        help="the folder's pass phrase (default: the terminal, or the first line of standard input)",
+    )
+    parser.set_defaults(run=run)
+    return parser
+
+
+def _node(options: argparse.Namespace, output: Output) -> None:
+    hardened()
+    from keycluster.cli.common.exit_status import restartable
+    from keycluster.cli.common.server_process import set_up_logging
+    from keycluster.cli.hsm.node import run_hsm_node_process
+    from keycluster.node.system.hardening import die_with_parent
+
+    if options.parent is not None:
+        die_with_parent(options.parent, signal_number=signal.SIGKILL)
+    set_up_logging(options.log_level, json=output.json)
+    with restartable():
+        run_hsm_node_process(options.config)
+
+
+def _later(module: str, name: str) -> Run:
+    """A function of another module, which is imported only when the command runs."""
+
+    def run(options: argparse.Namespace, output: Output) -> int | None:
+        hardened()
+        command: Run = getattr(import_module(f"keycluster.cli.hsm.{module}"), name)
+        return command(options, output)
+
+    return run

@@ -1,0 +1,218 @@
+"""The officer's commands for KMIP clients: `hsm kmip-client`, `hsm kmip-certs`, and `hsm users` for their names."""
+
+import argparse
+import re
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from keycluster.cli.common.file_kinds import FileKind
+from keycluster.cli.common.files import write_file, write_new_files
+from keycluster.cli.common.hsm_setup import CA, CERTIFICATE, KEY, client_files
+from keycluster.cli.common.hsm_tenant import report_change, unless_at, warn, warn_of_missing, with_officer
+from keycluster.cli.common.output import CommandFailed, Output, when
+from keycluster.cli.common.text_files import read_bytes, read_text_file
+from keycluster.cluster.environment import Environment, TlsIdentity
+from keycluster.cluster.text import read_text
+from keycluster.cluster.types import SECOND, NodeId
+from keycluster.cluster.wire.hsm import HsmRefusal, Spread
+from keycluster.cluster.wire.hsm_facts import REVOCATIONS_SINCE, FactKind, UserFact
+from keycluster.cluster.wire.hsm_officer import DeleteUser, RecordCertificate, RevokeCertificate
+from keycluster.node.hsm.facts import content_of
+from keycluster.node.hsm.kmip.certificates import (
+    ClientCertificate,
+    is_revoked,
+    issue,
+    recorded_certificate,
+    requested_key,
+    revocation_of,
+)
+from keycluster.node.hsm.kmip.clients import NoKmipClient, owner_of
+from keycluster.node.hsm.member_records import MemberRecords
+from keycluster.node.hsm.officer import Officer, OfficerFailed, read_status
+from keycluster.node.hsm.tenant import CLIENTS_NAME, KMIP_CLIENT, KnownCluster
+from keycluster.node.hsm_link import HsmLink, LinkLost
+from keycluster.node.identity.pki import CertificateRefused, from_pem, new_private_key, public_key_of_private, to_pem
+
+NAME_CHARS_MAX: Final = 64
+"""Of a certificate's common name (RFC 5280), including `kmip/`."""
+LIST_HINT: Final = "`keycluster hsm kmip-certs list` shows the certificates"
+UNLISTED_HINT: Final = f"{LIST_HINT}; --force is for one that release 0.2.0 issued and that hasn't been used since"
+UPGRADE_TEXT: Final = "the members must first run release 0.3.0 or later"
+
+
+def certify_client(options: argparse.Namespace, output: Output) -> None:
+    """Writes a directory with the files that the client is configured with. Raises CommandFailed."""
+    name = KMIP_CLIENT + options.name
+    owner = _checked_owner(name)
+    request = getattr(options, "csr", None)
+    requested = None if request is None else _requested_key(request)
+    files = {"Certificate": CERTIFICATE, **({} if requested else {"Key": KEY}), "Ca": CA}
+    if any((options.out / file).exists() for file in (CERTIFICATE, CA, *files.values())):
+        raise CommandFailed(f"{options.out} has a client's files already: choose another folder")
+
+    async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> ClientCertificate:
+        records = MemberRecords()
+        with suppress(OfficerFailed):  # Issuing needs no member.
+            records, _ = await officer.records()
+        private_key = b"" if requested else new_private_key(environment.entropy)
+        # The members' clocks may be ahead of this one.
+        issued_s = max(environment.clock.wall() // SECOND, revocation_of(name, records.get).until_s + 1)
+        public_key = requested or public_key_of_private(private_key)
+        certificate = issue(officer.tenant, name, public_key, issued_s=issued_s, entropy=environment.entropy)
+        _deliver(certificate, private_key, officer.tenant.ca, tenant=options.tenant, out=options.out)
+        if records.facts:
+            with suppress(OfficerFailed, LinkLost, HsmRefusal):  # Members also record it at its first use.
+                async with officer.any_link() as link:
+                    await link.ask(RecordCertificate(certificate.der), Spread)
+        if _is_shut_out(name, records):
+            warn(f"{name} is shut out: `keycluster hsm users set {name}` lets it in with this certificate")
+        return certificate
+
+    certificate = with_officer(options, act)
+    value = {"Client": name, "SeesObjectsOf": owner, "Serial": certificate.serial, "Expires": certificate.expires_s}
+    output.result(
+        {**value, **{what: str(options.out / file) for what, file in files.items()}},
+        lines=[
+            f"{name} is certified: {options.out} has {', '.join(files.values())}",
+            f"serial number {certificate.serial}, valid until {when(certificate.expires_s)}",
+        ],
+    )
+
+
+def list_certificates(options: argparse.Namespace, output: Output) -> None:
+    async def act(
+        officer: Officer, _known: KnownCluster, environment: Environment
+    ) -> tuple[MemberRecords, dict[NodeId, str], int]:
+        return *await officer.records(), environment.clock.wall() // SECOND
+
+    records, missing, now_s = with_officer(options, act)
+    rows, values = [], []
+    for each in _certificates(records, options.tenant):
+        state = _state(each, records, now_s)
+        rows.append([each.name, each.serial, when(each.issued_s), when(each.expires_s), state])
+        values.append(
+            {
+                "Client": each.name,
+                "Serial": each.serial,
+                "Issued": each.issued_s,
+                "Expires": each.expires_s,
+                "State": state,
+            }
+        )
+    value = {"Certificates": values, "Missing": list(missing)}
+    output.table(["CLIENT", "SERIAL", "ISSUED", "EXPIRES", "STATE"], rows, value=value)
+    warn_of_missing(missing)
+
+
+def revoke_certificate(options: argparse.Namespace, output: Output) -> int:
+    """Returns 1 if a member doesn't know of it yet."""
+    serial = options.serial.lower().removeprefix("serial=").replace(":", "").lstrip("0")  # As OpenSSL prints it.
+    if not re.fullmatch("[0-9a-f]{1,40}", serial):
+        raise CommandFailed(f"{options.serial!r} is not a serial number in hexadecimal", hint=LIST_HINT)
+
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
+        records, missing = await officer.records()
+        if not options.force and serial not in {each.serial for each in _certificates(records, options.tenant)}:
+            raise CommandFailed(f"there is no certificate {serial}{unless_at(missing)}", hint=UNLISTED_HINT)
+        async with officer.any_link() as link:
+            if (await read_status(link)).link_version < REVOCATIONS_SINCE:
+                hint = "`keycluster hsm users delete kmip/NAME` shuts a client out at members of every release"
+                raise CommandFailed(f"nothing was revoked: {UPGRADE_TEXT}", hint=hint)
+            return await link.ask(RevokeCertificate(serial), Spread)
+
+    missing = with_officer(options, act).missing
+    return report_change(output, {"Serial": serial}, [f"certificate {serial} is revoked"], missing)
+
+
+def shut_out(options: argparse.Namespace, output: Output) -> int:
+    """Carries out `users delete kmip/NAME`. Returns 1 if a member doesn't know of it yet."""
+    name = options.user
+
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> tuple[Spread, bool]:
+        records, missing = await officer.records()
+        clients = {each.name for each in _certificates(records, options.tenant)}
+        is_known = name in clients or records.get(FactKind.USER, name.encode()) is not None
+        if not is_known and not getattr(options, "force", False):
+            group = ", ".join(sorted(client for client in clients if client.startswith(f"{name}/")))
+            hint = f"this is a group: delete each of its clients: {group}" if group else UNLISTED_HINT
+            raise CommandFailed(f"there is no KMIP client {name}{unless_at(missing)}", hint=hint)
+        async with officer.any_link() as link:
+            spread = await link.ask(DeleteUser(name), Spread)
+            after = MemberRecords()
+            await after.read(link, without_objects=True)
+        user = after.get(FactKind.USER, name.encode())
+        return spread, user is not None and revocation_of(name, after.get).user_version >= user.version
+
+    spread, is_revoked_too = with_officer(options, act)
+    note = f"it can't be let in again until its certificates can be revoked: {UPGRADE_TEXT}"
+    lines = [f"{name} is deleted", "all its certificates are revoked" if is_revoked_too else note]
+    return report_change(output, {"User": name, "CertificatesRevoked": is_revoked_too}, lines, spread.missing)
+
+
+async def check_may_restore(name: str, link: HsmLink) -> None:
+    """Raises CommandFailed if this member would let the client in with its old certificates. Newer ones check this."""
+    if (await read_status(link)).link_version < REVOCATIONS_SINCE:
+        raise CommandFailed(f"{name} can't be let in, because its old certificates would work again: {UPGRADE_TEXT}")
+
+
+def _checked_owner(name: str) -> str:
+    hint = f"a name is CLIENT or GROUP/CLIENT: up to {NAME_CHARS_MAX - len(KMIP_CLIENT)} letters, digits, `.`, `_`, `-`"
+    if len(name) > NAME_CHARS_MAX:
+        raise CommandFailed("the client's name is too long", hint=hint)
+    try:
+        return owner_of(name)
+    except NoKmipClient as error:
+        raise CommandFailed(str(error), hint=hint) from None
+
+
+def _requested_key(path: Path) -> bytes:
+    content = read_bytes(path, "a certificate signing request")
+    with suppress(ValueError):  # DER is no text.
+        if "-----BEGIN" in (text := read_text(content)):
+            content = text.encode()
+    try:
+        return requested_key(content)
+    except CertificateRefused as error:
+        raise CommandFailed(f"{path}: {error}") from None
+
+
+def _deliver(certificate: ClientCertificate, private_key: bytes, ca: bytes, *, tenant: Path, out: Path) -> None:
+    """Writes the officer's copy first, so that no certificate exists that can't be listed. Raises OSError."""
+    files = {CERTIFICATE: to_pem(certificate.der).encode(), CA: to_pem(ca).encode()}
+    if private_key:
+        files = client_files(TlsIdentity(certificate.der, private_key), ca)
+    copy = tenant / CLIENTS_NAME / f"{certificate.serial}.pem"
+    copy.parent.mkdir(mode=0o700, exist_ok=True)
+    write_file(copy, files[CERTIFICATE], replaces=FileKind.EMPTY)
+    try:
+        write_new_files(out, files)
+    except BaseException:
+        copy.unlink()
+        raise
+
+
+def _certificates(records: MemberRecords, tenant: Path) -> list[ClientCertificate]:
+    """The certificates that members have recorded or the tenant's directory has, by client and age."""
+    found = {each.serial: each for each in map(recorded_certificate, records.facts.values()) if each is not None}
+    for path in (tenant / CLIENTS_NAME).glob("*.pem"):
+        try:
+            copy = ClientCertificate.read(from_pem(read_text_file(path, "a certificate")))
+        except (CommandFailed, CertificateRefused, ValueError):
+            warn(f"{path} is not a readable certificate")
+        else:
+            found[copy.serial] = copy
+    return sorted(found.values(), key=lambda each: (each.name, each.issued_s, each.serial))
+
+
+def _is_shut_out(name: str, records: MemberRecords) -> bool:
+    user = records.get(FactKind.USER, name.encode())
+    return user is not None and content_of(user, UserFact).is_deleted
+
+
+def _state(certificate: ClientCertificate, records: MemberRecords, now_s: int) -> str:
+    if is_revoked(certificate, records.get):
+        return "revoked"
+    if certificate.expires_s < now_s:
+        return "expired"
+    return "shut out" if _is_shut_out(certificate.name, records) else "valid"

@@ -1,0 +1,83 @@
+"""`keycluster hsm node`: the process of one HSM node."""
+
+from pathlib import Path
+from typing import Final
+
+import structlog
+import trio
+
+from keycluster.cli.common.output import CommandFailed, reason
+from keycluster.cli.common.server_process import run_until_signal
+from keycluster.cluster.environment import Environment, FolderInUse
+from keycluster.cluster.invariant import InvariantBroken
+from keycluster.cluster.store.errors import StoreError
+from keycluster.cluster.wire.struct_types import learn_struct_types
+from keycluster.node.actors import describe
+from keycluster.node.config import ConfigError
+from keycluster.node.hsm.config import HsmConfig, load_hsm_config
+from keycluster.node.hsm.run import HsmNode, open_facts
+from keycluster.node.hsm.secrets import LOCK_NAME, open_hsm_secrets
+from keycluster.node.hsm.token.interface import TokenError
+from keycluster.node.identity.seal_source import open_seal, seal_warning
+from keycluster.node.identity.sealing import SealError
+from keycluster.node.system.environment import real_environment
+
+STOPPED_BY: Final = (StoreError, TokenError, InvariantBroken, OSError)
+"""The errors that may end an HSM node and whose text helps the officer. Any other one is a bug and shows its
+traceback."""
+
+
+log = structlog.get_logger(__name__)
+
+
+def run_hsm_node_process(path: Path) -> None:
+    """Blocks until the node ends. Raises CommandFailed."""
+    learn_struct_types()
+    try:
+        config, environment = load_hsm_config(path), real_environment()
+    except ConfigError as error:
+        raise CommandFailed(str(error)) from None
+    if not config.data.exists():
+        raise CommandFailed(f"{config.data} holds no HSM node yet", hint="run `keycluster hsm init` or `hsm join`")
+    try:
+        unlock = environment.disk.lock(config.data / LOCK_NAME)
+    except FolderInUse as error:
+        raise CommandFailed(str(error)) from None
+    except OSError as error:
+        raise CommandFailed(reason(error)) from None
+    try:
+        _run(config, environment)
+    finally:
+        unlock()
+
+
+def _run(config: HsmConfig, environment: Environment) -> None:
+    disk = environment.disk
+    try:
+        secrets = open_hsm_secrets(open_seal(config, disk=disk), data=config.data, disk=disk)
+        if not secrets.is_joined:
+            raise CommandFailed(f"{config.data} isn't a member yet", hint="run `keycluster hsm init` or `join` again")
+        if (secrets.node, secrets.az) != (config.node, config.az):
+            raise CommandFailed(f"{config.data} belongs to {secrets.node} in {secrets.az}: the configuration differs")
+        warning = seal_warning(config)
+        if warning:
+            log.warning("the seal isn't safe", reason=warning)
+        store = open_facts(config, secrets, disk=disk, entropy=environment.entropy)
+    except (SealError, StoreError) as error:
+        raise CommandFailed(str(error)) from None
+    try:
+        trio.run(_serve, HsmNode(config, environment=environment, secrets=secrets, store=store))
+    except TokenError as error:
+        raise CommandFailed(str(error)) from None
+    finally:
+        store.close()
+
+
+async def _serve(node: HsmNode) -> None:
+    try:
+        await run_until_signal(node, lambda: node.others.has_caught_up)
+    except BaseExceptionGroup as group:
+        expected, others = group.split(STOPPED_BY)
+        if others is not None or expected is None:
+            raise
+        raise CommandFailed(f"HSM node {node.config.node} stops: {describe(expected)}") from None

@@ -1,0 +1,227 @@
+"""The officer's commands at a cluster that runs: members, users, keys, and the end of all of them."""
+
+import argparse
+import sys
+from contextlib import suppress
+from typing import Any
+
+from keycluster.cli.common.hsm_setup import new_password
+from keycluster.cli.common.hsm_tenant import (
+    NOT_REACHED,
+    REGIONS_TEXT,
+    OfficerSession,
+    read_secret,
+    report_change,
+    unless_at,
+    warn_of_missing,
+    with_officer,
+)
+from keycluster.cli.common.output import CommandFailed, Output, when
+from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
+from keycluster.cli.hsm.kmip import check_may_restore, shut_out
+from keycluster.cluster.environment import Environment
+from keycluster.cluster.types import SECOND, NodeId
+from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, DeleteKey, Spread
+from keycluster.cluster.wire.hsm_officer import DeleteUser, HsmStatus, KeyDescribed, SetPassword, UserStatus
+from keycluster.node.hsm.officer import Officer, OfficerFailed, Responses, read_status
+from keycluster.node.hsm.tenant import KMIP_CLIENT, KnownCluster
+
+
+def status(options: argparse.Namespace, output: Output) -> int:
+    """How each member is. Returns 1 if one doesn't serve."""
+
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> dict[NodeId, HsmStatus | str]:
+        with suppress(OfficerFailed):  # Then the table says why.
+            await officer.learn_members()
+        return await officer.statuses()
+
+    answers = with_officer(options, act)
+    rows, members = [], []
+    for node, answer in answers.items():
+        if isinstance(answer, str):
+            rows.append([node, "", answer, "", "", "", ""])
+            members.append({"Node": node, "Trouble": answer})
+            continue
+        trouble = answer.trouble or answer.token_trouble
+        token = f"{answer.token_kind} {answer.token_label}"
+        log = f"{answer.log_entries:,} {answer.log_head.hex()[:16]}"
+        rows.append([node, answer.az, trouble or "serves", token, f"{answer.keys:,}", f"{answer.scarce:,}", log])
+        members.append(_member_json(answer, trouble))
+    output.table(["MEMBER", "AZ", "STATE", "TOKEN", "KEYS", "SCARCE", "LOG"], rows, value={"Members": members})
+    return NOT_REACHED if any(member["Trouble"] for member in members) else 0
+
+
+def _member_json(answer: HsmStatus, trouble: str) -> dict[str, Any]:
+    return {
+        "ClusterId": answer.cluster_id,
+        "Node": answer.node,
+        "Az": answer.az,
+        "Trouble": trouble,
+        "Token": {
+            "Kind": answer.token_kind,
+            "Label": answer.token_label,
+            "Model": answer.token_model,
+            "Serial": answer.token_serial,
+        },
+        "Keys": answer.keys,
+        "ScarceKeys": answer.scarce,
+        "LinkVersion": answer.link_version,
+        "Reaches": [m.node for m in answer.members if m.is_reached and m.node != answer.node],
+        "Log": {"Entries": answer.log_entries, "Head": answer.log_head.hex()},
+    }
+
+
+def remove(options: argparse.Namespace, output: Output) -> int:
+    """Returns 1 if a member doesn't know of it yet."""
+
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
+        force = getattr(options, "force", False)
+        return await officer.remove(NodeId(options.node), force=force, progress=progress)
+
+    def progress(text: str) -> None:
+        if not output.json:
+            print(text, file=sys.stderr, flush=True)
+
+    spread = with_officer(options, act)
+    lines = [f"{options.node} is no member any more", REGIONS_TEXT]
+    if options.node in spread.missing:
+        lines.insert(1, "it didn't respond, so it counts as lost, together with anything that only it had")
+    return report_change(output, {"Node": options.node}, lines, spread.missing)
+
+
+def zeroise(options: argparse.Namespace, output: Output) -> int:
+    """Returns 1 if a member may still have its keys."""
+
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> dict[NodeId, bool]:
+        if officer.tenant.cluster_id != options.cluster:
+            raise CommandFailed(f"this is {officer.tenant.cluster_id}, not {options.cluster}: nothing was done")
+        return await officer.zeroise()
+
+    ended = with_officer(options, act)
+    left = [node for node, is_done in ended.items() if not is_done]
+    lines = [f"{node}: {'still has its keys' if node in left else 'all keys are destroyed'}" for node in ended]
+    if left:
+        lines.append("call this again once those can be reached, or destroy their disks and tokens")
+    output.result({"Zeroised": [node for node in ended if node not in left], "Left": left}, lines=lines)
+    return NOT_REACHED if left else 0
+
+
+# Users.
+
+
+def list_users(options: argparse.Namespace, output: Output) -> None:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Responses[HsmStatus]:
+        return await officer.ask_living(read_status)
+
+    responses = with_officer(options, act)
+    found: dict[str, list[UserStatus]] = {}
+    for answer in responses.answers.values():
+        for user in answer.users:
+            found.setdefault(user.name, []).append(user)
+    shown = [
+        (name, any(user.is_locked for user in of), sorted({user.client for user in of if user.client}))
+        for name, of in sorted(found.items())
+    ]
+    output.table(
+        ["USER", "STATE", "LOGGED IN"],
+        [[name, "locked" if is_locked else "active", ", ".join(clients)] for name, is_locked, clients in shown],
+        value={
+            "Users": [{"Name": name, "Locked": locked, "LoggedIn": clients} for name, locked, clients in shown],
+            "Missing": list(responses.missing),
+        },
+    )
+    warn_of_missing(responses.missing)
+
+
+def set_user(options: argparse.Namespace, output: Output) -> int:
+    """Returns 1 if a member doesn't know of it yet."""
+    given = None if options.password_file is None else read_secret(options.password_file, "Password")
+    if given is None:
+        check_stdout()
+    session = OfficerSession(options)
+
+    async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> tuple[str, Spread]:
+        password = given or new_password(environment.entropy)
+        await officer.learn_members()
+        async with officer.any_link() as link:
+            if options.user.startswith(KMIP_CLIENT):
+                await check_may_restore(options.user, link)
+            return password, await link.ask(SetPassword(options.user, password), Spread)
+
+    value, line = {"User": options.user}, f"{options.user} has a new password"
+    notes = ["its revoked certificates stay revoked"] if options.user.startswith(KMIP_CLIENT) else []
+    if given is not None:
+        return report_change(output, value, [line, *notes], session.run(act)[1].missing)
+    with uninterrupted():
+        password, spread = session.run(act)
+        again = f"run `keycluster hsm users set {options.user}` again"
+        # Setting another password that nobody sees revokes this one.
+        with revoked_unless_delivered(f"the new password of {options.user}", lambda: session.run(act), by_hand=again):
+            lines = [f"{line}: {password} (it is shown nowhere else)", *notes]
+            return report_change(output, {**value, "Password": password}, lines, spread.missing)
+
+
+def delete_user(options: argparse.Namespace, output: Output) -> int:
+    """Returns 1 if a member doesn't know of it yet."""
+    if options.user.startswith(KMIP_CLIENT):
+        return shut_out(options, output)
+
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
+        await officer.learn_members()
+        async with officer.any_link() as link:
+            return await link.ask(DeleteUser(options.user), Spread)
+
+    missing = with_officer(options, act).missing
+    return report_change(output, {"User": options.user}, [f"{options.user} is deleted"], missing)
+
+
+# Keys.
+
+
+def list_keys(options: argparse.Namespace, output: Output) -> None:
+    """A key that no KMS key has may be left of a CreateKey that nobody repeated: it was never used."""
+
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Responses[list[KeyDescribed]]:
+        return await officer.ask_living(officer.keys)
+
+    responses = with_officer(options, act)
+    found: dict[bytes, list[KeyDescribed]] = {}
+    for keys in responses.answers.values():
+        for key in keys:
+            found.setdefault(key.key, []).append(key)
+    rows, values = [], []
+    for name, of in sorted(found.items()):
+        made, encryptions = min(key.made_at for key in of) / SECOND, sum(key.encryptions for key in of)
+        request_id = next((key.request_id.hex() for key in of if key.request_id), "")
+        rows.append([name.hex(), when(made), request_id, f"{encryptions:,}" if encryptions else "never", str(len(of))])
+        values.append(
+            {"Key": name.hex(), "Made": made, "RequestId": request_id, "Encryptions": encryptions, "Members": len(of)}
+        )
+    output.table(
+        ["KEY", "MADE", "FOR REQUEST", "ENCRYPTIONS, AT MOST", "MEMBERS"],
+        rows,
+        value={"Keys": values, "Missing": list(responses.missing)},
+    )
+    warn_of_missing(responses.missing)
+
+
+def delete_key(options: argparse.Namespace, output: Output) -> int:
+    """Returns 1 if a member doesn't know of it yet."""
+    try:
+        name = bytes.fromhex(options.key)
+    except ValueError:
+        name = b""
+    if len(name) != KEY_NAME_BYTES:
+        raise CommandFailed(f"{options.key!r} is no key's name", hint="`keycluster hsm keys list` shows them")
+
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
+        # A member accepts any name, because a region repeats its requests.
+        responses = await officer.ask_living(officer.keys)
+        if not any(key.key == name for keys in responses.answers.values() for key in keys):
+            message = f"there is no key {options.key}{unless_at(responses.missing)}"
+            raise CommandFailed(message, hint="`keycluster hsm keys list` shows the keys")
+        async with officer.any_link() as link:
+            return await link.ask(DeleteKey(name), Spread)
+
+    missing = with_officer(options, act).missing
+    return report_change(output, {"Key": options.key}, [f"{options.key} is deleted"], missing)

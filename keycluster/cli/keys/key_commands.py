@@ -1,0 +1,313 @@
+"""The commands that manage keys: `keycluster key …` and `keycluster alias …`."""
+
+import argparse
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import keycluster
+from keycluster.cli.common.arguments import pair
+from keycluster.cli.common.connection import add_connection_options, refused, with_client
+from keycluster.cli.common.key_kinds import add_kind_options, usage_for
+from keycluster.cli.common.key_names import KEY_HELP, all_aliases, store_id_of, with_key
+from keycluster.cli.common.output import CommandFailed, Output, when
+from keycluster.cli.common.policy_documents import read_document
+from keycluster.cli.keys import key_import
+from keycluster.cli.keys.key_describe import describe
+from keycluster.cli.keys.key_list import list_keys
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient, Tag
+    from keycluster.cluster.wire.operations import KeyMetadata
+
+Act = Callable[["KeyClient", str, argparse.Namespace], Awaitable[Any]]
+"""Takes the client, the key's id or ARN, and the options."""
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds `key` and `alias` to the command line."""
+    key = commands.add_parser("key", help="create, look at and manage keys").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    _add_key_lookups(key)
+    _add_key_changes(key)
+    key_import.add_to(key)
+    _add_rotation(key)
+    _add_tags(key)
+    alias = commands.add_parser("alias", help="names for keys").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    _add_aliases(alias)
+
+
+def _command(
+    commands: "argparse._SubParsersAction[argparse.ArgumentParser]",
+    name: str,
+    help_text: str,
+    run: Callable[[argparse.Namespace, Output], None],
+    *,
+    key: bool = True,
+) -> argparse.ArgumentParser:
+    parser = commands.add_parser(name, help=help_text, description=help_text)
+    if key:
+        parser.add_argument("key", metavar="KEY", help=KEY_HELP)
+    parser.add_argument("--json", action="store_true", help="print JSON")
+    add_connection_options(parser)
+    parser.set_defaults(run=run)
+    return parser
+
+
+def _call(act: Act, done: str) -> Callable[[argparse.Namespace, Output], None]:
+    """A command that makes one call on a key and prints `done`."""
+
+    def run(options: argparse.Namespace, output: Output) -> None:
+        answer, name = with_key(options, lambda client, key: act(client, key, options))
+        output.result(answer, lines=[done.format(**vars(options) | {"key": name})])
+
+    return run
+
+
+def _positive(text: str) -> int:
+    number = int(text)
+    if number < 1:
+        raise ValueError
+    return number
+
+
+def _add_key_lookups(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parser = _command(commands, "list", "list the account's keys with their aliases", list_keys, key=False)
+    parser.add_argument("--limit", type=_positive, default=1000, help="how many at most (default: 1000)")
+    parser.add_argument(
+        "-l", "--long", action="store_true", help="with each key's state, spec, usage, origin and expiry"
+    )
+    parser = _command(
+        commands, "describe", "show a key with its aliases, tags, rotation, grants and last use", describe
+    )
+    parser.add_argument("--brief", action="store_true", help="only the key's metadata, by a single request")
+    _command(commands, "policy", "print a key's policy", _policy)
+
+
+def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    create = _command(commands, "create", "create a key: a symmetric one, or as --spec says", _create, key=False)
+    add_kind_options(create)
+    create.add_argument("--key-store", metavar="STORE", help="create it in this custom key store: its name or id")
+    create.add_argument("--description", default="", help="what the key is for")
+    create.add_argument("--tag", action="append", default=[], metavar="KEY=VALUE", help="may be given several times")
+    create.add_argument("--alias", help="also create this alias for it, such as alias/app")
+    create.add_argument("--policy", type=Path, metavar="FILE", help="its key policy, JSON (default: IAM decides)")
+    _command(
+        commands,
+        "enable",
+        "enable a key",
+        _call(lambda client, key, _: client.enable_key(key_id=key), "{key} is enabled"),
+    )
+    _command(
+        commands,
+        "disable",
+        "disable a key: from the moment this returns it works nowhere",
+        _call(lambda client, key, _: client.disable_key(key_id=key), "{key} is disabled"),
+    )
+    deletion = _command(commands, "schedule-deletion", "delete a key after a waiting period", _schedule_deletion)
+    deletion.add_argument("--days", type=int, default=30, help="7 to 30 (default: 30)")
+    _command(
+        commands,
+        "cancel-deletion",
+        "keep a key that was to be deleted; it stays disabled",
+        _call(
+            lambda client, key, _: client.cancel_key_deletion(key_id=key),
+            "{key} is kept, and disabled",
+        ),
+    )
+    put_policy = _command(commands, "put-policy", "replace a key's policy", _put_policy)
+    put_policy.add_argument("policy", type=Path, metavar="FILE", help="JSON")
+    update = _command(
+        commands,
+        "update-description",
+        "change what is said about a key",
+        _call(
+            lambda client, key, o: client.update_key_description(key_id=key, description=o.description),
+            "{key} is described anew",
+        ),
+    )
+    update.add_argument("description")
+
+
+def _add_rotation(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    _command(
+        commands,
+        "rotate",
+        "give a key new material now; what the old encrypted stays readable",
+        _call(lambda client, key, _: client.rotate_key_on_demand(key_id=key), "{key} is rotated"),
+    )
+    enable = _command(
+        commands,
+        "enable-rotation",
+        "rotate a key automatically",
+        _call(
+            lambda client, key, o: client.enable_key_rotation(key_id=key, rotation_period_in_days=o.days),
+            "{key} is rotated every {days} days",
+        ),
+    )
+    enable.add_argument("--days", type=int, default=365, help="90 to 2560 (default: 365)")
+    _command(
+        commands,
+        "disable-rotation",
+        "stop rotating a key automatically",
+        _call(
+            lambda client, key, _: client.disable_key_rotation(key_id=key),
+            "{key} is not rotated automatically any more",
+        ),
+    )
+    _command(commands, "rotations", "show a key's rotation and what came of it", _rotations)
+
+
+def _add_tags(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    tag = _command(
+        commands,
+        "tag",
+        "set tags",
+        _call(
+            lambda client, key, o: client.tag_resource(key_id=key, tags=_tags(o.tags)),
+            "{key} is tagged",
+        ),
+    )
+    tag.add_argument("tags", nargs="+", metavar="KEY=VALUE")
+    untag = _command(
+        commands,
+        "untag",
+        "remove tags",
+        _call(
+            lambda client, key, o: client.untag_resource(key_id=key, tag_keys=tuple(o.tag_keys)),
+            "{key} is untagged",
+        ),
+    )
+    untag.add_argument("tag_keys", nargs="+", metavar="TAG")
+    _command(commands, "tags", "list a key's tags", _list_tags)
+
+
+def _add_aliases(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    _command(commands, "list", "list the account's aliases", _list_aliases, key=False)
+    for name, help_text, act in (
+        (
+            "create",
+            "make an alias for a key",
+            lambda client, key, o: client.create_alias(alias_name=o.alias, target_key_id=key),
+        ),
+        (
+            "update",
+            "let an alias name another key",
+            lambda client, key, o: client.update_alias(alias_name=o.alias, target_key_id=key),
+        ),
+    ):
+        parser = _command(commands, name, help_text, _call(act, "{alias} names {key}"), key=False)
+        parser.add_argument("alias", metavar="ALIAS", help="such as alias/app")
+        parser.add_argument("key", metavar="KEY", help=KEY_HELP)
+    delete = _command(commands, "delete", "remove an alias; its key stays", _delete_alias, key=False)
+    delete.add_argument("alias", metavar="ALIAS")
+
+
+def _tags(texts: list[str]) -> "tuple[Tag, ...]":
+    return tuple(keycluster.Tag(tag_key=name, tag_value=value) for name, value in map(pair, texts))
+
+
+def _create(options: argparse.Namespace, output: Output) -> None:
+    if options.key_store is not None and options.origin is not None:
+        raise CommandFailed("a custom key store generates its keys' material: leave out --origin", status=2)
+    usage, tags = usage_for(options.spec, options.usage), _tags(options.tag) or None
+    policy = None if options.policy is None else read_document(options.policy)
+
+    async def act(client: "KeyClient") -> "KeyMetadata":
+        if options.alias:
+            await _check_free(client, options)
+        store = None if options.key_store is None else await store_id_of(client, options.key_store)
+        created = await client.create_key(
+            description=options.description,
+            key_spec=options.spec,
+            key_usage=usage,
+            origin=options.origin if store is None else "AWS_CLOUDHSM",
+            custom_key_store_id=store,
+            tags=tags,
+            policy=policy,
+            timeout=options.timeout,
+        )
+        if options.alias:
+            key_id = created.key_metadata.key_id
+            try:
+                await client.create_alias(alias_name=options.alias, target_key_id=key_id, timeout=options.timeout)
+            except keycluster.errors.KmsError as refusal:  # Somebody took it a moment ago.
+                text = f"key {key_id} is created, but its alias is refused: {refused(refusal).message}"
+                raise CommandFailed(text, code=refusal.code) from None
+        return created.key_metadata
+
+    metadata = with_client(options, act)
+    output.result({"KeyMetadata": metadata}, lines=[metadata.key_id])
+
+
+async def _check_free(client: "KeyClient", options: argparse.Namespace) -> None:
+    """Raises CommandFailed if the alias can't be made: otherwise each attempt would leave a key behind."""
+    from keycluster.cluster.schema.limits import check_new_alias_name
+
+    alias = options.alias
+    try:
+        check_new_alias_name(alias)
+    except keycluster.errors.KmsError as malformed:
+        raise refused(malformed) from None
+    with suppress(keycluster.errors.NotFoundException):
+        await client.describe_key(key_id=alias, timeout=options.timeout)
+        raise CommandFailed(f"{alias} names a key already", hint=f"`keycluster key describe {alias}` shows it")
+
+
+def _policy(options: argparse.Namespace, output: Output) -> None:
+    answer, _ = with_key(options, lambda client, key: client.get_key_policy(key_id=key))
+    output.result(answer, lines=[answer.policy or ""])
+
+
+def _put_policy(options: argparse.Namespace, output: Output) -> None:
+    text = read_document(options.policy)
+
+    async def act(client: "KeyClient", key: str) -> str:
+        await client.put_key_policy(key_id=key, policy=text)
+        return key
+
+    key, name = with_key(options, act)
+    output.result({"KeyId": key, "Policy": text}, lines=[f"{name} has another policy"])
+
+
+def _schedule_deletion(options: argparse.Namespace, output: Output) -> None:
+    answer, name = with_key(
+        options, lambda client, key: client.schedule_key_deletion(key_id=key, pending_window_in_days=options.days)
+    )
+    output.result(answer, lines=[f"{name} is deleted at {when(answer.deletion_date)}, unless that is cancelled"])
+
+
+def _rotations(options: argparse.Namespace, output: Output) -> None:
+    async def act(client: "KeyClient", key: str) -> tuple[Any, Any]:
+        status = await client.get_key_rotation_status(key_id=key)
+        return status, await client.list_key_rotations(key_id=key, include_key_material="ALL_KEY_MATERIAL")
+
+    (status, done), _ = with_key(options, act)
+    period = f"every {status.rotation_period_in_days} days" if status.key_rotation_enabled else "off"
+    rows = [
+        [when(rotation.rotation_date), rotation.rotation_type or "-", rotation.key_material_id or "-"]
+        for rotation in done.rotations
+    ]
+    if not output.json:
+        print(f"automatic rotation: {period}")
+    output.table(["DATE", "TYPE", "MATERIAL"], rows, value={"Status": status, "Rotations": done.rotations})
+
+
+def _list_tags(options: argparse.Namespace, output: Output) -> None:
+    answer, _ = with_key(options, lambda client, key: client.list_resource_tags(key_id=key))
+    output.table(["KEY", "VALUE"], [[tag.tag_key, tag.tag_value] for tag in answer.tags], value=answer)
+
+
+def _list_aliases(options: argparse.Namespace, output: Output) -> None:
+    aliases = with_client(options, all_aliases)
+    rows = [[alias.alias_name, alias.target_key_id or "-"] for alias in aliases]
+    output.table(["ALIAS", "KEY"], rows, value={"Aliases": aliases})
+
+
+def _delete_alias(options: argparse.Namespace, output: Output) -> None:
+    answer = with_client(options, lambda client: client.delete_alias(alias_name=options.alias))
+    output.result(answer, lines=[f"{options.alias} is removed"])

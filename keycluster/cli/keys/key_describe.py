@@ -1,0 +1,133 @@
+"""`keycluster key describe`: a key's metadata, aliases, tags, rotation, grants and last use.
+
+Each part is a request with its own permission. A part that the caller may not see is marked, and the rest is shown.
+"""
+
+import argparse
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+import keycluster
+from keycluster.cli.common.connection import with_client
+from keycluster.cli.common.key_kinds import EXTERNAL, algorithms_of, expiry_of
+from keycluster.cli.common.key_names import all_aliases
+from keycluster.cli.common.output import Output, when
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient, Tag
+    from keycluster.cluster.wire import operations as wire
+
+GRANTS_MAX: Final = 100
+"""One page. A key may have 50,000, which `grant list` shows."""
+GRANT_LINES_MAX: Final = 10
+
+
+@dataclass(frozen=True, slots=True)
+class _Part:
+    label: str
+    json_key: str
+    action: str
+    fetch: "Callable[[KeyClient, str], Awaitable[Any]]"
+    lines: Callable[[Any], Sequence[str]]
+
+
+def describe(options: argparse.Namespace, output: Output) -> None:
+    """Runs the command."""
+    found: dict[str, Any] = {}
+    errors: dict[str, str] = {}
+
+    async def act(client: "KeyClient") -> "wire.KeyMetadata":
+        key = (await client.describe_key(key_id=options.key)).key_metadata
+        for part in () if options.brief else _PARTS:
+            try:
+                found[part.json_key] = await part.fetch(client, key.arn or key.key_id)
+            except keycluster.errors.KmsError as refusal:
+                errors[part.json_key] = refusal.code
+        return key
+
+    key = with_client(options, act)
+    rows = list(_metadata_rows(key))
+    for part in () if options.brief else _PARTS:
+        code = errors.get(part.json_key)
+        if code is None:
+            lines = part.lines(found[part.json_key]) or ["-"]
+        else:
+            lines = [f"? (needs {part.action})" if code == "AccessDeniedException" else f"? ({code})"]
+        rows += [["" if number else part.label, line] for number, line in enumerate(lines)]
+    if (grants := found.get("Grants")) is not None:
+        found |= {"Grants": grants.grants, "GrantsTruncated": grants.truncated}
+    output.table(["", ""], rows, value={"KeyMetadata": key, **found, **({"Errors": errors} if errors else {})})
+
+
+def _metadata_rows(key: "wire.KeyMetadata") -> Iterator[list[str]]:
+    yield ["id", key.key_id]
+    yield ["ARN", key.arn or "-"]
+    yield ["state", key.key_state or "-"]
+    yield ["description", key.description or "-"]
+    yield ["spec", f"{key.key_spec}, {key.key_usage}"]
+    yield ["algorithms", ", ".join(algorithms_of(key)) or "-"]
+    yield ["origin", key.origin]
+    if key.custom_key_store_id is not None:
+        yield ["key store", key.custom_key_store_id]
+    yield ["created", when(key.creation_date)]
+    if key.origin == EXTERNAL:
+        yield ["expires", expiry_of(key)]
+    if key.deletion_date is not None:
+        yield ["deleted at", when(key.deletion_date)]
+
+
+async def _aliases(client: "KeyClient", arn: str) -> list[str]:
+    return [alias.alias_name for alias in await all_aliases(client, arn)]
+
+
+async def _tags(client: "KeyClient", arn: str) -> "tuple[Tag, ...]":
+    return (await client.list_resource_tags(key_id=arn)).tags  # A page holds the 50 that a key may have.
+
+
+def _rotation_lines(status: "wire.GetKeyRotationStatusResponse") -> list[str]:
+    if not status.key_rotation_enabled:
+        return ["off"]
+    return [f"every {status.rotation_period_in_days} days, next at {when(status.next_rotation_date)}"]
+
+
+def _grant_lines(page: "wire.ListGrantsResponse") -> list[str]:
+    lines = [f"{grant.grantee_principal}: {', '.join(grant.operations)}" for grant in page.grants[:GRANT_LINES_MAX]]
+    if len(page.grants) > GRANT_LINES_MAX:
+        count = f"{'over ' if page.truncated else ''}{len(page.grants) - GRANT_LINES_MAX}"
+        lines.append(f"and {count} more: see `keycluster grant list`")
+    return lines
+
+
+def _last_use_lines(usage: "wire.GetKeyLastUsageResponse") -> list[str]:
+    last = usage.key_last_usage
+    if last is None or last.timestamp is None:
+        return [f"none since {when(usage.tracking_start_date or usage.key_creation_date)}"]
+    return [f"{when(last.timestamp)}, {last.operation}"]
+
+
+_PARTS: Final = (
+    _Part("aliases", "Aliases", "kms:ListAliases", _aliases, list),
+    _Part("tags", "Tags", "kms:ListResourceTags", _tags, lambda tags: [f"{t.tag_key}={t.tag_value}" for t in tags]),
+    _Part(
+        "rotation",
+        "Rotation",
+        "kms:GetKeyRotationStatus",
+        lambda client, arn: client.get_key_rotation_status(key_id=arn),
+        _rotation_lines,
+    ),
+    _Part(
+        "grants",
+        "Grants",
+        "kms:ListGrants",
+        lambda client, arn: client.list_grants(key_id=arn, limit=GRANTS_MAX),
+        _grant_lines,
+    ),
+    _Part(
+        "last use",
+        "LastUsage",
+        "kms:GetKeyLastUsage",
+        lambda client, arn: client.get_key_last_usage(key_id=arn),
+        _last_use_lines,
+    ),
+)

@@ -1,0 +1,106 @@
+"""The commands on imported key material: `keycluster key import` and `key delete-material`."""
+
+import argparse
+import re
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from keycluster.cli.common.arguments import moment_of
+from keycluster.cli.common.connection import region_command, with_client
+from keycluster.cli.common.key_kinds import EXTERNAL, one_of
+from keycluster.cli.common.key_names import KEY_HELP, with_key
+from keycluster.cli.common.output import CommandFailed, Output, when
+from keycluster.cli.common.text_files import read_bytes
+from keycluster.cluster.key_specs import KEY_SPECS
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+    from keycluster.cluster.wire.operations import ImportKeyMaterialResponse
+
+FILE_BYTES_MAX: Final = 65_536  # An RSA-4096 key in PEM has 3,300, and may come with its certificates.
+WRAPPING_KEY_SPECS: Final = ("RSA_2048", "RSA_3072", "RSA_4096")
+
+
+def add_to(key_commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds the commands to those of `key`."""
+    parser = region_command(
+        key_commands,
+        "import",
+        "give a key of origin external its material",
+        _import,
+        description="Wraps a secret or a private key on this machine, and imports it into a key that was created with "
+        "--origin external. A key takes one material for life. Keep a copy: only the same brings the key back once it "
+        "has expired or was deleted.",
+    )
+    parser.add_argument("key", metavar="KEY", help=KEY_HELP)
+    parser.add_argument(
+        "file", type=Path, metavar="FILE", help="a secret's bytes, or a private key: PEM, DER or a curve's bare secret"
+    )
+    parser.add_argument(
+        "--encoding", type=str.lower, choices=["raw", "hex", "base64"], help="needed if FILE is text other than PEM"
+    )
+    parser.add_argument(
+        "--expires",
+        type=_expiry,
+        metavar="WHEN",
+        help="in so many days, as in 90d, or at a day's start or a time in UTC; within 365 days (default: never)",
+    )
+    parser.add_argument(
+        "--wrapping-key-spec",
+        type=one_of(WRAPPING_KEY_SPECS),
+        default="RSA_4096",
+        metavar="SPEC",
+        help=f"of the key that wraps it on its way: {', '.join(WRAPPING_KEY_SPECS)} (default: RSA_4096)",
+    )
+    parser = region_command(
+        key_commands,
+        "delete-material",
+        "delete imported material now: the key works nowhere until the same is imported again",
+        _delete_material,
+    )
+    parser.add_argument("key", metavar="KEY", help=KEY_HELP)
+
+
+def _expiry(text: str) -> datetime:
+    if days := re.fullmatch(r"([0-9]{1,5})d", text):
+        return datetime.now(UTC).replace(microsecond=0) + timedelta(days=int(days[1]))
+    try:
+        return moment_of(text)
+    except argparse.ArgumentTypeError as error:
+        raise argparse.ArgumentTypeError(f"a number of days, as in 90d, or {error}") from None
+
+
+def _import(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.cli.keys.key_material import WRAPPING_ALGORITHM, material_of, wrap
+
+    content = read_bytes(options.file, "key material", bytes_max=FILE_BYTES_MAX)
+    valid_to = None if options.expires is None else options.expires.timestamp()
+
+    async def act(client: "KeyClient") -> "ImportKeyMaterialResponse":
+        key = (await client.describe_key(key_id=options.key)).key_metadata
+        if key.origin != EXTERNAL:
+            hint = "`keycluster key create --origin external` makes a key that takes yours"
+            raise CommandFailed(f"{options.key} has material of its own: its origin is {key.origin}", hint=hint)
+        if key.key_spec not in KEY_SPECS:
+            raise CommandFailed(f"{options.key} is a key of {key.key_spec}, which this release doesn't know")
+        material = material_of(content, KEY_SPECS[key.key_spec], options.encoding)
+        parameters = await client.get_parameters_for_import(
+            key_id=key.arn, wrapping_algorithm=WRAPPING_ALGORITHM, wrapping_key_spec=options.wrapping_key_spec
+        )
+        return await client.import_key_material(
+            key_id=key.arn,
+            import_token=parameters.import_token,
+            encrypted_key_material=wrap(material, parameters.public_key),
+            expiration_model="KEY_MATERIAL_DOES_NOT_EXPIRE" if valid_to is None else "KEY_MATERIAL_EXPIRES",
+            valid_to=valid_to,
+        )
+
+    answer = with_client(options, act)
+    ending = "doesn't expire" if valid_to is None else f"expires at {when(valid_to)}"
+    output.result(answer, lines=[f"{options.key} has its material, which {ending}"])
+
+
+def _delete_material(options: argparse.Namespace, output: Output) -> None:
+    answer, name = with_key(options, lambda client, key: client.delete_imported_key_material(key_id=key))
+    output.result(answer, lines=[f"{name} has no material until the same is imported again"])

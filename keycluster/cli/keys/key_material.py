@@ -1,0 +1,127 @@
+"""Reads key material from a user's file, and wraps it for ImportKeyMaterial.
+
+A key takes one material for life, so nothing is guessed: 64 hex digits may stand for an HMAC key of 32 bytes, or be one
+of 64. No error quotes the file.
+"""
+
+import base64
+import os
+import re
+from contextlib import suppress
+from typing import Final
+
+from cryptography.exceptions import InternalError, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
+from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
+from cryptography.hazmat.primitives.keywrap import aes_key_wrap_with_padding
+
+from keycluster.cli.common.output import CommandFailed
+from keycluster.cluster.crypto.key_pairs import CURVES, pkcs8
+from keycluster.cluster.key_specs import Family, KeySpec
+from keycluster.cluster.text import read_text
+
+WRAPPING_ALGORITHM: Final = "RSA_AES_KEY_WRAP_SHA_256"  # It takes material of every length.
+AES_KEY_BYTES: Final = 32
+
+_TEXT: Final = re.compile(r"[ -~\t\n]+")
+_SAY_ENCODING: Final = "--encoding hex or base64 decodes it; --encoding raw takes its bytes, with any line end"
+_UNREADABLE: Final = (ValueError, UnsupportedAlgorithm, InternalError)
+
+
+def material_of(content: bytes, spec: KeySpec, encoding: str | None) -> bytes:
+    """The material as the region wants it: a secret's bytes, or PKCS #8 in DER. Raises CommandFailed."""
+    if not content:
+        raise CommandFailed("the file is empty")
+    text = _text(content)
+    if spec.is_pair and text is not None and "-----BEGIN " in text:
+        return _fitting(_from_pem(text), spec)
+    if encoding is None and text is not None:
+        raise CommandFailed("the file is text: say how it is to be read", hint=_SAY_ENCODING)
+    material = content if encoding in (None, "raw") else _decoded(text, encoding)
+    if spec.is_pair:
+        return _fitting(_from_bytes(material, spec), spec)
+    lengths = spec.material_bytes
+    if len(material) not in lengths:
+        wanted = f"{lengths[0]}" if len(lengths) == 1 else f"{lengths[0]} to {lengths[-1]}"
+        raise CommandFailed(f"a key of {spec.name} has {wanted} bytes, and the file gives {len(material)}")
+    return material
+
+
+def wrap(material: bytes, wrapping_key: bytes) -> bytes:
+    """A new AES key under the region's RSA key, then the material under that AES key (RFC 5649)."""
+    public_key = serialization.load_der_public_key(wrapping_key)
+    if not isinstance(public_key, rsa.RSAPublicKey):
+        raise CommandFailed("the region's wrapping key is not an RSA key")
+    aes_key = os.urandom(AES_KEY_BYTES)
+    oaep = padding.OAEP(padding.MGF1(hashes.SHA256()), hashes.SHA256(), None)
+    return public_key.encrypt(aes_key, oaep) + aes_key_wrap_with_padding(aes_key, material)
+
+
+def _text(content: bytes) -> str | None:
+    """None unless the file is PEM, whose comments may be in any language, or all in ASCII's printable characters."""
+    with suppress(ValueError):
+        text = read_text(content)
+        if "-----BEGIN " in text or _TEXT.fullmatch(text):
+            return text
+    return None
+
+
+def _decoded(text: str | None, encoding: str | None) -> bytes:
+    if text is not None:
+        joined = "".join(text.split())
+        with suppress(ValueError):
+            if encoding == "hex":
+                return bytes.fromhex(joined.removeprefix("0x"))
+            return base64.b64decode(joined, validate=True)
+    raise CommandFailed(f"the file is not in {encoding}")
+
+
+def _from_pem(text: str) -> PrivateKeyTypes:
+    if "PRIVATE KEY-----" not in text:
+        raise CommandFailed("the file has no private key: a public key or a certificate can't be imported")
+    is_ssh = "OPENSSH PRIVATE KEY" in text
+    load = serialization.load_ssh_private_key if is_ssh else serialization.load_pem_private_key
+    try:
+        return load(text.encode(), None, unsafe_skip_rsa_key_validation=True)  # The region tests the primes.
+    except TypeError:
+        raise _encrypted() from None
+    except _UNREADABLE:
+        raise CommandFailed("the file's private key is damaged, or of a kind that isn't known") from None
+
+
+def _from_bytes(material: bytes, spec: KeySpec) -> PrivateKeyTypes:
+    """DER, or the bare secret of an elliptic curve, as wallets keep it."""
+    try:
+        return serialization.load_der_private_key(material, None, unsafe_skip_rsa_key_validation=True)
+    except TypeError:
+        raise _encrypted() from None
+    except _UNREADABLE:
+        pass
+    if len(material) == (spec.size + 7) // 8:
+        if spec.family is Family.EDWARDS:
+            return ed25519.Ed25519PrivateKey.from_private_bytes(material)
+        if spec.family is Family.ECC:
+            with suppress(ValueError):  # Zero, or not below the curve's order.
+                return ec.derive_private_key(int.from_bytes(material), CURVES[spec.name])
+    raise CommandFailed(f"the file has no private key of {spec.name}, in PEM or DER")
+
+
+def _encrypted() -> CommandFailed:
+    hint = "without a copy on disk: `openssl pkey -in FILE | keycluster key import KEY /dev/stdin`"
+    return CommandFailed("the file's private key is encrypted with a passphrase", hint=hint)
+
+
+def _fitting(key: PrivateKeyTypes, spec: KeySpec) -> bytes:
+    found = _spec_name(key)
+    if found != spec.name:
+        raise CommandFailed(f"the file's key is of {found}, and this key is of {spec.name}")
+    return pkcs8(key)
+
+
+def _spec_name(key: PrivateKeyTypes) -> str:
+    if isinstance(key, rsa.RSAPrivateKey):
+        return f"RSA_{key.key_size}"
+    if isinstance(key, ec.EllipticCurvePrivateKey):
+        return next((name for name, curve in CURVES.items() if curve.name == key.curve.name), key.curve.name)
+    return "ECC_NIST_EDWARDS25519" if isinstance(key, ed25519.Ed25519PrivateKey) else "another kind"

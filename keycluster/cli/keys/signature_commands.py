@@ -1,0 +1,324 @@
+"""The commands on signatures and MACs: `keycluster sign`, `verify`, `mac` and `public-key`.
+
+The algorithm follows from the key, which takes a call of its own. With --algorithm that call is left out, so that a
+caller needs no other right than the one to sign. Only ML-DSA needs the public key in any case.
+
+A check has status 1 for what doesn't fit, and 2 if it couldn't be made: an outage must not look like a forgery.
+"""
+
+import argparse
+import base64
+import os
+import stat
+import sys
+import textwrap
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, redirect_stdout
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
+
+from keycluster.cli.common.connection import region_command, with_client
+from keycluster.cli.common.file_kinds import FileKind
+from keycluster.cli.common.key_kinds import add_algorithm_option
+from keycluster.cli.common.key_names import KEY_HELP
+from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.cli.common.progress import byte_progress
+from keycluster.cluster.key_specs import GENERATE_VERIFY_MAC, KEY_SPECS, SIGN_VERIFY
+
+if TYPE_CHECKING:
+    from keycluster.cli.keys.signature_inputs import SavedSignature
+
+RSA_DEFAULT: Final = "RSASSA_PSS_SHA_256"  # RFC 8017, 8 wants PSS in new applications.
+SIGNATURE_BYTES_MAX: Final = 6_144  # AWS's limit. The longest, of ML-DSA-87, has 4,627.
+SAVED_BYTES_MAX: Final = 65_536  # The same in hex, in UTF-16, with line ends.
+NOT_VALID: Final = 1
+NOT_CHECKED: Final = 2
+
+_SAVED_FORMS: Final = "as bytes, in Base64 or hex, or as --json prints it"
+_STATUSES: Final = f"Exit status: 0 valid, {NOT_VALID} not valid, {NOT_CHECKED} it couldn't be checked."
+
+
+class _Signing(NamedTuple):
+    """What Sign and Verify are sent."""
+
+    algorithm: str
+    message: bytes
+    message_type: str
+    only_for: str | None
+    """The ARN of the key whose public key went into the message."""
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds the commands."""
+    by_key = f"the key's only one, {RSA_DEFAULT} for RSA"
+    sign = region_command(
+        commands,
+        "sign",
+        "sign a file; prints Base64",
+        _sign,
+        description="Signs a file of any size, which is hashed on this machine, and prints the signature in Base64. "
+        "Ed25519 keys sign up to 4,096 bytes.",
+    )
+    _add_key_and_input(sign, "what to sign")
+    add_algorithm_option(sign, SIGN_VERIFY, by_key)
+    _add_out(sign, "write the signature there as bytes, which OpenSSL reads")
+    verify = region_command(
+        commands, "verify", "check a file's signature", _verify, description=f"Checks a file's signature. {_STATUSES}"
+    )
+    _add_key_and_input(verify, "what was signed")
+    verify.add_argument("--signature", required=True, type=Path, metavar="FILE", help=_SAVED_FORMS)
+    add_algorithm_option(verify, SIGN_VERIFY, by_key)
+    verify.set_defaults(failed=NOT_CHECKED)
+    mac = region_command(
+        commands,
+        "mac",
+        "make or check the HMAC of up to 4,096 bytes",
+        _mac,
+        description=f"Prints the HMAC of up to 4,096 bytes in Base64, or checks one with --check. {_STATUSES}",
+    )
+    _add_key_and_input(mac, "the message")
+    mac.add_argument("--check", type=Path, metavar="FILE", help=f"check this MAC: {_SAVED_FORMS}")
+    add_algorithm_option(mac, GENERATE_VERIFY_MAC, "the key's only one")
+    public_key = region_command(commands, "public-key", "print a key pair's public key, as PEM", _public_key)
+    _add_key(public_key)
+    public_key.add_argument("--der", action="store_true", help="as bytes: SubjectPublicKeyInfo in DER")
+    _add_out(public_key, "write it there")
+
+
+def _add_key(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--key", required=True, metavar="KEY", help=KEY_HELP)
+
+
+def _add_key_and_input(parser: argparse.ArgumentParser, what: str) -> None:
+    _add_key(parser)
+    parser.add_argument("--in", dest="input", type=Path, metavar="FILE", help=f"{what} (default: standard input)")
+
+
+def _add_out(parser: argparse.ArgumentParser, help_text: str) -> None:
+    parser.add_argument("--out", type=Path, metavar="FILE", help=help_text)
+    parser.add_argument("--force", action="store_true", help="replace that file if it is there")
+
+
+def _sign(options: argparse.Namespace, output: Output) -> None:
+    with _source(options) as source, _result(options, output, source=source) as deliver:
+        signing = _signing(options, output, source, options.algorithm)
+        answer = with_client(
+            options,
+            lambda client: client.sign(
+                key_id=options.key,
+                message=signing.message,
+                message_type=signing.message_type,
+                signing_algorithm=signing.algorithm,
+            ),
+        )
+        # The call names the key as the user did, since a policy may allow it by its alias alone.
+        if signing.only_for not in (None, answer.key_id):
+            raise CommandFailed(f"{options.key} was moved to another key while the input was read", hint="sign again")
+        content = answer.signature if options.out else base64.b64encode(answer.signature) + b"\n"
+        deliver(answer, content, f"signature by {answer.key_id}, {answer.signing_algorithm}")
+
+
+def _verify(options: argparse.Namespace, output: Output) -> None:
+    saved = _read_saved(options.signature, SIGN_VERIFY, member="Signature", algorithm_member="SigningAlgorithm")
+    named = options.algorithm or saved.algorithm
+    with _source(options) as source:
+        signing = _signing(options, output, source, named)
+    is_guessed = named is None and signing.algorithm == RSA_DEFAULT
+    with _verdict(
+        "KMSInvalidSignatureException",
+        f"the signature is not valid for this input, {options.key} and {signing.algorithm}",
+        hint="if it was made with another algorithm, give --algorithm" if is_guessed else None,
+    ):
+        answer = with_client(
+            options,
+            lambda client: client.verify(
+                key_id=options.key,
+                message=signing.message,
+                message_type=signing.message_type,
+                signature=saved.content,
+                signing_algorithm=signing.algorithm,
+            ),
+        )
+    output.result(answer, lines=[f"valid: signature by {answer.key_id}, {answer.signing_algorithm}"])
+
+
+def _signing(options: argparse.Namespace, output: Output, source: BinaryIO, algorithm: str | None) -> _Signing:
+    from keycluster.cli.keys.signature_inputs import ML_DSA, message_to_sign
+
+    public_key, arn = b"", None
+    if algorithm is None or algorithm == ML_DSA:
+        with _looking_up(is_spared=algorithm is None):
+            key = with_client(options, lambda client: client.get_public_key(key_id=options.key))
+        offered = key.signing_algorithms
+        if not offered:
+            raise CommandFailed(f"{options.key} is a key for {key.key_usage}, not for signatures")
+        if algorithm is not None and algorithm not in offered:
+            raise CommandFailed(f"{options.key} is a key of {key.key_spec}, which has {', '.join(offered)}")
+        algorithm = RSA_DEFAULT if RSA_DEFAULT in offered else offered[0]
+        public_key, arn = key.public_key, key.key_id
+    status = os.fstat(source.fileno())
+    size = status.st_size if stat.S_ISREG(status.st_mode) else None
+    with _reading(options.input), byte_progress("hashing", size, output) as show:
+        message, message_type = message_to_sign(source, algorithm, public_key, show)
+    return _Signing(algorithm, message, message_type, only_for=arn if algorithm == ML_DSA else None)
+
+
+def _mac(options: argparse.Namespace, output: Output) -> None:
+    if options.check is None:
+        message, algorithm = _mac_input(options, options.algorithm)
+        answer = with_client(
+            options, lambda client: client.generate_mac(key_id=options.key, message=message, mac_algorithm=algorithm)
+        )
+        output.result(answer, lines=[base64.b64encode(answer.mac).decode()])
+        return
+    try:
+        _check_mac(options, output)
+    except CommandFailed as failure:
+        failure.status = failure.status or NOT_CHECKED
+        raise
+
+
+def _check_mac(options: argparse.Namespace, output: Output) -> None:
+    saved = _read_saved(options.check, GENERATE_VERIFY_MAC, member="Mac", algorithm_member="MacAlgorithm")
+    message, algorithm = _mac_input(options, options.algorithm or saved.algorithm)
+    with _verdict("KMSInvalidMacException", f"the MAC is not valid for this input and {options.key}"):
+        answer = with_client(
+            options,
+            lambda client: client.verify_mac(
+                key_id=options.key, message=message, mac=saved.content, mac_algorithm=algorithm
+            ),
+        )
+    output.result(answer, lines=[f"valid: MAC by {answer.key_id}, {answer.mac_algorithm}"])
+
+
+def _mac_input(options: argparse.Namespace, algorithm: str | None) -> tuple[bytes, str]:
+    """The message and the algorithm."""
+    from keycluster.cli.keys.signature_inputs import whole_message
+
+    with _source(options) as source, _reading(options.input):
+        message = whole_message(source, "HMAC", hint="for any file: `sha256sum < FILE | keycluster mac --key KEY`")
+    if algorithm is not None:
+        return message, algorithm
+    with _looking_up(is_spared=True):
+        key = with_client(options, lambda client: client.describe_key(key_id=options.key)).key_metadata
+    if not key.mac_algorithms:
+        raise CommandFailed(f"{options.key} is a key for {key.key_usage}, not for MACs")
+    return message, key.mac_algorithms[0]
+
+
+def _public_key(options: argparse.Namespace, output: Output) -> None:
+    if options.der and options.out is None and not output.json and sys.stdout is not None and sys.stdout.isatty():
+        raise CommandFailed("DER is not for a terminal", hint="give --out FILE, or leave out --der", status=2)
+    with _result(options, output) as deliver:
+        answer = with_client(options, lambda client: client.get_public_key(key_id=options.key))
+        content = answer.public_key if options.der else _pem(answer.public_key)
+        deliver(answer, content, f"public key of {answer.key_id}, {answer.key_spec}")
+
+
+def _pem(public_key: bytes) -> bytes:
+    """RFC 7468, 13."""
+    body = textwrap.fill(base64.b64encode(public_key).decode(), 64)
+    return f"-----BEGIN PUBLIC KEY-----\n{body}\n-----END PUBLIC KEY-----\n".encode()
+
+
+@contextmanager
+def _looking_up(*, is_spared: bool) -> Iterator[None]:
+    """Tells who may use a key, but not look at it, how to do without."""
+    try:
+        yield
+    except CommandFailed as failure:
+        if is_spared and failure.code == "AccessDeniedException":
+            failure.hint = "this call finds the key's algorithm; --algorithm does without it, except for ML-DSA"
+        raise
+
+
+@contextmanager
+def _verdict(code: str, text: str, *, hint: str | None = None) -> Iterator[None]:
+    """Gives the region's "not valid", which comes without a text, its words and its exit status."""
+    try:
+        yield
+    except CommandFailed as failure:
+        if failure.code != code:
+            raise
+        raise CommandFailed(text, code=code, hint=hint, status=NOT_VALID) from None
+
+
+def _read_saved(path: Path, usage: str, *, member: str, algorithm_member: str) -> "SavedSignature":
+    """What can't be a signature is not valid. What can't be read isn't checked."""
+    from keycluster.cli.common.files import open_source
+    from keycluster.cli.keys.signature_inputs import read_saved
+
+    with open_source(path) as file, _reading(path):
+        content = file.read(SAVED_BYTES_MAX + 1)
+    try:
+        saved = read_saved(content, member=member, algorithm_member=algorithm_member)
+    except ValueError as error:
+        raise CommandFailed(f"{path}: {error}", status=NOT_VALID) from None
+    if not saved.content:
+        raise CommandFailed(f"{path} is empty", status=NOT_VALID)
+    if len(saved.content) > SIGNATURE_BYTES_MAX or len(content) > SAVED_BYTES_MAX:
+        hint = "the file that it is about goes to --in"
+        raise CommandFailed(f"{path} is too long for a signature or a MAC", hint=hint, status=NOT_VALID)
+    known = (algorithm for spec in KEY_SPECS.values() for algorithm in spec.algorithms.get(usage, ()))
+    if saved.algorithm is not None and saved.algorithm not in known:
+        raise CommandFailed(f"{path}: its {algorithm_member} is none that keys have here", status=NOT_VALID)
+    return saved
+
+
+@contextmanager
+def _source(options: argparse.Namespace) -> Iterator[BinaryIO]:
+    from keycluster.cli.common.files import open_source
+
+    if options.input is not None:
+        with open_source(options.input) as file:
+            yield file
+    elif sys.stdin is None:
+        raise CommandFailed("standard input is closed", hint="give --in FILE")
+    else:
+        yield sys.stdin.buffer
+
+
+@contextmanager
+def _reading(path: Path | None) -> Iterator[None]:
+    """Names the input in its errors, which would otherwise be taken for those of --out."""
+    try:
+        yield
+    except OSError as error:
+        raise CommandFailed(f"{path or 'standard input'}: {error.strerror}") from None
+
+
+Deliver = Callable[[Any, bytes, str], None]
+"""Takes the region's answer, the bytes to write, and what these are."""
+
+
+@contextmanager
+def _result(options: argparse.Namespace, output: Output, *, source: BinaryIO | None = None) -> Iterator[Deliver]:
+    """Sends a result to standard output or to --out. That is opened first: nothing is signed that can't be saved."""
+    from keycluster.cli.common.files import written
+
+    def check(target: Path) -> None:
+        if source is not None and os.path.samestat(target.stat(), os.fstat(source.fileno())):
+            raise CommandFailed(f"{options.out} is the input too", hint="choose another name")
+
+    if options.out is None:
+        if sys.stdout is None:
+            raise CommandFailed("standard output is closed", hint="give --out FILE")
+        yield lambda answer, content, _: output.result(answer) if output.json else _print_bytes(content)
+        return
+    done: list[tuple[Any, str]] = []
+    with written(options.out, replaces=FileKind.EMPTY, force=options.force, check=check, is_public=True) as file:
+
+        def deliver(answer: Any, content: bytes, what: str) -> None:
+            file.write(content)
+            done.append((answer, what))
+
+        yield deliver
+        stream = sys.stderr if file.is_standard_output else sys.stdout
+    [(answer, what)] = done
+    with redirect_stdout(stream):  # The summary mustn't follow the content into the same file.
+        output.result(answer, lines=[f"{options.out}: {what}"])
+
+
+def _print_bytes(content: bytes) -> None:
+    sys.stdout.buffer.write(content)
+    sys.stdout.buffer.flush()

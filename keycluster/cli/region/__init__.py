@@ -1,0 +1,1 @@
+"""Commands that create, run and administer nodes and regions."""

@@ -1,0 +1,219 @@
+"""The operators' commands: `keycluster token`, `remove`, `access-key`, … They need an operator's access key."""
+
+import argparse
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from keycluster.cli.common.connection import region_command, with_client
+from keycluster.cli.common.listings import all_access_keys
+from keycluster.cli.common.new_credentials import NewCredentials, add_file_options, hand_over
+from keycluster.cli.common.output import CommandFailed, Output, when
+from keycluster.cli.region.node_removal import DRAIN_S, check_records, is_drained
+from keycluster.cli.region.rotation_progress import renewed_lines, rotated_line, until_rotated
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+    from keycluster.cluster.wire.admin import AccessKeyEntry, AccountQuota, CreateAccessKeyResponse
+
+RECOVER = (
+    "Makes an operator's access key when the last one is lost. Run it on a node's own machine, as the node's user, "
+    "while that node is stopped and the rest of the region runs. The audit trail gets the event RecoverAccessKey."
+)
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds the operators' commands."""
+    region_command(commands, "status", "whether the region serves, who leads, and how every node is", _status)
+    token = region_command(commands, "token", "print a join token: it admits one node, once, within an hour", _token)
+    token.add_argument("--az", required=True, help="the AZ of the node that will join")
+    token.add_argument("--role", choices=["voter", "learner"], default="voter", help="(default: voter)")
+    remove = region_command(commands, "remove", "take a node out of the region for ever", _remove)
+    remove.add_argument("node", metavar="NODE")
+    remove.add_argument(
+        "--stolen",
+        action="store_true",
+        help="somebody has its disk and seal: also replace both authorities, and list the access keys to replace",
+    )
+    remove.add_argument("--yes", action="store_true", help="don't ask, even if audit records would be lost")
+    transfer = region_command(commands, "transfer", "let another voter lead", _transfer)
+    transfer.add_argument("node", metavar="NODE", nargs="?", help="(default: the one whose log is the longest)")
+    access_key = commands.add_parser("access-key", help="credentials for callers and operators").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    create = region_command(access_key, "create", "make an access key; its secret is shown once", _create_access_key)
+    create.add_argument("--account", required=True, metavar="DIGITS", help="twelve digits: whose root it is")
+    create.add_argument("--operator", action="store_true", help="it may also carry out these commands")
+    create.add_argument(
+        "--scope",
+        choices=["read", "backup", "all"],
+        help="implies --operator. read: only status and lists; backup: only `keycluster backup`; all: the default. "
+        "A read or backup key can't use the account's keys",
+    )
+    add_file_options(create)
+    region_command(access_key, "list", "list the region's access keys, without their secrets", _list_access_keys)
+    deactivate = region_command(
+        access_key, "deactivate", "end an access key, everywhere at once", _deactivate_access_key
+    )
+    deactivate.add_argument("access_key_id", metavar="ID")
+    recover = access_key.add_parser("recover", help="make an operator's key without one", description=RECOVER)
+    recover.add_argument("--config", type=Path, required=True, metavar="FILE", help="of a node that is stopped")
+    recover.add_argument("--save", type=Path, required=True, metavar="FILE", help="the new endpoints file (0600)")
+    recover.add_argument(
+        "--account", metavar="DIGITS", help="whose root it is (default: the oldest operator's account)"
+    )
+    recover.add_argument("--json", action="store_true", help="print JSON")
+    recover.set_defaults(run=_recover_access_key)
+    quota = region_command(commands, "quota", "show or change what an account may have", _quota)
+    quota.add_argument("account", metavar="ACCOUNT", help="twelve digits")
+    quota.add_argument("--keys", type=int, metavar="N", help="most keys")
+    quota.add_argument("--aliases", type=int, metavar="N", help="most aliases of each key")
+    quota.add_argument("--bytes", type=int, metavar="N", help="most bytes of its keys' descriptions, policies and tags")
+    region_command(
+        commands, "confirm-time", "say that the clocks are right, after time leapt: deletions go on", _confirm_time
+    )
+
+
+def _status(options: argparse.Namespace, output: Output) -> int:
+    from keycluster.cli.region.status import status
+
+    return status(options, output)
+
+
+def _token(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.cli.region.join_tokens import issue
+
+    issue(options, output)
+
+
+def _remove(options: argparse.Namespace, output: Output) -> None:
+    """Returns once the node has left the membership: until then it may hold a lease."""
+    import trio
+
+    async def act(client: "KeyClient") -> bool | None:
+        await client.remove_node(node_id=options.node, stolen=options.stolen or None, timeout=options.timeout)
+        with trio.move_on_after(options.timeout + DRAIN_S):
+            while True:
+                status = await client.node_status()
+                if all(member.node_id != options.node for member in status.members):
+                    return is_drained(status, options.node)
+                await trio.sleep(0.1)
+        raise CommandFailed(f"{options.node} is not out yet; the region goes on with it by itself")
+
+    check_records(options, output)
+    drained = with_client(options, act)
+    is_out = f"{options.node} is out of the region; its id is never used again"
+    if drained is False:
+        print(
+            f"{options.node} didn't drain its audit spool: `audit verify` reports a gap if it has served",
+            file=sys.stderr,
+        )
+    if not options.stolen:
+        output.result({"NodeId": options.node}, lines=[is_out])
+        return
+    rotation = with_client(options, lambda client: until_rotated(client, options, output))
+    known = sorted(
+        (key for key in with_client(options, all_access_keys) if key.active), key=lambda key: not key.operator
+    )
+    lines = [
+        is_out,
+        rotated_line(rotation),
+        *renewed_lines(rotation),
+        "the thief may have the secrets of these access keys. Replace them, operators' first:",
+        *(f"  {key.access_key_id}  {key.account}  {_whose(key)}" for key in known),
+    ]
+    output.result({"NodeId": options.node, "Rotation": rotation, "AccessKeys": known}, lines=lines)
+
+
+def _transfer(options: argparse.Namespace, output: Output) -> None:
+    import trio
+
+    async def act(client: "KeyClient") -> str | None:
+        leader = (await client.node_status(timeout=options.timeout)).leader
+        if leader is None:
+            raise CommandFailed("nobody leads at the moment")
+        await client.at(leader).transfer_leadership(node_id=options.node, timeout=options.timeout)
+        with trio.move_on_after(options.timeout):
+            while (now := (await client.node_status()).leader) in (leader, None):
+                await trio.sleep(0.05)
+            return now
+        raise CommandFailed(f"{leader} still leads")
+
+    leader = with_client(options, act)
+    output.result({"Leader": leader}, lines=[f"{leader} leads"])
+
+
+def _create_access_key(options: argparse.Namespace, output: Output) -> None:
+    async def request(client: "KeyClient") -> "CreateAccessKeyResponse":
+        account, scope, timeout = options.account, options.scope, options.timeout
+        if scope not in (None, "all"):
+            return await client.create_scoped_access_key(account=account, scope=scope, timeout=timeout)
+        operator = options.operator or scope == "all"
+        return await client.create_access_key(account=account, operator=operator or None, timeout=timeout)
+
+    def create() -> NewCredentials:
+        return NewCredentials.of_root(with_client(options, request))
+
+    hand_over(options, output, create)
+
+
+def _recover_access_key(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.cli.region.operator_recovery import recover_access_key
+
+    recover_access_key(options, output)
+
+
+def _list_access_keys(options: argparse.Namespace, output: Output) -> None:
+    keys = with_client(options, all_access_keys)
+    rows = [
+        [
+            key.access_key_id,
+            key.account,
+            _whose(key),
+            "active" if key.active else "withdrawn",
+            when(key.created),
+        ]
+        for key in keys
+    ]
+    output.table(["ACCESS KEY", "ACCOUNT", "WHOSE", "STATE", "CREATED"], rows, value={"AccessKeys": keys})
+
+
+def _whose(key: "AccessKeyEntry") -> str:
+    if key.operator:
+        return "operator" if key.scope in (None, "all") else f"operator ({key.scope})"
+    name = (key.principal or ":root").rpartition(":")[2]
+    return "account's root" if name == "root" else name
+
+
+def _deactivate_access_key(options: argparse.Namespace, output: Output) -> None:
+    with_client(
+        options,
+        lambda client: client.deactivate_access_key(access_key_id=options.access_key_id, timeout=options.timeout),
+    )
+    output.result({"AccessKeyId": options.access_key_id}, lines=[f"{options.access_key_id} works nowhere any more"])
+
+
+def _quota(options: argparse.Namespace, output: Output) -> None:
+    async def act(client: "KeyClient") -> "AccountQuota":
+        if options.keys is options.aliases is options.bytes is None:
+            return await client.describe_account(account=options.account, timeout=options.timeout)
+        return await client.set_account_quota(
+            account=options.account,
+            keys_max=options.keys,
+            aliases_max=options.aliases,
+            bytes_max=options.bytes,
+            timeout=options.timeout,
+        )
+
+    quota = with_client(options, act)
+    rows = [
+        ["keys", f"{quota.keys:,}", f"{quota.keys_max:,}"],
+        ["aliases of a key", "", f"{quota.aliases_max:,}"],
+        ["bytes", f"{quota.bytes_used:,}", f"{quota.bytes_max:,}"],
+    ]
+    output.table(["", "HAS", "MOST"], rows, value=quota)
+
+
+def _confirm_time(options: argparse.Namespace, output: Output) -> None:
+    with_client(options, lambda client: client.confirm_time(timeout=options.timeout))
+    output.result({}, lines=["noted: what was due goes on"])

@@ -1,0 +1,47 @@
+"""`keycluster config check`: what is wrong with a node's configuration, before the node is started with it."""
+
+import argparse
+from pathlib import Path
+from typing import Final
+
+from keycluster.cli.common.node_setup import hardened
+from keycluster.cli.common.output import CommandFailed, Output
+
+CHECK_DESCRIPTION: Final = (
+    "Reads the configuration of a node or an HSM node as the node would, and looks at the addresses, files and folders "
+    "that it names. Prints a line for each error, with which the node wouldn't start or work, and for each warning. "
+    "Exit status 1 if there are errors. Run it as the node's user: others may do other things with its files."
+)
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds the command."""
+    group = commands.add_parser("config", help="a node's configuration").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    check = group.add_parser("check", help="say what is wrong with a configuration", description=CHECK_DESCRIPTION)
+    check.add_argument("file", type=Path, metavar="FILE", help="the configuration (TOML)")
+    check.add_argument("--json", action="store_true", help="print JSON")
+    check.set_defaults(run=_check)
+
+
+def _check(options: argparse.Namespace, output: Output) -> int:
+    hardened()  # It opens the node's secrets, to see whether they are this node's.
+    from keycluster.cli.region.config_check import check_config
+    from keycluster.node.config import ConfigError
+
+    try:
+        findings = check_config(options.file)
+    except ConfigError as error:
+        raise CommandFailed(str(error)) from None
+    errors = sum(finding.is_error for finding in findings)
+    lines = [f"{'error' if finding.is_error else 'warning'}: {finding.text}" for finding in findings]
+    output.result(
+        {
+            "File": str(options.file),
+            "Errors": [finding.text for finding in findings if finding.is_error],
+            "Warnings": [finding.text for finding in findings if not finding.is_error],
+        },
+        lines=lines or [f"{options.file}: nothing is wrong"],
+    )
+    return 1 if errors else 0

@@ -1,0 +1,86 @@
+"""`keycluster endpoints update`: writes a region's present nodes into the endpoints file, and its authority."""
+
+import argparse
+import json
+from collections.abc import Mapping
+from hashlib import sha256
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from keycluster.cli.common.connection import ENDPOINTS_FILE, endpoints_file, read_region, region_command, with_client
+from keycluster.cli.common.output import Output
+
+if TYPE_CHECKING:
+    from keycluster.cluster.wire.nodes import RegionNode
+
+DESCRIPTION: Final = (
+    "Writes the region's present nodes into the endpoints file. A program needs one of its nodes to start, and then "
+    "learns the others from the region: so update the file before all of them have been replaced. If the "
+    "region's authority was renewed, its certificate takes the old one's place in the file that `ca_file` names."
+)
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds the command."""
+    group = commands.add_parser("endpoints", help="the file by which programs find a region").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    region_command(group, "update", "write the present nodes into the file", _update, description=DESCRIPTION)
+
+
+def _update(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.cli.common.endpoints_file import write_private
+    from keycluster.client.endpoints import read_json
+
+    path = endpoints_file(options)
+    if path.is_dir():
+        path /= ENDPOINTS_FILE
+    endpoints = read_region(path, options.region)
+    region = endpoints.region
+    answer = with_client(options, lambda client: client.list_nodes(timeout=options.timeout))
+    content = read_json(path)
+    known = {node["id"]: node for node in content["regions"][region]["nodes"]}
+    nodes = [_entry(node, known) for node in answer.nodes]
+    if nodes != list(known.values()):
+        content["regions"][region]["nodes"] = nodes
+        write_private(path, json.dumps(content, indent=2) + "\n")
+    names = [node["id"] for node in nodes]
+    result, lines = {"Region": region, "Nodes": names}, [f"{path}: {region} has {', '.join(names)}"]
+    if answer.authority is not None and _renew_authority(Path(endpoints.ca_file), answer.authority):
+        result["Authority"] = sha256(answer.authority).hexdigest()
+        lines.append(f"{endpoints.ca_file}: the region's new authority, with the fingerprint {result['Authority']}")
+    output.result(result, lines=lines)
+
+
+def _renew_authority(path: Path, certificate: bytes) -> bool:
+    """Replaces the certificates of that name in the file, which may have other regions' too. False: it had it."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    from keycluster.cli.common.endpoints_file import write_private
+    from keycluster.cli.common.text_files import read_text_file
+
+    new = x509.load_der_x509_certificate(certificate)
+    known = x509.load_pem_x509_certificates(read_text_file(path, "CA certificates").encode())
+    renewed = [new if old.subject == new.subject else old for old in known]
+    if renewed == known:
+        return False
+    mode = path.stat().st_mode
+    write_private(path, "".join(one.public_bytes(Encoding.PEM).decode() for one in renewed))
+    path.chmod(mode)  # It is no secret, and other users' programs may read it.
+    return True
+
+
+def _entry(node: "RegionNode", known: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
+    """What the file says of a node. Whatever else it says of it stays."""
+    # The region doesn't know which nodes speak TLS at the AWS API. As a rule all do, or none.
+    addresses = [str(other.get("aws")) for other in (known.get(node.node_id), *known.values()) if other]
+    scheme = "https" if addresses[:1] and addresses[0].startswith("https:") else "http"
+    return {
+        **known.get(node.node_id, {}),
+        "id": node.node_id,
+        "az": node.az,
+        "role": node.role,
+        "native": node.native_address,
+        "aws": f"{scheme}://{node.aws_address}",
+    }

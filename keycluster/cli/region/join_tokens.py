@@ -1,0 +1,61 @@
+"""Issues a join token for `keycluster token`, and reads one for `keycluster join`."""
+
+import argparse
+import json
+import sys
+from pathlib import Path
+from typing import Final
+
+from keycluster.cli.common.connection import with_client
+from keycluster.cli.common.output import CommandFailed, Output, when
+from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
+from keycluster.cli.common.text_files import STANDARD_INPUT, ascii_content, input_lines, read_bytes
+
+BYTES_MAX: Final = 16_384  # The longest token has 2,900 characters, and may be in UTF-16 and within JSON.
+
+
+def issue(options: argparse.Namespace, output: Output) -> None:
+    """Prints a new token, or revokes it if that fails. Raises CommandFailed."""
+    from keycluster.node.membership.join_token import parse_join_token
+
+    def revoke() -> None:
+        token_id = parse_join_token(issued.token).token_id.hex()
+        with_client(options, lambda client: client.revoke_join_token(token_id=token_id))
+
+    check_stdout()
+    with uninterrupted():
+        issued = with_client(options, lambda client: client.issue_join_token(az=options.az, role=options.role))
+        expiry = f"it expires at {when(issued.expires)}"
+        with revoked_unless_delivered("the join token", revoke, by_hand=expiry):
+            output.result(issued, lines=[issued.token])
+    if not output.json:
+        print(f"treat it as a password; {expiry}", file=sys.stderr)
+
+
+def read_token(path: Path | None) -> str:
+    """The token in a file, or in the first line of standard input. Raises CommandFailed.
+
+    Both may have it as `keycluster token --json` prints it.
+    """
+    text = _from_input() if path is None else ascii_content(read_bytes(path, "a join token", bytes_max=BYTES_MAX))
+    text = text.strip()
+    try:
+        token = str(json.loads(text)["Token"]) if text.startswith("{") else text
+    except (ValueError, KeyError, RecursionError) as error:
+        raise CommandFailed(f"{path or STANDARD_INPUT} has no join token: {error}") from None
+    if not token:
+        raise CommandFailed(f"{path or STANDARD_INPUT} has no join token: it is empty")
+    return "".join(token.split())  # Terminals and mail programs wrap long lines.
+
+
+def _from_input() -> str:
+    if sys.stdin is not None and sys.stdin.isatty():
+        print("join token: ", end="", file=sys.stderr, flush=True)
+    lines = input_lines(bytes_max=BYTES_MAX)
+    text = next(lines, "")
+    if text.strip() == "{":
+        for line in lines:
+            text += line
+            if line.rstrip().endswith("}"):
+                break
+    return text

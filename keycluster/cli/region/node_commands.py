@@ -1,0 +1,173 @@
+"""The commands that make and run nodes: `keycluster node`, `init`, `join` and `recover`."""
+
+import argparse
+import signal
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, config_and_environment, hardened
+from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.cli.common.recovery_shares import add_share_options
+
+if TYPE_CHECKING:
+    pass
+
+
+NODE_DESCRIPTION = (
+    "Runs a node that `init` or `join` made, until SIGINT or SIGTERM: a leader hands over first. A passphrase, if that "
+    "is its seal, is read from the terminal or from the first line of standard input."
+)
+INIT_DESCRIPTION = (
+    "Makes the first node of a new region in its data folder, with the region's keys and authorities, and writes an "
+    "endpoints file with the first access key. What was cut off goes on when it is called again. At a terminal it also "
+    "prints the shares of the region's recovery key, which opens its backups."
+)
+JOIN_DESCRIPTION = (
+    "Lets a region admit this node, by a token from `keycluster token`, and makes it in its data folder. What was cut "
+    "off goes on when it is called again."
+)
+
+RECOVER_DESCRIPTION = (
+    "For a region that has lost most of its voters for good, or whose disks were all rolled back: makes this node, "
+    "which must be stopped, the only voter. First it says how much of the region the node has and which members it "
+    "forgets, and it changes nothing unless it is told yes. Forgotten members can't come back; new machines join as "
+    "always."
+)
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds these commands to the command line."""
+    for name, help_text, description, run in (
+        ("node", "run one node of a region", NODE_DESCRIPTION, _node),
+        ("init", "make the first node of a new region", INIT_DESCRIPTION, _init),
+        ("join", "make a further node of a region", JOIN_DESCRIPTION, _join),
+        ("recover", "go on with one node after most voters are lost", RECOVER_DESCRIPTION, _recover),
+    ):
+        parser = commands.add_parser(name, help=help_text, description=description)
+        parser.add_argument(
+            "--config", type=Path, required=True, metavar="FILE", help="the node's configuration (TOML)"
+        )
+        parser.add_argument("--json", action="store_true", help="print JSON")
+        parser.set_defaults(run=run)
+        if name == "node":
+            parser.add_argument(
+                "--log-level",
+                default="info",
+                choices=["debug", "info", "warning", "error"],
+                help="what is logged on stderr (default: info)",
+            )
+            parser.add_argument("--parent", type=int, help=argparse.SUPPRESS)  # From `dev`: the node ends with it.
+        if name == "init":
+            parser.add_argument(
+                "--account",
+                default=DEFAULT_ACCOUNT,
+                metavar="DIGITS",
+                help=f"whose root the first access key is, twelve digits (default: {DEFAULT_ACCOUNT})",
+            )
+            parser.add_argument(
+                "--endpoints",
+                type=Path,
+                required=True,
+                metavar="FILE",
+                help="where to write addresses and the first access key (0600); it is shown nowhere else",
+            )
+            add_share_options(parser)
+        if name == "join":
+            parser.add_argument(
+                "--token-file",
+                type=Path,
+                metavar="FILE",
+                help="where the join token stands (default: the first line of standard input)",
+            )
+        if name == "recover":
+            parser.add_argument("--yes", action="store_true", help="don't ask: what may be lost is accepted")
+
+
+def _node(options: argparse.Namespace, output: Output) -> None:
+    hardening = hardened()
+    from keycluster.cli.common.exit_status import restartable
+    from keycluster.cli.common.server_process import set_up_logging
+    from keycluster.node.system.hardening import die_with_parent
+
+    if options.parent is not None:
+        # SIGKILL works on a paused node too. After SIGTERM that would outlive its parent and keep its ports.
+        die_with_parent(options.parent, signal_number=signal.SIGKILL)
+    logging = set_up_logging(options.log_level, json=output.json)
+    with restartable():
+        from keycluster.cli.common.node_process import run_node_process
+
+        config, environment = config_and_environment(options)
+        run_node_process(config, environment=environment, hardening=hardening, logging=logging)
+
+
+def _init(options: argparse.Namespace, output: Output) -> None:
+    hardened()
+    from keycluster.cli.common.bootstrap import init_region
+    from keycluster.cli.common.recovery_shares import can_hand_out, new_recovery_key
+
+    config, environment = config_and_environment(options)
+    recovery = None
+    if can_hand_out(options, json=output.json):
+        recovery = new_recovery_key(options, config.region, environment.entropy)
+    init_region(
+        config,
+        account=options.account,
+        endpoints=options.endpoints,
+        environment=environment,
+        recovery=recovery,
+    )
+    if recovery is None and not output.json:
+        print(
+            "no recovery key was made, because nobody would have seen its shares here; "
+            "`keycluster recovery-key create` makes one, and backups need it",
+            file=sys.stderr,
+        )
+    output.result(
+        {"Region": config.region, "Node": config.node, "Endpoints": str(options.endpoints)},
+        lines=[
+            f"region {config.region} is founded; its first node is {config.node}",
+            f"addresses and the operator's access key: {options.endpoints} (keep it safe: it is shown nowhere else)",
+            f"start the node: keycluster node --config {options.config}",
+        ],
+    )
+
+
+def _join(options: argparse.Namespace, output: Output) -> None:
+    hardened()
+    import trio
+
+    from keycluster.cli.region.join_tokens import read_token
+    from keycluster.node.data_directory import DirectoryTaken
+    from keycluster.node.identity.sealing import SealError
+    from keycluster.node.membership.join_token import JoinTokenMalformed, parse_join_token
+    from keycluster.node.membership.joining import JoinFailed, join_region
+
+    config, environment = config_and_environment(options)
+    try:
+        token = parse_join_token(read_token(options.token_file))
+
+        async def join() -> None:
+            await join_region(config, token, environment=environment)
+
+        trio.run(join)
+    except (JoinTokenMalformed, JoinFailed, DirectoryTaken, SealError) as error:
+        raise CommandFailed(str(error)) from None
+    output.result(
+        {"Region": config.region, "Node": config.node},
+        lines=[
+            f"{config.node} is admitted to region {config.region}",
+            f"start the node: keycluster node --config {options.config}",
+        ],
+    )
+
+
+def _recover(options: argparse.Namespace, output: Output) -> None:
+    hardened()
+    from keycluster.cli.region.recovery import recover_region
+
+    config, environment = config_and_environment(options)
+    recover_region(config, environment=environment, is_agreed=options.yes, output=output)
+    if not output.json:
+        print(f"\n{config.node} is the only voter of region {config.region} now")
+        print(f"start the node: keycluster node --config {options.config}")

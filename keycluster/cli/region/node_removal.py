@@ -1,0 +1,100 @@
+"""The part of `keycluster remove` that keeps a node's audit records from being lost unnoticed."""
+
+import argparse
+import sys
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from keycluster.cli.common.connection import with_client
+from keycluster.cli.common.output import CommandFailed, Output, printable
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+    from keycluster.cluster.wire.admin import NodeStatusResponse
+
+DRAINS_SINCE: Final = 3
+"""The version from which nodes deliver on request, and drain their spools before they leave."""
+ASK_S_MAX: Final = 10.0
+STALLED_MAX: Final = 6
+"""After this many requests in a row that leave no fewer records in the spool, delivery counts as stuck."""
+DRAIN_S: Final = 30.0
+"""A removal may take this much longer than other commands."""
+
+
+@dataclass(frozen=True, slots=True)
+class Loss:
+    """Audit records that a removal would lose."""
+
+    text: str
+    is_avoidable: bool = False
+    """The node runs, and will deliver them once its store works."""
+
+
+def check_records(options: argparse.Namespace, output: Output) -> None:
+    """Has the node deliver its spool. Raises CommandFailed if records would be lost and the operator doesn't agree.
+
+    Without a terminal only an avoidable loss stops the removal: scripts must be able to replace a dead node.
+    """
+    if options.stolen:  # A thief's node isn't waited for.
+        return
+    loss = with_client(options, lambda client: _loss(client, options.node, options.timeout))
+    if loss is None:
+        return
+    print(f"warning: {printable(loss.text)}", file=sys.stderr, flush=True)
+    if options.yes:
+        return
+    if not output.json and sys.stdin is not None and sys.stdin.isatty():
+        print(f"Remove {options.node} all the same? Type yes: ", end="", file=sys.stderr, flush=True)
+        if sys.stdin.readline().strip() == "yes":
+            return
+    elif not loss.is_avoidable:
+        return
+    remedy = "fix its delivery" if loss.is_avoidable else "let it deliver its records"
+    raise CommandFailed(
+        f"{options.node} was not removed", hint=f"{remedy} and try again, or accept the loss with --yes"
+    )
+
+
+def is_drained(status: "NodeStatusResponse", node: str) -> bool | None:
+    """Whether the node has drained its spool. None if the region's version doesn't track that."""
+    return node in status.audit_drained if (status.version or 0) >= DRAINS_SINCE else None
+
+
+async def _loss(client: "KeyClient", node: str, timeout_s: float) -> Loss | None:
+    from keycluster.client.errors import KeyclusterError
+
+    status = await client.node_status(timeout=timeout_s)
+    member = next((member for member in status.members if member.node_id == node), None)
+    if member is None or member.role is None or is_drained(status, node):
+        return None
+    if member.version is None:
+        return Loss(
+            f"{node} is down, and isn't known to have drained its audit spool. Records that it hasn't delivered will "
+            "be lost: usually those of its last five minutes"
+        )
+    if member.version < DRAINS_SINCE:
+        return Loss(
+            f"{node} runs an older release, which doesn't drain its audit spool. The records of its last five minutes "
+            "will be lost; upgrade it first to keep them"
+        )
+    try:
+        return await _deliver(client, node, min(timeout_s, ASK_S_MAX))
+    except (KeyclusterError, ValueError) as error:
+        return Loss(
+            f"{node} can't be asked about its audit spool ({error}). Records that it can't deliver will be lost"
+        )
+
+
+async def _deliver(client: "KeyClient", node: str, timeout_s: float) -> Loss | None:
+    fewest, stalled = sys.maxsize, 0
+    while True:
+        spool = await client.at(node).deliver_audit_records(timeout=timeout_s)
+        if spool.is_delivered:
+            if spool.directory is not None:
+                print(f"keep {printable(spool.directory)} of {node}: it has part of the audit trail", file=sys.stderr)
+            return None
+        fewest, stalled = min(fewest, spool.records), 0 if spool.records < fewest else stalled + 1
+        if spool.trouble or stalled == STALLED_MAX:
+            why = spool.trouble or "its store doesn't respond"
+            return Loss(f"{spool.records:,} audit records of {node} would be lost: {why}", is_avoidable=True)
+        print(f"{node} is delivering its audit records: {spool.records:,} left", file=sys.stderr, flush=True)

@@ -1,0 +1,134 @@
+"""`keycluster access-key recover`: a new operator's access key for whoever has a node's disk and seal.
+
+It runs the stopped node for a moment, which proposes the key as a command of the region's own. So no port offers this,
+and it gives nobody a right: with disk and seal every access key's secret can be read, and that leaves no record.
+"""
+
+import argparse
+import os
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from keycluster.cli.common.endpoints_file import EndpointNode, Endpoints, write_endpoints, write_private
+from keycluster.cli.common.file_kinds import FileKind
+from keycluster.cli.common.node_process import failure_of, open_node
+from keycluster.cli.common.node_setup import check_owner, config_and_environment, hardened
+from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.cli.common.server_process import set_up_logging
+from keycluster.cluster.environment import Entropy
+from keycluster.cluster.schema.commands import RecoverAccessKey
+from keycluster.cluster.schema.records import (
+    SCAN_ROWS,
+    AccessKeyRecord,
+    MemberState,
+    StateReader,
+    Table,
+    decode_record,
+    load_access_key,
+    load_members,
+    region_version,
+)
+from keycluster.cluster.types import AccountId
+from keycluster.node.consensus.proposing import carry_out
+from keycluster.node.identity.access_keys import (
+    AccessKeySecret,
+    InvalidAccessKey,
+    check_access_key,
+    generate_access_key,
+    seal_access_key,
+)
+from keycluster.node.identity.pki import to_pem
+from keycluster.node.run import Node
+
+REGION_S_MAX: Final = 60.0
+TRY_AGAIN_S: Final = 0.2
+
+
+def recover_access_key(options: argparse.Namespace, output: Output) -> None:
+    """Raises CommandFailed or OSError."""
+    hardening = hardened()
+    set_up_logging("error", json=output.json)
+    config, environment = config_and_environment(options)
+    check_owner(config.data)
+    path: Path = options.save
+    if os.path.lexists(path) or os.path.lexists(_ca_file(path)):
+        raise CommandFailed(f"{path} exists, or the certificate that goes beside it", hint="choose another name")
+    node, close = open_node(config, environment=environment, hardening=hardening)
+    try:
+        view = node.member.consensus.view
+        if region_version(view) < RecoverAccessKey.since:
+            raise CommandFailed("the region can't do this before all of its nodes run this release")
+        account = AccountId(options.account or _first_operators_account(view))
+        access_key = generate_access_key(environment.entropy)
+        check_access_key(account, access_key)
+        _save(path, node, account, access_key)  # First, so that no key is made whose secret nobody has.
+        is_made = trio.run(_run, node, account, access_key, environment.entropy)
+    except InvalidAccessKey as error:
+        raise CommandFailed(str(error)) from None
+    except BaseExceptionGroup as group:
+        raise failure_of(node, group) from None
+    finally:
+        close()
+    if not is_made:
+        raise CommandFailed(
+            f"the region took no change within {REGION_S_MAX:.0f} s, so the key in {path} may not work",
+            hint="start the other nodes, and try again with another file",
+        )
+    output.result(
+        {"AccessKeyId": access_key.access_key_id, "Account": account, "Endpoints": str(path)},
+        lines=[
+            f"operator's access key {access_key.access_key_id} of account {account}: {path}",
+            "start the node again, and withdraw the lost key: keycluster access-key deactivate ID",
+        ],
+    )
+
+
+async def _run(node: Node, account: AccountId, access_key: AccessKeySecret, entropy: Entropy) -> bool:
+    """Runs the node until the region has the key. Returns whether it has."""
+    stop, consensus, keyring = trio.Event(), node.member.consensus, node.member.stores.keyring
+    async with trio.open_nursery() as nursery:
+        await nursery.start(node.run, stop)
+        with trio.move_on_after(REGION_S_MAX) as waiting:
+            while load_access_key(consensus.view, access_key.access_key_id) is None:
+                if consensus.may_serve():
+                    sealed = seal_access_key(
+                        access_key, account=account, operator=True, keyring=keyring, entropy=entropy
+                    )
+                    await carry_out(consensus, node.config.node, RecoverAccessKey(sealed))
+                await trio.sleep(TRY_AGAIN_S)
+        stop.set()
+    return not waiting.cancelled_caught
+
+
+def _first_operators_account(view: StateReader) -> AccountId:
+    operators: list[AccessKeyRecord] = []
+    after = None
+    while rows := view.scan(Table.ACCESS_KEYS, after=after, limit=SCAN_ROWS):
+        operators += [key for _, row in rows if (key := decode_record(row, AccessKeyRecord)).operator]
+        after = rows[-1][0]
+    return min(operators, key=lambda key: key.created).account
+
+
+def _save(path: Path, node: Node, account: AccountId, access_key: AccessKeySecret) -> None:
+    scheme = "https" if node.config.aws.tls else "http"
+    nodes = [
+        EndpointNode(one.node, one.az, one.wanted.value, one.native_address, f"{scheme}://{one.aws_address}", pid=None)
+        for one in load_members(node.member.consensus.view)
+        if one.state is not MemberState.REMOVED
+    ]
+    ca_file = _ca_file(path)
+    endpoints = Endpoints(
+        {node.config.region: nodes}, account, access_key.access_key_id, access_key.secret, ca_file.name
+    )
+    write_private(ca_file, to_pem(node.member.secrets().client_ca), replaces=FileKind.EMPTY)
+    try:
+        write_endpoints(path, endpoints, replaces=FileKind.EMPTY)
+    except BaseException:
+        ca_file.unlink()  # It would block the next attempt.
+        raise
+
+
+def _ca_file(endpoints: Path) -> Path:
+    return endpoints.with_suffix(".ca.pem")

@@ -1,0 +1,78 @@
+"""`keycluster domain-key` and `keycluster authority`: the region's own keys. They need an operator's access key."""
+
+import argparse
+from typing import TYPE_CHECKING, Final
+
+from keycluster.cli.common.connection import region_command, with_client
+from keycluster.cli.common.output import Output, when
+from keycluster.cli.region.rotation_progress import (
+    ALL,
+    renewed_lines,
+    rotated_line,
+    until_rotated,
+)
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+    from keycluster.cluster.wire.admin import DescribeRotationResponse as Rotation
+
+ROTATE: Final = (
+    "Makes a new domain key, and returns once all keys and secrets are sealed under it. Callers notice nothing. The "
+    "region does this by itself every 90 days, and whenever a node is removed."
+)
+RENEW: Final = (
+    "Gives both authorities twenty more years. The region does this by itself when ten are left. Clients go on with "
+    "the certificate that they have; `keycluster endpoints update` gets them the new one."
+)
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds the commands."""
+    domain_key = commands.add_parser("domain-key", help="the key that seals all other keys").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    region_command(domain_key, "rotate", "make a new one now", _rotate, description=ROTATE)
+    region_command(domain_key, "status", "the generations that are in use", _domain_keys)
+    authority = commands.add_parser("authority", help="the region's two certificate authorities").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    renew = region_command(authority, "renew", "renew both now", _renew, description=RENEW)
+    renew.add_argument("--new-keys", action="store_true", help="also replace their keys, and all nodes' certificates")
+    region_command(authority, "status", "their fingerprints, and when they end", _authorities)
+
+
+def _rotate(options: argparse.Namespace, output: Output) -> None:
+    async def act(client: "KeyClient") -> "Rotation":
+        await client.rotate_domain_key()
+        return await until_rotated(client, options, output)
+
+    rotation = with_client(options, act)
+    output.result(rotation, lines=[rotated_line(rotation)])
+
+
+def _renew(options: argparse.Namespace, output: Output) -> None:
+    async def act(client: "KeyClient") -> "Rotation":
+        await client.renew_authorities(new_keys=options.new_keys or None)
+        return await until_rotated(client, options, output)
+
+    rotation = with_client(options, act)
+    output.result(rotation, lines=renewed_lines(rotation))
+
+
+def _domain_keys(options: argparse.Namespace, output: Output) -> None:
+    rotation = with_client(options, lambda client: client.describe_rotation())
+    rows = [[str(key.generation), when(key.created), key.state] for key in rotation.domain_keys]
+    if rotation.resealed_percent < ALL:
+        rows[-1][-1] += f", has {rotation.resealed_percent} % of the secrets"
+    if rotation.domain_key_due:
+        rows.append(["next", "", f"waits for {', '.join(rotation.waits_for)}" if rotation.waits_for else "due"])
+    output.table(["GENERATION", "MADE", "STATE"], rows, value=rotation)
+
+
+def _authorities(options: argparse.Namespace, output: Output) -> None:
+    rotation = with_client(options, lambda client: client.describe_rotation())
+    rows = [
+        [one.name, when(one.expires), one.fingerprint, ", ".join(one.nodes_behind) or "none"]
+        for one in rotation.authorities
+    ]
+    output.table(["AUTHORITY", "ENDS", "SHA-256", "NODES BEHIND"], rows, value=rotation)

@@ -1,0 +1,53 @@
+"""Waits for a rotation of domain keys or CAs, and describes its result."""
+
+import argparse
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from keycluster.cli.common.output import CommandFailed, Output, when
+from keycluster.cli.common.progress import percent_progress
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+    from keycluster.cluster.wire.admin import DescribeRotationResponse as Rotation
+
+
+ALL: Final = 100
+ASK_AGAIN_S: Final = 0.25
+
+
+async def until_rotated(client: "KeyClient", options: argparse.Namespace, output: Output) -> "Rotation":
+    """Waits until nothing is due and all is sealed anew. Raises CommandFailed after the time-out without progress."""
+    with percent_progress("rotating", output) as show:
+        return await _follow(client, options.timeout, show)
+
+
+async def _follow(client: "KeyClient", patience_s: float, show: Callable[[int], None]) -> "Rotation":
+    import trio
+
+    before, deadline = None, 0.0
+    while True:
+        rotation = await client.describe_rotation()
+        if not rotation.domain_key_due and not rotation.authorities_due and rotation.resealed_percent == ALL:
+            return rotation
+        show(0 if rotation.domain_key_due else rotation.resealed_percent)
+        if rotation != before:
+            before, deadline = rotation, trio.current_time() + patience_s
+        elif trio.current_time() > deadline:
+            raise CommandFailed(
+                "the rotation isn't finished; the region goes on with it by itself",
+                hint="`keycluster status` says if it waits for something",
+            )
+        await trio.sleep(ASK_AGAIN_S)
+
+
+def rotated_line(rotation: "Rotation") -> str:
+    return f"all keys and secrets are under domain key {rotation.domain_keys[-1].generation}"
+
+
+def renewed_lines(rotation: "Rotation") -> list[str]:
+    (client,) = (authority for authority in rotation.authorities if authority.name == "client")
+    return [
+        f"the authorities are renewed until {when(client.expires)}",
+        f"clients get theirs by `keycluster endpoints update`; its fingerprint is {client.fingerprint}",
+    ]

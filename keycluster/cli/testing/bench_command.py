@@ -1,0 +1,219 @@
+"""`keycluster bench`: measures nodes and client on this machine, beside yardsticks in the same run, or the answers of a
+region that exists."""
+
+import argparse
+import gc
+import sys
+from dataclasses import asdict
+from typing import Any, Final
+
+from keycluster.cli.common.connection import add_connection_options, client_for, endpoints_file, read_region, run_calls
+from keycluster.cli.common.output import CommandFailed, Output
+
+OPERATIONS: Final = ("encrypt", "decrypt", "generate-data-key", "describe-key")
+RATE_MAX: Final = 100_000.0
+SECONDS_MAX: Final = 86_400.0
+MEASURED_SECONDS: Final = 2.0
+ROUND_SECONDS_MAX: Final = 240.0  # A ready-made request's signature is good for five minutes.
+LOADED_SECONDS: Final = 10.0
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds the command."""
+    help_text = "measure this machine, or with --rate the answers of a region"
+    description = (
+        "Without --rate: starts nodes of its own, and compares them and the client with bare servers. With --rate: "
+        "calls a region that exists so often, whether or not it answers, and says how long answers take."
+    )
+    parser = commands.add_parser("bench", help=help_text, description=description)
+    parser.add_argument("--json", action="store_true", help="print JSON")
+    parser.add_argument(
+        "--seconds",
+        type=float,
+        help=f"of each measurement (default: {MEASURED_SECONDS:.0f}, with --rate {LOADED_SECONDS:.0f})",
+    )
+    parser.add_argument("--rounds", type=int, default=3, help="of each comparison (default: 3)")
+    parser.add_argument("--keys", type=int, default=10_000, help="how many are many (default: 10,000)")
+    parser.add_argument(
+        "--emulators",
+        action="store_true",
+        help="instead compare the AWS API with moto, local-kms and fakecloud, where they are installed",
+    )
+    load = parser.add_argument_group("load on a region that exists")
+    load.add_argument("--rate", type=float, metavar="N", help="calls a second, spread over the region's AZs")
+    load.add_argument("--operation", choices=OPERATIONS, default=OPERATIONS[0], help=f"(default: {OPERATIONS[0]})")
+    load.add_argument("--key", help="the key to use (default: a new one, whose deletion is scheduled in the end)")
+    add_connection_options(parser)
+    parser.set_defaults(run=_bench)
+
+
+def _bench(options: argparse.Namespace, output: Output) -> int | None:
+    if options.rate is not None and options.emulators:
+        raise CommandFailed("--emulators starts servers of its own, so it doesn't go with --rate", status=2)
+    if options.rate is not None:
+        return _load(options, output)
+    if options.endpoints is not None or options.dir is not None:
+        raise CommandFailed("how many calls a second shall the region get?", hint="give --rate N", status=2)
+    (_compare if options.emulators else _measure)(options, output)
+    return None
+
+
+def _load(options: argparse.Namespace, output: Output) -> int:
+    """Returns the exit status: 1 if a call failed."""
+    from keycluster.simulations.benchmarks.steady_rate import SteadyOptions, load_steadily
+
+    seconds = LOADED_SECONDS if options.seconds is None else options.seconds
+    if not 0 < options.rate <= RATE_MAX or not 0 < seconds <= SECONDS_MAX or options.rate * seconds < 1:
+        raise CommandFailed(
+            f"--rate: up to {RATE_MAX:,.0f} calls a second, for up to {SECONDS_MAX:,.0f} --seconds, and one at least",
+            status=2,
+        )
+    region = read_region(endpoints_file(options), options.region)
+    clients = [client_for(region, options.timeout, az=az) for az in sorted({node.az for node in region.nodes})]
+    load = SteadyOptions(options.rate, seconds, options.operation, options.key)
+    gc.freeze()  # A full collection would stop the load for tens of milliseconds, and count as the region's pause.
+    result = run_calls(lambda: load_steadily(clients, load))
+    percentiles = result.percentiles()
+    output.table(
+        ["ANSWERED", "FAILED", *(f"{name}, ms" for name in percentiles)],
+        [[f"{result.answered:,}", f"{result.failed.total():,}", *(f"{value:g}" for value in percentiles.values())]],
+        value={
+            "operation": options.operation,
+            "rate": options.rate,
+            "seconds": seconds,
+            "answered": result.answered,
+            "failed": dict(result.failed),
+            "latency_ms": percentiles,
+        },
+    )
+    for error, count in result.failed.most_common():
+        print(f"failed: {count:,} times {error}", file=sys.stderr)
+    if result.key_left:
+        print(f"left behind, since its deletion couldn't be scheduled: key {result.key_left}", file=sys.stderr)
+    return 1 if result.failed else 0
+
+
+def _tell(text: str) -> None:
+    print(f"… {text}", file=sys.stderr, flush=True)
+
+
+def _compare(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.simulations.benchmarks.emulators import ServerFailed, measure_emulators
+
+    seconds = MEASURED_SECONDS if options.seconds is None else options.seconds
+    if options.rounds < 1 or not 0 < seconds <= ROUND_SECONDS_MAX:
+        raise CommandFailed(f"--rounds: one at least, of up to {ROUND_SECONDS_MAX:.0f} --seconds", status=2)
+    try:
+        rows = measure_emulators(seconds=seconds, rounds=options.rounds, tell=_tell)
+    except ServerFailed as failure:
+        raise CommandFailed(str(failure)) from None
+    output.table(
+        ["SERVER", "ENCRYPT/S", "PROCESSOR, µs", "CLIENT, µs", "KEYCLUSTER'S RATE TO IT"],
+        [
+            [row.server, f"{row.per_s:,.0f}", f"{row.processor_us:,.0f}", f"{row.load_us:,.0f}", f"{row.ratio:.2f}"]
+            for row in rows
+        ],
+        value={"rows": [asdict(row) for row in rows]},
+    )
+
+
+def _measure(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.simulations.benchmarks.bench import BenchOptions, run_bench
+
+    result = run_bench(BenchOptions(options.seconds or MEASURED_SECONDS, options.rounds, options.keys), _tell)
+    rows = [
+        [
+            row["what"],
+            "-" if row["yardstick_per_s"] is None else f"{row['yardstick_per_s']:,.0f}",
+            f"{row['measured_per_s']:,.0f}",
+            "-" if row["ratio"] is None else f"{row['ratio']:.2f}",
+            "-" if row["aim"] is None else f"≥ {row['aim']}",
+        ]
+        for row in result["rows"]
+    ]
+    output.table(["WHAT", "YARDSTICK/S", "MEASURED/S", "RATIO", "AIM"], rows, value=result)
+    if output.json:
+        return
+    many = result["many_keys"]
+    print()
+    output.table(
+        ["KEYS", "MEMORY, MiB", "RESTART, s", "DESCRIBE/S", "ENCRYPT/S"],
+        [
+            [
+                f"{m['keys']:,}",
+                str(m["resident_mib"]),
+                str(m["restart_s"]),
+                str(m["describe_per_s"]),
+                str(m["encrypt_per_s"]),
+            ]
+            for m in (many["few"], many["many"])
+        ],
+        value=many,
+    )
+    _print_audit(result["audit"], output)
+    _print_store(result["key_store"], output)
+    _print_policies(result["policies"], output)
+
+
+def _print_audit(audit: dict[str, Any], output: Output) -> None:
+    print()
+    output.table(
+        ["AUDIT RECORDS", "WITHOUT/S", "WITH/S", "RATIO", "AIM"],
+        [
+            [
+                row["what"],
+                f"{row['without_per_s']:,.0f}",
+                f"{row['with_per_s']:,.0f}",
+                f"{row['ratio']:.2f}",
+                f"≥ {row['aim']}",
+            ]
+            for row in audit["rows"]
+        ],
+        value=audit,
+    )
+    print(
+        f"\nA bare append of 10 KB and its sync takes {audit['sync_ms']:.1f} ms, 64 calls {audit['calls_ms']:.1f} ms. "
+        f"At a fifth of the full rate the median answer takes {audit['answer_ms']:.1f} ms, and "
+        f"{audit['answer_without_ms']:.1f} ms without records."
+    )
+
+
+def _print_store(store: dict[str, Any], output: Output) -> None:
+    print()
+    output.table(
+        ["CUSTOM KEY STORE", "YARDSTICK", "MEASURED", "RATIO", "AIM"],
+        [
+            [
+                row["what"],
+                f"{row['yardstick']:,.0f}",
+                f"{row['measured']:,.0f}",
+                f"{row['ratio']:.2f}",
+                "-" if row["aim"] is None else f"{'≤' if row['is_most'] else '≥'} {row['aim']}",
+            ]
+            for row in store["rows"]
+        ],
+        value=store,
+    )
+    print(
+        f"\nThe longest call took {store['longest_when_killed_ms']:,.0f} ms when an HSM was killed, and "
+        f"{store['longest_when_stopped_ms']:,.0f} ms when one was stopped. The tokens are {store['token']}."
+    )
+
+
+def _print_policies(policies: dict[str, Any], output: Output) -> None:
+    print()
+    output.table(
+        ["POLICIES AND GRANTS", "DEFAULT/S", "MEASURED/S", "RATIO", "AIM", "NODE, µs"],
+        [
+            [
+                row["what"],
+                f"{row['default_per_s']:,.0f}",
+                f"{row['measured_per_s']:,.0f}",
+                f"{row['ratio']:.2f}",
+                "-" if row["aim"] is None else f"≥ {row['aim']}",
+                f"{row['default_us']:.0f} and {row['measured_us']:.0f}",
+            ]
+            for row in policies["rows"]
+        ],
+        value=policies,
+    )
