@@ -5,6 +5,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+pytest.register_assert_rewrite("tests.support")
+
 # An example may take as long as a busy machine needs, as may making one: by default 200 ms fail the test. What must not
 # hang is under pytest's own time-out.
 settings.register_profile("keycluster", deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from keycluster.cli.main import build_parser
-from tests.runbook.page import blocks
+from tests.support.runbook.page import blocks
 
 ROOT = Path(__file__).parent.parent
 FOLDERS = ("cluster", "node", "client", "simulations", "keycluster/cli", "tests")
@@ -126,5 +126,5 @@ def test_commands_of_the_runbook_are_understood() -> None:
 
 def test_no_section_of_the_runbook_is_left_out() -> None:
     """tests/runbook/ names each heading that has commands. It runs only in full mode, so this tells sooner."""
-    tests = "".join(path.read_text() for path in (ROOT / "tests/runbook").glob("*.py"))
+    tests = "".join(path.read_text() for path in (ROOT / "tests").glob("**/runbook/*.py"))
     assert set(re.findall(r'(?:section\(|blocks\("sh"\)\[)"([^"]+)"', tests)) == set(blocks("sh"))

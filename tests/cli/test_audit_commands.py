@@ -13,7 +13,7 @@ import pytest
 
 from keycluster.cli.main import main
 from keycluster.simulations.benchmarks.trail_search import deliver
-from tests.node.audit_tools.reading.delivered import ACCESS_KEY, ACCOUNT, arn, record
+from tests.support.node.audit_tools.reading.delivered import ACCESS_KEY, ACCOUNT, arn, record
 
 NASTY = "=cmd|'/c calc'!A0\x1b[2J\x9b2J\n\u202e"
 DECRYPT = {"parameters": (NASTY, None, {"note": NASTY}), "error": "NotFoundException"}

@@ -17,7 +17,7 @@ from keycluster.node.backup.format import begin_backup
 from keycluster.node.data_directory import open_stores
 from keycluster.node.identity.recovery_key import RecoveryKey, open_authentication_key
 from keycluster.node.system.environment import real_environment
-from tests.node.region_on_disk import node_config, secrets_on_disk
+from tests.support.node.region_on_disk import node_config, secrets_on_disk
 
 PORTS = {"peer": 7710, "native": 7720, "aws": 7730}
 

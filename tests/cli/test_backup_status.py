@@ -4,7 +4,7 @@ import pytest
 
 from keycluster.cli.common.backup_status import BACKUP_AGE_S_MAX, HOUR_S, backup_lines, backup_warning
 from keycluster.cluster.wire.admin import BackupStatus, NodeStatusResponse
-from tests.shipped_monitoring import RULES
+from tests.support.shipped_monitoring import RULES
 
 NOW = 1_800_000_000.0
 KEY = {"recovery_key": "0123456789abcdef", "recovery_key_created": 0.0}

@@ -11,8 +11,8 @@ import pytest
 from keycluster.cli.main import main
 from keycluster.cli.region.config_check import check_config
 from keycluster.node.config import ConfigError
-from tests.ports import free_port
-from tests.region.machines import Machines
+from tests.support.ports import free_port
+from tests.support.region.machines import Machines
 
 HSM = """
 node = "hsm-a"

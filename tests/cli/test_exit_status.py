@@ -12,7 +12,7 @@ from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import DiskFull, StoreDamaged, StoreFailed
 from keycluster.node.consensus.peers import RejectedByPeer
 from keycluster.node.identity.sealing import SealError
-from tests.region.unit_sandbox import settings
+from tests.support.region.unit_sandbox import settings
 
 UNIT = settings(Path(__file__).parents[2] / "deploy/keycluster.service")
 BUSY = OSError(errno.EADDRINUSE, "Address already in use")

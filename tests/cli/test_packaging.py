@@ -10,10 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.full import FULL
+from tests.support.cli.packaging import ROOT, SOURCES
+from tests.support.full import FULL
 
-ROOT = Path(__file__).resolve().parents[2]
-SOURCES = ("Makefile", "setup.py", "pyproject.toml", "runtime.lock", "README.md")
 SOURCES += ("keycluster", "client", "cluster", "node", "simulations")
 LAYERS = {"cli", "client", "cluster", "node", "simulations"}
 

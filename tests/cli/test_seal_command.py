@@ -13,8 +13,7 @@ from keycluster.node.config import SealConfig, SealKind, load_config
 from keycluster.node.data_directory import lock_data
 from keycluster.node.identity.seal_source import new_seal, opens
 from keycluster.node.identity.sealing import write_secrets
-from tests.node.identity.test_seal_change import BY_KEY_FILE, SECRETS, TEXT
-from tests.node.identity.test_sealing import DISK, ENTROPY
+from tests.support.node.identity.seals import BY_KEY_FILE, DISK, ENTROPY, SECRETS, TEXT
 
 FILE = Path("node.toml")
 CHANGE = ("seal", "change", "--config", str(FILE))

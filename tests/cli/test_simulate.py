@@ -19,8 +19,9 @@ from keycluster.simulations.campaign import worker
 from keycluster.simulations.campaign.origin import origin
 from keycluster.simulations.campaign.replay_file import ReplayFile
 from keycluster.simulations.runs import RunSpec, Simulator
+from tests.support.paths import SUPPORT
 
-TOY = Path(__file__).parents[1] / "simulations" / "campaign"
+TOY = SUPPORT / "simulations/campaign"
 KEYS = {"seed", "trace_sha256", "simulated_s", "wall_s", "events", "faults", "failures"}
 """By which machines read a seed's line."""
 

@@ -12,10 +12,10 @@ from keycluster.cli.main import main
 from keycluster.cluster.environment import Bucket
 from keycluster.node.audit_tools.reading.sources import DirectorySource, Span
 from keycluster.node.system.bucket import S3Bucket
-from tests.context_on_memory import ACCOUNT
-from tests.node.audit_tools.checking.aws_cli import assert_valid, serving
-from tests.node.audit_tools.checking.small_trail import SmallTrail, logs
-from tests.node.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
+from tests.support.context_on_memory import ACCOUNT
+from tests.support.node.audit_tools.checking.aws_cli import assert_valid, serving
+from tests.support.node.audit_tools.checking.small_trail import SmallTrail, logs
+from tests.support.node.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
 
 PLACE = Bucket("trail", "kms")
 

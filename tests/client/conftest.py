@@ -4,9 +4,9 @@ from functools import partial
 
 import pytest
 
-from tests.client.fake_region import Authority, FakeRegion, RegionOf, new_authority
-from tests.client.local_keys import LocalKeys
-from tests.client.loops import Run, run_on
+from tests.support.client.fake_region import Authority, FakeRegion, RegionOf, new_authority
+from tests.support.client.local_keys import LocalKeys
+from tests.support.client.loops import Run, run_on
 
 
 @pytest.fixture(params=["trio", "asyncio"])

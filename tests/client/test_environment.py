@@ -16,8 +16,8 @@ from keycluster.client.key_client import KeyClient
 from keycluster.client.transport import StreamBroken
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire import frames, operations
-from tests.client.fake_region import SECRET, AnyRequest, RegionOf
-from tests.client.loops import Run
+from tests.support.client.fake_region import SECRET, AnyRequest, RegionOf
+from tests.support.client.loops import Run
 
 
 class MemoryNode:

@@ -9,8 +9,8 @@ from keycluster.client import region as region_module
 from keycluster.client.endpoints import Endpoints, NodeAddress
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.nodes import ListNodesResponse, RegionNode
-from tests.client.fake_region import AnyRequest, FakeNode, FakeRegion, RegionOf, echo, until
-from tests.client.loops import Run
+from tests.support.client.fake_region import AnyRequest, FakeNode, FakeRegion, RegionOf, echo, until
+from tests.support.client.loops import Run
 
 
 @pytest.fixture(autouse=True)

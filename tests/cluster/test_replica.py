@@ -15,7 +15,7 @@ from keycluster.cluster.types import MILLISECOND, SECOND, ClusterTime, Instant, 
 from keycluster.cluster.witness import RolledBack
 from keycluster.simulations.core.machine import Machine
 from keycluster.simulations.core.world import World
-from tests.cluster.raft.players import A, B, alone, append, make_leader
+from tests.support.cluster.raft.players import A, B, alone, append, make_leader
 
 
 def region(*, voters: int = 3, learners: int = 0, seed: int = 1) -> World:

@@ -12,8 +12,8 @@ import pytest
 
 from keycluster.node.api import IS_COMPILED
 from tests.compiled.run import INTERPRETED, ROOT
-from tests.compiled.test_sources import MODULES
-from tests.full import FULL
+from tests.support.compiled.modules import MODULES
+from tests.support.full import FULL
 
 compiled_only = pytest.mark.skipif(INTERPRETED not in os.environ, reason="make test-compiled")
 

@@ -1,16 +1,13 @@
 """The modules that the wheel has compiled are free of what mypyc is known to get wrong without saying so."""
 
 import ast
-import runpy
 from importlib import import_module
 
 import msgspec
 import pytest
 
 from tests.compiled.run import ROOT
-
-REQUEST_PATH = runpy.run_path(str(ROOT / "setup.py"))["REQUEST_PATH"]
-MODULES = [f"keycluster.{path.removesuffix('.py').replace('/', '.')}" for path in REQUEST_PATH]
+from tests.support.compiled.modules import MODULES, REQUEST_PATH
 
 
 @pytest.mark.parametrize("name", MODULES)

@@ -10,9 +10,9 @@ import pytest
 import yaml
 
 from keycluster.cluster.types import ClusterTime
-from tests.examples.pages import ROOT, beside_region, run_page
-from tests.region.dev_region import dev_region
-from tests.token_issuer import TokenIssuer, key_set
+from tests.support.examples.pages import ROOT, beside_region, run_page
+from tests.support.region.dev_region import dev_region
+from tests.support.token_issuer import TokenIssuer, key_set
 
 
 @pytest.fixture

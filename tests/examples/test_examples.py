@@ -18,8 +18,8 @@ from aws_encryption_sdk.identifiers import Algorithm
 from aws_encryption_sdk.key_providers.kms import KMSMasterKey
 
 from keycluster import KeyClient, Suite
-from tests.examples.pages import beside_region, run_page
-from tests.region.dev_region import dev_region
+from tests.support.examples.pages import beside_region, run_page
+from tests.support.region.dev_region import dev_region
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLE_SECONDS_MAX = 30

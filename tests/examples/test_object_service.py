@@ -17,11 +17,11 @@ from typing import Any
 
 import pytest
 
-from tests.examples.pages import ROOT, beside_region
-from tests.examples.warm_shell import warm_shell
-from tests.policy_region import allow, policy
-from tests.region.callers import Credentials
-from tests.region.dev_region import DevRegion, dev_region, rounds
+from tests.support.examples.pages import ROOT, beside_region
+from tests.support.examples.warm_shell import warm_shell
+from tests.support.policy_region import allow, policy
+from tests.support.region.callers import Credentials
+from tests.support.region.dev_region import DevRegion, dev_region, rounds
 
 EXAMPLE = ROOT / "examples/object_service"
 PRINCIPAL = "objects.amazonaws.com"

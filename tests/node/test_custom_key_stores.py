@@ -16,9 +16,9 @@ from keycluster.node.hsm import passwords
 from keycluster.node.hsm.tenant import certify
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.membership import version_raiser
-from tests.node.api.region import pass_out
-from tests.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
-from tests.node.region_in_process import ACCESS_KEY, RegionInProcess, region_in_process
+from tests.support.node.api.region import pass_out
+from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
+from tests.support.node.region_in_process import ACCESS_KEY, RegionInProcess, region_in_process
 
 IN_FLIGHT = 8  # At each node.
 

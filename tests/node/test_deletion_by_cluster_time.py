@@ -13,7 +13,7 @@ from keycluster.cluster.types import KeyId, WallTime
 from keycluster.node import maintenance
 from keycluster.node.audit import write_auditor
 from keycluster.node.system.environment import RealClock, real_environment
-from tests.node.region_in_process import RegionInProcess, region_in_process
+from tests.support.node.region_in_process import RegionInProcess, region_in_process
 
 NAMES = ("n0", "n1", "n2")
 

@@ -19,8 +19,8 @@ from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node import maintenance
 from keycluster.node.maintenance import Maintenance
-from tests.applying_context import ApplyingContext
-from tests.identity_machine import IdentityMachine
+from tests.support.applying_context import ApplyingContext
+from tests.support.identity_machine import IdentityMachine
 
 DAY_S = 24 * 3600
 

@@ -11,8 +11,7 @@ from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.cluster.schema.records import region_version
 from keycluster.cluster.wire.shape import Shape
 from keycluster.node.identity.access_keys import AccessKeySecret
-from tests.node.region_in_process import ACCESS_KEY, ACCOUNT, region_in_process
-from tests.node.test_restore import client_of
+from tests.support.node.region_in_process import ACCESS_KEY, ACCOUNT, client_of, region_in_process
 
 
 def test_every_operator_operation_has_a_scope() -> None:

@@ -20,7 +20,7 @@ from keycluster.node.identity.sealing import open_secrets
 from keycluster.node.membership import joining, version_raiser
 from keycluster.node.membership.joining import JoinFailed
 from keycluster.node.system.environment import real_environment
-from tests.node.region_in_process import RegionInProcess, region_in_process
+from tests.support.node.region_in_process import RegionInProcess, region_in_process
 
 OLDER = Versions(FIRST, FIRST)
 

@@ -1,47 +1,26 @@
 """A backup of a running region, and the new region that begins with it: whole nodes, real sockets and disks."""
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from hashlib import sha256
 from pathlib import Path
 
 import pytest
 import trio
 
-from keycluster import Credentials, Endpoints, KeyClient, NodeAddress, errors
-from keycluster.client.endpoints import split_address
-from keycluster.cluster.schema.records import load_authority, load_members, load_recovery_key, region_version
-from keycluster.cluster.types import NodeId
+from keycluster import KeyClient, errors
+from keycluster.cluster.schema.records import load_members, load_recovery_key, region_version
 from keycluster.node.backup.file import BackupFile
 from keycluster.node.backup.format import OpenedBackup
 from keycluster.node.config import NodeConfig
 from keycluster.node.data_directory import DirectoryTaken
 from keycluster.node.identity.access_keys import AccessKeySecret
-from keycluster.node.identity.pki import AuthorityName, to_pem
 from keycluster.node.identity.recovery_key import derive_recovery_key
 from keycluster.node.membership.restoring import RestoredRegion, restore_region
 from keycluster.node.system.environment import real_environment
-from tests.node.region_in_process import ACCESS_KEY, ACCOUNT, RegionInProcess, region_in_process
+from tests.support.node.region_in_process import ACCOUNT, client_of, region_in_process
 
 RECOVERY_KEY = derive_recovery_key(b"\1" * 32)
 NEW_ACCESS_KEY = AccessKeySecret("AKIANEWEXAMPLE123456", "anothersecretanothersecret")
 ENVIRONMENT = real_environment()
-
-
-@asynccontextmanager
-async def client_of(
-    region: RegionInProcess, name: str, access_key: AccessKeySecret = ACCESS_KEY
-) -> AsyncIterator[KeyClient]:
-    """At one node."""
-    config = region.config(name)
-    ca_file = config.data.parent / "ca.pem"
-    authority = load_authority(region.node(name).member.stores.state.view, AuthorityName.CLIENT)
-    assert authority is not None
-    await trio.Path(ca_file).write_text(to_pem(authority.certificate))
-    address = NodeAddress(NodeId(name), config.az, *split_address(config.native.advertised))
-    credentials = Credentials(access_key.access_key_id, access_key.secret)
-    async with KeyClient(Endpoints(config.region, (address,), credentials, str(ca_file))) as client:
-        yield client
 
 
 async def fetch(client: KeyClient, path: Path) -> None:

@@ -19,7 +19,7 @@ from keycluster.node.consensus.raft_driver import LogRetention
 from keycluster.node.identity.pki import AuthorityName
 from keycluster.node.system.environment import RealDisk, real_environment
 from keycluster.node.system.network import RealNetwork
-from tests.node.region_in_process import RegionInProcess, region_in_process
+from tests.support.node.region_in_process import RegionInProcess, region_in_process
 
 T = TypeVar("T")
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.region.dev_region import DevRegion, dev_region
+from tests.support.region.dev_region import DevRegion, dev_region
 
 
 @pytest.fixture(scope="module")

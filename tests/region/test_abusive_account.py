@@ -14,8 +14,9 @@ import trio
 
 from keycluster import KeyClient
 from keycluster.cluster.types import ClusterTime
-from tests.region.dev_region import DevRegion
-from tests.token_issuer import AUDIENCE, URL, TokenIssuer, key_set
+from tests.support.paths import SUPPORT
+from tests.support.region.dev_region import DevRegion
+from tests.support.token_issuer import AUDIENCE, URL, TokenIssuer, key_set
 
 SECONDS = float(os.environ.get("ABUSE_SECONDS", "0"))
 IDLE_SECONDS = SECONDS / 6
@@ -79,7 +80,7 @@ async def test_another_account_is_served_as_usual(region: DevRegion, tmp_path: P
         idle = await latencies(client, names, key, IDLE_SECONDS)
         term, memory = (await operator.node_status()).term, [node.memory_bytes for node in nodes]
         program = (
-            Path(__file__).with_name("abusive_program.py"),
+            SUPPORT / "region/abusive_program.py",
             files[ABUSER],
             token,
             f"arn:aws:iam::{VICTIM}:role/api",

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.system.s3_server import CREDENTIALS, SECRET, misbehaving, without_proxies
-from tests.region.machines import WAIT_S_MAX, Machines
+from tests.support.node.system.s3_server import CREDENTIALS, SECRET, misbehaving, without_proxies
+from tests.support.region.machines import WAIT_S_MAX, Machines
 
 
 @pytest.fixture

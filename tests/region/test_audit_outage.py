@@ -16,8 +16,8 @@ from keycluster.node.audit.spool_capacity import SPOOL_BYTES_MAX
 from keycluster.node.audit_tools.reading.events import decode_events
 from keycluster.node.audit_tools.reading.files import list_files
 from keycluster.node.audit_tools.reading.sources import DirectorySource
-from tests.full import FULL
-from tests.region.machines import Machines
+from tests.support.full import FULL
+from tests.support.region.machines import Machines
 
 SECONDS = float(os.environ.get("AUDIT_OUTAGE_SECONDS", "600" if FULL else "3"))
 LOOK_S = max(1.0, SECONDS / 60)

@@ -23,10 +23,10 @@ from botocore.exceptions import ClientError, ConnectionClosedError
 from botocore.httpsession import URLLib3Session
 
 from keycluster import KeyClient, Suite
-from tests.policy_region import allow
-from tests.region.callers import ROOT, Callers, surroundings
-from tests.region.dev_region import REGION, DevRegion, NodeEndpoint
-from tests.region.terraform_calls import create_read_change_destroy
+from tests.support.policy_region import allow
+from tests.support.region.callers import ROOT, Callers, surroundings
+from tests.support.region.dev_region import REGION, DevRegion, NodeEndpoint
+from tests.support.region.terraform_calls import create_read_change_destroy
 
 NODES = [0, 1, 2]
 CONTEXT = {"app": "shop", "räksmörgås": "smått"}

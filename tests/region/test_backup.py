@@ -14,8 +14,8 @@ import pytest
 
 from keycluster.node.identity.recovery_key import derive_recovery_key, recovery_key_id
 from keycluster.node.identity.recovery_shares import ShareSet
-from tests.node.system.s3_server import CREDENTIALS, moto_server, without_proxies
-from tests.region.machines import Machines
+from tests.support.node.system.s3_server import CREDENTIALS, moto_server, without_proxies
+from tests.support.region.machines import Machines
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from keycluster import KeyClient
-from tests.full import FULL
-from tests.region.machines import Machines
+from tests.support.full import FULL
+from tests.support.region.machines import Machines
 
 KEYS = int(os.environ.get("KEYCLUSTER_BACKUP_KEYS", "100000"))
 WRITERS = 64

@@ -13,8 +13,8 @@ import trio
 from keycluster.simulations.benchmarks.light import Load, connect, count_frame_replies, count_http_responses, drive
 from keycluster.simulations.benchmarks.processes import Region, processor_seconds, region
 from keycluster.simulations.benchmarks.ready_made import aws_unit, logged_in, native_unit
-from tests.region.closed_loop import new_key
-from tests.released import unpack
+from tests.support.region.closed_loop import new_key
+from tests.support.released import unpack
 
 COMMIT = os.environ.get("KEYCLUSTER_BESIDE")
 pytestmark = pytest.mark.skipif(not COMMIT, reason="a measurement: KEYCLUSTER_BESIDE=COMMIT")

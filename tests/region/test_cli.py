@@ -14,7 +14,8 @@ import pytest
 
 from keycluster.cli.common import key_names
 from keycluster.cli.main import main
-from tests.region.dev_region import DevRegion, dev_region
+from tests.support.region.dev_region import DevRegion, dev_region
+from tests.support.region.shell import Shell
 
 MESSAGE = b"4111 1111 1111 1111"
 
@@ -24,29 +25,6 @@ def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:
     """One node in one process is enough here."""
     with dev_region(tmp_path_factory.mktemp("region") / "region", "--nodes", "1") as running:
         yield running
-
-
-class Shell:
-    """Runs commands inside this process, as `keycluster …` would."""
-
-    def __init__(self, capfd: pytest.CaptureFixture[str]) -> None:
-        self._capfd = capfd
-
-    def fails(self, *words: str | Path) -> str:
-        """What a command that has to fail says, in one line and perhaps a hint. Nothing else is printed."""
-        status = main([str(word) for word in words])
-        printed, complaints = self._capfd.readouterr()
-        assert (status, printed) == (1, "")
-        lines = complaints.splitlines()
-        assert len(lines) == 1 or (len(lines) == 2 and lines[1].startswith("  hint: "))
-        return lines[0]
-
-    def says(self, *words: str | Path) -> str:
-        """What a command prints that has to work."""
-        status = main([str(word) for word in words])
-        printed, complaints = self._capfd.readouterr()
-        assert status == 0, complaints
-        return printed.strip()
 
 
 @pytest.fixture

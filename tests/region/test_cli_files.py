@@ -13,10 +13,10 @@ import pytest
 import keycluster.cli
 from keycluster.cli.common.file_kinds import IRREPLACEABLE, FileKind, kind_of
 from keycluster.cli.main import build_parser
-from tests.cli.test_parser import arguments
-from tests.region.cli_shell import CommandLine
-from tests.region.dev_region import DevRegion, dev_region
-from tests.token_issuer import URL, TokenIssuer, key_set
+from tests.support.cli.arguments import arguments
+from tests.support.region.cli_shell import CommandLine
+from tests.support.region.dev_region import DevRegion, dev_region
+from tests.support.token_issuer import URL, TokenIssuer, key_set
 
 OUTPUTS = {
     "init --endpoints": ("init --config new.toml --endpoints {}", FileKind.EMPTY),

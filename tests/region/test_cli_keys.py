@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from keycluster.cli.main import build_parser
-from tests.cli.test_parser import arguments
-from tests.region.cli_shell import CommandLine
-from tests.region.dev_region import DevRegion, dev_region
+from tests.support.cli.arguments import arguments
+from tests.support.region.cli_shell import CommandLine
+from tests.support.region.dev_region import DevRegion, dev_region
 
 WITH_ALIAS = {
     "key describe KEY": "key describe {aes}",

@@ -15,8 +15,8 @@ import pytest
 from keycluster import KeyClient
 from keycluster.cli.common.files import Target
 from keycluster.cli.common.output import Output
-from tests.region.cli_shell import CommandLine
-from tests.region.dev_region import DevRegion, dev_region
+from tests.support.region.cli_shell import CommandLine
+from tests.support.region.dev_region import DevRegion, dev_region
 
 OPERATORS_KEY = "access-key create --account 123456789012 --operator"
 USERS_KEY = "iam access-key create --user alice"

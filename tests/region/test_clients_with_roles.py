@@ -16,10 +16,10 @@ from typing import Any
 
 import pytest
 
-from tests.full import FULL
-from tests.policy_region import allow
-from tests.region.callers import ACCOUNT, Callers, Credentials, surroundings
-from tests.region.dev_region import DevRegion, dev_region
+from tests.support.full import FULL
+from tests.support.policy_region import allow
+from tests.support.region.callers import ACCOUNT, Callers, Credentials, surroundings
+from tests.support.region.dev_region import DevRegion, dev_region
 
 pytestmark = pytest.mark.skipif(not FULL, reason="installs and runs other people's programs: KEYCLUSTER_TESTS=full")
 

@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from keycluster import KeyClient, errors
-from tests.full import FULL
-from tests.region.dev_region import DevRegion, dev_region, rounds
+from tests.support.full import FULL
+from tests.support.region.dev_region import DevRegion, dev_region, rounds
 
 CALL_S_MAX = 15.0
 OUTAGE_AIM_S = 1.5  # What is promised where only the leader died, on a machine with nothing else to do.

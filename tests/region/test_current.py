@@ -12,9 +12,9 @@ from keycluster import DataKeyCacheLimits, KeyClient, errors
 from keycluster.client.key_client import RegionOperations
 from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.types import AccountId
-from tests.full import FULL
-from tests.region.dev_region import DevRegion, dev_region, rounds
-from tests.region.team import ENCRYPTS, POLICY, ROLE, SERVICE, USER, Change, Team, allowing, policy, try_encrypt
+from tests.support.full import FULL
+from tests.support.region.dev_region import DevRegion, dev_region, rounds
+from tests.support.region.team import ENCRYPTS, POLICY, ROLE, SERVICE, USER, Change, Team, allowing, policy, try_encrypt
 
 LEASE_S = 1.0
 KEYS_PER_PAUSE = 10  # A pause takes longer than a lease: each is used for several rounds.

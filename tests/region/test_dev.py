@@ -17,12 +17,12 @@ from botocore.exceptions import SSLError
 from pymongocrypt.errors import MongoCryptError
 
 from keycluster import KeyClient
-from tests.full import FULL
-from tests.mongo_driver import MongoDriver
-from tests.policy_region import allow
-from tests.ports import free_port
-from tests.region.callers import Callers
-from tests.region.dev_region import REGION, DevRegion, dev_region
+from tests.support.full import FULL
+from tests.support.mongo_driver import MongoDriver
+from tests.support.policy_region import allow
+from tests.support.ports import free_port
+from tests.support.region.callers import Callers
+from tests.support.region.dev_region import REGION, DevRegion, dev_region
 
 WAIT_S_MAX = 30.0
 

@@ -15,19 +15,28 @@ import pytest
 from botocore import UNSIGNED, xform_name
 
 from keycluster.cluster.schema.operations import OPERATIONS, Service
-from tests.full import FULL
-from tests.identity_machine import trust_policy
-from tests.node.api.test_query_protocol import VALUES
-from tests.policy_region import allow
-from tests.region import errors_in_process
-from tests.region.botocore_model import check_answer, illegal
-from tests.region.callers import ROOT, Callers
-from tests.region.dev_region import DevRegion
-from tests.region.done_work import STORIES, Story
-from tests.region.legal_calls import KMS, Members, Scene, answer
-from tests.region.legal_identity_calls import IDENTITIES
-from tests.region.legal_kind_calls import KINDS
-from tests.region.modelled_errors import BY_RULE, MODEL, MULTI_REGION, PAIRS, RULES, Pair, errors_of_a_store, why_not
+from tests.support.full import FULL
+from tests.support.identity_machine import trust_policy
+from tests.support.node.api.query_values import VALUES
+from tests.support.policy_region import allow
+from tests.support.region import errors_in_process
+from tests.support.region.botocore_model import check_answer, illegal
+from tests.support.region.callers import ROOT, Callers
+from tests.support.region.dev_region import DevRegion
+from tests.support.region.done_work import STORIES, Story
+from tests.support.region.legal_calls import KMS, Members, Scene, answer
+from tests.support.region.legal_identity_calls import IDENTITIES
+from tests.support.region.legal_kind_calls import KINDS
+from tests.support.region.modelled_errors import (
+    BY_RULE,
+    MODEL,
+    MULTI_REGION,
+    PAIRS,
+    RULES,
+    Pair,
+    errors_of_a_store,
+    why_not,
+)
 
 MALFORMED = {
     Service.KMS: {"ValidationException", "SerializationException"},

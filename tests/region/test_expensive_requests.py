@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.expensive_requests import ABUSES, Tenant
-from tests.region.callers import ACCOUNT, Callers
-from tests.region.dev_region import dev_region
+from tests.support.expensive_requests import ABUSES, Tenant
+from tests.support.region.callers import ACCOUNT, Callers
+from tests.support.region.dev_region import dev_region
 
 LOOP_MS_MAX = 20.0
 ROUNDS = 3

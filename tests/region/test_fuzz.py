@@ -55,11 +55,11 @@ from keycluster.node.identity.pki import new_private_key, public_key_of_private
 from keycluster.node.membership.join_messages import JoinRequest, ask
 from keycluster.node.membership.join_token import JoinToken, parse_join_token
 from keycluster.node.system.environment import real_environment
-from tests.node.region_on_disk import TIMING
-from tests.region.dev_region import HOST, REGION, DevRegion, NodeEndpoint, rounds
-from tests.region.garbage import Garbage
-from tests.region.node_disk import NodeDisk
-from tests.region.steady_load import until_serves
+from tests.support.node.region_on_disk import TIMING
+from tests.support.region.dev_region import HOST, REGION, DevRegion, NodeEndpoint, rounds
+from tests.support.region.garbage import Garbage
+from tests.support.region.node_disk import NodeDisk
+from tests.support.region.steady_load import until_serves
 
 WORKERS = 8
 SLOW_SENDERS = 40

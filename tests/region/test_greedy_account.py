@@ -15,7 +15,8 @@ import trio
 
 from keycluster import KeyClient
 from keycluster.node.consensus.disk_space import FLOOR_BYTES
-from tests.region.dev_region import DevRegion
+from tests.support.paths import SUPPORT
+from tests.support.region.dev_region import DevRegion
 
 SECONDS = float(os.environ.get("GREEDY_SECONDS", "0"))
 QUIET_SECONDS = min(SECONDS, 60.0)
@@ -52,7 +53,7 @@ async def test_others_hardly_notice_a_greedy_account(region: DevRegion, tmp_path
         assert made.returncode == 0, made.stderr
     async with KeyClient.from_endpoints(files[OTHER]) as client:
         alone = await times(client, QUIET_SECONDS / 2)
-        program = Path(__file__).with_name("greedy_program.py")
+        program = SUPPORT / "region/greedy_program.py"
         greedy = subprocess.Popen([sys.executable, program, files[GREEDY]])
         try:
             beside = slowest(await times(client, SECONDS))

@@ -18,7 +18,7 @@ from keycluster import KeyClient, errors
 from keycluster.cluster.crypto.blob import RANDOM_BYTES, BlobKey
 from keycluster.cluster.crypto.encryption_context import canonical_context
 from keycluster.cluster.types import KeyId
-from tests.region.dev_region import REGION, DevRegion, dev_region, rounds
+from tests.support.region.dev_region import REGION, DevRegion, dev_region, rounds
 
 STRANGER = "222222222222"
 ROOT = f"arn:aws:iam::{STRANGER}:root"

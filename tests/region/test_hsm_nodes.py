@@ -21,8 +21,8 @@ from kmip.core.enums import OpaqueDataType
 from kmip.pie.client import ProxyKmipClient
 from kmip.pie.objects import OpaqueObject
 
-from tests.full import FULL
-from tests.region.dev_region import REGION, DevRegion
+from tests.support.full import FULL
+from tests.support.region.dev_region import REGION, DevRegion
 
 WAIT_S_MAX = 30.0
 Aws = Callable[..., Any]

@@ -11,9 +11,9 @@ import pytest
 
 from keycluster.cli.main import main
 from keycluster.cluster.types import ClusterTime
-from tests.region.dev_region import DevRegion, dev_region
-from tests.region.test_cli import Shell
-from tests.token_issuer import URL, TokenIssuer, key_set
+from tests.support.region.dev_region import DevRegion, dev_region
+from tests.support.region.shell import Shell
+from tests.support.token_issuer import URL, TokenIssuer, key_set
 
 ACCOUNT = "123456789012"
 ROLE = f"arn:aws:iam::{ACCOUNT}:role"

@@ -13,8 +13,8 @@ import pytest
 import trio
 
 from keycluster import KeyClient
-from tests.full import FULL
-from tests.region.machines import WAIT_S_MAX, Machines
+from tests.support.full import FULL
+from tests.support.region.machines import WAIT_S_MAX, Machines
 
 UNIT = Path(__file__).parents[2] / "deploy" / "keycluster.service"
 PASSPHRASE = b"correct horse battery staple\n"
@@ -90,7 +90,7 @@ def test_node_runs_as_the_systemd_unit_says(
         manager.bind(str(tmp_path / "notify"))
         manager.settimeout(WAIT_S_MAX)
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
-        machines.start("a1", under=(sys.executable, "-m", "tests.region.unit_sandbox", str(UNIT)))
+        machines.start("a1", under=(sys.executable, "-m", "tests.support.region.unit_sandbox", str(UNIT)))
         assert manager.recv(200) == b"READY=1\nSTATUS=serves"
         status = machines.status()["a1"]
         assert status["lease"] is True

@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from keycluster import KeyClient, errors
-from tests.key_material import material_of, prepared_import
-from tests.region.dev_region import DevRegion, rounds
+from tests.support.key_material import material_of, prepared_import
+from tests.support.region.dev_region import DevRegion, rounds
 
 NODES = ("n1", "n2", "n3")
 PSS, OAEP = "RSASSA_PSS_SHA_256", "RSAES_OAEP_SHA_256"

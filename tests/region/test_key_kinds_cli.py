@@ -17,9 +17,9 @@ from cryptography.hazmat.primitives.serialization import load_der_private_key, l
 from keycluster import KeyClient
 from keycluster.cli import main as command_line
 from keycluster.cli.keys import signature_inputs
-from tests.key_material import material_of
-from tests.region.dev_region import DevRegion, dev_region
-from tests.region.test_cli import Shell
+from tests.support.key_material import material_of
+from tests.support.region.dev_region import DevRegion, dev_region
+from tests.support.region.shell import Shell
 
 LONG = os.urandom(signature_inputs.PIECE_BYTES + 1)
 PSS = padding.PSS(padding.MGF1(hashes.SHA256()), 32)

@@ -10,7 +10,7 @@ import pytest
 from keycluster import KeyClient
 from keycluster.simulations.benchmarks.bench import grow_to, use_each
 from keycluster.simulations.benchmarks.processes import region, resident_mib
-from tests.region.closed_loop import a_round
+from tests.support.region.closed_loop import a_round
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
 MANY = int(os.environ.get("KEYCLUSTER_TURNS_KEYS", "100000"))

@@ -8,9 +8,9 @@ import trio
 
 from keycluster import KeyClient
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION
-from tests.full import FULL
-from tests.region.dev_region import DevRegion, dev_region, rounds
-from tests.region.steady_load import PLAINTEXT, SteadyLoad, steady_load, until_serves, write_many
+from tests.support.full import FULL
+from tests.support.region.dev_region import DevRegion, dev_region, rounds
+from tests.support.region.steady_load import PLAINTEXT, SteadyLoad, steady_load, until_serves, write_many
 
 COMPACTED_AFTER = DEFAULT_RETENTION.kept + DEFAULT_RETENTION.slack + 64
 """Commands after which the log no longer has its beginning: who joins then needs a snapshot."""

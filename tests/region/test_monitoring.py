@@ -10,9 +10,9 @@ from pathlib import Path
 from prometheus_client.parser import text_string_to_metric_families
 
 from keycluster import KeyClient
-from tests.region.dev_region import DevRegion, NodeEndpoint
-from tests.region.prometheus import program, prometheus
-from tests.shipped_monitoring import QUERIES, RULES_FILE
+from tests.support.region.dev_region import DevRegion, NodeEndpoint
+from tests.support.region.prometheus import program, prometheus
+from tests.support.shipped_monitoring import QUERIES, RULES_FILE
 
 ANSWER_S_MAX = 10.0
 CALLS = 20

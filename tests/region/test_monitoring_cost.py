@@ -13,7 +13,7 @@ from keycluster import KeyClient
 from keycluster.cli.dev.runner import DELIVER_SECONDS, DIGEST_SECONDS
 from keycluster.node.monitoring.listener import KEPT_S
 from keycluster.simulations.benchmarks.processes import processor_seconds
-from tests.region.dev_region import DevRegion, NodeEndpoint
+from tests.support.region.dev_region import DevRegion, NodeEndpoint
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
 SETTLE_S = DELIVER_SECONDS + DIGEST_SECONDS + 15  # For the first digest the leader makes an RSA key, once per region.

@@ -16,7 +16,7 @@ import trio
 from keycluster import KeyClient
 from keycluster.simulations.benchmarks.processes import Region, region
 from keycluster.simulations.benchmarks.steady_rate import SteadyResult
-from tests.region.closed_loop import a_round
+from tests.support.region.closed_loop import a_round
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
 SECONDS = int(os.environ.get("KEYCLUSTER_OPEN_LOOP_SECONDS", "300"))

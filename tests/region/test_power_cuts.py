@@ -25,18 +25,18 @@ from keycluster.node.membership.join_token import format_join_token
 from keycluster.node.membership.joining import join_region
 from keycluster.node.membership.recovery import look_at_survivor
 from keycluster.node.system.environment import real_environment
-from tests.full import FULL
-from tests.node.region_on_disk import ACCOUNT, RegionOnDisk
-from tests.ports import free_port
-from tests.region.dev_region import rounds
-from tests.region.node_disk import NodeDisk
-from tests.region.power_cuts.cuts import survive, syncs
-from tests.region.power_cuts.recording import Recording
-from tests.region.power_cuts.region import Promised, RecordedRegion
-from tests.region.short_log import KEPT
-from tests.region.steady_load import write_many
-from tests.region.upgrade_region import Release
-from tests.stored.stored_region import ARCHIVES, unpack
+from tests.support.full import FULL
+from tests.support.node.region_on_disk import ACCOUNT, RegionOnDisk
+from tests.support.ports import free_port
+from tests.support.region.dev_region import rounds
+from tests.support.region.node_disk import NodeDisk
+from tests.support.region.power_cuts.cuts import survive, syncs
+from tests.support.region.power_cuts.recording import Recording
+from tests.support.region.power_cuts.region import Promised, RecordedRegion
+from tests.support.region.short_log import KEPT
+from tests.support.region.steady_load import write_many
+from tests.support.region.upgrade_region import Release
+from tests.support.stored.stored_region import ARCHIVES, unpack
 
 ENTRIES_BYTES_MAX = 1 << 30
 

@@ -13,8 +13,8 @@ import trio
 
 from keycluster import KeyClient
 from keycluster.node.membership.forgotten import CALL_EVERY_S
-from tests.full import FULL
-from tests.region.machines import WAIT_S_MAX, Machines
+from tests.support.full import FULL
+from tests.support.region.machines import WAIT_S_MAX, Machines
 
 pytestmark = pytest.mark.skipif(not FULL, reason="half a minute a test: KEYCLUSTER_TESTS=full")
 KEYS = 1_000

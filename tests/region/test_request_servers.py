@@ -28,9 +28,9 @@ from keycluster.client.key_client import RegionOperations
 from keycluster.cluster.schema.records import Table, key_row
 from keycluster.cluster.store.database import PAGE_BYTES, WAL_PAGES_LARGE
 from keycluster.simulations.benchmarks.ready_made import LogInRefused, logged_in
-from tests.region.dev_region import REGION, DevRegion, dev_region, rounds
-from tests.region.machines import WAIT_S_MAX, Machines
-from tests.region.team import try_encrypt
+from tests.support.region.dev_region import REGION, DevRegion, dev_region, rounds
+from tests.support.region.machines import WAIT_S_MAX, Machines
+from tests.support.region.team import try_encrypt
 
 LEASE_S = 1.0
 PAUSED_EVERY = 10

@@ -12,8 +12,8 @@ import trio
 
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.audit_tools.reading.catalogue import WRITES
-from tests.region.every_write import ACCOUNT, DROPPED_URL, KEPT_URL, Scene
-from tests.region.machines import WAIT_S_MAX, Machines
+from tests.support.region.every_write import ACCOUNT, DROPPED_URL, KEPT_URL, Scene
+from tests.support.region.machines import WAIT_S_MAX, Machines
 
 SHARES = [word for number in (1, 2, 3) for word in ("--shares-file", f"shares/share-{number}.txt")]
 CONFIRM = ("confirm-restore", "--trail", "trail")

@@ -11,10 +11,10 @@ from keycluster.cluster.crypto.hierarchy import GenerationUnknown
 from keycluster.cluster.crypto.token import open_backing_key
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.sealed_rows import sealed_rows
-from tests.full import FULL
-from tests.region.dev_region import dev_region
-from tests.region.node_disk import NodeDisk
-from tests.region.steady_load import steady_load
+from tests.support.full import FULL
+from tests.support.region.dev_region import dev_region
+from tests.support.region.node_disk import NodeDisk
+from tests.support.region.steady_load import steady_load
 
 KEYS = int(os.environ.get("ROTATION_KEYS", "5000"))
 WRITERS = 20

@@ -12,9 +12,9 @@ import pytest
 import trio
 
 from keycluster import KeyClient
-from tests.full import FULL
-from tests.region.dev_region import DevRegion, dev_region
-from tests.region.steady_load import until_serves
+from tests.support.full import FULL
+from tests.support.region.dev_region import DevRegion, dev_region
+from tests.support.region.steady_load import until_serves
 
 FEW_KEYS = 100
 MANY_KEYS = 10_000

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.full import FULL
-from tests.region.dev_region import DevRegion, dev_region
+from tests.support.full import FULL
+from tests.support.region.dev_region import DevRegion, dev_region
 
 pytestmark = pytest.mark.skipif(not FULL, reason="installs SDKs of other languages: KEYCLUSTER_TESTS=full")
 

@@ -33,16 +33,17 @@ from keycluster.cluster.key_specs import KEY_SPECS
 from keycluster.cluster.wire.hsm_clusters import Hsm
 from keycluster.node.hsm.tenant import read_known
 from keycluster.node.system.environment import real_environment
-from tests.key_material import material_of, prepared_import
-from tests.region.capture import Tap
-from tests.region.dev_region import DevRegion, Ports, dev_region
-from tests.region.dug_out import Secrets, dig_out, files_of, keys_in_token, memory_of, process_tables
-from tests.region.node_disk import NodeDisk
-from tests.region.steady_load import until_serves
+from tests.support.key_material import material_of, prepared_import
+from tests.support.paths import SUPPORT
+from tests.support.region.capture import Tap
+from tests.support.region.dev_region import DevRegion, Ports, dev_region
+from tests.support.region.dug_out import Secrets, dig_out, files_of, keys_in_token, memory_of, process_tables
+from tests.support.region.node_disk import NodeDisk
+from tests.support.region.steady_load import until_serves
 
 PLAINTEXT = b"a plaintext that only its owner and the node may see"
 JOINED = ("n2", "n3")
-READABLE = str(Path(__file__).with_name("readable.py"))
+READABLE = str(SUPPORT / "region/readable.py")
 
 
 async def use_everything(region: DevRegion, secrets: Secrets, tapped_aws: int) -> None:

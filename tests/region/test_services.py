@@ -11,9 +11,9 @@ import pytest
 from botocore.exceptions import ClientError
 
 from keycluster.cluster.schema.services import is_managed
-from tests.policy_region import allow, policy
-from tests.region.callers import ROOT, Callers, Credentials
-from tests.region.dev_region import REGION, DevRegion, dev_region
+from tests.support.policy_region import allow, policy
+from tests.support.region.callers import ROOT, Callers, Credentials
+from tests.support.region.dev_region import REGION, DevRegion, dev_region
 
 ACCOUNT = "123456789012"
 ALIAS = "alias/aws/objects"

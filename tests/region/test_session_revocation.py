@@ -10,11 +10,11 @@ import trio
 from botocore.exceptions import ClientError
 
 from keycluster import Credentials, KeyClient, errors, read_endpoints
-from tests.identity_machine import trust_policy
-from tests.policy_region import allow
-from tests.region.callers import ACCOUNT, ROOT, Callers
-from tests.region.dev_region import DevRegion, dev_region
-from tests.region.test_cli import Shell
+from tests.support.identity_machine import trust_policy
+from tests.support.policy_region import allow
+from tests.support.region.callers import ACCOUNT, ROOT, Callers
+from tests.support.region.dev_region import DevRegion, dev_region
+from tests.support.region.shell import Shell
 
 
 @pytest.fixture(scope="module")

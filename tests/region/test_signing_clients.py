@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from tests.full import FULL
-from tests.policy_region import allow
-from tests.region.callers import Callers, Credentials
-from tests.region.dev_region import dev_region
-from tests.region.installed import GO, INSTALL_S_MAX, NPM, installed
+from tests.support.full import FULL
+from tests.support.policy_region import allow
+from tests.support.region.callers import Callers, Credentials
+from tests.support.region.dev_region import dev_region
+from tests.support.region.installed import GO, INSTALL_S_MAX, NPM, installed
 
 RUN_S_MAX = 60
 RELEASE = b"release 1.0\n"

@@ -12,7 +12,7 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 from keycluster import KeyClient, errors
-from tests.region.machines import Machines
+from tests.support.region.machines import Machines
 
 NODES = ("a1", "b1", "c1")
 CONNECTIONS_MAX = 32

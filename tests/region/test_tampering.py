@@ -16,10 +16,10 @@ from keycluster import KeyClient, errors
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.versions import KNOWN
-from tests.full import FULL
-from tests.region.dev_region import DevRegion, dev_region
-from tests.region.node_disk import NodeDisk, flip_byte, sql
-from tests.region.steady_load import PLAINTEXT, steady_load, until_serves
+from tests.support.full import FULL
+from tests.support.region.dev_region import DevRegion, dev_region
+from tests.support.region.node_disk import NodeDisk, flip_byte, sql
+from tests.support.region.steady_load import PLAINTEXT, steady_load, until_serves
 
 VICTIM = "n3"
 SERVES = "serves"

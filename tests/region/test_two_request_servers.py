@@ -11,7 +11,7 @@ import trio
 from keycluster.simulations.benchmarks.light import Load, connect, count_http_responses, drive
 from keycluster.simulations.benchmarks.processes import Region, processor_seconds, region
 from keycluster.simulations.benchmarks.ready_made import aws_unit
-from tests.region.closed_loop import new_key
+from tests.support.region.closed_loop import new_key
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
 CONNECTIONS = 128

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.ports import free_port
-from tests.region.machines import WAIT_S_MAX, Machines
+from tests.support.ports import free_port
+from tests.support.region.machines import WAIT_S_MAX, Machines
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 AS_IN_UNIT = 'mount -t proc -o hidepid=invisible,subset=pid proc /proc && exec "$@"'

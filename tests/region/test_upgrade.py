@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from keycluster.cluster.versions import KNOWN
-from tests.full import FULL
-from tests.region.upgrade_region import Load, Release, UpgradeRegion, loaded, succeeded
+from tests.support.full import FULL
+from tests.support.region.upgrade_region import Load, Release, UpgradeRegion, loaded, succeeded
 
 pytestmark = pytest.mark.skipif(not FULL, reason="minutes of real processes of two releases: KEYCLUSTER_TESTS=full")
 

@@ -1,7 +1,6 @@
 """The AWS CLI, unmodified, finds the trail of real nodes sound, whichever of them was killed meanwhile."""
 
 import json
-import time
 from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -10,10 +9,11 @@ from typing import Any
 import pytest
 
 from keycluster.node.audit_tools.reading.sources import DIGESTS, folders_in, spans_of
-from tests.full import FULL
-from tests.node.audit_tools.checking.aws_cli import assert_valid, serving
-from tests.node.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
-from tests.region.machines import WAIT_S_MAX, Machines
+from tests.support.full import FULL
+from tests.support.node.audit_tools.checking.aws_cli import assert_valid, serving
+from tests.support.node.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
+from tests.support.region.machines import Machines
+from tests.support.region.waiting import wait_for
 
 pytestmark = [
     pytest.mark.skipif(not FULL, reason="takes minutes; tests/node/audit/digests/test_real_region.py is shorter"),
@@ -63,13 +63,6 @@ def use(machines: Machines, digests: Callable[[], int]) -> None:
     """Until a further digest was made."""
     known = digests()
     wait_for(lambda: bool(machines.run("key", "create")) and digests() > known)
-
-
-def wait_for(what: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + WAIT_S_MAX
-    while not what():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 def assert_sound(environment: Mapping[str, str], machines: Machines) -> None:

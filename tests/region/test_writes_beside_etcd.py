@@ -19,9 +19,9 @@ import trio
 
 from keycluster import KeyClient
 from keycluster.simulations.benchmarks.processes import processor_seconds
-from tests.ports import free_port
-from tests.region.closed_loop import CALLERS, calls_a_second
-from tests.region.dev_region import COMMAND_S_MAX, HOST, START_S_MAX, DevRegion
+from tests.support.ports import free_port
+from tests.support.region.closed_loop import CALLERS, calls_a_second
+from tests.support.region.dev_region import COMMAND_S_MAX, HOST, START_S_MAX, DevRegion
 
 pytestmark = [
     pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1"),

@@ -6,16 +6,16 @@ The tests share a region. Each but the last leaves it with three voters, and eac
 import re
 import shutil
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from keycluster.node.monitoring.snapshot import NO_RECORDS
-from tests.full import FULL
-from tests.runbook.machine import Machine, lacking
-from tests.runbook.page import ROOT
-from tests.runbook.reader import TRAIL, Reader, node_of, section, until
-from tests.runbook.wheels import build_release
+from tests.support.full import FULL
+from tests.support.paths import SUPPORT
+from tests.support.runbook.machine import Machine, lacking
+from tests.support.runbook.page import ROOT
+from tests.support.runbook.reader import TRAIL, Reader, node_of, section, until
+from tests.support.runbook.wheels import build_release
 
 pytestmark = [pytest.mark.skipif(not FULL, reason="some minutes: KEYCLUSTER_TESTS=full"), pytest.mark.timeout(600)]
 KEYS = 1_000
@@ -127,7 +127,7 @@ def test_disk_full(reader: Reader) -> None:
 def test_clock_off(reader: Reader) -> None:
     machine = reader.rooms["c"]
     [packages] = machine.file("/opt/keycluster/lib").glob("*/site-packages")
-    shutil.copy(Path(__file__).parent / "wrong_clock.py", packages)
+    shutil.copy(SUPPORT / "runbook/wrong_clock.py", packages)
     machine.run("cd /opt/keycluster/lib/*/site-packages; chmod 644 wrong_clock.py; echo import wrong_clock > clock.pth")
     machine.run("systemctl restart keycluster; echo 120 > /run/clock-offset")
     until(lambda: "clock is off" in str(reader.status()[node_of(machine)]["warnings"]))

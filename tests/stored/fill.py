@@ -1,4 +1,5 @@
-"""Fills a region with all that users store, and prints what must be found in it later (`Manifest` in stored_region.py).
+"""Fills a region with all that users store, and prints what must be found in it later (`Manifest` in
+tests/support/stored/stored_region.py).
 
 `record.py` runs this file by the release's own interpreter, so clients and formats are the release's too. It can't
 import from `tests`: that would bring today's code with it.

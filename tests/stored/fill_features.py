@@ -1,4 +1,4 @@
-"""Stores one of everything that region version 2 added, and prints it as `Features` (features.py).
+"""Stores one of everything that region version 2 added, and prints it as `Features` (tests/support/stored/features.py).
 
 Like `fill.py`, it is run by the release's own interpreter and can't import from `tests`. It uses an account of its own,
 so that the lists of keys in the manifest stay complete.

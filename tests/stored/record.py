@@ -2,9 +2,10 @@
 
     python -m tests.stored.record
 
-It runs the released version (`tests/released.py`) as its users do: `init`, `node`, `token`, `join`. `fill.py` and
-`fill_features.py` use the region through the release's own client. Then the nodes are stopped, and what they stored is
-packed, with their configurations and seals, which protect nothing but this test data (`stored_region.py`).
+It runs the released version (`tests/support/released.py`) as its users do: `init`, `node`, `token`, `join`. `fill.py`
+and `fill_features.py` use the region through the release's own client. Then the nodes are stopped, and what they stored
+is packed, with their configurations and seals, which protect nothing but this test data
+(`tests/support/stored/stored_region.py`).
 
 Commit the new files. A recording is never made anew: what a release stored is what its users have, so a file that is
 there is not written over.
@@ -22,9 +23,9 @@ from typing import Any
 import trio
 
 from keycluster import KeyClient, errors
-from tests.released import released_python
-from tests.stored.features import UNDELIVERED_CONTEXT, UNRENDERABLE_KEY_ID
-from tests.stored.stored_region import (
+from tests.support.released import released_python
+from tests.support.stored.features import UNDELIVERED_CONTEXT, UNRENDERABLE_KEY_ID
+from tests.support.stored.stored_region import (
     BACKUP,
     CA_FILE,
     CONFIG,

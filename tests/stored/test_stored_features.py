@@ -10,8 +10,8 @@ import trio
 
 from keycluster import KeyClient
 from keycluster.client.endpoints import read_endpoints
-from tests.stored.contents import check_description, check_use
-from tests.stored.features import (
+from tests.support.stored.contents import check_description, check_use
+from tests.support.stored.features import (
     TIMEOUT_S,
     UNDELIVERED_CONTEXT,
     check_key_kinds,
@@ -20,7 +20,7 @@ from tests.stored.features import (
     check_permissions,
     features_of,
 )
-from tests.stored.stored_region import (
+from tests.support.stored.stored_region import (
     ARCHIVES,
     BACKUP,
     ENDPOINTS,

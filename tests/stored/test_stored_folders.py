@@ -17,7 +17,7 @@ import trio
 from keycluster import KeyClient
 from keycluster.cluster.schema.records import Table, WrapRecord
 from keycluster.cluster.store.authentication import RECORD_HEAD_BYTES
-from tests.stored.contents import (
+from tests.support.stored.contents import (
     bring_back,
     callers,
     check_aws_api,
@@ -25,7 +25,7 @@ from tests.stored.contents import (
     check_contents,
     repeat,
 )
-from tests.stored.stored_region import ARCHIVES, StoredKey, StoredRegion, unpack
+from tests.support.stored.stored_region import ARCHIVES, StoredKey, StoredRegion, unpack
 
 FOLDER = Path(__file__).parent
 assert ARCHIVES, "archives that are lost would be tests that are skipped"

@@ -43,7 +43,7 @@ from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.identity.sealing import open_secrets
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.system.environment import real_environment
-from tests.stored.stored_region import ARCHIVES, PASSPHRASE, Manifest, unpack
+from tests.support.stored.stored_region import ARCHIVES, PASSPHRASE, Manifest, unpack
 
 assert ARCHIVES, "archives that are lost would be tests that are skipped"
 

@@ -18,8 +18,8 @@ from keycluster.client.envelope.format import ContentType, Suite, decode_header
 from keycluster.client.errors import EnvelopeError
 from keycluster.cluster.wire.errors import InvalidCiphertextException
 from keycluster.cluster.wire.operations import DecryptResponse, GenerateDataKeyResponse
-from tests.client.local_keys import LocalKeys
-from tests.client.loops import Run
+from tests.support.client.local_keys import LocalKeys
+from tests.support.client.loops import Run
 
 
 class Vector(TypedDict):

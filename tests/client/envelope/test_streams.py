@@ -18,8 +18,8 @@ from keycluster.client.envelope import streams
 from keycluster.client.envelope.format import EncryptedDataKey, Suite, decode_header
 from keycluster.client.errors import EnvelopeError, IncorrectKeyException, InvalidCiphertextException
 from keycluster.cluster.wire.operations import DecryptResponse
-from tests.client.local_keys import LocalKeys
-from tests.client.loops import Run
+from tests.support.client.local_keys import LocalKeys
+from tests.support.client.loops import Run
 
 FRAME = 4096
 SIZES = [0, 1, FRAME - 1, FRAME, FRAME + 1, 3 * FRAME, streams.PORTION_BYTES + 17]

@@ -8,8 +8,8 @@ from keycluster.cluster.authorisation.resolve import resolve
 from keycluster.cluster.schema.commands import CreateAlias
 from keycluster.cluster.schema.records import KeyRecord, Table
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.key_machine import KeyMachine
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.key_machine import KeyMachine
 
 MACHINE = KeyMachine()
 OWN = MACHINE.create_key()

@@ -40,8 +40,8 @@ from keycluster.cluster.wire.operations import (
     GenerateDataKeyRequest,
     ReEncryptRequest,
 )
-from tests.context_on_memory import NOW, ContextOnMemory, SeededEntropy
-from tests.format_vectors import FORMATS, format_vectors
+from tests.support.context_on_memory import NOW, ContextOnMemory, SeededEntropy
+from tests.support.format_vectors import FORMATS, format_vectors
 
 BLOBS = format_vectors("blob")
 Vector = dict[str, Any]

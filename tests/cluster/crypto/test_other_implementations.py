@@ -15,11 +15,11 @@ import pytest
 from keycluster.cluster import key_specs
 from keycluster.cluster.crypto.key_pairs import message_types
 from keycluster.cluster.key_specs import DIGEST, EXTERNAL_MU, KEY_SPECS, RAW, Family, KeySpec
-from tests.cluster.crypto.pairs import PAIRS, KnownKey, Pair, digest_name
-from tests.full import FULL
-from tests.key_material import material_of
-from tests.kinds_region import KindsRegion
-from tests.region.installed import INSTALL_S_MAX, NPM, installed
+from tests.support.cluster.crypto.pairs import PAIRS, KnownKey, Pair, digest_name
+from tests.support.full import FULL
+from tests.support.key_material import material_of
+from tests.support.kinds_region import KindsRegion
+from tests.support.region.installed import INSTALL_S_MAX, NPM, installed
 
 RUN_S_MAX = 60
 BY_NOBLE = (Family.AES, Family.ML_DSA, Family.ML_KEM)

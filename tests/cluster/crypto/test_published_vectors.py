@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from keycluster.cluster.key_specs import DIGEST, EXTERNAL_MU, RAW, Family
-from tests.cluster.crypto.pairs import PAIRS, KnownKey, Pair, digest_name
-from tests.kinds_region import KindsRegion
+from tests.support.cluster.crypto.pairs import PAIRS, KnownKey, Pair, digest_name
+from tests.support.kinds_region import KindsRegion
 
 WITHOUT_VECTORS = {
     # The blob is the project's own format. Its vectors are in docs/formats.md.

@@ -18,7 +18,7 @@ from keycluster.cluster.replica import Replica, ReplicaConfig
 from keycluster.cluster.types import MILLISECOND, SECOND, LogIndex, NodeId
 from keycluster.simulations.core.machine import Machine
 from keycluster.simulations.core.world import World
-from tests.rules_left_out import RULES_LEFT_OUT, RuleLeftOut
+from tests.support.rules_left_out import RULES_LEFT_OUT, RuleLeftOut
 
 EAGER = ReplicaConfig(renew_ns=40 * MILLISECOND)  # Asks often, so that the last question before a cut is a late one.
 LEARNER = NodeId("learner")
@@ -548,7 +548,7 @@ def settled_notice_is_lost() -> None:
 @dataclass(frozen=True)
 class Case:
     scenario: Callable[[], None]
-    catches: tuple[str, ...]  # Names of rules left out, as in `tests/rules_left_out.py`.
+    catches: tuple[str, ...]  # Names of rules left out, as in `tests/support/rules_left_out.py`.
 
 
 CASES = (

@@ -36,8 +36,8 @@ from keycluster.cluster.policies.budget import (
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.errors import KmsError, LimitExceededException
 from keycluster.cluster.wire.operations import EncryptRequest
-from tests.cluster.policies.context import ACCOUNT, KEY, WHO
-from tests.expensive_requests import MANY_NAMES, NAME, PAIR, SHAPES, SPELLINGS, deny, document, largest
+from tests.support.cluster.policies.context import ACCOUNT, KEY, WHO
+from tests.support.expensive_requests import MANY_NAMES, NAME, PAIR, SHAPES, SPELLINGS, deny, document, largest
 
 STEPS_PER_CALL = 25
 """No call of a function, built-in or not, may be charged with fewer steps than this."""

@@ -7,8 +7,8 @@ import pytest
 
 from keycluster.cluster.policies import PolicyKind, read_policy
 from keycluster.cluster.wire.errors import MalformedPolicyDocumentException
-from tests.cluster.policies.case import Documented, documented
-from tests.cluster.policies.context import cases, identity
+from tests.support.cluster.policies.case import Documented, documented
+from tests.support.cluster.policies.context import cases, identity
 
 
 @pytest.mark.parametrize("one", [pytest.param(one, id=f"{one.rule} ({one.number})") for one in documented()])

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from keycluster.cluster.policies import PolicyKind, Reason, decide, read_policy
 from keycluster.cluster.policies.patterns import matcher, matches_any, parse
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
-from tests.cluster.policies.context import DEFAULT, identity, policy, question
-from tests.processor import at_most
+from tests.support.cluster.policies.context import DEFAULT, identity, policy, question
+from tests.support.processor import at_most
 
 LONG = "x" * 300
 """A value with this in front is matched in the way of long ones."""

@@ -19,7 +19,7 @@ from keycluster.cluster.policies import (
 )
 from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.policies.operators import parse_date
-from tests.cluster.policies.context import ACCOUNT, DEFAULT, KEY, ROLE, identity, policy, question
+from tests.support.cluster.policies.context import ACCOUNT, DEFAULT, KEY, ROLE, identity, policy, question
 
 ALICE, APP = f"arn:aws:iam::{ACCOUNT}:user/ops/alice", f"arn:aws:iam::{ACCOUNT}:role/app"
 SESSION = f"arn:aws:sts::{ACCOUNT}:assumed-role/app/s1"

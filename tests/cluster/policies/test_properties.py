@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from keycluster.cluster.policies import AccessRequest, Decision, Policy, PolicyKind, Reason, decide, read_policy
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
-from tests.cluster.policies.context import ACCOUNT, KEY, OTHER, WHO, identity, policy, question
+from tests.support.cluster.policies.context import ACCOUNT, KEY, OTHER, WHO, identity, policy, question
 
 quick = settings(derandomize=True, max_examples=60, deadline=None)
 

@@ -1,6 +1,7 @@
 """Another IAM simulator comes to the same verdicts, but where AWS's documentation says otherwise.
 
-Skipped unless `IAM_SIMULATE` names the folder where the simulator was installed (`second_opinion.py`).
+Skipped unless `IAM_SIMULATE` names the folder where the simulator was installed
+(`tests/support/cluster/policies/second_opinion.py`).
 """
 
 import json
@@ -10,11 +11,11 @@ from typing import Final
 import pytest
 
 from keycluster.cluster.policies import Decision, PolicyKind, Reason
-from tests.cluster.policies.case import Case, documented
-from tests.cluster.policies.context import WHO
-from tests.cluster.policies.generated_cases import generated
-from tests.cluster.policies.second_opinion import PACKAGE, is_installed, second_opinions
-from tests.full import FULL
+from tests.support.cluster.policies.case import Case, documented
+from tests.support.cluster.policies.context import WHO
+from tests.support.cluster.policies.generated_cases import generated
+from tests.support.cluster.policies.second_opinion import PACKAGE, is_installed, second_opinions
+from tests.support.full import FULL
 
 pytestmark = [
     pytest.mark.skipif(not is_installed(), reason=f"{PACKAGE} is in no folder that IAM_SIMULATE names"),

@@ -15,9 +15,9 @@ from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.messages import AppendEntries, Membership, Message, SnapshotMeta
 from keycluster.cluster.raft.ready import ReadFailed, Ready
 from keycluster.cluster.types import MILLISECOND, SECOND, Instant, LogIndex, NodeId
-from tests.cluster.raft import harness, simulated
-from tests.cluster.raft.harness import Region, membership
-from tests.cluster.raft.simulated import Faults, SimulatedRegion
+from tests.support.cluster.raft import harness, simulated
+from tests.support.cluster.raft.harness import Region, membership
+from tests.support.cluster.raft.simulated import Faults, SimulatedRegion
 
 
 class TwinCore(RaftCore):

@@ -17,8 +17,8 @@ from keycluster.cluster.raft.messages import (
 )
 from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import MILLISECOND, LogIndex, NodeId, Term
-from tests.cluster.raft.harness import Region, SimMember, small
-from tests.cluster.raft.players import (
+from tests.support.cluster.raft.harness import Region, SimMember, small
+from tests.support.cluster.raft.players import (
     E_MS,
     A,
     B,

@@ -7,8 +7,8 @@ from keycluster.cluster.raft.messages import AppendEntries, AppendReply, ReadInd
 from keycluster.cluster.raft.ready import ReadFailed, ReadState
 from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import MILLISECOND, LogIndex, NodeId, Term
-from tests.cluster.raft.harness import Region, small
-from tests.cluster.raft.players import E_MS, A, B, C, alone, append, make_leader, role_of, said
+from tests.support.cluster.raft.harness import Region, small
+from tests.support.cluster.raft.players import E_MS, A, B, C, alone, append, make_leader, role_of, said
 
 
 def acknowledge(number: int, match: int, term: int = 1) -> AppendReply:

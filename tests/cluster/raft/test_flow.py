@@ -7,8 +7,8 @@ from keycluster.cluster.raft.messages import AppendEntries, AppendReply
 from keycluster.cluster.raft.progress import ProgressState
 from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import LogIndex, Term
-from tests.cluster.raft.harness import Region, small
-from tests.cluster.raft.players import B, alone, append, entry, make_leader, said
+from tests.support.cluster.raft.harness import Region, small
+from tests.support.cluster.raft.players import B, alone, append, entry, make_leader, said
 
 
 def test_pipelining_within_windows() -> None:

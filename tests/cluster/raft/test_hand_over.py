@@ -6,8 +6,8 @@ from keycluster.cluster.raft.errors import HandingOver, NotLeader, TransferRefus
 from keycluster.cluster.raft.messages import TimeoutNow, VoteReply
 from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import NodeId, Term
-from tests.cluster.raft.harness import Region
-from tests.cluster.raft.players import E_MS, A, B, C, alone, append, role_of, said, vote_request
+from tests.support.cluster.raft.harness import Region
+from tests.support.cluster.raft.players import E_MS, A, B, C, alone, append, role_of, said, vote_request
 
 
 def test_3_10_transfer_to_an_up_to_date_target() -> None:

@@ -9,7 +9,7 @@ from keycluster.cluster.raft.log import RaftLog
 from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.raft.ready import Persist
 from keycluster.cluster.types import LogIndex, Term
-from tests.cluster.raft.harness import AppliedState, MemoryDisk, membership
+from tests.support.cluster.raft.harness import AppliedState, MemoryDisk, membership
 
 
 def new_disk() -> MemoryDisk:

@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from keycluster.cluster.types import MILLISECOND, NodeId
-from tests.cluster.raft.harness import membership
-from tests.cluster.raft.simulated import Faults, SimulatedRegion
-from tests.full import FULL
+from tests.support.cluster.raft.harness import membership
+from tests.support.cluster.raft.simulated import Faults, SimulatedRegion
+from tests.support.full import FULL
 
 NAMES = tuple(map(NodeId, "abcdefg"))
 EXAMPLES = int(os.environ.get("RAFT_MACHINE_EXAMPLES", "150" if FULL else "40"))

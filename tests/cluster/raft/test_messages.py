@@ -27,7 +27,7 @@ from keycluster.cluster.raft.messages import (
     encode_membership_entry,
 )
 from keycluster.cluster.types import LogIndex, NodeId, Term
-from tests.cluster.raft.harness import membership, message_decoder, message_encoder
+from tests.support.cluster.raft.harness import membership, message_decoder, message_encoder
 
 ENTRY = Entry(Term(2), LogIndex(3), EntryKind.COMMAND, b"secret payload")
 META = SnapshotMeta(LogIndex(3), Term(2), membership("abc"), NodeId("a"))

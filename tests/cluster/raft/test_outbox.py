@@ -7,8 +7,8 @@ from keycluster.cluster.raft.messages import AppendReply, HardState, Message, Vo
 from keycluster.cluster.raft.outbox import HELD_MESSAGES_MAX, Outbox
 from keycluster.cluster.raft.ready import Persist
 from keycluster.cluster.types import Instant, LogIndex, NodeId, Term
-from tests.cluster.raft.harness import AppliedState, MemoryDisk, membership
-from tests.cluster.raft.players import B, C
+from tests.support.cluster.raft.harness import AppliedState, MemoryDisk, membership
+from tests.support.cluster.raft.players import B, C
 
 TERM = Term(7)
 VOTE = VoteReply(TERM, pre=False, granted=True)

@@ -5,7 +5,7 @@ import pytest
 from keycluster.cluster.raft.outbox import Outbox
 from keycluster.cluster.raft.state import RaftState
 from keycluster.cluster.types import MILLISECOND
-from tests.cluster.raft.simulated import Faults, SimulatedRegion
+from tests.support.cluster.raft.simulated import Faults, SimulatedRegion
 
 ROUGH = Faults(loss=0.1, repeat=0.1, delay_max_ns=30 * MILLISECOND, write_max_ns=20 * MILLISECOND)
 

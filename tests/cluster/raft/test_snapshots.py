@@ -13,8 +13,8 @@ from keycluster.cluster.raft.messages import (
 from keycluster.cluster.raft.progress import ProgressState
 from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import LogIndex, NodeId, Term
-from tests.cluster.raft.harness import SNAPSHOT_BYTES, AppliedState, Region, SimMember, membership, small
-from tests.cluster.raft.players import B, C, alone, append, entry, make_leader, said
+from tests.support.cluster.raft.harness import SNAPSHOT_BYTES, AppliedState, Region, SimMember, membership, small
+from tests.support.cluster.raft.players import B, C, alone, append, entry, make_leader, said
 
 STATE = AppliedState(LogIndex(5), Term(1), 99, membership("abc"), B)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.raft.transcript import parse, rewrite, run
+from tests.support.cluster.raft.transcript import parse, rewrite, run
 
 TRANSCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 

@@ -6,8 +6,8 @@ from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.raft.errors import NotLeader
 from keycluster.cluster.raft.messages import Entry, EntryKind, encode_version
 from keycluster.cluster.types import LogIndex, Term
-from tests.cluster.raft.harness import Region
-from tests.cluster.raft.players import B, C, alone, append, entry
+from tests.support.cluster.raft.harness import Region
+from tests.support.cluster.raft.players import B, C, alone, append, entry
 
 
 def version_entry(index: int, term: int, version: int) -> Entry:

@@ -39,7 +39,7 @@ from keycluster.cluster.types import KeyId, LogIndex, NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.operations.registry import request_type
 from keycluster.node.system.environment import RealDisk
-from tests.applying_context import ApplyingContext
+from tests.support.applying_context import ApplyingContext
 
 STATE_KEYS: Final = Keyring("us-east-1", {1: bytes(range(32))}, 1).state_keys(1)
 ROWS_MAX: Final = 1_000_000

@@ -36,8 +36,8 @@ from keycluster.cluster.schema.records import (
 from keycluster.cluster.state_machine.requests import REMEMBERED_FREELY, REMEMBERED_MAX
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, KeyId, LogIndex, NodeId, RunningTime, Term
 from tests.cluster.recorded.recording import Step
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.key_machine import (
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.key_machine import (
     FOUNDING,
     OPERATOR_KEY,
     OTHER_KEY,
@@ -48,7 +48,7 @@ from tests.key_machine import (
     new_access_key,
     new_member,
 )
-from tests.store_machine import CLUSTER, StoreSpeech, new_store
+from tests.support.store_machine import CLUSTER, StoreSpeech, new_store
 
 DAY_S: Final = 24 * 3600
 HASH: Final = b"h" * 32

@@ -22,7 +22,7 @@ from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.schema.commands import encode_outcome
 from keycluster.cluster.state_machine.apply import apply_entry
-from tests.key_machine import KeyMachine
+from tests.support.key_machine import KeyMachine
 
 ENTRIES_MAX: Final = 120
 BYTES_MAX: Final = 100_000

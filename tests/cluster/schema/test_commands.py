@@ -27,8 +27,8 @@ from keycluster.cluster.schema.records import MemberRole
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, RunningTime
 from keycluster.cluster.wire.errors import DisabledException
 from keycluster.cluster.wire.operations import CreateKeyRequest, EnableKeyRequest, Tag
-from tests.command_strategies import BODIES, bodies, callers, values_of
-from tests.key_machine import caller_of
+from tests.support.command_strategies import BODIES, bodies, callers, values_of
+from tests.support.key_machine import caller_of
 
 
 @given(

@@ -20,7 +20,7 @@ from keycluster.cluster.schema.grants import (
 from keycluster.cluster.schema.records import decode_record
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId
 from keycluster.cluster.wire.errors import InvalidGrantTokenException
-from tests.format_vectors import format_vectors
+from tests.support.format_vectors import format_vectors
 
 [VECTOR] = format_vectors("grant token")
 NAMED = NamedGrant(AccountId(VECTOR["account"]), KeyId(VECTOR["key id"]), VECTOR["grant id"])

@@ -25,67 +25,22 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.records import AWS_KMS, EXTERNAL, KeyRecord, KeyState
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire.errors import KmsError
-from tests.context_on_memory import ACCOUNT
-from tests.key_machine import KeyMachine
-from tests.key_material import material_of
-from tests.kinds_region import KindsRegion
-from tests.usual_requests import IMPORTING, Members, fitting_key, in_memory, kind_for, naming, new_key, usual_request
+from tests.support.cluster.key_state_table import AWS_TABLE
+from tests.support.context_on_memory import ACCOUNT
+from tests.support.key_machine import KeyMachine
+from tests.support.key_material import material_of
+from tests.support.kinds_region import KindsRegion
+from tests.support.usual_requests import (
+    IMPORTING,
+    Members,
+    fitting_key,
+    in_memory,
+    kind_for,
+    naming,
+    new_key,
+    usual_request,
+)
 
-# AWS KMS developer guide, "Key states of AWS KMS keys", as of December 2022. The columns are Enabled, Disabled and
-# PendingDeletion for the origin AWS_KMS, then the same and PendingImport for EXTERNAL. "·" is success, "-" a key that
-# can't exist; `ERRORS` has the rest.
-#
-# That table has no rows for Decapsulate, DeriveSharedSecret, Encapsulate, GetKeyLastUsage, ListKeyRotations and
-# RotateKeyOnDemand, and no key pairs or HMAC keys that are pending import: those cells follow the nearest row. Today's
-# AWS rotates imported material on demand, which isn't offered here. Nor are multi-Region keys: "M" stands for success.
-AWS_TABLE = """
-CancelKeyDeletion                    N N ·   N N · N
-CreateAlias                          · · P   · · P ·
-CreateGrant                          · D P   · D P I
-Decapsulate                          · D P   - - - -
-Decrypt                              · D P   · D P I
-DeleteAlias                          · · ·   · · · ·
-DeleteImportedKeyMaterial            O O O   · · · ·
-DeriveSharedSecret                   · D P   · D P I
-DescribeKey                          · · ·   · · · ·
-DisableKey                           · · P   · · P I
-DisableKeyRotation                   · D P   O O O O
-EnableKey                            · · P   · · P I
-EnableKeyRotation                    · D P   O O O O
-Encapsulate                          · D P   - - - -
-Encrypt                              · D P   · D P I
-GenerateDataKey                      · D P   · D P I
-GenerateDataKeyPair                  · D P   · D P I
-GenerateDataKeyPairWithoutPlaintext  · D P   · D P I
-GenerateDataKeyWithoutPlaintext      · D P   · D P I
-GenerateMac                          · D P   · D P I
-GetKeyLastUsage                      · · ·   · · · ·
-GetKeyPolicy                         · · ·   · · · ·
-GetKeyRotationStatus                 · · ·   O O O O
-GetParametersForImport               O O O   · · P ·
-GetPublicKey                         · D P   · D P I
-ImportKeyMaterial                    O O O   · · P ·
-ListAliases                          · · ·   · · · ·
-ListGrants                           · · ·   · · · ·
-ListKeyPolicies                      · · ·   · · · ·
-ListKeyRotations                     · · ·   · · · ·
-ListResourceTags                     · · ·   · · · ·
-PutKeyPolicy                         · · ·   · · · ·
-ReEncrypt                            · D P   · D P I
-ReplicateKey                         M D P   M D P I
-RetireGrant                          · · ·   · · · ·
-RevokeGrant                          · · ·   · · · ·
-RotateKeyOnDemand                    · D P   O O O O
-ScheduleKeyDeletion                  · · P   · · P ·
-Sign                                 · D P   · D P I
-TagResource                          · · P   · · P ·
-UntagResource                        · · P   · · P ·
-UpdateAlias                          · · P   · · P ·
-UpdateKeyDescription                 · · P   · · P ·
-UpdatePrimaryRegion                  M D P   M D P I
-Verify                               · D P   · D P I
-VerifyMac                            · D P   · D P I
-"""
 ERRORS = {
     "D": ("DisabledException", "is disabled."),
     "P": ("KMSInvalidStateException", "is pending deletion."),

@@ -12,7 +12,7 @@ from keycluster.cluster.schema.commands import (
     encode_command,
     stamp,
 )
-from tests.format_vectors import FORMATS, format_vectors
+from tests.support.format_vectors import FORMATS, format_vectors
 
 VECTORS = format_vectors("log command")
 

@@ -13,11 +13,11 @@ from keycluster.cluster.schema.operations import OPERATIONS, Plane, check_key
 from keycluster.cluster.schema.records import KeyRecord, KeyState
 from keycluster.cluster.wire.errors import DryRunOperationException, KmsError
 from keycluster.node.operations.registry import request_type
-from tests.applying_context import ApplyingContext
-from tests.cluster.schema.test_key_states import AWS_TABLE as OWN_KEYS
-from tests.key_material import material_of
-from tests.store_machine import StoreMachine
-from tests.usual_requests import Ask, Members, fitting_key, in_memory, naming, usual_request
+from tests.support.applying_context import ApplyingContext
+from tests.support.cluster.key_state_table import AWS_TABLE as OWN_KEYS
+from tests.support.key_material import material_of
+from tests.support.store_machine import StoreMachine
+from tests.support.usual_requests import Ask, Members, fitting_key, in_memory, naming, usual_request
 
 # AWS KMS developer guide, "Key states of AWS KMS keys", footnotes 1, 3, 4, 7, 9 and 11. "·" is success; `ERRORS` has
 # the rest. Keys in a store are symmetric and in one Region, so AWS has no cells for the rows with "K", "S" and "M": the

@@ -5,8 +5,8 @@ import pytest
 from keycluster.cluster.schema.commands import CreateAlias, DeleteAlias, UpdateAlias
 from keycluster.cluster.schema.records import AliasRecord, Table, alias_row, load
 from keycluster.cluster.types import KeyId
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
-from tests.key_machine import KeyMachine
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
+from tests.support.key_machine import KeyMachine
 
 
 def alias_of(machine: KeyMachine, name: str) -> AliasRecord | None:

@@ -18,8 +18,8 @@ from keycluster.cluster.schema.records import DigestRecord, Table, load_audit_ch
 from keycluster.cluster.state_machine.apply_audit import FILES_PER_COMMAND_MAX, FILES_PER_DIGEST_MAX, files_of
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.cluster.versions import KNOWN
-from tests.context_on_memory import ACCOUNT, NOW, OTHER_ACCOUNT
-from tests.key_machine import KeyMachine
+from tests.support.context_on_memory import ACCOUNT, NOW, OTHER_ACCOUNT
+from tests.support.key_machine import KeyMachine
 
 NOBODY_BEFORE = ClusterTime(0)
 

@@ -17,9 +17,9 @@ from keycluster.cluster.schema.identity_commands import CreateUser
 from keycluster.cluster.schema.records import AuthorityRecord, Table, store
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.node.backup.status import backup_status
-from tests.cluster.state_machine.test_apply_recovery import OTHER_PUBLIC, PUBLIC, SEALED, WRAPS, restore
-from tests.context_on_memory import ACCOUNT
-from tests.key_machine import OPERATOR_KEY, KeyMachine, caller_of, new_access_key
+from tests.support.cluster.recovery_commands import OTHER_PUBLIC, PUBLIC, SEALED, WRAPS, restore
+from tests.support.context_on_memory import ACCOUNT
+from tests.support.key_machine import OPERATOR_KEY, KeyMachine, caller_of, new_access_key
 
 SCOPED_KEY = "AKIASCOPED0000000000"
 KEY_ID = recovery_key_id(PUBLIC)

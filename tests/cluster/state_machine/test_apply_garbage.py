@@ -12,9 +12,9 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.versions import FIRST, version_of
-from tests.command_strategies import bodies, callers, values_of
-from tests.context_on_memory import MemoryState
-from tests.key_machine import KeyMachine
+from tests.support.command_strategies import bodies, callers, values_of
+from tests.support.context_on_memory import MemoryState
+from tests.support.key_machine import KeyMachine
 
 ROUNDS = settings(deadline=None, max_examples=120, suppress_health_check=[HealthCheck.too_slow])
 

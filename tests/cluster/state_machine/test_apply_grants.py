@@ -27,8 +27,8 @@ from keycluster.cluster.schema.records import KeyRecord, Table, load_account, st
 from keycluster.cluster.state_machine.apply_grants import GONE_PER_TICK, check_new_grant
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire.errors import KmsError
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.grant_machine import ROOT, GrantMachine
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.grant_machine import ROOT, GrantMachine
 
 TABLES = (Table.GRANTS, Table.KEY_GRANTS, Table.GRANTEES, Table.GRANTEE_GRANTS, Table.RETIRABLE_GRANTS)
 OTHER_ROOT = f"arn:aws:iam::{OTHER_ACCOUNT}:root"

@@ -36,9 +36,9 @@ from keycluster.cluster.schema.records import (
     store,
 )
 from keycluster.cluster.state_machine.apply import IDENTITY_COMMANDS, TOKEN_COMMANDS
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.identity_machine import MAY_TAKE_ROLES, SEALED, IdentityMachine, trust_policy
-from tests.key_machine import KeyMachine
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.identity_machine import MAY_TAKE_ROLES, SEALED, IdentityMachine, trust_policy
+from tests.support.key_machine import KeyMachine
 
 
 def policy_of(size: int) -> str:

@@ -14,9 +14,9 @@ from keycluster.cluster.schema.key_store_commands import (
 )
 from keycluster.cluster.schema.key_stores import KEY_STORES_MAX, load_hsm_cluster
 from keycluster.cluster.wire.hsm_clusters import RegisterHsmClusterResponse
-from tests.context_on_memory import ACCOUNT
-from tests.key_machine import KeyMachine
-from tests.store_machine import CLUSTER, OTHER_CLUSTER, StoreMachine, hsm, new_store, registration
+from tests.support.context_on_memory import ACCOUNT
+from tests.support.key_machine import KeyMachine
+from tests.support.store_machine import CLUSTER, OTHER_CLUSTER, StoreMachine, hsm, new_store, registration
 
 UNKNOWN = "cks-00000000000000009"
 

@@ -38,8 +38,8 @@ from keycluster.cluster.schema.records import (
 from keycluster.cluster.state_machine.describe import key_material_id, key_metadata
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire import operations as wire
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
-from tests.key_machine import KeyMachine, backing_key, key_id_of
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
+from tests.support.key_machine import KeyMachine, backing_key, key_id_of
 
 DAY_S = 24 * 3600
 

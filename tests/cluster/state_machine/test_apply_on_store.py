@@ -22,7 +22,7 @@ from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import KeyId, NodeId
 from keycluster.node.system.environment import RealDisk
-from tests.key_machine import FOUNDING, KeyMachine
+from tests.support.key_machine import FOUNDING, KeyMachine
 
 KEYS = Keyring("us-east-1", {1: bytes(range(32))}, 1).state_keys(1)
 

@@ -12,10 +12,10 @@ from keycluster.cluster.schema.commands import CompleteKeyDeletion, PutKeyPolicy
 from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.records import Table, encode_record
 from keycluster.cluster.types import ClusterTime
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.identity_machine import IdentityMachine
-from tests.key_machine import KeyMachine
-from tests.policy_region import OTHER_ROOT, ROOT, allow, deny, policy
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.identity_machine import IdentityMachine
+from tests.support.key_machine import KeyMachine
+from tests.support.policy_region import OTHER_ROOT, ROOT, allow, deny, policy
 
 DEFAULT = allow("kms:*", ROOT)
 FIELDS_OF_VERSION_1 = 15

@@ -1,7 +1,5 @@
 """The recovery key, and what a restored region begins with."""
 
-from typing import Any
-
 import pytest
 from msgspec.structs import replace
 
@@ -12,7 +10,6 @@ from keycluster.cluster.schema.commands import (
     CreateAccessKey,
     DisableKey,
     IssueJoinToken,
-    RestoreRegion,
     SetRecoveryKey,
 )
 from keycluster.cluster.schema.key_stores import ConnectionState, KeyStoreRecord, key_store_row, load_key_store
@@ -27,13 +24,9 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.state_machine.timekeeping import HOLD_NS, destruction_held
 from keycluster.cluster.types import SECOND, ClusterTime
-from tests.context_on_memory import ACCOUNT
-from tests.key_machine import KeyMachine, bytes_of, caller_of, new_access_key, new_member
-
-NEW_KEY = "AKIANEWOPERATOR00000"
-PUBLIC, OTHER_PUBLIC = b"\1" * 1216, b"\2" * 1216
-SEALED = b"\1\0\0\0\1" + bytes(60)
-WRAPS = ((1, bytes(1168)),)
+from tests.support.cluster.recovery_commands import NEW_KEY, OTHER_PUBLIC, PUBLIC, SEALED, WRAPS, restore
+from tests.support.context_on_memory import ACCOUNT
+from tests.support.key_machine import KeyMachine, bytes_of, caller_of, new_access_key
 
 
 @pytest.fixture
@@ -41,17 +34,6 @@ def machine() -> KeyMachine:
     made = KeyMachine()
     made.apply_payload(encode_version(2), EntryKind.VERSION)
     return made
-
-
-def restore(machine: KeyMachine, **changes: Any) -> RestoreRegion:
-    """What follows on the state as it is, a second later."""
-    machine.pass_time(1)
-    body = RestoreRegion(
-        after=machine.entries[-1].index,
-        member=new_member("node-a", "az-1"),
-        access_key=new_access_key(NEW_KEY, ACCOUNT, operator=True),
-    )
-    return replace(body, **changes)
 
 
 def test_a_recovery_key_replaces_only_the_one_that_was_seen(machine: KeyMachine) -> None:

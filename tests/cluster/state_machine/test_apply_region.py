@@ -56,35 +56,23 @@ from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, NodeId
 from keycluster.cluster.versions import FIRST, KNOWN
 from keycluster.cluster.wire.errors import LimitExceededException
-from tests.context_on_memory import ACCOUNT
-from tests.key_machine import (
+from tests.support.cluster.member_commands import A, B, C, D, admit, issue
+from tests.support.context_on_memory import ACCOUNT
+from tests.support.key_machine import (
     FOUNDING,
     OPERATOR_KEY,
     OTHER_KEY,
     KeyMachine,
     backing_key,
-    bytes_of,
     new_access_key,
     new_member,
 )
-
-A, B, C, D = (NodeId(f"node-{letter}") for letter in "abcd")
 
 
 def member(machine: KeyMachine, node: NodeId) -> MemberRecord:
     found = load_member(machine.state, node)
     assert found is not None
     return found
-
-
-def issue(machine: KeyMachine, az: str, role: MemberRole = MemberRole.VOTER) -> bytes:
-    token_id = bytes_of("token id", len(machine.entries), count=16)
-    machine.ok(IssueJoinToken(token_id, b"sealed", role, az))
-    return token_id
-
-
-def admit(machine: KeyMachine, new: NewMember) -> None:
-    machine.ok(AdmitMember(issue(machine, new.az, new.wanted), new), caller=machine.region_speaks)
 
 
 def test_founded_region_has_all_that_it_starts_with() -> None:

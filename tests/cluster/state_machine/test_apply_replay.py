@@ -13,9 +13,9 @@ from keycluster.cluster.schema.replay_commands import ReplayRevocation, Revocati
 from keycluster.cluster.schema.rotation import Renewal, load_rotation
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.admin import ReplayRevocationResponse
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.identity_machine import IdentityMachine
-from tests.key_machine import caller_of, new_access_key, new_member
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.identity_machine import IdentityMachine
+from tests.support.key_machine import caller_of, new_access_key, new_member
 
 OPERATOR, NEW_ROOT = "AKIANEWOPERATOR00000", "AKIANEWROOT000000000"
 DAY_S = 86_400

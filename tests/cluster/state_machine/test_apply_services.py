@@ -32,9 +32,9 @@ from keycluster.cluster.schema.service_commands import (
 from keycluster.cluster.schema.services import is_managed
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.cluster.wire.iam import CreateServiceLinkedRoleResponse, DeleteServiceLinkedRoleResponse
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.identity_machine import MAY_TAKE_ROLES, IdentityMachine, trust_policy
-from tests.key_machine import new_access_key
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.identity_machine import MAY_TAKE_ROLES, IdentityMachine, trust_policy
+from tests.support.key_machine import new_access_key
 
 DENIED = "AccessDeniedException"
 SERVICE_ACCOUNT = AccountId("777777777777")

@@ -26,9 +26,9 @@ from keycluster.cluster.schema.records import AccessKeyRecord, Table, WebIdentit
 from keycluster.cluster.state_machine.session_rows import BATCH
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.cluster.wire.sts import AssumeRoleWithWebIdentityResponse
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.identity_machine import MAY_TAKE_ROLES, IdentityMachine, trust_policy, web_trust_policy
-from tests.token_issuer import AUDIENCE, SUBJECT, URL
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.identity_machine import MAY_TAKE_ROLES, IdentityMachine, trust_policy, web_trust_policy
+from tests.support.token_issuer import AUDIENCE, SUBJECT, URL
 
 DENIED = "AccessDeniedException"
 

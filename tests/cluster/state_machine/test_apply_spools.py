@@ -13,8 +13,8 @@ from keycluster.cluster.schema.audit_spools import (
     oldest_incident,
 )
 from keycluster.cluster.schema.commands import BeginRemoveMember, RecoverRegion
-from tests.cluster.state_machine.test_apply_region import A, B, admit
-from tests.key_machine import KeyMachine, new_member
+from tests.support.cluster.member_commands import A, B, admit
+from tests.support.key_machine import KeyMachine, new_member
 
 
 def with_second_node(version: int = SINCE, *, has_joined: bool = True) -> KeyMachine:

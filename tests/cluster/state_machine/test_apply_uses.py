@@ -8,8 +8,8 @@ from keycluster.cluster.schema.records import KeyUseRecord, Table, load_account,
 from keycluster.cluster.state_machine.apply_uses import USES_PER_COMMAND_MAX
 from keycluster.cluster.types import SECOND, ClusterTime, KeyId
 from keycluster.cluster.versions import FIRST, KNOWN
-from tests.context_on_memory import ACCOUNT, NOW
-from tests.key_machine import KeyMachine, key_id_of
+from tests.support.context_on_memory import ACCOUNT, NOW
+from tests.support.key_machine import KeyMachine, key_id_of
 
 EVENT, REQUEST = b"e" * 16, b"r" * 16
 

@@ -8,10 +8,10 @@ import pytest
 from keycluster.cluster.schema.commands import CommandBody, PutKeyPolicy
 from keycluster.cluster.schema.identity_commands import PutRolePolicy, PutUserPolicy, UpdateAssumeRolePolicy
 from keycluster.cluster.schema.records import Table
-from tests.context_on_memory import ACCOUNT, MemoryState
-from tests.identity_machine import IdentityMachine, trust_policy
-from tests.policy_region import ROOT
-from tests.processor import at_most
+from tests.support.context_on_memory import ACCOUNT, MemoryState
+from tests.support.identity_machine import IdentityMachine, trust_policy
+from tests.support.policy_region import ROOT
+from tests.support.processor import at_most
 
 SECONDS_MAX: Final = 0.25
 MALFORMED, TOO_LONG = "MalformedPolicyDocumentException", "LimitExceededException"

@@ -14,9 +14,9 @@ from keycluster.cluster.policies import Principal
 from keycluster.cluster.schema.grant_commands import CreateGrant, RetireGrant, RevokeGrant
 from keycluster.cluster.schema.identity_commands import DeleteUser
 from keycluster.cluster.schema.records import Table, load_account
-from tests.context_on_memory import ACCOUNT
-from tests.full import FULL
-from tests.grant_machine import ROOT, GrantMachine
+from tests.support.context_on_memory import ACCOUNT
+from tests.support.full import FULL
+from tests.support.grant_machine import ROOT, GrantMachine
 
 TABLES = (Table.GRANTS, Table.KEY_GRANTS, Table.GRANTEES, Table.GRANTEE_GRANTS, Table.RETIRABLE_GRANTS)
 ALICE, BACKUP = f"arn:aws:iam::{ACCOUNT}:user/alice", f"arn:aws:iam::{ACCOUNT}:role/backup"

@@ -29,9 +29,9 @@ from keycluster.cluster.schema.identity_commands import (
 )
 from keycluster.cluster.schema.records import AccessKeyRecord, Table, load_access_key
 from keycluster.cluster.state_machine.apply import apply_entry
-from tests.context_on_memory import ACCOUNT, MemoryState
-from tests.full import FULL
-from tests.identity_machine import MAY_TAKE_ROLES, IdentityMachine
+from tests.support.context_on_memory import ACCOUNT, MemoryState
+from tests.support.full import FULL
+from tests.support.identity_machine import MAY_TAKE_ROLES, IdentityMachine
 
 NAMES = st.sampled_from(["alice", "Alice", "bob"])
 ROLES = st.sampled_from(["backup", "BACKUP", "reports"])

@@ -8,9 +8,9 @@ from keycluster.cluster.schema.commands import Tick
 from keycluster.cluster.schema.import_commands import DeleteExpiredKeyMaterial
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire.errors import KmsError
-from tests.key_material import material_of, wrap
-from tests.kinds_region import KindsRegion
-from tests.usual_requests import SYMMETRIC
+from tests.support.key_material import material_of, wrap
+from tests.support.kinds_region import KindsRegion
+from tests.support.usual_requests import SYMMETRIC
 
 INVALID_STATE = "KMSInvalidStateException"
 MINUTES = st.sampled_from([1, 2, 5])  # All steps together stay within the day of the one import token.

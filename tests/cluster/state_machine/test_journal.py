@@ -13,7 +13,7 @@ from keycluster.cluster.schema.commands import (
 from keycluster.cluster.schema.records import ChangeRecord, Table, decode_record
 from keycluster.cluster.state_machine.journal import FORGOTTEN_MAX, event_of
 from keycluster.cluster.versions import KNOWN
-from tests.key_machine import KeyMachine
+from tests.support.key_machine import KeyMachine
 
 ID = b"i" * 16
 

@@ -33,8 +33,8 @@ from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.records import KeyState, Table
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.types import ClusterTime, KeyId
-from tests.context_on_memory import ACCOUNT, MemoryState
-from tests.store_machine import CLUSTER, OTHER_CLUSTER, SEALED, StoreMachine, new_store
+from tests.support.context_on_memory import ACCOUNT, MemoryState
+from tests.support.store_machine import CLUSTER, OTHER_CLUSTER, SEALED, StoreMachine, new_store
 
 DISCONNECTED, CONNECTING = ConnectionState.DISCONNECTED, ConnectionState.CONNECTING
 CONNECTED, FAILED = ConnectionState.CONNECTED, ConnectionState.FAILED

@@ -48,8 +48,8 @@ from keycluster.cluster.schema.records import (
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.state_machine.requests import PRINCIPALS_PER_TICK
 from keycluster.cluster.types import ClusterTime, KeyId
-from tests.context_on_memory import ACCOUNT, MemoryState
-from tests.key_machine import KeyMachine
+from tests.support.context_on_memory import ACCOUNT, MemoryState
+from tests.support.key_machine import KeyMachine
 
 ALIASES = st.sampled_from(["alias/a", "alias/b", "alias/c"])
 TAG_KEYS = st.sampled_from(["p", "q", "r"])

@@ -23,8 +23,8 @@ from keycluster.cluster.schema.records import AccountRecord, KeyRecord, Table, d
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED, BLOCK_BYTES, COUNTED_AT_ONCE, in_blocks
 from keycluster.cluster.state_machine.row_charges import is_surveyed
 from keycluster.cluster.versions import FIRST, KNOWN
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.key_machine import KeyMachine
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.key_machine import KeyMachine
 
 LARGE = "x" * 8_192
 

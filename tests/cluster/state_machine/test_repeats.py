@@ -17,7 +17,7 @@ from keycluster.cluster.types import SECOND, RunningTime
 from keycluster.cluster.wire.errors import DependencyTimeoutException
 from keycluster.node.consensus.proposals import FORWARD_AGAIN_S, HELD_S_MAX
 from keycluster.node.maintenance import LOOK_EVERY_S
-from tests.key_machine import KeyMachine
+from tests.support.key_machine import KeyMachine
 
 ID = b"i" * 16
 HASH = b"h" * 32

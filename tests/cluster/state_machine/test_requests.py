@@ -17,9 +17,9 @@ from keycluster.cluster.schema.commands import (
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine import requests
 from keycluster.cluster.wire.operations import CreateKeyResponse
-from tests.context_on_memory import OTHER_ACCOUNT
-from tests.identity_machine import IdentityMachine
-from tests.key_machine import OPERATOR_KEY, KeyMachine, caller_of, new_access_key
+from tests.support.context_on_memory import OTHER_ACCOUNT
+from tests.support.identity_machine import IdentityMachine
+from tests.support.key_machine import OPERATOR_KEY, KeyMachine, caller_of, new_access_key
 
 ID = b"i" * 16
 HASH = b"h" * 32

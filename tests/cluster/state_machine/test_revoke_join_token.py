@@ -5,8 +5,8 @@ import pytest
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.commands import AdmitMember, RevokeJoinToken, check_version
 from keycluster.cluster.wire.errors import UnsupportedOperationException
-from tests.cluster.state_machine.test_apply_region import issue
-from tests.key_machine import KeyMachine, new_member
+from tests.support.cluster.member_commands import issue
+from tests.support.key_machine import KeyMachine, new_member
 
 
 def test_only_the_named_unused_token_is_revoked() -> None:

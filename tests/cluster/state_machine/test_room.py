@@ -10,7 +10,7 @@ from keycluster.cluster.store.authentication import StateKeys
 from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.types import NodeId
 from keycluster.simulations.disk import CrashDisk
-from tests.key_machine import KeyMachine
+from tests.support.key_machine import KeyMachine
 
 FOLDER = Path("/node/state")
 KEYS = StateKeys(1, b"r" * 32, b"h" * 32, b"s" * 32, b"l" * 32)

@@ -24,9 +24,9 @@ from keycluster.cluster.schema.identity_commands import (
 from keycluster.cluster.schema.records import load_account
 from keycluster.cluster.state_machine.row_charges import SURVEYED_ROWS_MAX
 from keycluster.simulations.region.checks.accounts import look_at_accounts
-from tests.cluster.state_machine.test_step_budget import Upgrading
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.expensive_requests import document
+from tests.support.cluster.upgrading_machine import Upgrading
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.expensive_requests import document
 
 LONG = document([]).ljust(20_000)
 SHARING = document([], {"AWS": [ACCOUNT, OTHER_ACCOUNT]})

@@ -22,11 +22,11 @@ from keycluster.cluster.schema.identity_commands import (
 from keycluster.cluster.schema.records import AccessKeyRecord, Table, WebIdentity
 from keycluster.cluster.state_machine import apply_sessions
 from keycluster.cluster.state_machine.session_rows import BATCH, needs_cleanup
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.full import FULL
-from tests.identity_machine import web_trust_policy
-from tests.session_machine import SessionMachine
-from tests.token_issuer import AUDIENCE, SUBJECT, URL
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.full import FULL
+from tests.support.identity_machine import web_trust_policy
+from tests.support.session_machine import SessionMachine
+from tests.support.token_issuer import AUDIENCE, SUBJECT, URL
 
 THROTTLED = "ThrottlingException"
 INDEXES = (Table.SOURCE_SESSIONS, Table.REVOCATIONS, Table.SESSION_COUNTS, Table.ACCOUNT_SESSIONS)

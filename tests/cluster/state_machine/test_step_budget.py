@@ -4,43 +4,23 @@ from typing import Any
 
 import pytest
 
-from keycluster.cluster.raft.messages import EntryKind, encode_version
-from keycluster.cluster.schema.commands import CountKeys, DeleteAlias, DisableKey, PutKeyPolicy, TagResource
+from keycluster.cluster.schema.commands import DeleteAlias, DisableKey, PutKeyPolicy, TagResource
 from keycluster.cluster.schema.identity_commands import (
     DeleteUserPolicy,
     PutRolePolicy,
     PutUserPolicy,
     UpdateAssumeRolePolicy,
 )
-from keycluster.cluster.state_machine.row_charges import costly_policies, is_surveyed
+from keycluster.cluster.state_machine.row_charges import costly_policies
 from keycluster.node.operations.handlers import policy_warnings
-from tests.context_on_memory import ACCOUNT
-from tests.expensive_requests import NAME, SHAPES, SPELLINGS, deny, document, largest
-from tests.identity_machine import IdentityMachine, trust_policy
-from tests.key_machine import KeyMachine
+from tests.support.cluster.upgrading_machine import Upgrading
+from tests.support.context_on_memory import ACCOUNT
+from tests.support.expensive_requests import NAME, SHAPES, SPELLINGS, deny, document, largest
+from tests.support.identity_machine import IdentityMachine, trust_policy
 
 ROOT = {"AWS": ACCOUNT}
 COSTLY = SHAPES["question marks"].build(100)
 TOO_COMPLEX = "LimitExceededException"
-
-
-class Upgrading(IdentityMachine):
-    """A region in version 2."""
-
-    def __init__(self) -> None:
-        KeyMachine.__init__(self)
-        self.apply_payload(encode_version(2), EntryKind.VERSION)
-
-    def upgrade(self) -> None:
-        self.apply_payload(encode_version(3), EntryKind.VERSION)
-
-    def survey(self) -> int:
-        """Returns the number of steps."""
-        for steps in range(200):
-            if is_surveyed(self.state):
-                return steps
-            self.ok(CountKeys(), caller=self.region_speaks)
-        raise AssertionError("the survey has no end")
 
 
 def costly_trust(key: str = "sts:ExternalId", action: str = "sts:AssumeRole") -> str:

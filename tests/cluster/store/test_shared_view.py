@@ -11,7 +11,7 @@ from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.store.shared_view import SharedView
 from keycluster.cluster.store.state import StateStore
 from keycluster.node.system.environment import RealDisk
-from tests.cluster.store.test_state import KEYS, MEMBERS, TABLE, Applier, put
+from tests.support.cluster.store.applier import KEYS, MEMBERS, TABLE, Applier, put
 
 
 @pytest.fixture

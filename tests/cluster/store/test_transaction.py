@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from keycluster.cluster.store import transaction
 from keycluster.cluster.store.state import StateStore
 from keycluster.simulations.disk import CrashDisk
-from tests.cluster.store.test_generations import FOLDER, ROWS, entry, filled, keys_of, write
+from tests.support.cluster.store.generations import FOLDER, ROWS, entry, filled, keys_of, write
 
 PLACES = [(3, b"000"), (3, b"new"), (10, b"098"), (10, b"099"), (10, b"new")]
 places = st.sampled_from(PLACES)

@@ -38,7 +38,7 @@ from keycluster.cluster.wire.frames import (
     session_key,
     verify_proof,
 )
-from tests.format_vectors import format_vectors
+from tests.support.format_vectors import format_vectors
 
 
 def with_bytes(value: Any) -> Any:

@@ -25,7 +25,7 @@ from keycluster.cluster.wire.operations import (
     TagResourceRequest,
 )
 from keycluster.cluster.wire.strict import DEPTH_MAX, StrictDecoder
-from tests.processor import at_most
+from tests.support.processor import at_most
 
 ENCRYPT = StrictDecoder(EncryptRequest)
 TAG_RESOURCE = StrictDecoder(TagResourceRequest)

@@ -22,7 +22,7 @@ from keycluster.cluster.wire.operations import (
     UntagResourceRequest,
 )
 from keycluster.cluster.wire.validate import FieldSpec, Rule, Validator, members_of
-from tests.full import FULL
+from tests.support.full import FULL
 
 DETECTED = "1 validation error detected: "
 

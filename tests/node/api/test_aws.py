@@ -10,9 +10,9 @@ from botocore.exceptions import ClientError
 from keycluster.cluster.types import SECOND
 from keycluster.node.api.dispatch import NOT_OFFERED_TEXT, NOT_SERVING_TEXT
 from keycluster.node.system.network import RealNetwork
-from tests.context_on_memory import NOW
-from tests.node.api.aws_clients import boto, connected, http, real_time, served, sign
-from tests.node.api.region import ACCESS_KEY, SECRET, Region
+from tests.support.context_on_memory import NOW
+from tests.support.node.api.aws_clients import boto, connected, http, real_time, served, sign
+from tests.support.node.api.region import ACCESS_KEY, SECRET, Region
 
 
 @pytest.fixture

@@ -17,9 +17,9 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.types import SECOND, LogIndex
 from keycluster.node.audit.cloudtrail import CloudTrailWriter, render
-from tests.context_on_memory import ACCOUNT, NOW, OTHER_ACCOUNT, REGION
-from tests.node.api.aws_clients import connected, real_time, served
-from tests.node.api.region import ACCESS_KEY, SECRET, Region
+from tests.support.context_on_memory import ACCOUNT, NOW, OTHER_ACCOUNT, REGION
+from tests.support.node.api.aws_clients import connected, real_time, served
+from tests.support.node.api.region import ACCESS_KEY, SECRET, Region
 
 
 def cloudtrail(url: str, secret: str = SECRET) -> Any:

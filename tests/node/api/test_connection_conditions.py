@@ -9,10 +9,10 @@ import pytest
 from keycluster.cluster.schema.records import ONLY_ROW, RegionRecord, Table
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire.frames import decode_failure
-from tests.context_on_memory import ACCOUNT, NOW, REGION
-from tests.node.api.aws_clients import connected
-from tests.node.api.region import MemoryStream, Region
-from tests.policy_region import allow, policy
+from tests.support.context_on_memory import ACCOUNT, NOW, REGION
+from tests.support.node.api.aws_clients import connected
+from tests.support.node.api.region import MemoryStream, Region
+from tests.support.policy_region import allow, policy
 
 ROOT = f"arn:aws:iam::{ACCOUNT}:root"
 FROM_OFFICE = {"IpAddress": {"aws:SourceIp": ["198.51.100.0/24", "2001:db8::/32"]}}

@@ -12,7 +12,7 @@ import trio
 from keycluster.node.api import IS_COMPILED
 from keycluster.simulations.benchmarks.light import READ_BYTES, connect, count_frame_replies, count_http_responses
 from keycluster.simulations.benchmarks.ready_made import aws_unit, logged_in, native_unit
-from tests.node.region_in_process import ACCESS_KEY, UNTIL_S, region_in_process
+from tests.support.node.region_in_process import ACCESS_KEY, UNTIL_S, region_in_process
 
 pytestmark = pytest.mark.skipif(IS_COMPILED, reason="a profiler sees no calls of compiled code")
 REQUESTS = 50

@@ -16,10 +16,10 @@ from keycluster.cluster.wire.operations import CreateKeyRequest
 from keycluster.node.api.fair_scheduler import FairScheduler
 from keycluster.node.api.limits import DEFAULT_LIMITS
 from keycluster.node.system.suspension import SUSPENDED_NS_MAX
-from tests.compiled.marks import interpreted_only
-from tests.context_on_memory import NOW
-from tests.node.api.aws_clients import connected, http, sign
-from tests.node.api.region import Region
+from tests.support.compiled.marks import interpreted_only
+from tests.support.context_on_memory import NOW
+from tests.support.node.api.aws_clients import connected, http, sign
+from tests.support.node.api.region import Region
 
 T = TypeVar("T")
 READ_AT = RunningTime(100 * SECOND)

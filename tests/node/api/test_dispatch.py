@@ -49,8 +49,8 @@ from keycluster.node.consensus.interface import NoLeader
 from keycluster.node.operations.caches.cached_key import CachedKey
 from keycluster.node.operations.framework.invocation import AuthorisationSkipped, Invocation, carry_out
 from keycluster.node.operations.registry import IDENTITY_HANDLERS
-from tests.context_on_memory import OTHER_ACCOUNT
-from tests.node.api.region import ACCESS_KEY, KeptByHand, Region, pass_out
+from tests.support.context_on_memory import OTHER_ACCOUNT
+from tests.support.node.api.region import ACCESS_KEY, KeptByHand, Region, pass_out
 
 
 @pytest.fixture

@@ -26,11 +26,11 @@ from keycluster.node.api.fair_scheduler import FairScheduler
 from keycluster.node.api.limits import BATCH_SECONDS
 from keycluster.node.identity.pki import is_issued_by
 from keycluster.node.operations.handlers.identity_reads import PAGE_CHARACTERS_MAX
-from tests.context_on_memory import ACCOUNT
-from tests.expensive_requests import MANY_NAMES, document
-from tests.identity_machine import trust_policy
-from tests.node.api.region import Region
-from tests.policy_region import ROOT, PolicyRegion
+from tests.support.context_on_memory import ACCOUNT
+from tests.support.expensive_requests import MANY_NAMES, document
+from tests.support.identity_machine import trust_policy
+from tests.support.node.api.region import Region
+from tests.support.policy_region import ROOT, PolicyRegion
 
 EXPENSIVE, CHEAP = 0.010, 0.0001
 

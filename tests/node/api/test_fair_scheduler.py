@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keycluster.node.api.fair_scheduler import FairScheduler
-from tests.node.api.turn_meter import TurnMeter
+from tests.support.node.api.turn_meter import TurnMeter
 
 TURN, WORK = 0.002, 0.0015
 

@@ -16,8 +16,8 @@ from keycluster.cluster.wire.operations import CreateKeyRequest, DescribeKeyRequ
 from keycluster.node.api.fair_scheduler import TURN_SECONDS, FairScheduler
 from keycluster.node.api.limits import DEFAULT_LIMITS, ServerLimits
 from keycluster.node.api.native import SENT_AT_ONCE
-from tests.node.api.region import ACCESS_KEY, SECRET, Client, KeptByHand, Region
-from tests.node.api.turn_meter import TurnMeter
+from tests.support.node.api.region import ACCESS_KEY, SECRET, Client, KeptByHand, Region
+from tests.support.node.api.turn_meter import TurnMeter
 
 OTHER_ACCESS_KEY = "AKIAOTHEREXAMPLE0001"
 LIST_SECONDS = 0.0028  # A page of 1,000 keys, measured.

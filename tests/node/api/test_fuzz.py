@@ -18,8 +18,8 @@ from keycluster.cluster.wire.frames import (
 from keycluster.cluster.wire.operations import EncryptRequest, GenerateRandomRequest
 from keycluster.node.api.aws import AwsServer
 from keycluster.node.api.native import NativeServer
-from tests.node.api.aws_clients import HttpClient, http, sign
-from tests.node.api.region import ACCESS_KEY, Client, Region
+from tests.support.node.api.aws_clients import HttpClient, http, sign
+from tests.support.node.api.region import ACCESS_KEY, Client, Region
 
 ROUNDS = 400
 """Each on a connection of its own, with several changes."""

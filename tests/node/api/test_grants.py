@@ -8,23 +8,12 @@ import pytest
 import trio
 from botocore.exceptions import ClientError
 
-from keycluster.cluster.schema.records import ONLY_ROW, Table, load_region
-from keycluster.cluster.versions import KNOWN
 from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
-from tests.node.api.aws_clients import boto, real_time, served
-from tests.node.api.region import Region
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
+from tests.support.node.api.aws_clients import boto, newest_region, served
+from tests.support.node.api.region import Region
 
 ROOT, OTHER = (f"arn:aws:iam::{account}:root" for account in (ACCOUNT, OTHER_ACCOUNT))
-
-
-def newest_region() -> Region:
-    region = Region()
-    real_time(region)
-    record = load_region(region.state)
-    assert record is not None
-    region.put(Table.REGION, ONLY_ROW, msgspec.structs.replace(record, version=KNOWN.newest))
-    return region
 
 
 async def with_boto(region: Region, use: Callable[[Any], Any]) -> Any:

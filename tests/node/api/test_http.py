@@ -9,8 +9,8 @@ from trio.testing import MockClock
 from keycluster.cluster.wire.frames import encode_requests
 from keycluster.node.api.http import HttpParser
 from keycluster.node.api.limits import DEFAULT_LIMITS, ServerLimits
-from tests.node.api.aws_clients import connected, http, served, sign
-from tests.node.api.region import Region
+from tests.support.node.api.aws_clients import connected, http, served, sign
+from tests.support.node.api.region import Region
 
 
 @pytest.fixture

@@ -11,12 +11,9 @@ import boto3
 import msgspec
 import pytest
 import trio
-from botocore import UNSIGNED
 from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
-from botocore.config import Config
 from botocore.credentials import Credentials
-from botocore.exceptions import ClientError
 from trio.testing import wait_all_tasks_blocked
 
 from keycluster.cluster.schema.commands import Command, DisableKey, Outcome, decode_command
@@ -32,12 +29,13 @@ from keycluster.node.audit.cloudtrail import CloudTrailWriter, render
 from keycluster.node.identity.session_token import session_token
 from keycluster.node.operations.framework.invocation import Invocation
 from keycluster.node.operations.registry import request_type
-from tests.compiled.marks import interpreted_only
-from tests.context_on_memory import ACCOUNT, REGION
-from tests.node.api.aws_clients import connected, http, real_time, served
-from tests.node.api.botocore_query import form_of
-from tests.node.api.botocore_signing import sign_at
-from tests.node.api.region import ACCESS_KEY, SECRET, Region
+from tests.support.compiled.marks import interpreted_only
+from tests.support.context_on_memory import ACCOUNT, REGION
+from tests.support.node.api.aws_clients import connected, http, real_time, served
+from tests.support.node.api.boto_clients import client, refusal, stranger
+from tests.support.node.api.botocore_query import form_of
+from tests.support.node.api.botocore_signing import sign_at
+from tests.support.node.api.region import ACCESS_KEY, SECRET, Region
 
 ROOT = f"arn:aws:iam::{ACCOUNT}:root"
 ROLE = f"arn:aws:iam::{ACCOUNT}:role/pod"
@@ -52,32 +50,6 @@ def region() -> Region:
     region = Region()
     real_time(region)
     return region
-
-
-def client(service: str, url: str, *, key: str = ACCESS_KEY, secret: str = SECRET, token: str | None = None) -> Any:
-    return boto3.client(
-        service,
-        endpoint_url=url,
-        region_name=REGION,
-        aws_access_key_id=key,
-        aws_secret_access_key=secret,
-        aws_session_token=token,
-        config=Config(retries={"max_attempts": 1, "mode": "standard"}, read_timeout=10),
-    )
-
-
-def stranger(url: str) -> Any:
-    config = Config(retries={"max_attempts": 1, "mode": "standard"}, read_timeout=10, signature_version=UNSIGNED)
-    return boto3.client("sts", endpoint_url=url, region_name=REGION, config=config)
-
-
-def refusal(call: Callable[..., Any], **members: Any) -> tuple[str, int]:
-    """By which code boto3 knows it, and its HTTP status."""
-    with pytest.raises(ClientError) as failure:
-        call(**members)
-    response = failure.value.response
-    assert len(response["ResponseMetadata"]["RequestId"]) == 36
-    return str(response["Error"]["Code"]), int(response["ResponseMetadata"]["HTTPStatusCode"])
 
 
 async def test_boto3_finds_out_whose_access_key_it_has(region: Region) -> None:

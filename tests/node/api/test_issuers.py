@@ -11,9 +11,9 @@ from keycluster.cluster.schema.records import ONLY_ROW, RegionRecord, Table
 from keycluster.cluster.wire import admin
 from keycluster.node.identity.web_identity import verify_token
 from keycluster.node.operations.handlers.admin import AdminHandlers, OperatorCall
-from tests.context_on_memory import NOW, REGION
-from tests.node.api.region import Region
-from tests.token_issuer import AUDIENCE, URL, TokenIssuer, key_set
+from tests.support.context_on_memory import NOW, REGION
+from tests.support.node.api.region import Region
+from tests.support.token_issuer import AUDIENCE, URL, TokenIssuer, key_set
 
 NAMES = ("CreateAccessKey", "RegisterIssuer", "DeregisterIssuer", "ListIssuers")
 

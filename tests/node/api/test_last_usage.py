@@ -19,10 +19,10 @@ from keycluster.node.audit.cloudtrail import CloudTrailWriter, event_id
 from keycluster.node.audit.use_reports import KeyUseReporter
 from keycluster.node.system.environment import real_environment
 from keycluster.simulations.region.environment.helpers import SimHelpers
-from tests.context_on_memory import REGION
-from tests.node.api.aws_clients import boto, real_time, served
-from tests.node.api.region import Region
-from tests.node.region_in_process import ACCESS_KEY, RegionInProcess, region_in_process
+from tests.support.context_on_memory import REGION
+from tests.support.node.api.aws_clients import boto, real_time, served
+from tests.support.node.api.region import Region
+from tests.support.node.region_in_process import ACCESS_KEY, RegionInProcess, region_in_process
 
 
 async def test_both_apis_name_the_very_record() -> None:

@@ -6,7 +6,7 @@ import trio
 
 from keycluster.node.api.limits import NEWCOMERS, ServerLimits, port_limits, server_limits
 from keycluster.node.system.network import RealNetwork
-from tests.node.api.region import Region
+from tests.support.node.api.region import Region
 
 
 async def test_silent_clients_do_not_keep_others_out() -> None:

@@ -9,7 +9,7 @@ import pytest
 from trio.testing import wait_all_tasks_blocked
 
 from keycluster.cluster.wire.operations import EncryptResponse
-from tests.node.api.region import Region
+from tests.support.node.api.region import Region
 
 REQUESTS = 100
 REQUEST_BYTES = 100_000

@@ -45,8 +45,8 @@ from keycluster.cluster.wire.operations import (
 from keycluster.node.api.dispatch import NOT_SERVING_TEXT
 from keycluster.node.api.limits import ServerLimits
 from keycluster.node.operations.handlers.admin import OperatorCall
-from tests.context_on_memory import ACCOUNT
-from tests.node.api.region import ACCESS_KEY, Client, MemoryStream, Region
+from tests.support.context_on_memory import ACCOUNT
+from tests.support.node.api.region import ACCESS_KEY, Client, MemoryStream, Region
 
 # Getting in.
 

@@ -28,7 +28,7 @@ from keycluster.cluster.wire.shape import UnixSeconds
 from keycluster.node.api.aws_services import NAMESPACES
 from keycluster.node.api.query_responses import encode_error, encode_response
 from keycluster.node.operations.registry import response_type
-from tests.node.api.botocore_query import MODELS, OPERATIONS_OF_IDENTITIES, parsed
+from tests.support.node.api.botocore_query import MODELS, OPERATIONS_OF_IDENTITIES, parsed
 
 TEXT = 'a <b> & "ç" \r\n\t;'
 SECONDS = 1_800_000_000.75

@@ -11,11 +11,11 @@ from keycluster.cluster.schema.records import ONLY_ROW, Table
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import IncorrectKeyMaterialException, KmsError
 from keycluster.node.operations.framework.refusal_reasons import WRONG_MATERIAL, reason_for
-from tests.context_on_memory import ACCOUNT
-from tests.node.api.aws_clients import real_time, served
-from tests.node.api.region import Region
-from tests.node.api.test_identities import client
-from tests.policy_region import PolicyRegion
+from tests.support.context_on_memory import ACCOUNT
+from tests.support.node.api.aws_clients import real_time, served
+from tests.support.node.api.boto_clients import client
+from tests.support.node.api.region import Region
+from tests.support.policy_region import PolicyRegion
 
 NOBODY = f"arn:aws:iam::{ACCOUNT}:user/nobody"
 GOOD = {

@@ -12,8 +12,8 @@ from keycluster.cluster.schema.records import Table, access_key_row
 from keycluster.cluster.wire.frames import Refused, Welcome
 from keycluster.node.api.limits import DEFAULT_LIMITS
 from keycluster.node.api.revoked_connections import RevokedConnectionCloser
-from tests.node.api.aws_clients import HttpClient, http, sign
-from tests.node.api.region import ACCESS_KEY, SECRET, Client, Region
+from tests.support.node.api.aws_clients import HttpClient, http, sign
+from tests.support.node.api.region import ACCESS_KEY, SECRET, Client, Region
 
 SHARE = 4
 Connect = Callable[[Region, AsyncExitStack, str], Awaitable[Client | None]]

@@ -24,7 +24,7 @@ from keycluster.cluster.wire.errors import (
 from keycluster.node.api import sigv4
 from keycluster.node.api.sigv4 import SignedRequest, Verifier
 from keycluster.node.identity.session_token import session_token
-from tests.node.api.botocore_signing import sign_at
+from tests.support.node.api.botocore_signing import sign_at
 
 ACCESS_KEY = "AKIAIOSFODNN7EXAMPLE"
 SECRET = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY"

@@ -12,7 +12,7 @@ from keycluster.node.api.slow_work import LINE_MAX, THREADS_MAX, SlowWorkPool
 from keycluster.node.operations.framework.slow import Cost, NotComputedYet
 from keycluster.node.system.helpers import RealHelpers
 from keycluster.simulations.region.environment.helpers import SimHelpers
-from tests.node.api.region import Region
+from tests.support.node.api.region import Region
 
 
 def a_second(cost: Cost = Cost.SECONDS) -> NotComputedYet:

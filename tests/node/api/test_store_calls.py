@@ -20,8 +20,8 @@ from keycluster.node.audit.call_result import CallResult
 from keycluster.node.key_stores.refusals import UNREACHABLE_TEXT
 from keycluster.node.key_stores.sessions import KeyStoreSessions, NoHsmReady, NoHsmResponse
 from keycluster.node.system.helpers import RealHelpers
-from tests.context_on_memory import ACCOUNT, NOW
-from tests.node.api.region import ACCESS_KEY, Region
+from tests.support.context_on_memory import ACCOUNT, NOW
+from tests.support.node.api.region import ACCESS_KEY, Region
 
 STORE = "cks-0123456789abcdef0"
 A, B = NodeId("hsm-a"), NodeId("hsm-b")

@@ -23,9 +23,9 @@ from keycluster.node.audit.spool import Judged
 from keycluster.node.hsm.log_files import read_frames
 from keycluster.node.hsm.secrets import LOG_FOLDER
 from keycluster.node.key_stores.refusals import UNREACHABLE_TEXT
-from tests.node.api.aws_clients import boto, real_time, served
-from tests.node.api.region import Client
-from tests.node.key_stores.region_with_store import STORE, RegionWithStore, region_with_store
+from tests.support.node.api.aws_clients import boto, real_time, served
+from tests.support.node.api.region import Client
+from tests.support.node.key_stores.region_with_store import STORE, RegionWithStore, region_with_store
 
 NEW_KEY = CreateKeyRequest(origin="AWS_CLOUDHSM", custom_key_store_id=STORE)
 

@@ -29,11 +29,11 @@ from keycluster.cluster.wire.operations import (
 )
 from keycluster.node.api.revoked_connections import RevokedConnectionCloser
 from keycluster.node.identity.session_token import session_token
-from tests.context_on_memory import ACCOUNT, NOW, REGION, ContextOnMemory
-from tests.identity_machine import MAY_TAKE_ROLES, trust_policy, web_trust_policy
-from tests.node.api.aws_clients import served
-from tests.node.api.region import Region
-from tests.token_issuer import AUDIENCE, SUBJECT, URL, TokenIssuer
+from tests.support.context_on_memory import ACCOUNT, NOW, REGION, ContextOnMemory
+from tests.support.identity_machine import MAY_TAKE_ROLES, trust_policy, web_trust_policy
+from tests.support.node.api.aws_clients import served
+from tests.support.node.api.region import Region
+from tests.support.token_issuer import AUDIENCE, SUBJECT, URL, TokenIssuer
 
 USER, ROLE = "AIDA" + "A" * 17, "AROA" + "A" * 17
 IN_AN_HOUR = ClusterTime(NOW + 3600 * SECOND)

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
-from tests.node.audit_tools.reading.delivered import arn, record
+from tests.support.node.audit_tools.reading.delivered import arn, record
 
 KEY = "12345678-12ab-34cd-56ef-1234567890ab"
 

@@ -21,9 +21,9 @@ from keycluster.node.audit_tools.reading.sources import folders_in
 from keycluster.node.membership import departures
 from keycluster.node.system.environment import real_environment
 from keycluster.simulations.region.environment.helpers import SimHelpers
-from tests.node.api.region import pass_out
-from tests.node.audit_tools.checking.small_trail import records_in
-from tests.node.region_in_process import ACCESS_KEY, ACCOUNT, RegionInProcess, region_in_process
+from tests.support.node.api.region import pass_out
+from tests.support.node.audit_tools.checking.small_trail import records_in
+from tests.support.node.region_in_process import ACCESS_KEY, ACCOUNT, RegionInProcess, region_in_process
 
 CALLER = Caller(ACCOUNT, "", ACCESS_KEY.access_key_id, 1, "192.0.2.1")
 

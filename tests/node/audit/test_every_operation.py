@@ -11,8 +11,8 @@ from keycluster.cluster.policies import BETWEEN_ACCOUNTS
 from keycluster.cluster.schema.operations import OPERATIONS, Plane, Service
 from keycluster.node.api.unsigned import anonymous_caller
 from keycluster.node.audit.writes import OPERATOR_RESPONSES
-from tests.node.audit.audited_node import GUEST, OWNER, SOURCE, Call, arns, audited_node
-from tests.node.audit.calls import CALLS, Prepared, Scene, web_identity_request
+from tests.support.node.audit.audited_node import GUEST, OWNER, SOURCE, Call, arns, audited_node
+from tests.support.node.audit.calls import CALLS, Prepared, Scene, web_identity_request
 
 DENIED = "AccessDeniedException"
 WEB_IDENTITY = "sts:AssumeRoleWithWebIdentity"
@@ -46,7 +46,7 @@ def node(tmp_path_factory):
 
 
 def test_every_operation_has_a_call() -> None:
-    """Whoever adds an operation adds its request to calls.py."""
+    """Whoever adds an operation adds its request to tests/support/node/audit/calls.py."""
     assert CALLS.keys() == OPERATIONS.keys()
 
 

@@ -15,7 +15,7 @@ from keycluster.node.audit.record import REFUSALS, RequestOrigin
 from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.refusals import EVERY_S, KINDS_MAX
 from keycluster.node.audit.spool import Judged, RecordNotDurable
-from tests.node.api.region import KeptAtOnce, pass_out
+from tests.support.node.api.region import KeptAtOnce, pass_out
 
 CALLER = Caller(AccountId("111122223333"), "arn:aws:iam::111122223333:root", "AKIA", 1, "192.0.2.1")
 RESPONSE = msgspec.Struct()

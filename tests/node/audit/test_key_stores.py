@@ -9,8 +9,8 @@ from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
 from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.audit.recorder import AuditRecorder
-from tests.node.api.region import KeptAtOnce
-from tests.node.operations.handlers.test_store_writes import PASSWORD, TenantContext
+from tests.support.node.api.region import KeptAtOnce
+from tests.support.node.operations.tenant_context import PASSWORD, TenantContext
 
 
 class Recorded(TenantContext):

@@ -15,7 +15,7 @@ from keycluster.node.audit.record import VERSION, AuditRecord, RecordedCaller, R
 from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit_tools.checking.record_chains import breaks_in, pieces_in
 from keycluster.node.audit_tools.reading.events import decode_events
-from tests.node.api.region import KeptAtOnce
+from tests.support.node.api.region import KeptAtOnce
 
 ACCOUNT = "111122223333"
 SHA256_BY_0_2_0 = "50237760844a033fb8c72e95a6fad89677746ecea16482c54025e5be77500d07"

@@ -16,11 +16,11 @@ from keycluster.node.audit.record import LOG_IN, RequestOrigin
 from keycluster.node.audit.spool_capacity import SpoolCapacity
 from keycluster.node.audit_tools.reading.events import decode_event
 from keycluster.node.operations.registry import request_type
-from tests.identity_machine import trust_policy
-from tests.node.audit.audited_node import GUEST, OWNER, SOURCE, THIRD, arns, audited_node
-from tests.node.audit.calls import CALLS, Scene, web_identity_request
-from tests.policy_region import allow, policy
-from tests.token_issuer import SUBJECT
+from tests.support.identity_machine import trust_policy
+from tests.support.node.audit.audited_node import GUEST, OWNER, SOURCE, THIRD, arns, audited_node
+from tests.support.node.audit.calls import CALLS, Scene, web_identity_request
+from tests.support.policy_region import allow, policy
+from tests.support.token_issuer import SUBJECT
 
 NO_KEY = "00000000-0000-4000-8000-000000000000"
 FAILED_BYTES_MAX = 8_192

@@ -15,7 +15,7 @@ from keycluster.node.audit import retention
 from keycluster.node.audit.retention import LINES_MAX, Removal, Retention, fair_size, read_removals
 from keycluster.node.system.environment import RealClock, RealDisk
 from keycluster.simulations.disk import CrashDisk
-from tests.node.audit.digests.signed_region import SignedRegion
+from tests.support.node.audit.digests.signed_region import SignedRegion
 
 ROOT = Path("/objects")
 NOTES = ROOT / "removed/us-east-1_n1.jsonl"

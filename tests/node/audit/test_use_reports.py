@@ -20,8 +20,8 @@ from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.spool_capacity import SpoolCapacity
 from keycluster.node.audit.use_reports import KeyUseReporter
-from tests.applying_context import ApplyingContext
-from tests.node.api.region import KeptAtOnce
+from tests.support.applying_context import ApplyingContext
+from tests.support.node.api.region import KeptAtOnce
 
 HOUR_S = 3_600
 REQUEST_ID = "040cce3e-9ef3-4651-b8cf-e47c9bafdc9b"

@@ -14,7 +14,7 @@ from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
 from keycluster.node.audit.record import AuditRecord, RecordedCaller, RequestOrigin, RoleSession
 from keycluster.node.audit.recorder import AuditRecorder
-from tests.node.audit_tools.reading.delivered import ACCESS_KEY, ACCOUNT, OTHER, arn, record
+from tests.support.node.audit_tools.reading.delivered import ACCESS_KEY, ACCOUNT, OTHER, arn, record
 
 BEGUN = ClusterTime(1_766_203_413 * SECOND)
 WRITER = CloudTrailWriter("us-east-1", "n1", "a")

@@ -17,8 +17,8 @@ from keycluster.node.audit import write_auditor
 from keycluster.node.audit.record import AuditRecord
 from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.write_auditor import STAND_IN_AFTER_S, WriteAuditor
-from tests.applying_context import ApplyingContext
-from tests.node.api.region import KeptAtOnce
+from tests.support.applying_context import ApplyingContext
+from tests.support.node.api.region import KeptAtOnce
 
 
 class Region(ApplyingContext):

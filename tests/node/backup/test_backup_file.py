@@ -12,7 +12,7 @@ from keycluster.node.backup.file import BackupFile
 from keycluster.node.backup.format import PART_BYTES, BackupRefused, begin_backup
 from keycluster.node.identity.recovery_key import RecoveryKey, derive_recovery_key, recovery_key_id
 from keycluster.node.system.environment import RealDisk, RealEntropy
-from tests.format_vectors import format_vectors
+from tests.support.format_vectors import format_vectors
 
 KEY = derive_recovery_key(b"\1" * 32)
 OTHER = derive_recovery_key(b"\2" * 32)

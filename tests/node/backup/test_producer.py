@@ -22,7 +22,7 @@ from keycluster.node.backup.producer import BackupProducer
 from keycluster.node.consensus.interface import NoSpaceForCopy
 from keycluster.node.identity.recovery_key import derive_recovery_key, seal_recovery_key
 from keycluster.node.system.environment import RealDisk, RealEntropy
-from tests.context_on_memory import NOW, REGION, MemoryState, StillConsensus
+from tests.support.context_on_memory import NOW, REGION, MemoryState, StillConsensus
 
 T = TypeVar("T")
 GENERATIONS = ((1, b"\7" * 32),)

@@ -18,9 +18,9 @@ from keycluster.cluster.schema.identity_commands import DeleteUserPolicy, PutUse
 from keycluster.cluster.schema.records import AliasRecord, KeyRecord, KeyState, Table, alias_row, encode_record, key_row
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId
 from keycluster.node.consensus.command_cost import SMALLEST, UNIT_BYTES, CommandCost, cost_of
-from tests.context_on_memory import MemoryState
-from tests.expensive_requests import document, largest
-from tests.identity_machine import IdentityMachine, trust_policy
+from tests.support.context_on_memory import MemoryState
+from tests.support.expensive_requests import document, largest
+from tests.support.identity_machine import IdentityMachine, trust_policy
 
 ACCOUNT = AccountId("111122223333")
 KEY = KeyId("1234abcd-12ab-34cd-56ef-1234567890ab")

@@ -25,7 +25,7 @@ from keycluster.node.consensus.peer_link import (
     encode_opening,
     frame_of,
 )
-from tests.node.region_on_disk import TIMING
+from tests.support.node.region_on_disk import TIMING
 
 MESSAGES: list[PeerMessage] = [
     Forward(7, b"command"),

@@ -31,9 +31,9 @@ from keycluster.node.consensus.peer_link import (
 from keycluster.node.consensus.peers import Peer, Peers, RejectedByPeer
 from keycluster.node.system.environment import RealEntropy
 from keycluster.node.system.network import RealNetwork
-from tests.node.region_on_disk import TIMING
-from tests.node.system.tls_parties import Parties, Party, new_parties
-from tests.ports import free_address
+from tests.support.node.region_on_disk import TIMING
+from tests.support.node.system.tls_parties import Parties, Party, new_parties
+from tests.support.ports import free_address
 
 REGION = "us-east-1"
 DEADLINE_S = 20

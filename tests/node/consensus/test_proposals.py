@@ -33,8 +33,8 @@ from keycluster.node.consensus.interface import NoLeader
 from keycluster.node.consensus.proposals import FORWARD_AGAIN_S, HELD_S_MAX, Proposals
 from keycluster.node.system.environment import RealClock, RealEntropy
 from keycluster.node.system.suspension import SUSPENDED_NS_MAX, WatchedClock
-from tests.context_on_memory import MemoryState
-from tests.node.api.region import ClockByHand
+from tests.support.context_on_memory import MemoryState
+from tests.support.node.api.region import ClockByHand
 
 ME, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 DONE = Outcome(ok=b"done")

@@ -3,7 +3,7 @@
 import pytest
 
 from keycluster.node.hsm.token.interface import TokenKind
-from tests.node.hsm.token.tokens import softhsm_or_skip
+from tests.support.node.hsm.token.tokens import softhsm_or_skip
 
 NEED_SOFTHSM = {"softhsm_cluster", "softhsm_token", "empty_token", "faults"}
 

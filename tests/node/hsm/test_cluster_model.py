@@ -32,9 +32,9 @@ from keycluster.node.hsm.kmip.shared_objects import VersionStep
 from keycluster.node.hsm.kmip.spec import Operation, ResultReason
 from keycluster.node.hsm.officer import OfficerFailed
 from keycluster.node.hsm.run import HsmNode
-from tests.full import FULL
-from tests.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
-from tests.node.hsm.kmip.kmip_cluster import call, create, name, named
+from tests.support.full import FULL
+from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
+from tests.support.node.hsm.kmip.kmip_cluster import call, create, name, named
 
 SEEDS = int(os.environ.get("HSM_MODEL_SEEDS", "30" if FULL else "3"))
 STEPS = 80

@@ -5,7 +5,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,22 +12,11 @@ from typing import Any
 
 import pytest
 
-from tests.full import FULL
-from tests.ports import free_address
+from tests.support.full import FULL
+from tests.support.node.hsm.node_processes import CONFIG, UNTIL_S, until
+from tests.support.ports import free_address
 
-CONFIG = """node = "{name}"
-az = "{name}"
-data = "{name}"
-[seal]
-kind = "key-file"
-path = "{name}.key"
-[token]
-kind = "software"
-[link]
-listen = "{address}"
-"""
 COMMAND = [sys.executable, "-m", "keycluster", "hsm"]
-UNTIL_S = 90
 
 
 def officer(folder: Path, *words: str, status: int = 0) -> Any:
@@ -51,13 +39,6 @@ def node(folder: Path, name: str) -> Iterator[None]:
             assert process.wait(UNTIL_S) == 0
         finally:
             process.kill()
-
-
-def until(condition: Any) -> None:
-    end = time.monotonic() + UNTIL_S
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.05)
 
 
 def begin(folder: Path) -> dict[str, str]:

@@ -22,8 +22,8 @@ from keycluster.node.hsm.replicated_state import MemberIdentity, ReplicatedState
 from keycluster.node.hsm.token.software import SoftwareToken
 from keycluster.node.identity.pki import new_private_key, public_key_of_private
 from keycluster.node.system.environment import RealDisk, RealEntropy
-from tests.format_vectors import format_vectors
-from tests.full import FULL
+from tests.support.format_vectors import format_vectors
+from tests.support.full import FULL
 
 CLUSTER = "cluster-test"
 NAMES = 3

@@ -18,7 +18,7 @@ from keycluster.cluster.wire.hsm import (
     Spread,
 )
 from keycluster.node.hsm_link import HsmLink
-from tests.node.hsm.cluster_in_process import hsm_cluster
+from tests.support.node.hsm.cluster_in_process import hsm_cluster
 
 NAME = b"0123456789abcdef"
 OTHER = b"fedcba9876543210"

@@ -19,8 +19,8 @@ from keycluster.node.hsm.log_files import (
     read_frames,
 )
 from keycluster.node.system.environment import RealDisk
-from tests.format_vectors import format_vectors
-from tests.node.hsm.cluster_in_process import hsm_cluster
+from tests.support.format_vectors import format_vectors
+from tests.support.node.hsm.cluster_in_process import hsm_cluster
 
 ENTRY = LogEntry(1, "region", "127.0.0.1:1", "kmsuser", "Encrypt", "00" * 16, "11" * 16, "")
 NAME = b"0123456789abcdef"

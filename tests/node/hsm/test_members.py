@@ -29,8 +29,8 @@ from keycluster.node.hsm.facts import FactSigner
 from keycluster.node.hsm.officer import OfficerFailed
 from keycluster.node.hsm_link import LinkLost, connected
 from keycluster.node.identity.pki import new_private_key
-from tests.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
-from tests.ports import free_address
+from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
+from tests.support.ports import free_address
 
 NAME = b"0123456789abcdef"
 

@@ -17,8 +17,8 @@ from keycluster.cli.main import main
 from keycluster.cluster.wire.hsm import KeyMade, MakeKey
 from keycluster.node.hsm.tenant import KnownCluster, TenantMissing, new_tenant, write_known, write_tenant
 from keycluster.node.system.environment import real_environment
-from tests.node.hsm.kmip.kmip_cluster import Files, KmipCluster, in_thread, kmip_cluster
-from tests.node.hsm.kmip.test_pykmip import create, get
+from tests.support.node.hsm.kmip.kmip_cluster import Files, KmipCluster, in_thread, kmip_cluster
+from tests.support.node.hsm.kmip.pykmip_client import create, get
 
 PASSPHRASE = "correct horse battery"
 DENIED = "PERMISSION_DENIED"

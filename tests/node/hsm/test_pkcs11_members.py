@@ -6,8 +6,8 @@ import pytest
 
 from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, KeyMade, MakeKey
 from keycluster.node.hsm.token.interface import TokenKind
-from tests.full import FULL
-from tests.node.hsm.cluster_in_process import hsm_cluster
+from tests.support.full import FULL
+from tests.support.node.hsm.cluster_in_process import hsm_cluster
 
 NAME = b"0123456789abcdef"
 

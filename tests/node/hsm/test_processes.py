@@ -18,8 +18,8 @@ from keycluster.node.hsm.config import write_hsm_config
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm.token.pkcs11 import softhsm
 from keycluster.node.hsm_link import LinkLost
-from tests.full import FULL
-from tests.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
+from tests.support.full import FULL
+from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 
 KEYS = 200 if FULL else 20
 MADE_BETWEEN_KILLS = 15 if FULL else 8

@@ -13,9 +13,9 @@ from keycluster.node.hsm.kmip.spec import Operation
 from keycluster.node.hsm.officer import OfficerFailed
 from keycluster.node.hsm_link import LinkLost
 from keycluster.node.identity.pki import names_hosts
-from tests.node.hsm.cluster_in_process import hsm_cluster
-from tests.node.hsm.kmip.kmip_cluster import call, create, kmip_cluster
-from tests.ports import free_address
+from tests.support.node.hsm.cluster_in_process import hsm_cluster
+from tests.support.node.hsm.kmip.kmip_cluster import call, create, kmip_cluster
+from tests.support.ports import free_address
 
 pytestmark = pytest.mark.usefixtures("quick_polls")
 NAME = b"0123456789abcdef"

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.full import FULL
-from tests.node.hsm.kmip.kmip_cluster import Files
-from tests.node.hsm.kmip.test_pykmip import client, create, get
-from tests.node.hsm.test_command_line import CONFIG, until
-from tests.ports import free_address
-from tests.released import released_python
+from tests.support.full import FULL
+from tests.support.node.hsm.kmip.kmip_cluster import Files
+from tests.support.node.hsm.kmip.pykmip_client import client, create, get
+from tests.support.node.hsm.node_processes import CONFIG, until
+from tests.support.ports import free_address
+from tests.support.released import released_python
 
 NEW = Path(sys.executable)
 DENIED = "PERMISSION_DENIED"

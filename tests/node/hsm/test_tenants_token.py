@@ -12,8 +12,8 @@ from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.secrets import TokenPins
 from keycluster.node.hsm.token.interface import TokenFailed, TokenKind
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, TokenSecrets, make_token
-from tests.node.hsm.cluster_in_process import hsm_cluster
-from tests.node.hsm.token.tokens import pkcs11_tool, shown_keys
+from tests.support.node.hsm.cluster_in_process import hsm_cluster
+from tests.support.node.hsm.token.tokens import pkcs11_tool, shown_keys
 
 PINS = TokenPins(officer=b"12345678", user=b"87654321")
 NAME = b"0123456789abcdef"

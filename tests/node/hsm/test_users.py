@@ -18,7 +18,7 @@ from keycluster.cluster.wire.hsm import (
 from keycluster.cluster.wire.hsm_officer import DeleteUser, ReadStatus, SetPassword
 from keycluster.node.hsm.users import FAILURES_MAX
 from keycluster.node.hsm_link import HsmLink
-from tests.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
+from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 
 
 async def refusal(link: HsmLink, user: str, password: str) -> HsmCode:

@@ -10,7 +10,7 @@ from keycluster.cluster.schema.identities import ISSUER_KEYS_MAX, IssuerKey
 from keycluster.cluster.wire.errors import ValidationException
 from keycluster.node.identity.issuer_keys import FILE_BYTES_MAX, read_issuer_keys
 from keycluster.node.identity.web_identity import UNNAMED_KEYS_MAX
-from tests.token_issuer import TokenIssuer, encoded
+from tests.support.token_issuer import TokenIssuer, encoded
 
 RSA, CURVE, EDWARDS = TokenIssuer("RS256"), TokenIssuer("ES384"), TokenIssuer("EdDSA")
 

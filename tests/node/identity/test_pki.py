@@ -25,7 +25,7 @@ from keycluster.node.identity.pki import (
     to_pem,
 )
 from keycluster.node.system.environment import RealClock, RealEntropy
-from tests.node.system.tls_parties import DAY, Parties, new_parties
+from tests.support.node.system.tls_parties import DAY, Parties, new_parties
 
 
 class SeededEntropy(RealEntropy):

@@ -13,26 +13,19 @@ from keycluster.node.identity import seal_source, sealing
 from keycluster.node.identity.seal_change import change_seal
 from keycluster.node.identity.sealing import SEALED_NAME, SealError, open_secrets, write_secrets
 from keycluster.simulations.disk import CrashDisk, DiskGone
-from tests.node.identity.test_sealing import ENTROPY, NODE, REGION, secrets_of
+from tests.support.node.identity.seals import (
+    BY_KEY_FILE,
+    BY_PASSPHRASE,
+    ENTROPY,
+    NODE,
+    REGION,
+    SECRETS,
+    TEXT,
+)
 
 FILE, DATA = Path("/machine/node.toml"), Path("/machine/data")
 OLD, NEW = b"the old passphrase", b"the new passphrase"
-SECRETS = secrets_of()
-BY_KEY_FILE, BY_PASSPHRASE = '[seal]\nkind = "key-file"\npath = "old.key"\n', '[seal]\nkind = "passphrase"\n'
 KEY_FILE, PASSPHRASE = SealConfig(SealKind.KEY_FILE, Path("/stick/new.key")), SealConfig(SealKind.PASSPHRASE)
-TEXT = f"""region = "{REGION}"
-node = "{NODE}"   # under the stairs
-az = "a"
-data = "data"
-%s
-# Open in the firewall.
-[peer]
-listen = "127.0.0.1:1"
-[native]
-listen = "127.0.0.1:2"
-[aws]
-listen = "127.0.0.1:3"
-"""
 
 
 @pytest.fixture(autouse=True)

@@ -17,7 +17,6 @@ from keycluster.cluster.versions import FIRST, KNOWN
 from keycluster.node.identity.sealing import (
     PASSPHRASE_BYTES_MIN,
     SEALED_NAME,
-    Contact,
     NodeSecrets,
     Seal,
     SealedFile,
@@ -35,30 +34,10 @@ from keycluster.node.identity.sealing import (
     wrap_info,
     write_secrets,
 )
-from keycluster.node.system.environment import RealDisk, RealEntropy
+from tests.support.node.identity.seals import DISK, ENTROPY, NODE, REGION, secrets_of
 
-REGION, NODE = "us-east-1", NodeId("node-1")
-DISK, ENTROPY = RealDisk(), RealEntropy()
 PASSPHRASE = b"correct horse battery"
 NOT_OPENED = re.escape("the seal does not open node.sealed: another seal, or a changed file")
-
-
-def secrets_of(node: NodeId = NODE, *, generations: tuple[tuple[int, bytes], ...] = ((1, b"g" * 32),)) -> NodeSecrets:
-    pair = ENTROPY.new_wrap_key_pair()
-    return NodeSecrets(
-        region=REGION,
-        node=node,
-        peer_key=b"peer private key",
-        native_key=b"native private key",
-        wrap_private=pair.private,
-        wrap_public=pair.public,
-        generations=generations,
-        peer_certificate=b"peer certificate",
-        native_certificate=b"native certificate",
-        peer_ca=b"peer ca",
-        client_ca=b"client ca",
-        contacts=(Contact(NodeId("node-2"), b"key", "10.0.0.2:7001"),),
-    )
 
 
 @pytest.fixture

@@ -1,7 +1,7 @@
 """The session token of temporary credentials: the same at every node, and in every later release."""
 
 from keycluster.node.identity.session_token import is_temporary, session_token
-from tests.format_vectors import format_vectors
+from tests.support.format_vectors import format_vectors
 
 
 def test_token_is_derived_as_documented() -> None:

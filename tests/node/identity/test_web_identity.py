@@ -24,8 +24,8 @@ from keycluster.node.identity.web_identity import (
     VerifiedToken,
     verify_token,
 )
-from tests.context_on_memory import NOW
-from tests.token_issuer import AUDIENCE, SUBJECT, URL, TokenIssuer, encoded
+from tests.support.context_on_memory import NOW
+from tests.support.token_issuer import AUDIENCE, SUBJECT, URL, TokenIssuer, encoded
 
 ISSUER = TokenIssuer()
 GOOD = ISSUER.token(ISSUER.claims(NOW))

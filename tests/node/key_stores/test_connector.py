@@ -17,8 +17,8 @@ from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.hsm import KMS_USER, HsmCode, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_officer import DeleteUser
 from keycluster.node.system.environment import real_environment
-from tests.node.hsm import cluster_in_process
-from tests.node.key_stores.tenant_region import TenantRegion, tenant_region
+from tests.support.node.hsm import cluster_in_process
+from tests.support.node.key_stores.tenant_region import TenantRegion, tenant_region
 
 OTHER_CLUSTER = "cluster-abcdefghijk"
 

@@ -18,9 +18,9 @@ from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
 from keycluster.node.operations.handlers.store_writes import create_key_in_store
 from keycluster.node.system.environment import real_environment
-from tests.applying_context import NODE, ApplyingContext
-from tests.node.key_stores.tenant_region import TenantRegion, tenant_region
-from tests.store_machine import StoreMachine
+from tests.support.applying_context import NODE, ApplyingContext
+from tests.support.node.key_stores.tenant_region import TenantRegion, tenant_region
+from tests.support.store_machine import StoreMachine
 
 
 async def create_key(region: TenantRegion, sessions: KeyStoreSessions, store: str) -> KeyId:

@@ -20,10 +20,10 @@ from keycluster.cluster.wire.hsm import Keys, ListKeys
 from keycluster.node import maintenance
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.key_stores import deletions
-from tests.full import FULL
-from tests.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
-from tests.node.key_stores.registering import register
-from tests.node.region_in_process import ACCESS_KEY, RegionInProcess, region_in_process
+from tests.support.full import FULL
+from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
+from tests.support.node.key_stores.registering import register
+from tests.support.node.region_in_process import ACCESS_KEY, RegionInProcess, region_in_process
 
 
 class Kms:

@@ -10,8 +10,8 @@ import trio
 from keycluster.cluster.wire.hsm import GenerateRandom
 from keycluster.node.hsm_link import LinkLost
 from keycluster.node.key_stores.member_link import SILENCE_S_MAX, HsmAccess, LinkState, MemberLink
-from tests.node.hsm.cluster_in_process import hsm_cluster
-from tests.node.key_stores.relay import Relay
+from tests.support.node.hsm.cluster_in_process import hsm_cluster
+from tests.support.node.key_stores.relay import Relay
 
 ROUNDS = 8  # trio wakes two tasks in either order.
 

@@ -16,9 +16,9 @@ from keycluster.node.hsm.ceremony import renew_member
 from keycluster.node.hsm.facts import FactSigner
 from keycluster.node.identity.pki import new_private_key
 from keycluster.node.key_stores.monitor import KeyStoreMonitor, member_changes
-from tests.applying_context import NODE
-from tests.node.key_stores.tenant_region import TenantRegion, tenant_region
-from tests.ports import free_address
+from tests.support.applying_context import NODE
+from tests.support.node.key_stores.tenant_region import TenantRegion, tenant_region
+from tests.support.ports import free_address
 
 
 class Monitored:

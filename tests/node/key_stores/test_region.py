@@ -6,10 +6,10 @@ import trio
 
 from keycluster import KeyClient, errors
 from keycluster.node.identity.pki import to_pem
-from tests.full import FULL
-from tests.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
-from tests.node.key_stores.registering import register, write_endpoints
-from tests.node.region_in_process import RegionInProcess, region_in_process
+from tests.support.full import FULL
+from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
+from tests.support.node.key_stores.registering import register, write_endpoints
+from tests.support.node.region_in_process import RegionInProcess, region_in_process
 
 ROUNDS = 20 if FULL else 2
 

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 from keycluster.cluster.schema.key_stores import hsm_cluster_row, load_hsm_cluster
 from keycluster.cluster.schema.records import Table
 from keycluster.node.key_stores.member_link import LinkState
-from tests.context_on_memory import ACCOUNT
-from tests.node.key_stores.region_with_store import STORE, RegionWithStore, region_with_store
+from tests.support.context_on_memory import ACCOUNT
+from tests.support.node.key_stores.region_with_store import STORE, RegionWithStore, region_with_store
 
 
 def states(region: RegionWithStore) -> dict[str, LinkState]:

@@ -16,7 +16,7 @@ from keycluster.node.membership.bootstrap import NO_MEMBERSHIP
 from keycluster.node.membership.late_removals import REMOVAL_LATE_NS, LateRemovals
 from keycluster.node.membership.peer_directory import PeerDirectory
 from keycluster.node.system.environment import real_environment
-from tests.node.region_on_disk import RegionOnDisk
+from tests.support.node.region_on_disk import RegionOnDisk
 
 INTRODUCED = Peer(NodeId("n2"), b"key 2", "h2:1")
 

@@ -29,7 +29,7 @@ from keycluster.node.identity.pki import public_key_of, public_key_of_private
 from keycluster.node.identity.sealing import SEALED_NAME
 from keycluster.node.membership.bootstrap import found_region
 from keycluster.node.system.environment import RealDisk, real_environment
-from tests.node.region_on_disk import ACCOUNT, RegionOnDisk, node_config, secrets_on_disk
+from tests.support.node.region_on_disk import ACCOUNT, RegionOnDisk, node_config, secrets_on_disk
 
 GIVEN = AccessKeySecret("AKIDEXAMPLEEXAMPLE", "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY")
 

@@ -43,8 +43,8 @@ from keycluster.node.membership.joining import (
 )
 from keycluster.node.membership.token_issue import new_join_token
 from keycluster.node.system.environment import RealDisk
-from tests.node.region_on_disk import HOUR, TIMING, RegionOnDisk, node_config, read_frame, secrets_on_disk
-from tests.node.system.tls_parties import new_parties
+from tests.support.node.region_on_disk import HOUR, TIMING, RegionOnDisk, node_config, read_frame, secrets_on_disk
+from tests.support.node.system.tls_parties import new_parties
 
 
 @pytest.fixture

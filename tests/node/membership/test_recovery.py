@@ -19,7 +19,7 @@ from keycluster.node.membership.recovery import RecoveryRefused, check_others_ar
 from keycluster.simulations.region.majority_lost import go_on, opened
 from keycluster.simulations.region.node import ExpectedExit, NodeState, SimNode
 from keycluster.simulations.region.region import ACCOUNT, SimRegion
-from tests.simulations.region.quiet_region import in_region
+from tests.support.simulations.region.quiet_region import in_region
 
 SOON_S = 5.0
 

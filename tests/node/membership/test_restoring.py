@@ -22,7 +22,7 @@ from keycluster.node.identity.recovery_key import NewRecoveryKey, derive_recover
 from keycluster.node.membership.bootstrap import found_region
 from keycluster.node.membership.restoring import RestoredRegion, RestoreFailed, restore_region
 from keycluster.node.system.environment import RealDisk, real_environment
-from tests.node.region_on_disk import ACCOUNT, node_config, secrets_on_disk
+from tests.support.node.region_on_disk import ACCOUNT, node_config, secrets_on_disk
 
 KEY = derive_recovery_key(b"\1" * 32)
 ACCESS_KEY = AccessKeySecret("AKIANEWEXAMPLE123456", "anothersecretanothersecret")

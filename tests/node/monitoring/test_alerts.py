@@ -4,8 +4,8 @@ import json
 import subprocess
 from pathlib import Path
 
-from tests.region.prometheus import program
-from tests.shipped_monitoring import RULES_FILE
+from tests.support.region.prometheus import program
+from tests.support.shipped_monitoring import RULES_FILE
 
 HOUR_S = 3600
 CASES = [

@@ -19,7 +19,7 @@ from keycluster.node.monitoring.listener import MonitoringListener
 from keycluster.node.monitoring.snapshot import NO_LEASE, NO_RECORDS, MetricsSnapshot
 from keycluster.node.run import Node
 from keycluster.node.system.network import RealNetwork
-from tests.node.region_in_process import ACCESS_KEY, ACCOUNT, region_in_process
+from tests.support.node.region_in_process import ACCESS_KEY, ACCOUNT, region_in_process
 
 ANSWER_S_MAX = 20.0
 

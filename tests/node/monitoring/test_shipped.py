@@ -4,7 +4,7 @@ import re
 
 from keycluster.cluster.wire.errors import ERRORS
 from keycluster.node.monitoring.catalogue import METRICS, Kind
-from tests.shipped_monitoring import DASHBOARD, QUERIES, ROOT, RULES
+from tests.support.shipped_monitoring import DASHBOARD, QUERIES, ROOT, RULES
 
 HISTOGRAM = ("_bucket", "_sum", "_count")
 SERIES = {

@@ -14,8 +14,8 @@ from keycluster.cluster.schema.commands import DeleteAlias
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.operations.caches import grant_cache
 from keycluster.node.operations.framework import authoriser
-from tests.expensive_requests import MANY_NAMES, document, largest
-from tests.policy_region import ROOT, PolicyRegion, allow, code_of
+from tests.support.expensive_requests import MANY_NAMES, document, largest
+from tests.support.policy_region import ROOT, PolicyRegion, allow, code_of
 
 LIMIT = 1 << 20
 

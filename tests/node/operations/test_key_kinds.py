@@ -14,10 +14,10 @@ from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.crypto.key_pairs import PrivateKey
 from keycluster.cluster.key_specs import KEY_SPECS, LACKING
 from keycluster.cluster.wire import errors
-from tests.applying_context import ApplyingContext
-from tests.key_material import material_of
-from tests.kinds_region import KindsRegion
-from tests.policy_region import allow, deny, policy
+from tests.support.applying_context import ApplyingContext
+from tests.support.key_material import material_of
+from tests.support.kinds_region import KindsRegion
+from tests.support.policy_region import allow, deny, policy
 
 OAEP, ECDSA = "RSAES_OAEP_SHA_256", "ECDSA_SHA_256"
 KINDS = [(name, usage) for name, spec in KEY_SPECS.items() for usage in spec.algorithms]

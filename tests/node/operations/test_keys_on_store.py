@@ -23,8 +23,8 @@ from keycluster.node.operations.framework.invocation import Invocation
 from keycluster.node.operations.framework.node_context import NodeContext
 from keycluster.node.operations.registry import HANDLERS, request_type, response_type
 from keycluster.node.system.environment import RealDisk
-from tests.context_on_memory import ACCOUNT, NOW, REGION, SeededEntropy
-from tests.key_machine import FOUNDING, OPERATOR_KEY
+from tests.support.context_on_memory import ACCOUNT, NOW, REGION, SeededEntropy
+from tests.support.key_machine import FOUNDING, OPERATOR_KEY
 
 NODE = NodeId("node-a")
 

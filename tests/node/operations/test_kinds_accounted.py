@@ -27,12 +27,21 @@ from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.node.audit_tools.reading.usage import count_usage
 from keycluster.node.operations.registry import request_type
 from keycluster.simulations.benchmarks.trail_search import deliver
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
-from tests.key_material import RSA_AES, material_of
-from tests.kinds_region import KindsRegion
-from tests.node.api.region import KeptAtOnce
-from tests.node.audit_tools.reading.delivered import Heard
-from tests.usual_requests import IMPORTING, P256, SYMMETRIC, Members, fitting_key, in_memory, new_key, usual_request
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
+from tests.support.key_material import RSA_AES, material_of
+from tests.support.kinds_region import KindsRegion
+from tests.support.node.api.region import KeptAtOnce
+from tests.support.node.audit_tools.reading.delivered import Heard
+from tests.support.usual_requests import (
+    IMPORTING,
+    P256,
+    SYMMETRIC,
+    Members,
+    fitting_key,
+    in_memory,
+    new_key,
+    usual_request,
+)
 
 SIGNING = {"signingAlgorithm": "ECDSA_SHA_256", "messageType": "RAW"}
 RECORDED = {

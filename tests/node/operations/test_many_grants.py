@@ -17,8 +17,8 @@ from keycluster.cluster.types import KeyId, LogIndex, RunningTime
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.operations import EncryptRequest
 from keycluster.node.operations.caches.grant_cache import GrantCache
-from tests.context_on_memory import NOW, ContextOnMemory
-from tests.key_machine import bytes_of
+from tests.support.context_on_memory import NOW, ContextOnMemory
+from tests.support.key_machine import bytes_of
 
 MANY = 10_000
 ROUND, ROUNDS = 20, 40

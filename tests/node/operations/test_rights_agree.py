@@ -9,34 +9,13 @@ from keycluster.cluster.schema.commands import Caller, EnableKey
 from keycluster.cluster.schema.identity_commands import PutRolePolicy, PutUserPolicy
 from keycluster.cluster.wire.errors import AccessDeniedException
 from keycluster.cluster.wire.operations import Tag
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.policy_region import OTHER_ROOT, ROOT, PolicyRegion, allow, from_address, policy
+from tests.support.context_on_memory import OTHER_ACCOUNT
+from tests.support.node.operations.statements import ALICE, IDENTITY_STATEMENTS, KEY_STATEMENTS, REGION
+from tests.support.policy_region import allow, from_address, policy
 
-REGION = PolicyRegion()
-ALICE = REGION.user("alice")
 APP = REGION.session("app")
 CAROL = REGION.user("carol", allow("kms:*"), account=OTHER_ACCOUNT)
 CALLERS = (REGION.root, ALICE, APP, CAROL, REGION.other_root)
-
-CONDITIONS: tuple[dict[str, Any], ...] = (
-    {"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}},
-    {"Bool": {"aws:SecureTransport": "false"}},
-    {"StringEquals": {"aws:ResourceTag/Team": "${aws:username}"}},
-    {"StringLike": {"aws:PrincipalArn": "*:role/*"}},
-    {"StringNotEquals": {"kms:KeyOrigin": "AWS_KMS"}},
-    {"Null": {"aws:TokenIssueTime": "true"}},
-    {"DateLessThan": {"aws:CurrentTime": "2000-01-01T00:00:00Z"}},
-)
-IDENTITY_STATEMENTS = st.fixed_dictionaries(
-    {
-        "Effect": st.sampled_from(["Allow", "Allow", "Deny"]),
-        "Action": st.sampled_from(["kms:*", "kms:Enable*", "kms:EnableKey", "kms:Encrypt"]),
-        "Resource": st.sampled_from(["*", "arn:aws:kms:*:*:key/*", "arn:aws:kms:*:*:key/0*"]),
-    },
-    optional={"Condition": st.sampled_from(CONDITIONS)},
-)
-WHO = st.sampled_from([ROOT, ROOT, OTHER_ROOT, ALICE.principal, f"arn:aws:iam::{ACCOUNT}:role/app", "*"])
-KEY_STATEMENTS = st.builds(lambda statement, who: {**statement, "Principal": {"AWS": who}}, IDENTITY_STATEMENTS, WHO)
 
 
 OTHER_SOURCE = "203.0.113.1"

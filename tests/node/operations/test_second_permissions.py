@@ -9,9 +9,9 @@ from keycluster.cluster.schema.commands import DeleteAlias, UpdateAlias
 from keycluster.cluster.schema.identity_commands import PutUserPolicy
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire import operations as wire
-from tests.cluster.state_machine.test_step_budget import Upgrading
-from tests.expensive_requests import document
-from tests.policy_region import ROOT, PolicyRegion, allow, code_of, deny
+from tests.support.cluster.upgrading_machine import Upgrading
+from tests.support.expensive_requests import document
+from tests.support.policy_region import ROOT, PolicyRegion, allow, code_of, deny
 
 TAGS = (wire.Tag(tag_key="team", tag_value="payments"),)
 SEVERAL = {

@@ -21,7 +21,7 @@ from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.identity.sealing import open_secrets
 from keycluster.node.rotation import steps
 from keycluster.node.system.environment import real_environment
-from tests.node.region_in_process import region_in_process
+from tests.support.node.region_in_process import region_in_process
 
 ENVIRONMENT = real_environment()
 

@@ -27,10 +27,10 @@ from keycluster.node.membership.token_issue import new_join_token
 from keycluster.node.rotation.exchange import DomainKeyExchange
 from keycluster.node.rotation.steps import next_command
 from keycluster.node.system.environment import RealEntropy
-from tests.context_on_memory import ACCOUNT, REGION
-from tests.key_machine import FOUNDING, KeyMachine, key_id_of, new_access_key, new_member
-from tests.key_material import material_of
-from tests.kinds_region import KindsRegion
+from tests.support.context_on_memory import ACCOUNT, REGION
+from tests.support.key_machine import FOUNDING, KeyMachine, key_id_of, new_access_key, new_member
+from tests.support.key_material import material_of
+from tests.support.kinds_region import KindsRegion
 
 ENTROPY = RealEntropy()
 PAIR = ENTROPY.new_wrap_key_pair(hybrid=True)

@@ -17,8 +17,15 @@ from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectStor
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.system.bucket import PROBE_NAME, THREADS_MAX, S3Bucket
 from keycluster.node.system.s3_client import reason_of
-from tests.node.system.s3_server import CREDENTIALS, SECRET, misbehaving, moto_server, s3_client, without_proxies
-from tests.node.system.tls_parties import new_parties
+from tests.support.node.system.s3_server import (
+    CREDENTIALS,
+    SECRET,
+    misbehaving,
+    moto_server,
+    s3_client,
+    without_proxies,
+)
+from tests.support.node.system.tls_parties import new_parties
 
 BUCKET = Bucket("trail", "kms/audit")
 NAME = "AWSLogs/111122223333/CloudTrail/us-east-1/2026/09/21/log.json.gz"

@@ -8,7 +8,7 @@ import pytest
 
 from keycluster.cluster.environment import Bucket
 from keycluster.node.system.bucket_files import PART_BYTES, BucketFiles
-from tests.node.system.s3_server import CREDENTIALS, without_proxies
+from tests.support.node.system.s3_server import CREDENTIALS, without_proxies
 
 OVERLAP_WAIT_S = 0.3
 

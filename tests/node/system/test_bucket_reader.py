@@ -8,7 +8,7 @@ import pytest
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectTooLarge, StoredObject
 from keycluster.node.system.bucket import S3Bucket
 from keycluster.node.system.bucket_reader import RETRIES, S3Reader
-from tests.node.system.s3_server import CREDENTIALS, misbehaving, moto_server, s3_client, without_proxies
+from tests.support.node.system.s3_server import CREDENTIALS, misbehaving, moto_server, s3_client, without_proxies
 
 BUCKET = Bucket("trail", "kms/audit")
 SIGNED = {"signature": "ab12", "signature-algorithm": "SHA256withRSA"}

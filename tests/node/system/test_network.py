@@ -18,8 +18,8 @@ from keycluster.cluster.types import WallTime
 from keycluster.node.identity.pki import Authority, AuthorityName, new_authority, to_pem
 from keycluster.node.system.environment import RealClock
 from keycluster.node.system.network import PortStatistics, RealNetwork
-from tests.context_on_memory import SeededEntropy
-from tests.node.system.tls_parties import DAY, Parties, Party, new_parties
+from tests.support.context_on_memory import SeededEntropy
+from tests.support.node.system.tls_parties import DAY, Parties, Party, new_parties
 
 DEADLINE = 10.0
 LOOPBACK = "127.0.0.1:0"

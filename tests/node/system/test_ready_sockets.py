@@ -14,7 +14,7 @@ from keycluster.cluster.environment import ByteStream
 from keycluster.node.system.network import RealNetwork, _client_context
 from keycluster.node.system.ready_sockets import ReadySockets
 from keycluster.node.system.streams import PlainStream
-from tests.node.system.tls_parties import new_parties
+from tests.support.node.system.tls_parties import new_parties
 
 DEADLINE = 20.0
 SETTLED = 0.05

@@ -13,7 +13,7 @@ from keycluster.cluster.store.state import FILE_NAME, StateStore
 from keycluster.node.system import row_sums
 from keycluster.node.system.environment import RealDisk
 from keycluster.node.system.helpers import RealHelpers
-from tests.cluster.store.test_state import KEYS, MEMBERS, Applier, put
+from tests.support.cluster.store.applier import KEYS, MEMBERS, Applier, put
 
 ROWS = 101
 

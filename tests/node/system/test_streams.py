@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from keycluster.cluster.environment import ByteStream
 from keycluster.node.system.network import _client_context, _server_context
 from keycluster.node.system.streams import SOCKET_READ_BYTES, PlainStream, TlsStream
-from tests.node.system.tls_parties import new_parties
+from tests.support.node.system.tls_parties import new_parties
 
 DEADLINE = 20.0
 

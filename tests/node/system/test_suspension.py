@@ -11,8 +11,8 @@ from keycluster.cluster.types import MILLISECOND, SECOND, WallTime
 from keycluster.cluster.wire.frames import encode_requests
 from keycluster.cluster.wire.operations import EnableKeyRequest, EncryptRequest, EncryptResponse
 from keycluster.node.system.suspension import BACKLOG_NS_MAX, SUSPENDED_NS_MAX, VOID, WatchedClock
-from tests.node.api.aws_clients import connected, http, sign
-from tests.node.api.region import ClockByHand, Region
+from tests.support.node.api.aws_clients import connected, http, sign
+from tests.support.node.api.region import ClockByHand, Region
 
 LONG = 600 * SECOND
 

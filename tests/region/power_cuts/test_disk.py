@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from tests.region.power_cuts.disk import CutDisk, Folder, Step
+from tests.support.region.power_cuts.disk import CutDisk, Folder, Step
 
 
 def left_by(*calls, tmp_path):

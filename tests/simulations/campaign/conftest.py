@@ -6,12 +6,13 @@ import pytest
 
 from keycluster.cluster.types import SECOND
 from keycluster.simulations.runs import RunSpec, Simulator
+from tests.support.paths import SUPPORT
 
 
 @pytest.fixture
 def toy(monkeypatch: pytest.MonkeyPatch) -> str:
     """The name of its module, which workers find by the path they get from here."""
-    monkeypatch.syspath_prepend(str(Path(__file__).parent))
+    monkeypatch.syspath_prepend(str(SUPPORT / "simulations/campaign"))
     return "toy_simulator"
 
 

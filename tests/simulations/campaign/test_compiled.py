@@ -23,7 +23,7 @@ from keycluster.simulations.campaign.origin import LAYERS, code_sha256, tree_sha
 from keycluster.simulations.campaign.pool import Job, Pool, WorkerWontStart
 from keycluster.simulations.campaign.worker import MODULES
 from keycluster.simulations.runs import RunSpec, Simulator
-from tests.full import FULL
+from tests.support.full import FULL
 
 
 @pytest.fixture

@@ -14,6 +14,7 @@ import pytest
 
 from keycluster.simulations.campaign.pool import DIED, NO_END, Job, Pool, WorkerWontStart
 from keycluster.simulations.runs import RunSpec
+from tests.support.paths import SUPPORT
 
 DIES, HANGS, RAISES, SLOW = 1_013, 1_017, 1_019, 2_000  # The toy's.
 
@@ -85,7 +86,7 @@ def test_a_worker_ends_with_its_input(toy: str, spec: RunSpec) -> None:
         [sys.executable, "-m", "keycluster.simulations.campaign.worker", toy],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-        env={**os.environ, "PYTHONPATH": str(Path(__file__).parent)},
+        env={**os.environ, "PYTHONPATH": str(SUPPORT / "simulations/campaign")},
         text=True,
     )
     assert process.stdin is not None

@@ -2,7 +2,7 @@
 
 from keycluster.simulations.checkers.check import FAILURES_SHOWN, UNDECIDED, check_all
 from keycluster.simulations.checkers.history import ok, refused
-from tests.simulations.checkers.histories import Script, described
+from tests.support.simulations.checkers.histories import Script, described
 
 KEY = "00000000-0000-4000-8000-00000000000a"
 

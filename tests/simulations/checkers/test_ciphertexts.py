@@ -6,7 +6,7 @@ import pytest
 
 from keycluster.simulations.checkers.ciphertexts import check_ciphertexts
 from keycluster.simulations.checkers.history import Outcome, ok, refused
-from tests.simulations.checkers.histories import Script
+from tests.support.simulations.checkers.histories import Script
 
 KEY, OTHER = "00000000-0000-4000-8000-00000000000a", "00000000-0000-4000-8000-00000000000b"
 CONTEXT = {"tenant": "a"}

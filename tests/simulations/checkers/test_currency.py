@@ -6,7 +6,7 @@ import pytest
 
 from keycluster.simulations.checkers.currency import check_currency
 from keycluster.simulations.checkers.history import Call, ok, refused, unknown
-from tests.simulations.checkers.histories import Script, described
+from tests.support.simulations.checkers.histories import Script, described
 
 KEY, OTHER = "00000000-0000-4000-8000-00000000000a", "00000000-0000-4000-8000-00000000000b"
 ALIAS = "alias/a"

@@ -2,7 +2,7 @@
 
 from keycluster.simulations.checkers.history import Outcome, ok, refused, unknown
 from keycluster.simulations.checkers.idempotency import check_idempotency
-from tests.simulations.checkers.histories import Script, described
+from tests.support.simulations.checkers.histories import Script, described
 
 KEY, OTHER, THIRD = (f"00000000-0000-4000-8000-00000000000{digit}" for digit in "abc")
 

@@ -5,7 +5,7 @@ import pytest
 from keycluster.simulations.checkers.check import check_all
 from keycluster.simulations.checkers.history import Call, Outcome, ok, refused, unknown
 from keycluster.simulations.checkers.isolation import check_isolation
-from tests.simulations.checkers.histories import Script, described
+from tests.support.simulations.checkers.histories import Script, described
 
 KEY = "00000000-0000-4000-8000-00000000000a"
 OTHER = "00000000-0000-4000-8000-00000000000b"

@@ -9,7 +9,7 @@ from keycluster.simulations.checkers.check import check_all
 from keycluster.simulations.checkers.history import Members, ok, refused
 from keycluster.simulations.checkers.key_aspects import KeyAspectAlone
 from keycluster.simulations.checkers.linearizability import Verdict, check_linearizable
-from tests.simulations.checkers.histories import Script, described
+from tests.support.simulations.checkers.histories import Script, described
 
 KEY = "00000000-0000-4000-8000-00000000000a"
 TAG = {"TagKey": "a", "TagValue": "0"}

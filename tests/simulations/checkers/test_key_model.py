@@ -17,8 +17,8 @@ from keycluster.simulations.checkers.history import History, ok, outcome_of, pla
 from keycluster.simulations.checkers.key_aspects import parts_of
 from keycluster.simulations.checkers.linearizability import Verdict, check_linearizable
 from keycluster.simulations.checkers.partitions import Partitions
-from tests.applying_context import ApplyingContext
-from tests.simulations.checkers.histories import Script, described
+from tests.support.applying_context import ApplyingContext
+from tests.support.simulations.checkers.histories import Script, described
 
 KEY, OTHER = "00000000-0000-4000-8000-00000000000a", "00000000-0000-4000-8000-00000000000b"
 ALIAS = "alias/a"

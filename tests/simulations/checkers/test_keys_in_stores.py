@@ -4,7 +4,7 @@ import pytest
 
 from keycluster.simulations.checkers.check import check_all
 from keycluster.simulations.checkers.history import Call, ok, refused, unknown
-from tests.simulations.checkers.histories import Script, described
+from tests.support.simulations.checkers.histories import Script, described
 
 KEY, STORE = "00000000-0000-4000-8000-00000000000a", "cks-1"
 OF_STORE = {"CustomKeyStoreId": STORE}

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from keycluster.simulations.checkers.history import Call, History, OutcomeKind, failed, ok, refused, unknown
 from keycluster.simulations.checkers.linearizability import Result, Verdict, check_linearizable
 from keycluster.simulations.checkers.register_model import RegisterModel
-from tests.processor import at_most
-from tests.simulations.checkers.histories import Script
+from tests.support.processor import at_most
+from tests.support.simulations.checkers.histories import Script
 
 
 def _verdict(script: Script) -> Verdict:

@@ -7,7 +7,7 @@ import pytest
 
 from keycluster.simulations.checkers.history import Call, Outcome, ok, refused, unknown
 from keycluster.simulations.checkers.permissions import check_rights, date_text
-from tests.simulations.checkers.histories import Script, described
+from tests.support.simulations.checkers.histories import Script, described
 
 KEY, OTHER = "00000000-0000-4000-8000-00000000000a", "00000000-0000-4000-8000-00000000000b"
 ACCOUNT, BORROWER = "123456789012", "444455556666"

@@ -4,7 +4,7 @@ import pytest
 
 from keycluster.simulations.checkers.history import Members, Outcome, failed, refused, unknown
 from keycluster.simulations.checkers.refusals import check_refusals
-from tests.simulations.checkers.histories import Script
+from tests.support.simulations.checkers.histories import Script
 
 KEY = "00000000-0000-4000-8000-00000000000a"
 OF_KEY = {"KeyId": KEY}

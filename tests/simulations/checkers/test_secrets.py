@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keycluster.simulations.checkers.secrets import HALF_BYTES, Leak, SecretSearch, forms
-from tests.processor import at_most
+from tests.support.processor import at_most
 
 SECRET = random.Random(1).randbytes(32)
 

@@ -6,7 +6,7 @@ from keycluster.cluster.schema.services import linked_role, linked_role_arn, man
 from keycluster.cluster.types import AccountId
 from keycluster.simulations.checkers.history import NOT_MADE, Call, Outcome, ok, refused, unknown
 from keycluster.simulations.checkers.services import check_services
-from tests.simulations.checkers.histories import Script, described
+from tests.support.simulations.checkers.histories import Script, described
 
 KEYS = {
     "objects": "00000000-0000-8000-8000-00000000000a",

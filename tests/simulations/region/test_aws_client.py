@@ -14,7 +14,7 @@ from keycluster.simulations.region.aws_client import sim_aws_client
 from keycluster.simulations.region.environment.clock import SimClock
 from keycluster.simulations.region.region import ACCESS_KEY, AWS_PORT, REGION, SimRegion
 from keycluster.simulations.workload.aws_api_client import AwsApiClient
-from tests.simulations.region.quiet_region import in_region
+from tests.support.simulations.region.quiet_region import in_region
 
 LISTING = wire.ListKeysRequest()
 

@@ -1,6 +1,5 @@
 """Simulated programs: the product's own client on the simulated network, and what happens when its machine suffers."""
 
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
 import pytest
@@ -12,42 +11,15 @@ from keycluster.client.errors import NodesUnreachable
 from keycluster.client.transport import StreamBroken
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import InvalidSignatureException
-from keycluster.node.config import NodeConfig
 from keycluster.node.system.network import PortStatistics
-from keycluster.simulations.region.clients import ClientStream, ClientWorld, SimClient, client_environment
-from keycluster.simulations.region.region import ACCESS_KEY, NATIVE_PORT, REGION, SimRegion
+from keycluster.simulations.region.clients import ClientStream, SimClient, client_environment
+from keycluster.simulations.region.region import ACCESS_KEY, NATIVE_PORT, SimRegion
 from keycluster.simulations.workload.api_client import NativeApiClient
 from keycluster.simulations.workload.step_context import Caller
-from tests.simulations.region.quiet_region import in_region
+from tests.support.simulations.region.clients import used, world_of
+from tests.support.simulations.region.quiet_region import in_region
 
 CREATE = wire.CreateKeyRequest()
-
-
-def nodes_of(region: SimRegion) -> dict[str, NodeConfig]:
-    return {str(name): node.config for name, node in region.nodes.items()}
-
-
-def world_of(region: SimRegion, seed: str = "s") -> ClientWorld:
-    return ClientWorld(
-        network=region.network,
-        wire=region.wire,
-        client_ca=region.client_ca,
-        credentials=Credentials(ACCESS_KEY.access_key_id, ACCESS_KEY.secret),
-        region=REGION,
-        nodes=lambda: nodes_of(region),
-        seed=seed,
-    )
-
-
-async def used(client: SimClient, use: Callable[[Caller], Awaitable[object]]) -> object:
-    """What `use` gave in one life of the client."""
-    given: list[object] = []
-
-    async def main(caller: Caller) -> None:
-        given.append(await use(caller))
-
-    await client.live(main)
-    return given[0] if given else None
 
 
 @pytest.mark.parametrize("aws", [False, True])

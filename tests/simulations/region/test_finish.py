@@ -15,7 +15,7 @@ from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.region.run import run
 from keycluster.simulations.runs import RunSpec, SeedReport, Simulator
 from keycluster.simulations.trace import Trace
-from tests.simulations.region.quiet_region import in_region
+from tests.support.simulations.region.quiet_region import in_region
 
 
 def _report(seed: int) -> SeedReport:

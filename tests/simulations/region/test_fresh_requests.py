@@ -15,9 +15,9 @@ from keycluster.simulations.region.clients import SimClient
 from keycluster.simulations.region.node import SimNode
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.workload.step_context import Caller
-from tests.full import FULL
-from tests.simulations.region.quiet_region import in_region
-from tests.simulations.region.test_clients import used, world_of
+from tests.support.full import FULL
+from tests.support.simulations.region.clients import used, world_of
+from tests.support.simulations.region.quiet_region import in_region
 
 LONG_S = 120.0  # Four times what a command may be under way for.
 

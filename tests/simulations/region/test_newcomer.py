@@ -5,7 +5,7 @@ import trio
 from keycluster.cluster.schema.records import MemberRole
 from keycluster.cluster.types import NodeId
 from keycluster.simulations.region.region import SimRegion
-from tests.simulations.region.quiet_region import in_region
+from tests.support.simulations.region.quiet_region import in_region
 
 RETURN_SECONDS = 5.0
 

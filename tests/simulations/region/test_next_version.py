@@ -12,7 +12,7 @@ from keycluster.simulations.faults import FaultKind
 from keycluster.simulations.planted.copies import apply_patch, package_copy
 from keycluster.simulations.planted.hunt import run_seeds
 from keycluster.simulations.runs import RunSpec, Simulator
-from tests.full import FULL
+from tests.support.full import FULL
 
 PATCH = (Path(__file__).parent / "version_3.patch").read_text()
 

@@ -11,7 +11,7 @@ from keycluster.simulations.disk import DiskGone
 from keycluster.simulations.region.node import ExpectedExit, NodeState, SimNode
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.trace import EventKind, Trace
-from tests.simulations.region.quiet_region import in_region
+from tests.support.simulations.region.quiet_region import in_region
 
 N0, N2 = NodeId("n0"), NodeId("n2")
 

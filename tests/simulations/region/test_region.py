@@ -16,7 +16,7 @@ from keycluster.simulations.region.node import ExpectedExit, NodeState
 from keycluster.simulations.region.region import RegionShape, SimRegion, open_region
 from keycluster.simulations.region.template import template_of
 from keycluster.simulations.trace import Trace
-from tests.simulations.region.quiet_region import in_region
+from tests.support.simulations.region.quiet_region import in_region
 
 N3 = NodeId("n3")
 

@@ -12,7 +12,7 @@ from keycluster.cluster.types import NodeId
 from keycluster.node.membership import actor as membership
 from keycluster.node.membership.steps import next_membership
 from keycluster.simulations.region.region import SimRegion
-from tests.simulations.region.quiet_region import in_region
+from tests.support.simulations.region.quiet_region import in_region
 
 ENOUGH_S = 30  # Of virtual time.
 

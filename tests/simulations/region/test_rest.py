@@ -3,7 +3,7 @@
 import trio
 
 from keycluster.simulations.region.region import SimRegion
-from tests.simulations.region.quiet_region import in_region
+from tests.support.simulations.region.quiet_region import in_region
 
 
 def test_a_leader_at_rest_ticks_seven_times_a_second_and_all_go_on_serving() -> None:

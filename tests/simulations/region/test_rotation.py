@@ -18,8 +18,8 @@ from keycluster.cluster.wire.operations import (
 from keycluster.simulations.region.clients import SimClient
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.workload.step_context import Caller
-from tests.simulations.region.quiet_region import in_region
-from tests.simulations.region.test_clients import used, world_of
+from tests.support.simulations.region.clients import used, world_of
+from tests.support.simulations.region.quiet_region import in_region
 
 
 def test_ciphertext_opens_at_a_node_that_has_not_heard_of_the_rotation() -> None:

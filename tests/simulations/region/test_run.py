@@ -16,7 +16,7 @@ from keycluster.simulations.region import run as region_run
 from keycluster.simulations.region.run import SUPPORTED, run
 from keycluster.simulations.runs import RunSpec, SeedReport, Simulator
 from keycluster.simulations.trace import Trace
-from tests.full import FULL
+from tests.support.full import FULL
 
 SEED = 7
 

@@ -27,8 +27,8 @@ from keycluster.simulations.region.environment.objects import StoredObject
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.workload.api_client import operation_of
 from keycluster.simulations.workload.step_context import Caller
-from tests.simulations.region.quiet_region import SHAPE, in_region
-from tests.simulations.region.test_clients import world_of
+from tests.support.simulations.region.clients import world_of
+from tests.support.simulations.region.quiet_region import SHAPE, in_region
 
 MONTH = "2027-04"
 BEGIN, END = datetime(2027, 4, 1, tzinfo=UTC), datetime(2027, 5, 1, tzinfo=UTC)

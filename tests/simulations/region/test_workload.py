@@ -21,7 +21,7 @@ from keycluster.simulations.trace import Trace
 from keycluster.simulations.workload.api_client import CHANGES
 from keycluster.simulations.workload.crowds import CALLS, NO_ALIAS
 from keycluster.simulations.workload.plan import STEPS, Plan, draw_plan
-from tests.simulations.region.quiet_region import in_region
+from tests.support.simulations.region.quiet_region import in_region
 
 PLAN = replace(
     draw_plan(1, clients=4, rate_per_s=60.0),
@@ -98,7 +98,7 @@ def test_same_seed_asks_and_is_answered_the_same(ran: Ran) -> None:
 
 def test_another_process_with_other_hashes_does_the_same(ran: Ran) -> None:
     """No order of a set or a hash decides anything."""
-    code = "from tests.simulations.region.test_workload import Ran; print(Ran().trace.sha256())"
+    code = f"import runpy; print(runpy.run_path({__file__!r})['Ran']().trace.sha256())"
     environment = {**os.environ, "PYTHONHASHSEED": "4711"}
     said = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, env=environment, check=True)
     assert said.stdout.split()[-1] == ran.trace.sha256()

@@ -21,7 +21,7 @@ from keycluster.simulations.benchmarks.trail_search import deliver
 from keycluster.simulations.torture.audit_check import ReceivedResponses
 from keycluster.simulations.torture.records import Record, read_records
 from keycluster.simulations.workload.aws_http import Response
-from tests.node.audit_tools.reading.delivered import arn, record
+from tests.support.node.audit_tools.reading.delivered import arn, record
 
 ID = bytes(range(16))
 UUID = "00010203-0405-0607-0809-0a0b0c0d0e0f"

@@ -23,7 +23,7 @@ from keycluster.simulations.planted.bugs import FOLDER, read_bug
 from keycluster.simulations.planted.copies import patched_copy
 from keycluster.simulations.runs import RunSpec, Simulator
 from keycluster.simulations.torture.run import SUPPORTED, demand_something_shown, draw_faults, judge
-from tests.full import FULL
+from tests.support.full import FULL
 
 ENDS_S_MAX = 100.0
 

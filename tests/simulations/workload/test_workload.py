@@ -27,9 +27,9 @@ from keycluster.simulations.workload.api_client import CHANGES, Answered, Native
 from keycluster.simulations.workload.plan import ALWAYS, STEPS, draw_plan
 from keycluster.simulations.workload.step_context import Record
 from keycluster.simulations.workload.workload import Workload
-from tests.node.region_in_process import region_in_process
-from tests.simulations.workload.quick_region import ARN, NODES, QuickApiClient, QuickRegion, QuickWorld
-from tests.simulations.workload.real_region import RealClients
+from tests.support.node.region_in_process import region_in_process
+from tests.support.simulations.workload.quick_region import ARN, NODES, QuickApiClient, QuickRegion, QuickWorld
+from tests.support.simulations.workload.real_region import RealClients
 
 ENCRYPT = wire.EncryptRequest(key_id="k0", plaintext=b"p")
 EVERY_STEP = replace(

@@ -14,8 +14,8 @@ from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.audit.digests.announcements import TRY_AGAIN_S, FileAnnouncer
 from keycluster.node.audit.digests.content import FOLDERS
 from keycluster.node.audit.packing import PackedFile
-from tests.context_on_memory import ACCOUNT, NOW
-from tests.node.audit.digests.signed_region import SPOOL, SignedRegion
+from tests.support.context_on_memory import ACCOUNT, NOW
+from tests.support.node.audit.digests.signed_region import SPOOL, SignedRegion
 
 
 def packed(number: int) -> PackedFile:

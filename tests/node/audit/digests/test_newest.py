@@ -3,8 +3,8 @@
 from keycluster.cluster.schema.records import AuditChainRecord, DigestRecord, Table, account_row, store
 from keycluster.cluster.types import AccountId, ClusterTime, LogIndex
 from keycluster.node.audit.digests.newest import NewestDigest
-from tests.context_on_memory import OTHER_ACCOUNT, MemoryState
-from tests.node.audit.digests.signed_region import HOUR_S, SignedRegion
+from tests.support.context_on_memory import OTHER_ACCOUNT, MemoryState
+from tests.support.node.audit.digests.signed_region import HOUR_S, SignedRegion
 
 
 def sign(state: MemoryState, account: str, end: int) -> tuple[int, bytes]:

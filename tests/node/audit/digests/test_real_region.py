@@ -17,9 +17,9 @@ from keycluster.node.audit_tools.checking.trail import check_trail
 from keycluster.node.audit_tools.reading.sources import folders_in
 from keycluster.node.system.environment import real_environment
 from keycluster.simulations.region.environment.helpers import SimHelpers
-from tests.node.api.region import pass_out
-from tests.node.audit_tools.checking.aws_cli import assert_valid, serving
-from tests.node.region_in_process import ACCESS_KEY, ACCOUNT, RegionInProcess, region_in_process
+from tests.support.node.api.region import pass_out
+from tests.support.node.audit_tools.checking.aws_cli import assert_valid, serving
+from tests.support.node.region_in_process import ACCESS_KEY, ACCOUNT, RegionInProcess, region_in_process
 
 
 async def answer_and_deliver(region: RegionInProcess, count: int) -> None:

@@ -11,8 +11,8 @@ from keycluster.cluster.types import NodeId
 from keycluster.node.audit.digests import writer
 from keycluster.node.audit.digests.content import TrailPlace
 from keycluster.node.audit.directory_store import METADATA_SUFFIX
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.node.audit.digests.signed_region import HOUR_S, CountingStore, Killed, SignedRegion, files_in
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.node.audit.digests.signed_region import HOUR_S, CountingStore, Killed, SignedRegion, files_in
 
 BEGINS_AT, STEPS = 4, 10
 """The node may die before and after it makes the key, stores that, begins a digest, stores and ends it."""

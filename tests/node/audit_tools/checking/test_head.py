@@ -15,9 +15,9 @@ from keycluster.cli.main import main
 from keycluster.cluster.types import RunningTime
 from keycluster.cluster.wire import admin
 from keycluster.node.operations.handlers.admin import AdminHandlers, OperatorCall
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
-from tests.node.audit.digests.signed_region import HOUR_S, SignedRegion
-from tests.node.audit_tools.checking.small_trail import SmallTrail
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
+from tests.support.node.audit.digests.signed_region import HOUR_S, SignedRegion
+from tests.support.node.audit_tools.checking.small_trail import SmallTrail
 
 
 async def heads(region: SignedRegion, **members: Any) -> admin.ListAuditHeadsResponse:

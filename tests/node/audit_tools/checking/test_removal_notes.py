@@ -13,11 +13,9 @@ from keycluster.cluster.types import WallTime
 from keycluster.node.audit.removals import Removal, read_removals, sign_removal
 from keycluster.node.audit.retention import Retention
 from keycluster.node.system.environment import RealClock, RealDisk
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
-from tests.node.audit_tools.checking.small_trail import SmallTrail, digests, logs
-from tests.node.audit_tools.checking.test_trail import change_record, copy, made, own_key, verify
-
-__all__ = ["copy", "made"]
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
+from tests.support.node.audit_tools.checking.small_trail import SmallTrail, digests, logs
+from tests.support.node.audit_tools.checking.tampering import change_record, own_key, verify
 
 NOTES = "removed/us-east-1_n1.jsonl"
 NOTE = Removal(

@@ -22,8 +22,8 @@ from keycluster.node.audit_tools.checking.files import TrailFiles
 from keycluster.node.audit_tools.checking.report import Report
 from keycluster.node.audit_tools.checking.trail import check_trail
 from keycluster.node.audit_tools.reading.sources import DirectorySource
-from tests.context_on_memory import ACCOUNT, REGION
-from tests.node.audit_tools.checking.small_trail import SmallTrail, digests, logs, records_in, write_records
+from tests.support.context_on_memory import ACCOUNT, REGION
+from tests.support.node.audit_tools.checking.small_trail import SmallTrail, digests, logs, records_in, write_records
 
 
 class RestoredTrail(SmallTrail):

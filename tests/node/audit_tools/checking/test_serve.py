@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.context_on_memory import ACCOUNT
-from tests.node.audit_tools.checking.aws_cli import serving, validate_logs
-from tests.node.audit_tools.checking.small_trail import SmallTrail, digests, logs
+from tests.support.context_on_memory import ACCOUNT
+from tests.support.node.audit_tools.checking.aws_cli import serving, validate_logs
+from tests.support.node.audit_tools.checking.small_trail import SmallTrail, digests, logs
 
 ARN = f"arn:aws:cloudtrail:us-east-1:{ACCOUNT}:trail/keycluster"
 

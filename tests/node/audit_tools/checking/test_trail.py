@@ -4,24 +4,20 @@ import gzip
 import json
 import shutil
 from collections.abc import Callable
-from functools import cache
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
-import trio
-from cryptography.hazmat.primitives.asymmetric import rsa
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from keycluster.cli.main import main
-from keycluster.node.audit.digests.signing_key import DigestKey, to_pem
+from keycluster.node.audit.digests.signing_key import to_pem
 from keycluster.node.audit.directory_store import metadata_path
 from keycluster.node.audit.frames import encode_frame
 from keycluster.node.audit.packing import PackRequest, pack
 from keycluster.node.audit.record import AuditRecord, RequestOrigin
-from tests.context_on_memory import ACCOUNT, REGION
-from tests.node.audit_tools.checking.small_trail import (
+from tests.support.context_on_memory import ACCOUNT, REGION
+from tests.support.node.audit_tools.checking.small_trail import (
     Members,
     SmallTrail,
     digests,
@@ -31,29 +27,9 @@ from tests.node.audit_tools.checking.small_trail import (
     sign_anew,
     write_records,
 )
+from tests.support.node.audit_tools.checking.tampering import change_record, own_key, verify
 
 Tampering = Callable[[Path, SmallTrail], object]
-
-
-@pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> SmallTrail:
-    trail = SmallTrail(tmp_path_factory.mktemp("trail"))
-    trio.run(trail.make)
-    return trail
-
-
-@pytest.fixture
-def copy(made: SmallTrail, tmp_path: Path) -> Path:
-    """The trail, to be tampered with."""
-    folder = tmp_path / "objects"
-    shutil.copytree(made.folder, folder)
-    (tmp_path / "head.json").write_bytes(msgspec.json.encode(made.head()))
-    return folder
-
-
-def verify(*arguments: object, capsys: pytest.CaptureFixture[str]) -> tuple[int, list[str]]:
-    status = main(["audit", "verify", *map(str, arguments)])
-    return status, capsys.readouterr().out.splitlines()
 
 
 def test_sound_trail(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -86,13 +62,6 @@ def resign_all(folder: Path, trail: SmallTrail) -> None:
     logs(folder)[0].unlink()
 
 
-@cache
-def own_key() -> DigestKey:
-    """Of somebody who has no node of the region."""
-    key = rsa.generate_private_key(65537, 2048)
-    return DigestKey(key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption()))
-
-
 def resign_with_own_key(folder: Path, trail: SmallTrail) -> None:
     sign_all_anew(folder, own_key(), lambda members: None)
 
@@ -108,12 +77,6 @@ def drop_record(folder: Path, trail: SmallTrail) -> None:
                 file["hashValue"] = new_hash
 
     sign_all_anew(folder, trail.key, change)
-
-
-def change_record(folder: Path, trail: SmallTrail) -> None:
-    path = logs(folder)[2]
-    first, second = records_in(path)
-    write_records(path, [{**first, "sourceIPAddress": "198.51.100.1"}, second])
 
 
 def swap(folder: Path, trail: SmallTrail) -> None:

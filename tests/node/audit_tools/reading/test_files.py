@@ -11,7 +11,7 @@ from keycluster.node.audit_tools.reading import files
 from keycluster.node.audit_tools.reading.files import ALWAYS, DamagedFile, Period, list_files, newest_in, unpack
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.simulations.benchmarks.trail_search import deliver
-from tests.node.audit_tools.reading.delivered import ACCOUNT, OTHER, moment, record
+from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, moment, record
 
 
 def test_only_files_that_can_have_the_time_are_read(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from keycluster.node.audit_tools.reading.events import Event, KeyMetadata, Response, ServiceDetails
 from keycluster.node.audit_tools.reading.lifecycles import Lifecycle, Month, next_hour
-from tests.node.audit_tools.reading.delivered import moment
+from tests.support.node.audit_tools.reading.delivered import moment
 
 MONTH = Month.parse("2026-12")
 HOURS = 31 * 24

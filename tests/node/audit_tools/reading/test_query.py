@@ -15,7 +15,7 @@ from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files
 from keycluster.node.audit_tools.reading.query import Query, search
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.simulations.benchmarks.trail_search import deliver
-from tests.node.audit_tools.reading.delivered import ACCESS_KEY, ACCOUNT, OTHER, Heard, arn, moment, record
+from tests.support.node.audit_tools.reading.delivered import ACCESS_KEY, ACCOUNT, OTHER, Heard, arn, moment, record
 
 KEYS = ("k1", "k2", "k3", 'ü\x01"/')
 OPERATIONS = {"Decrypt": 3, "GenerateDataKey": 4, "NoSuchThing": 0}

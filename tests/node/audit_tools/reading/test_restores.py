@@ -9,8 +9,8 @@ from keycluster.node.audit_tools.reading.lifecycles import Month
 from keycluster.node.audit_tools.reading.restores import REGION_ACCOUNT, find_restores
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.node.audit_tools.reading.usage import count_usage
-from tests.node.audit_tools.reading.delivered import ACCOUNT, OTHER, Heard, arn, moment
-from tests.node.audit_tools.reading.plain_records import event, on_key, write_files
+from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, Heard, arn, moment
+from tests.support.node.audit_tools.reading.plain_records import event, on_key, write_files
 
 DAY = 24
 GUEST = {"type": "AWSAccount", "accountId": OTHER}

@@ -23,8 +23,8 @@ from keycluster.node.audit_tools.reading.sources import (
     spans_of,
 )
 from keycluster.simulations.benchmarks.trail_search import deliver
-from tests.node.audit_tools.reading.delivered import ACCOUNT, OTHER, moment, record
-from tests.node.audit_tools.reading.memory_reader import MemoryReader
+from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, moment, record
+from tests.support.node.audit_tools.reading.memory_reader import MemoryReader
 
 # Parts that sort in another order with the "/" behind them than without it.
 PARTS = st.lists(st.sampled_from(("0", "01", "1", "a", "a-", "a.b", "é")), min_size=1, max_size=4)

@@ -12,7 +12,7 @@ from keycluster.node.audit_tools.reading.lifecycles import Month
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.node.audit_tools.reading.usage import Usage, count_usage
 from keycluster.simulations.benchmarks.trail_search import deliver
-from tests.node.audit_tools.reading.delivered import ACCOUNT, OTHER, Heard, arn, record
+from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, Heard, arn, record
 
 MONTH = Month.parse("2026-12")
 LATER = datetime(2027, 6, 1, tzinfo=UTC)

@@ -14,8 +14,8 @@ from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.node.audit_tools.replay.effects import RULES
 from keycluster.node.audit_tools.replay.plan import MARGIN, Status, plan_replay
 from keycluster.node.audit_tools.replay.writes import read_writes
-from tests.node.audit_tools.reading.delivered import OTHER, Heard, arn, moment
-from tests.node.audit_tools.reading.plain_records import event, write_files
+from tests.support.node.audit_tools.reading.delivered import OTHER, Heard, arn, moment
+from tests.support.node.audit_tools.reading.plain_records import event, write_files
 
 BACKUP, RESTORE = moment("2025-12-01T10:00:00.5"), moment("2025-12-01T12:00")
 KEY = {"keyId": arn("k")}
@@ -23,7 +23,7 @@ UNSIGNED = {"unsigned": True}
 
 
 def test_every_write_is_classified():
-    """A new operation that writes needs a row in `RULES`, and a call in tests/region/every_write.py."""
+    """A new operation that writes needs a row in `RULES`, and a call in tests/support/region/every_write.py."""
     assert RULES.keys() == WRITES
     assert {event_name(body(*[None] * len(body.__struct_fields__))) for body in REGIONS_CHANGES} == REGION_WRITES
 

@@ -20,7 +20,7 @@ from keycluster.node.hsm.kmip.spec import (
     UsageMask,
 )
 from keycluster.node.hsm.kmip.ttlv import Item, encode, enumeration, integer, octets, structure, text
-from tests.node.hsm.kmip.kmip_cluster import (
+from tests.support.node.hsm.kmip.kmip_cluster import (
     Files,
     RawClient,
     answers,

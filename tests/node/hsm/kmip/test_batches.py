@@ -12,7 +12,7 @@ from keycluster.node.hsm.kmip.spec import (
     Tag,
 )
 from keycluster.node.hsm.kmip.ttlv import Item, Kind, boolean, date, enumeration, structure, text
-from tests.node.hsm.kmip.kmip_cluster import (
+from tests.support.node.hsm.kmip.kmip_cluster import (
     Files,
     RawClient,
     answers,

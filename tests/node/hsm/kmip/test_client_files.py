@@ -12,7 +12,7 @@ from keycluster.node.hsm.kmip.clients import NoKmipClient, client_of
 from keycluster.node.hsm.tenant import new_client, new_tenant, write_tenant
 from keycluster.node.identity.pki import NODE_VALIDITY
 from keycluster.node.system.environment import real_environment
-from tests.node.hsm.kmip.kmip_cluster import Files
+from tests.support.node.hsm.kmip.kmip_cluster import Files
 
 PASSPHRASE = "correct horse battery"
 

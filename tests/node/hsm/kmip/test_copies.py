@@ -10,8 +10,8 @@ from keycluster.node.hsm.facts import is_kmip_object
 from keycluster.node.hsm.keys import KMIP_KEY
 from keycluster.node.hsm.kmip.spec import Operation, ResultReason
 from keycluster.node.hsm.run import HsmNode
-from tests.node.hsm.cluster_in_process import hsm_cluster
-from tests.node.hsm.kmip.kmip_cluster import call, create, kmip_cluster, name
+from tests.support.node.hsm.cluster_in_process import hsm_cluster
+from tests.support.node.hsm.kmip.kmip_cluster import call, create, kmip_cluster, name
 
 pytestmark = pytest.mark.usefixtures("quick_polls")
 

@@ -22,8 +22,8 @@ from keycluster.node.hsm.kmip.spec import (
     UsageMask,
 )
 from keycluster.node.hsm.kmip.ttlv import Item, Kind, decode, enumeration, integer, octets, structure, text
-from tests.full import FULL
-from tests.node.hsm.kmip.kmip_cluster import AES_256, KmipCluster, attribute, create, kmip_cluster, request
+from tests.support.full import FULL
+from tests.support.node.hsm.kmip.kmip_cluster import AES_256, KmipCluster, attribute, create, kmip_cluster, request
 
 CHANGED = 2_000 if FULL else 100
 CLIENT = KmipClient("kmip/fuzz", "fuzz")

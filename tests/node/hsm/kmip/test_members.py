@@ -10,8 +10,8 @@ from keycluster.node.hsm.kmip.messages import Response, read_request
 from keycluster.node.hsm.kmip.spec import Operation, State, Tag
 from keycluster.node.hsm.kmip.ttlv import Item, decode, enumeration, structure, text
 from keycluster.node.hsm.token.interface import TokenKind
-from tests.full import FULL
-from tests.node.hsm.kmip.kmip_cluster import KmipCluster, attribute, create, kmip_cluster, named, request
+from tests.support.full import FULL
+from tests.support.node.hsm.kmip.kmip_cluster import KmipCluster, attribute, create, kmip_cluster, named, request
 
 CLIENT = KmipClient("kmip/db", "db")
 ROUNDS = 200 if FULL else 10

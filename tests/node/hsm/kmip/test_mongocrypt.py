@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from pymongocrypt.errors import MongoCryptError
 
-from tests.mongo_driver import MongoDriver
-from tests.node.hsm.kmip.kmip_cluster import Files, in_thread, kmip_cluster
+from tests.support.mongo_driver import MongoDriver
+from tests.support.node.hsm.kmip.kmip_cluster import Files, in_thread, kmip_cluster
 
 
 def encrypt_and_decrypt(files: Files, port: int, master_key: dict[str, Any]) -> None:

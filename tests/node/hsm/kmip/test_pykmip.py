@@ -5,15 +5,14 @@ from pathlib import Path
 import pytest
 from kmip.core import enums, exceptions
 from kmip.core.factories.attributes import AttributeFactory
-from kmip.pie.client import ProxyKmipClient
 from kmip.pie.exceptions import KmipOperationFailure
 from kmip.pie.objects import ManagedObject, OpaqueObject, SecretData, SymmetricKey
 
 from keycluster.cluster.wire.hsm import Spread
 from keycluster.cluster.wire.hsm_officer import DeleteUser
-from tests.node.hsm.kmip.kmip_cluster import Files, in_thread, kmip_cluster
+from tests.support.node.hsm.kmip.kmip_cluster import Files, in_thread, kmip_cluster
+from tests.support.node.hsm.kmip.pykmip_client import Algorithm, Mask, State, client, create, get, values
 
-Algorithm, Mask, State = enums.CryptographicAlgorithm, enums.CryptographicUsageMask, enums.State
 CBC = {
     "cryptographic_algorithm": Algorithm.AES,
     "block_cipher_mode": enums.BlockCipherMode.CBC,
@@ -21,24 +20,8 @@ CBC = {
 }
 
 
-def client(files: Files, port: int, version: enums.KMIPVersion = enums.KMIPVersion.KMIP_1_2) -> ProxyKmipClient:
-    return ProxyKmipClient(
-        hostname="127.0.0.1",
-        port=port,
-        cert=files.certificate,
-        key=files.key,
-        ca=files.ca,
-        ssl_version="PROTOCOL_TLSv1_2",
-        kmip_version=version,
-    )
-
-
 def attribute(name: enums.AttributeType, value: object) -> object:
     return AttributeFactory().create_attribute(name, value)
-
-
-def values(described: list[object]) -> dict[str, object]:
-    return {each.attribute_name.value: each.attribute_value.value for each in described}  # type: ignore[attr-defined]
 
 
 def live_a_keys_life(files: Files, port: int, other_port: int) -> None:
@@ -123,21 +106,6 @@ async def test_objects_and_attributes(tmp_path: Path) -> None:
         files, port = cluster.certify("kmip/nas"), cluster.port(0)
         for work in (ask_what_there_is, keep_each_kind, change_attributes):
             await in_thread(work, files, port)
-
-
-def create(files: Files, port: int) -> str:
-    with client(files, port) as kmip:
-        return str(kmip.create(Algorithm.AES, 256))
-
-
-def get(files: Files, port: int, uid: str) -> str:
-    """Why the client doesn't get the object; empty if it does."""
-    with client(files, port) as kmip:
-        try:
-            kmip.get(uid)
-        except KmipOperationFailure as refusal:
-            return refusal.reason.name
-    return ""
 
 
 async def test_clients_see_their_own_objects(tmp_path: Path) -> None:

@@ -13,8 +13,16 @@ from kmip.services.server.policy import AttributePolicy
 
 from keycluster.node.hsm.kmip.spec import ObjectType, Operation, Tag
 from keycluster.node.hsm.kmip.ttlv import boolean, enumeration, octets, structure, text
-from tests.node.hsm.kmip.kmip_cluster import RawClient, answers, attribute, call, in_thread, kmip_cluster, request
-from tests.node.hsm.kmip.test_pykmip import client, values
+from tests.support.node.hsm.kmip.kmip_cluster import (
+    RawClient,
+    answers,
+    attribute,
+    call,
+    in_thread,
+    kmip_cluster,
+    request,
+)
+from tests.support.node.hsm.kmip.pykmip_client import client, values
 
 RULES = AttributePolicy(ProtocolVersion(1, 4))._attribute_rule_sets
 Algorithm, Format = enums.CryptographicAlgorithm, enums.KeyFormatType

@@ -20,7 +20,15 @@ from keycluster.node.hsm.facts import is_kmip_object
 from keycluster.node.hsm.keys import KMIP_KEY
 from keycluster.node.hsm.kmip.spec import ObjectType, Operation, Tag
 from keycluster.node.hsm.kmip.ttlv import enumeration, octets, structure, text
-from tests.node.hsm.kmip.kmip_cluster import Files, RawClient, answers, attribute, in_thread, kmip_cluster, request
+from tests.support.node.hsm.kmip.kmip_cluster import (
+    Files,
+    RawClient,
+    answers,
+    attribute,
+    in_thread,
+    kmip_cluster,
+    request,
+)
 
 SECRET = b"an unmistakable secret"
 NAME = b"an unmistakable name"

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from keycluster.node.hsm.token.interface import TokenKind
-from tests.node.hsm.token.faults import Faults, build
-from tests.node.hsm.token.tokens import MEMBERS, make_cluster, make_first_member
+from tests.support.node.hsm.token.faults import Faults, build
+from tests.support.node.hsm.token.tokens import MEMBERS, make_cluster, make_first_member
 
 
 @pytest.fixture(scope="session")

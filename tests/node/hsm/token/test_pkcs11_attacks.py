@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives.keywrap import aes_key_unwrap
 from keycluster.node.hsm.token.interface import TokenError
 from keycluster.node.hsm.token.pkcs11.objects import PROOF_AAD, PROOF_BYTES
 from keycluster.node.hsm.token.pkcs11.token import TokenSecrets, make_token
-from tests.node.hsm.token import crypto_user
-from tests.node.hsm.token.tokens import SECRET, settings, shown_keys
+from tests.support.node.hsm.token import crypto_user
+from tests.support.node.hsm.token.tokens import SECRET, settings, shown_keys
 
 SECRETS = TokenSecrets.derive(SECRET)
 ATTACKS = [

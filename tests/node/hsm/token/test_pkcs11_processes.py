@@ -24,9 +24,9 @@ from keycluster.node.hsm.token.pkcs11.messages import Batch, MakeKey, MakeToken,
 from keycluster.node.hsm.token.pkcs11.process import PROGRAM
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, Pkcs11Token, TokenSecrets, make_token
 from keycluster.node.hsm.token.pkcs11.token_files import COPY, LOCK, TOKEN_FILE, TokenFiles
-from tests.full import FULL
-from tests.node.hsm.token.faults import Faults
-from tests.node.hsm.token.tokens import SECRET, opened, settings
+from tests.support.full import FULL
+from tests.support.node.hsm.token.faults import Faults
+from tests.support.node.hsm.token.tokens import SECRET, opened, settings
 
 NAME = bytes(16)
 ENCRYPT = Use(NAME, True, b"hello", b"")

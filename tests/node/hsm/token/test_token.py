@@ -16,7 +16,7 @@ from keycluster.node.hsm.token.interface import (
     TokenKind,
     Use,
 )
-from tests.node.hsm.token.tokens import new_token, opened
+from tests.support.node.hsm.token.tokens import new_token, opened
 
 NAME, OTHER = bytes(16), bytes(15) + b"1"
 

@@ -24,8 +24,8 @@ from keycluster.node.operations.caches.decision_cache import ASKED_MAX, CHARACTE
 from keycluster.node.operations.framework import authoriser
 from keycluster.node.operations.framework.authoriser import Authoriser
 from keycluster.node.operations.registry import request_type
-from tests.context_on_memory import NOW
-from tests.policy_region import ROOT, PolicyRegion, allow, deny, from_address
+from tests.support.context_on_memory import NOW
+from tests.support.policy_region import ROOT, PolicyRegion, allow, deny, from_address
 
 CONTEXTS: Final = {"encryption_context", "source_encryption_context"}
 Asked = dict[str, Any]

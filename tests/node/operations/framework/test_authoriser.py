@@ -12,8 +12,8 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import AccessDeniedException
 from keycluster.node.operations.handlers.data import NO_USABLE_KEY
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.policy_region import OTHER_ROOT, ROOT, PolicyRegion, allow, code_of, deny, from_address, policy
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.policy_region import OTHER_ROOT, ROOT, PolicyRegion, allow, code_of, deny, from_address, policy
 
 USE = ["kms:Encrypt", "kms:Decrypt", "kms:ReEncrypt*", "kms:DescribeKey"]
 

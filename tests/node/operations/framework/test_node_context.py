@@ -31,9 +31,9 @@ from keycluster.cluster.wire.errors import (
 from keycluster.node.operations.caches.cached_key import CachedKey
 from keycluster.node.operations.caches.row_cache import CacheStatistics, RowCache
 from keycluster.node.operations.framework.node_context import CACHE_BYTES_A_RESOLUTION
-from tests.applying_context import ApplyingContext
-from tests.context_on_memory import ACCOUNT, NOW, OTHER_ACCOUNT, REGION, ContextOnMemory, key_arn
-from tests.policy_region import allow, policy
+from tests.support.applying_context import ApplyingContext
+from tests.support.context_on_memory import ACCOUNT, NOW, OTHER_ACCOUNT, REGION, ContextOnMemory, key_arn
+from tests.support.policy_region import allow, policy
 
 ABSENT = KeyId("11111111-2222-3333-4444-555555555555")
 

@@ -40,7 +40,7 @@ from keycluster.cluster.wire.operations import (
     RecipientInfo,
     ReEncryptRequest,
 )
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT, ContextOnMemory, key_arn
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT, ContextOnMemory, key_arn
 
 ABSENT = KeyId("11111111-2222-3333-4444-555555555555")
 CONTEXT = {"tenant": "seven", "use": "test"}

@@ -23,10 +23,10 @@ from keycluster.cluster.wire import operations as wire
 from keycluster.node.maintenance import Maintenance
 from keycluster.node.operations import private_key_check
 from keycluster.node.system.helpers import RealHelpers
-from tests.applying_context import NODE
-from tests.key_material import RSA_AES, material_of, wrap
-from tests.kinds_region import KindsRegion
-from tests.policy_region import allow, deny, policy
+from tests.support.applying_context import NODE
+from tests.support.key_material import RSA_AES, material_of, wrap
+from tests.support.kinds_region import KindsRegion
+from tests.support.policy_region import allow, deny, policy
 
 DAY = 24 * 3600
 SECRET = bytes(range(32))

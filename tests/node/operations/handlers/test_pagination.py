@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.wire.errors import InvalidMarkerException
 from keycluster.node.operations.handlers.pagination import Listing, give, take
-from tests.context_on_memory import OTHER_ACCOUNT
-from tests.key_machine import caller_of
+from tests.support.context_on_memory import OTHER_ACCOUNT
+from tests.support.key_machine import caller_of
 
 KEYRING = Keyring("us-east-1", {1: bytes(32), 2: bytes(31) + b"\x01"}, 2)
 LISTING = Listing("ListAliases", caller_of(), "key")

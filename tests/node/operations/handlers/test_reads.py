@@ -26,8 +26,8 @@ from keycluster.cluster.wire.errors import (
     ValidationException,
 )
 from keycluster.cluster.wire.nodes import ListNodesRequest
-from tests.applying_context import ApplyingContext
-from tests.context_on_memory import ACCOUNT
+from tests.support.applying_context import ApplyingContext
+from tests.support.context_on_memory import ACCOUNT
 
 DAY_S = 24 * 3600
 

@@ -12,14 +12,14 @@ from keycluster.cluster.wire import access, iam, sts
 from keycluster.cluster.wire.errors import KMSInternalException, UnsupportedOperationException
 from keycluster.node.api.revoked_connections import RevokedConnectionCloser
 from keycluster.node.maintenance import Maintenance
-from tests.applying_context import ApplyingContext
-from tests.context_on_memory import ACCOUNT, NOW
-from tests.identity_machine import trust_policy, web_trust_policy
-from tests.node.api.aws_clients import served
-from tests.node.api.region import Region
-from tests.node.api.test_identities import refusal, stranger
-from tests.session_machine import SessionMachine
-from tests.token_issuer import URL, TokenIssuer
+from tests.support.applying_context import ApplyingContext
+from tests.support.context_on_memory import ACCOUNT, NOW
+from tests.support.identity_machine import trust_policy, web_trust_policy
+from tests.support.node.api.aws_clients import served
+from tests.support.node.api.boto_clients import refusal, stranger
+from tests.support.node.api.region import Region
+from tests.support.session_machine import SessionMachine
+from tests.support.token_issuer import URL, TokenIssuer
 
 
 def listed(region: ApplyingContext, *, caller=None, **members) -> list[str]:

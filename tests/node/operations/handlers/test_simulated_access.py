@@ -12,11 +12,11 @@ from keycluster.cluster.schema.identity_commands import PutRolePolicy, PutUserPo
 from keycluster.cluster.wire import access, iam
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.full import FULL
-from tests.node.operations.test_rights_agree import IDENTITY_STATEMENTS, KEY_STATEMENTS
-from tests.policy_region import OTHER_ROOT, ROOT, PolicyRegion, allow, code_of, deny, from_address, policy
-from tests.token_issuer import SUBJECT, URL, TokenIssuer
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.full import FULL
+from tests.support.node.operations.statements import IDENTITY_STATEMENTS, KEY_STATEMENTS
+from tests.support.policy_region import OTHER_ROOT, ROOT, PolicyRegion, allow, code_of, deny, from_address, policy
+from tests.support.token_issuer import SUBJECT, URL, TokenIssuer
 
 EXAMPLES = 1_000 if FULL else 40
 CONTEXT = {"Team": "alice"}

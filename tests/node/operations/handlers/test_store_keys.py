@@ -45,7 +45,7 @@ from keycluster.cluster.wire.operations import (
     Shape,
 )
 from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
-from tests.context_on_memory import ACCOUNT, NOW, OTHER_ACCOUNT, ContextOnMemory
+from tests.support.context_on_memory import ACCOUNT, NOW, OTHER_ACCOUNT, ContextOnMemory
 
 STORE, OTHERS_STORE = "cks-0123456789abcdef0", "cks-0123456789abcdef1"
 CONTEXT = {"tenant": "seven"}

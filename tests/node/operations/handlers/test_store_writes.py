@@ -5,72 +5,22 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.commands import Caller, CreateKey, hash_parameters
 from keycluster.cluster.schema.key_stores import hsm_key_name, load_key_store
 from keycluster.cluster.types import KeyId
-from keycluster.cluster.versions import KNOWN
-from keycluster.cluster.wire import hsm_clusters
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import KmsError, ValidationException
 from keycluster.cluster.wire.hsm import KeyMade, MakeKey
 from keycluster.cluster.wire.validate import Validator
 from keycluster.node.audit.record import PARAMETERS
-from keycluster.node.hsm.tenant import Tenant, certify, new_tenant
-from keycluster.node.identity.pki import new_private_key, public_key_of_private, to_pem
 from keycluster.node.key_stores.access import open_access
 from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
 from keycluster.node.operations.handlers.store_writes import create_key_in_store
-from keycluster.node.system.environment import real_environment
-from tests.applying_context import ApplyingContext
-from tests.store_machine import StoreMachine
+from tests.support.applying_context import ApplyingContext
+from tests.support.node.operations.tenant_context import PASSWORD, TenantContext
+from tests.support.store_machine import StoreMachine
 
-PASSWORD = "topsecret topsecret"
 REQUEST_ID = b"a request's id  "
-
-
-class TenantContext(ApplyingContext):
-    """With a tenant, whose HSMs nobody asks."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.machine.apply_payload(encode_version(KNOWN.newest), EntryKind.VERSION)
-        self.environment = real_environment()
-        self.tenant = self.new_tenant()
-        hsms = tuple(self.hsm(az) for az in "ab")
-        self.asked = hsm_clusters.RegisterHsmClusterRequest(
-            cluster_id=self.tenant.cluster_id, trust_anchor=self.tenant.ca, hsms=hsms
-        )
-
-    def new_tenant(self) -> Tenant:
-        return new_tenant(entropy=self.environment.entropy, now=self.environment.clock.wall())
-
-    def hsm(self, az: str) -> hsm_clusters.Hsm:
-        key = public_key_of_private(new_private_key(self.environment.entropy))
-        return hsm_clusters.Hsm(node_id=f"hsm-{az}", az=az, address="127.0.0.1:1", identity_key=key)
-
-    def certificate(self, public_key: bytes, *, by: Tenant | None = None) -> bytes:
-        now = self.environment.clock.wall()
-        return certify(by or self.tenant, "kms", public_key, entropy=self.environment.entropy, now=now)
-
-    def register(self) -> None:
-        told = self.write("RegisterHsmCluster", self.asked)
-        certificate = self.certificate(told.public_key)
-        self.write("RegisterHsmCluster", replace(self.asked, client_certificate=certificate))
-
-    def new_store(self, **members: Any) -> wire.CreateCustomKeyStoreRequest:
-        asked = {
-            "custom_key_store_name": "store",
-            "cloud_hsm_cluster_id": self.tenant.cluster_id,
-            "trust_anchor_certificate": to_pem(self.tenant.ca),
-            "key_store_password": PASSWORD,
-            **members,
-        }
-        return wire.CreateCustomKeyStoreRequest(**asked)
-
-    def create_store(self) -> str:
-        self.register()
-        return str(self.write("CreateCustomKeyStore", self.new_store()).custom_key_store_id)
 
 
 def test_region_learns_the_password_and_shows_it_nowhere() -> None:

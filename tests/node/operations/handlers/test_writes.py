@@ -12,8 +12,8 @@ from keycluster.cluster.schema.operations import OPERATIONS, Plane, Service
 from keycluster.cluster.schema.records import load_key
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import KmsError, KMSInternalException
-from tests.applying_context import ApplyingContext
-from tests.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.applying_context import ApplyingContext
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 
 
 def test_create_key_makes_a_random_id_and_a_token_that_opens_for_that_key_alone() -> None:

@@ -7,9 +7,9 @@ from keycluster.cluster.schema.commands import CountKeys
 from keycluster.cluster.schema.records import Table, account_row, load_account, store
 from keycluster.cluster.versions import KNOWN
 from keycluster.simulations.region.checks.accounts import look_at_accounts
-from tests.context_on_memory import ACCOUNT
-from tests.grant_machine import GrantMachine
-from tests.key_machine import KeyMachine
+from tests.support.context_on_memory import ACCOUNT
+from tests.support.grant_machine import GrantMachine
+from tests.support.key_machine import KeyMachine
 
 
 def found_in(machine: KeyMachine) -> list[str]:

@@ -9,7 +9,7 @@ from keycluster.simulations.disk import CrashDisk
 from keycluster.simulations.memory_file import MemoryFile
 from keycluster.simulations.region.node import ExpectedExit, NodeState
 from keycluster.simulations.region.region import SimRegion
-from tests.simulations.region.quiet_region import in_region
+from tests.support.simulations.region.quiet_region import in_region
 
 
 async def write(region: SimRegion) -> None:

@@ -14,8 +14,8 @@ from keycluster.simulations.region.checks.digests import demand_digests
 from keycluster.simulations.region.checks.schedule import check_schedule
 from keycluster.simulations.region.region import DELIVER_SECONDS, SimRegion
 from keycluster.simulations.region.template import template_of
-from tests.key_machine import KeyMachine
-from tests.simulations.region.quiet_region import SHAPE, in_region
+from tests.support.key_machine import KeyMachine
+from tests.support.simulations.region.quiet_region import SHAPE, in_region
 
 
 def test_missing_and_stale_rows_of_the_schedule_are_found() -> None:

@@ -11,7 +11,7 @@ from keycluster.simulations.region.node import ExpectedExit, NodeState, SimNode
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.region.run import STRIKES
 from keycluster.simulations.trace import Trace
-from tests.simulations.region.quiet_region import in_region
+from tests.support.simulations.region.quiet_region import in_region
 
 
 async def write(region: SimRegion) -> None:

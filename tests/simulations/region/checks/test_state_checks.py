@@ -9,7 +9,7 @@ from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.types import LogIndex, NodeId, Term
 from keycluster.simulations.region.checks.logs import is_fault_of_ours
 from keycluster.simulations.region.region import SimRegion
-from tests.simulations.region.quiet_region import in_region
+from tests.support.simulations.region.quiet_region import in_region
 
 N0, N1 = NodeId("n0"), NodeId("n1")
 

@@ -13,7 +13,7 @@ from keycluster.simulations.checkers.check import check_linearizability
 from keycluster.simulations.checkers.currency import check_currency
 from keycluster.simulations.checkers.history import NEVER, NOT_MADE, Call, OutcomeKind, ok, refused, unknown
 from keycluster.simulations.region.checks.unanswered import UnansweredWrites
-from tests.simulations.checkers.histories import Script, described
+from tests.support.simulations.checkers.histories import Script, described
 
 KEY = "00000000-0000-4000-8000-00000000000a"
 OF_KEY = {"KeyId": KEY}

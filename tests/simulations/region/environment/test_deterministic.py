@@ -30,7 +30,7 @@ from keycluster.simulations.region.environment.deterministic import (
     run_deterministically,
 )
 from keycluster.simulations.region.environment.wire import Wire
-from tests.simulations.region import busy_program
+from tests.support.simulations.region import busy_program
 
 ROOT = Path(__file__).parents[4]
 
@@ -39,7 +39,7 @@ def test_busy_program_gives_one_trace_in_processes_of_different_hash_seeds() -> 
     """Hundreds of tasks do the same in the same order, whatever PYTHONHASHSEED is and wherever objects lie."""
     programs = [
         subprocess.Popen(
-            [sys.executable, "-m", "tests.simulations.region.busy_program"],
+            [sys.executable, "-m", "tests.support.simulations.region.busy_program"],
             cwd=ROOT,
             env={**os.environ, "PYTHONHASHSEED": str(seed)},
             stdout=subprocess.PIPE,

@@ -13,7 +13,7 @@ from keycluster.cluster.environment import (
 )
 from keycluster.node.identity.pki import AuthorityName
 from keycluster.simulations.region.environment.process import Process, process_of
-from tests.simulations.region.machines import Machines, authority, identity, public_key, read_to_end, run
+from tests.support.simulations.region.machines import Machines, authority, identity, public_key, read_to_end, run
 
 PEER_CA = authority(AuthorityName.PEER).certificate
 CLIENT_CA = authority(AuthorityName.CLIENT).certificate

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from keycluster.cluster.types import SECOND
 from keycluster.simulations.region.environment.links import FAIR, LinkConditions
 from keycluster.simulations.region.environment.sim_stream import UNREAD_BYTES_MAX, SimStream
-from tests.simulations.region.machines import Machines, read_to_end, run
+from tests.support.simulations.region.machines import Machines, read_to_end, run
 
 ROUGH = LinkConditions(loss=0.3, delay=0.3, reorder=0.5, pieces=0.5)
 

@@ -13,7 +13,7 @@ from keycluster.simulations.region.finish import demand_liveness, quiesce
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.region.run import STRIKES
 from keycluster.simulations.trace import Trace
-from tests.simulations.region.quiet_region import in_region
+from tests.support.simulations.region.quiet_region import in_region
 
 N0, N1, N2 = NodeId("n0"), NodeId("n1"), NodeId("n2")
 

@@ -16,8 +16,8 @@ from keycluster.simulations.region.run import STRIKES
 from keycluster.simulations.region.workload import SimWorkload
 from keycluster.simulations.trace import Trace
 from keycluster.simulations.workload.plan import draw_plan
-from tests.full import FULL
-from tests.simulations.region.quiet_region import in_region
+from tests.support.full import FULL
+from tests.support.simulations.region.quiet_region import in_region
 
 PLAN = replace(
     draw_plan(3, clients=3, rate_per_s=500.0), aws_clients=1, clients_without_ids=0, accounts=1, in_flight_max=16

@@ -16,7 +16,7 @@ from keycluster.simulations.region.workload import SimWorkload
 from keycluster.simulations.trace import Trace
 from keycluster.simulations.workload.bursts import LOOK_SECONDS
 from keycluster.simulations.workload.plan import draw_plan
-from tests.simulations.region.quiet_region import in_region
+from tests.support.simulations.region.quiet_region import in_region
 
 PLAN = replace(draw_plan(1, clients=2, rate_per_s=20.0), aws_clients=0, accounts=1)
 FAULTS = 4

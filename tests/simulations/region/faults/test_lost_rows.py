@@ -17,7 +17,7 @@ from keycluster.simulations.region.node import NodeState, SimNode
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.region.run import STRIKES
 from keycluster.simulations.trace import Trace
-from tests.simulations.region.quiet_region import in_region
+from tests.support.simulations.region.quiet_region import in_region
 
 SEED = next(seed for seed in count() if random.Random(f"lost row/{seed}").random() < lost_rows.CHANCE)
 

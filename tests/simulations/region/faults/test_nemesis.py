@@ -18,7 +18,7 @@ from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.region.releases import older_release
 from keycluster.simulations.region.run import STRIKES, SUPPORTED
 from keycluster.simulations.trace import EventKind, Trace
-from tests.simulations.region.quiet_region import in_region
+from tests.support.simulations.region.quiet_region import in_region
 
 NOT_HERE = {FaultKind.DUPLICATE, FaultKind.APPLY_HANG, FaultKind.CHANGE_ROLE}
 """TCP delivers once; apply hangs with its disk alone; the product has no such operation yet."""

@@ -1,0 +1,111 @@
+"""A node context whose state is changed by real commands: control-plane handlers from request to response.
+
+region = ApplyingContext()
+created = region.write("CreateKey", CreateKeyRequest())
+region.read("DescribeKey", DescribeKeyRequest(key_id=created.key_metadata.key_id))
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import trio
+import trio.testing
+
+from keycluster.cluster.crypto.hierarchy import Keyring
+from keycluster.cluster.schema.commands import Caller, CommandBody, Outcome, decode_command, stamp
+from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.types import ClusterTime, NodeId, RunningTime
+from keycluster.cluster.wire import operations as wire
+from keycluster.node.operations.framework.invocation import Invocation, carry_out
+from keycluster.node.operations.framework.node_context import NodeContext
+from keycluster.node.operations.framework.slow import NotComputedYet
+from keycluster.node.operations.registry import HANDLERS, response_type
+from keycluster.simulations.region.environment.helpers import SimHelpers
+from tests.support.context_on_memory import REGION, SeededEntropy, StillConsensus
+from tests.support.key_machine import KeyMachine
+
+NODE = NodeId("node-a")
+
+
+class ApplyingConsensus(StillConsensus):
+    """Applies what is proposed at once. `proposed` lists the bodies; `lost` are proposals that never return."""
+
+    def __init__(self, machine: KeyMachine) -> None:
+        super().__init__(machine.state)
+        self.machine = machine
+        self.leader = NODE
+        self.proposed: list[CommandBody] = []
+        self.context: NodeContext | None = None
+
+    def cluster_time(self) -> ClusterTime | None:
+        return self.machine.time
+
+    @property
+    def running_time(self) -> RunningTime:
+        return self.machine.running_time
+
+    async def propose(self, command: bytes) -> Outcome:
+        self.proposed.append(decode_command(command).body)
+        outcome = self.machine.apply_payload(stamp(command, self.machine.time, self.machine.running_ns))
+        assert self.context is not None
+        self.context.clear()
+        return outcome
+
+
+def with_slow_work(handler: Callable[[dict], Any]) -> Any:
+    """Runs a handler as dispatch does: again with each result that it has asked for."""
+    computed: dict = {}
+    while True:
+        try:
+            return handler(computed)
+        except NotComputedYet as needed:
+            computed[needed.name] = trio.run(
+                needed.work, SimHelpers(), clock=trio.testing.MockClock(autojump_threshold=0)
+            )
+
+
+class ApplyingContext:
+    def __init__(self, machine: KeyMachine | None = None) -> None:
+        self.machine = machine or KeyMachine()
+        self.keyring = Keyring(REGION, {1: bytes(range(32))}, 1)
+        self.consensus = ApplyingConsensus(self.machine)
+        self.context = NodeContext(
+            region=REGION,
+            node=NODE,
+            keyring=self.keyring,
+            entropy=SeededEntropy(7),
+            consensus=self.consensus,
+        )
+        self.consensus.context = self.context
+
+    def call(self, operation: str, caller: Caller | None, computed: dict | None = None) -> Invocation:
+        return Invocation(OPERATIONS[operation], caller or self.machine.caller, self.context, computed=computed)
+
+    def body(self, operation: str, request: wire.Shape, *, caller: Caller | None = None) -> Any:
+        """The command that a write proposes. Raises what the handler itself refuses."""
+        return with_slow_work(lambda computed: HANDLERS[operation](self.call(operation, caller, computed), request))
+
+    def write(self, operation: str, request: wire.Shape, *, caller: Caller | None = None) -> Any:
+        """The response after the command was applied; raises its refusal."""
+        outcome = self.machine.apply(self.body(operation, request, caller=caller), caller=caller)
+        self.context.clear()
+        refusal = outcome.error()
+        if refusal is not None:
+            raise refusal
+        return msgspec.msgpack.decode(outcome.ok or b"", type=response_type(OPERATIONS[operation]))
+
+    def read(self, operation: str, request: wire.Shape, *, caller: Caller | None = None) -> Any:
+        caller = caller or self.machine.caller
+        asked = OPERATIONS[operation], HANDLERS[operation], caller, self.context, request
+        return with_slow_work(lambda computed: carry_out(*asked, computed=computed))
+
+    def ask(self, operation: str, *, caller: Caller | None = None, **members: Any) -> Any:
+        """Any operation of KMS, by the members of its request."""
+        carry = self.write if OPERATIONS[operation].plane is Plane.WRITE else self.read
+        return carry(operation, getattr(wire, f"{operation}Request")(**members), caller=caller)
+
+    def create_key(self, *, caller: Caller | None = None, **members: Any) -> str:
+        """A new key's id."""
+        created: wire.CreateKeyResponse = self.write("CreateKey", wire.CreateKeyRequest(**members), caller=caller)
+        return created.key_metadata.key_id

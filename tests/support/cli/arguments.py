@@ -1,0 +1,14 @@
+"""Lists the arguments of all commands."""
+
+import argparse
+from collections.abc import Iterator
+
+
+def arguments(parser: argparse.ArgumentParser, words: tuple[str, ...] = ()) -> Iterator[tuple[str, argparse.Action]]:
+    """Every argument that takes a value, named as in `sign --out` or `key import FILE`."""
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for name, command in action.choices.items():
+                yield from arguments(command, (*words, name))
+        elif action.nargs != 0:
+            yield " ".join((*words, (action.option_strings or [str(action.metavar or action.dest)])[-1])), action

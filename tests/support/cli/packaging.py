@@ -1,0 +1,6 @@
+"""The files that a wheel is built from."""
+
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+SOURCES = ("Makefile", "setup.py", "pyproject.toml", "runtime.lock", "README.md")

@@ -1,0 +1,55 @@
+"""Pages of the manual, run as they are printed."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+
+from tests.support.examples.warm_shell import warm_shell
+
+ROOT = Path(__file__).resolve().parents[3]
+PAGE_SECONDS_MAX = 60  # For all commands of a page: each is a process.
+
+
+def beside_region(endpoints: Path, folder: Path) -> Path:
+    """A folder as a page's reader has it: the region in `my-region`."""
+    (folder / "my-region").mkdir()
+    (folder / "my-region/endpoints.json").symlink_to(endpoints)
+    (folder / "my-region/ca.pem").symlink_to(json.loads(endpoints.read_text())["ca_file"])
+    return folder
+
+
+def run_page(name: str, folder: Path, *, programs_in: Mapping[str, str] | None = None) -> str:
+    """Runs a page from top to bottom: its commands as one script, then its programs. Returns what they print.
+
+    Commands that set up, test or start a region are left out: the region is there. So are those that need a tool
+    which isn't installed. Tools may lie in `folder`. A command with the comment `refused` has to fail. `programs_in`:
+    the whole environment of the programs, if it isn't the shell's.
+    """
+    page = re.sub(r"^(keycluster .*?) +# refused.*$", r"if \1; then exit 9; fi", (ROOT / name).read_text(), flags=re.M)
+    blocks = re.findall(r"```(sh|python)\n(.*?)```", page, re.DOTALL)
+    commands = [
+        text
+        for language, text in blocks
+        if language == "sh" and not re.search(r"^make |^keycluster dev ", text, re.MULTILINE)
+        if "$(jq " not in text or shutil.which("jq")
+    ]
+    programs = [text for language, text in blocks if language == "python"]
+    assert commands
+    assert programs
+    with warm_shell() as path:
+        here = {**os.environ, "PATH": f"{folder}{os.pathsep}{path}", "AWS_EC2_METADATA_DISABLED": "true"}
+        printed = _run(["bash", "-euo", "pipefail", "-c", "\n".join(commands)], folder, here)
+    return printed + "".join(_run([sys.executable, "-c", one], folder, programs_in or here) for one in programs)
+
+
+def _run(command: list[str], folder: Path, environment: Mapping[str, str]) -> str:
+    done = subprocess.run(
+        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=PAGE_SECONDS_MAX, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout

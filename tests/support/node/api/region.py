@@ -1,0 +1,369 @@
+"""A one-node region that applies commands at once, with a server for each API, and light clients for tests.
+
+    region = Region()
+    async with region.native() as stream: …          # a raw connection, logged in or not
+    reply = await region.ask(stream, "Encrypt", …)
+
+Streams are trio's own in-memory ones, so time can be virtual; `serve_http` opens a real socket for boto3.
+"""
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from itertools import count
+from typing import Any
+
+import msgspec
+import trio
+from trio.testing import memory_stream_pair
+
+from keycluster.cluster.environment import Receiver, SendRest
+from keycluster.cluster.raft.messages import Entry, EntryKind
+from keycluster.cluster.schema.commands import Outcome, stamp
+from keycluster.cluster.schema.records import Table, access_key_row
+from keycluster.cluster.state_machine.apply import apply_entry
+from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId, Term, WallTime
+from keycluster.cluster.wire.frames import (
+    Challenge,
+    Failure,
+    FrameSplitter,
+    Hello,
+    Proof,
+    Reply,
+    Request,
+    ServerGreeting,
+    Side,
+    Welcome,
+    decode_failure,
+    decode_replies,
+    decode_server_greeting,
+    encode_greeting,
+    encode_requests,
+    frame,
+    prove,
+    session_key,
+)
+from keycluster.cluster.wire.operations import Shape
+from keycluster.node.api.aws import AwsServer
+from keycluster.node.api.dispatch import Dispatch, Serving
+from keycluster.node.api.limits import DEFAULT_LIMITS, ServerLimits
+from keycluster.node.api.native import NativeServer
+from keycluster.node.api.route import PendingRequest, RequestOptions
+from keycluster.node.audit.call_result import CallResult
+from keycluster.node.audit.gate import Gate, Released
+from keycluster.node.audit.record import AuditRecord, RequestOrigin
+from keycluster.node.audit.recorder import AuditRecorder
+from keycluster.node.audit.spool import Judged
+from keycluster.node.key_stores.sessions import KeyStoreSessions
+from keycluster.node.system.environment import real_environment
+from keycluster.node.system.helpers import RealHelpers
+from keycluster.node.system.suspension import WatchedClock
+from tests.support.context_on_memory import NOW, REGION, ContextOnMemory, MemoryState, StillConsensus
+
+ACCESS_KEY = "AKIAIOSFODNN7EXAMPLE"
+SECRET = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY"
+CERTIFICATE = b"\x11" * 32
+PATIENCE_SECONDS = 20.0
+
+
+class ClockByHand:
+    """Stands still until it is moved."""
+
+    def __init__(self) -> None:
+        self.at = Instant(SECOND)
+
+    def now(self) -> Instant:
+        return self.at
+
+    def wall(self) -> WallTime:
+        return WallTime(NOW)
+
+    def cpu_seconds(self) -> float:
+        return 0.0
+
+    def move(self, by_ns: int) -> None:
+        self.at = Instant(self.at + by_ns)
+
+
+class AppliedAtOnce(StillConsensus):
+    """Proposals are applied as a log of one node would. `before_apply` and `settling` let a test hold them."""
+
+    def __init__(self, state: MemoryState, region: "Region") -> None:
+        super().__init__(state)
+        self.index = 1
+        self.proposed: list[bytes] = []
+        self.hold: trio.Event | None = None
+        self.settle: trio.Event | None = None
+        self._region = region
+
+    def may_serve(self) -> bool:
+        """Reads the clock as a node does."""
+        self._region.watched.now()
+        return super().may_serve()
+
+    async def propose(self, command: bytes) -> Outcome:
+        self.proposed.append(command)
+        await trio.lowlevel.checkpoint()
+        if self.hold is not None:
+            await self.hold.wait()
+        self.index += 1
+        payload = stamp(command, NOW, self.index * 1_000)
+        self.state.touched.clear()
+        outcome = apply_entry(self.state, Entry(Term(1), LogIndex(self.index), EntryKind.COMMAND, payload))
+        self._region.context.invalidate(self.state.touched)
+        self._region.key_stores.invalidate(self.state.touched)
+        return outcome
+
+    async def settled(self, index: LogIndex) -> None:
+        await trio.lowlevel.checkpoint()
+        if self.settle is not None:
+            await self.settle.wait()
+
+
+class KeptAtOnce:
+    """A spool that needs no disk."""
+
+    def __init__(self) -> None:
+        self.records: list[AuditRecord] = []
+
+    def put(self, account: str, record: bytes) -> None:
+        self.records.append(msgspec.msgpack.decode(record, type=AuditRecord))
+
+    async def kept(self) -> None:
+        await trio.lowlevel.checkpoint()
+
+    def when_kept(self, then: Judged) -> None:
+        then("")
+
+
+class KeptByHand(KeptAtOnce):
+    """Holds answers at the gate until `sync`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.waiting: list[Judged] = []
+
+    def when_kept(self, then: Judged) -> None:
+        self.waiting.append(then)
+
+    def sync(self) -> None:
+        waiting, self.waiting = self.waiting, []
+        for then in waiting:
+            then("")
+
+
+async def pass_out(gate: Gate, answers: Sequence[CallResult], origin: RequestOrigin) -> Released:
+    """What the gate lets go of the answers, once it does."""
+    send, receive = trio.open_memory_channel[Released](1)
+    gate.pass_out(answers, origin, send.send_nowait)
+    return await receive.receive()
+
+
+class Region(ContextOnMemory):
+    """A node context with a server for each API."""
+
+    def __init__(self, *, limits: ServerLimits = DEFAULT_LIMITS, spool: Any = None, **native: Any) -> None:
+        super().__init__()
+        self.applied = AppliedAtOnce(self.state, self)
+        self.consensus = self.applied
+        self.context.consensus = self.applied
+        self.state.applied_index = LogIndex(1)
+        self.clock = ClockByHand()
+        self.watched = WatchedClock(self.clock)
+        operators = native.pop("operators", None)
+        self.key_stores = KeyStoreSessions(
+            az="a",
+            consensus=self.applied,
+            keyring=self.keyring,
+            network=real_environment().network,
+            entropy=self.entropy,
+        )
+        """Whoever needs HSMs runs it."""
+        self.dispatch = Dispatch(
+            self.context, clock=self.watched, helpers=RealHelpers(), sessions=self.key_stores, operators=operators
+        )
+        self.spool = spool or KeptAtOnce()
+        trail = AuditRecorder(self.spool, cluster_time=self.applied.cluster_time, uses=self.context.uses)  # type: ignore[arg-type]
+        self.gate = Gate(trail, store_refusal=self.context.store_refusal)
+        self.native_server = NativeServer(
+            context=self.context,
+            dispatch=self.dispatch,
+            gate=self.gate,
+            clock=self.watched,
+            certificate_sha256=lambda: CERTIFICATE,
+            limits=limits,
+            **native,
+        )
+        self.aws_server = AwsServer(
+            context=self.context, dispatch=self.dispatch, gate=self.gate, clock=self.watched, limits=limits
+        )
+        self.add_access_key(ACCESS_KEY, SECRET.encode())
+
+    def begin(self, operation: str, request: object, *, serving: bool = True) -> CallResult | PendingRequest:
+        """Passes a request to dispatch as the native server does."""
+        content = msgspec.msgpack.encode(request)
+        caller, routes = self.caller(), self.dispatch.native_routes
+        return self.dispatch.begin(routes, operation, content, number=1, caller=caller, serving=Serving(serving))
+
+    def waiting(
+        self, operation: str, request: object, *, request_id: bytes | None = None, seconds: float = 5
+    ) -> tuple[PendingRequest, RequestOptions]:
+        """The arguments with which dispatch carries out a waiting request of a logged-in caller."""
+        credential = self.context.credential(ACCESS_KEY)
+        assert credential is not None
+        waiting = PendingRequest(self.dispatch.native_routes[operation], credential.caller("192.0.2.1"), request, 7)
+        return waiting, RequestOptions(trio.current_time() + seconds, self.dispatch.running_time, request_id)
+
+    async def perform(self, operation: str, request: object, **terms: Any) -> CallResult:
+        return await self.dispatch.perform(*self.waiting(operation, request, **terms))
+
+    def change_access_key(self, **fields: Any) -> None:
+        credential = self.context.credential(ACCESS_KEY)
+        assert credential is not None
+        changed = msgspec.structs.replace(credential.record, **fields)
+        self.put(Table.ACCESS_KEYS, access_key_row(ACCESS_KEY), changed)
+
+    @asynccontextmanager
+    async def connect(self, server: NativeServer | AwsServer) -> AsyncIterator["Client"]:
+        """A connection to the server. At the end the server must have closed its side by itself."""
+        here, there = memory_stream_pair()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_serve, server, MemoryStream(there))
+            client = Client(here)
+            yield client
+            await here.aclose()
+
+    @asynccontextmanager
+    async def native(self, *, secret: str = SECRET) -> AsyncIterator["Client"]:
+        """A connection that is logged in."""
+        async with self.connect(self.native_server) as client:
+            welcome = await client.log_in(secret=secret)
+            assert isinstance(welcome, Welcome), welcome
+            yield client
+
+
+async def _serve(server: NativeServer | AwsServer, stream: "MemoryStream") -> None:
+    try:
+        await server.serve(stream)
+    except* (trio.BrokenResourceError, trio.ClosedResourceError):
+        pass
+    finally:
+        await stream.aclose()
+
+
+class MemoryStream:
+    """A trio stream as the network seam's."""
+
+    peer_public_key: bytes | None = None
+    peer_certificate: bytes | None = None
+    peer_address = "192.0.2.1:40000"
+    tls = "TLSv1.3", "TLS_AES_256_GCM_SHA384"
+
+    def __init__(self, stream: trio.abc.Stream) -> None:
+        self._stream = stream
+
+    async def send_all(self, content: bytes | bytearray | memoryview) -> None:
+        await self._stream.send_all(content)
+
+    async def receive_some(self, count_max: int) -> bytes:
+        return bytes(await self._stream.receive_some(count_max))
+
+    def send_now(self, content: bytes) -> SendRest:
+        return partial(self.send_all, content)
+
+    async def receive_each(self, receiver: Receiver, count_max: int) -> bool:
+        content = await self.receive_some(count_max)
+        if content:
+            receiver.take(content)
+        return bool(content)
+
+    async def aclose(self) -> None:
+        await self._stream.aclose()
+
+
+class Client:
+    """The other end of a connection, as dumb as can be."""
+
+    def __init__(self, stream: trio.abc.Stream) -> None:
+        self.stream = stream
+        self._splitter = FrameSplitter(1 << 24)
+        self._bodies: list[bytes] = []
+        self._numbers = count(1)
+
+    async def send(self, content: bytes) -> None:
+        await self.stream.send_all(content)
+
+    async def trickle(self, content: bytes, *, pause: float) -> None:
+        """Byte by byte."""
+        for byte in content:
+            await self.send(bytes([byte]))
+            await trio.sleep(pause)
+
+    async def send_frame(self, body: bytes) -> None:
+        await self.send(frame(body))
+
+    async def next_frame(self) -> bytes | None:
+        """None once the other side has closed."""
+        with trio.fail_after(PATIENCE_SECONDS):
+            while not self._bodies:
+                content = await self.stream.receive_some(65_536)
+                if not content:
+                    return None
+                self._bodies += self._splitter.feed(bytes(content))
+            return self._bodies.pop(0)
+
+    async def is_closed(self) -> bool:
+        return await self.next_frame() is None
+
+    async def greeting(self) -> ServerGreeting:
+        body = await self.next_frame()
+        assert body is not None, "closed"
+        return decode_server_greeting(body)
+
+    async def log_in(self, *, access_key_id: str = ACCESS_KEY, secret: str = SECRET) -> ServerGreeting:
+        hello = Hello(1, access_key_id, b"n" * 32)
+        await self.send(encode_greeting(hello))
+        challenge = await self.greeting()
+        assert isinstance(challenge, Challenge), challenge
+        key = session_key(secret)
+
+        def proof(side: Side) -> bytes:
+            return prove(key, side, hello=hello, challenge=challenge, certificate_sha256=CERTIFICATE)
+
+        await self.send(encode_greeting(Proof(proof(Side.CLIENT))))
+        answer = await self.greeting()
+        if isinstance(answer, Welcome):
+            assert (challenge.region, challenge.node) == (REGION, NodeId("node-a"))
+            assert answer.proof == proof(Side.SERVER)
+        return answer
+
+    def request(
+        self, operation: str, request: object, *, deadline_ms: int = 5_000, request_id: bytes | None = None
+    ) -> Request[object]:
+        return Request(next(self._numbers), operation, deadline_ms, request_id, request)
+
+    async def replies(self, expected: int) -> dict[int, Reply[msgspec.Raw]]:
+        """The next `expected` replies, by id."""
+        found: dict[int, Reply[msgspec.Raw]] = {}
+        while len(found) < expected:
+            body = await self.next_frame()
+            assert body is not None, f"closed after {len(found)} of {expected} replies"
+            found |= {reply.id: reply for reply in decode_replies(body)}
+        return found
+
+    async def ask(self, operation: str, request: object, **request_fields: Any) -> Reply[msgspec.Raw]:
+        sent = self.request(operation, request, **request_fields)
+        await self.send(encode_requests([sent]))
+        return (await self.replies(1))[sent.id]
+
+    async def ask_for(self, operation: str, request: object, kind: type[Shape], **request_fields: Any) -> Any:
+        """The response, which must be one."""
+        reply = await self.ask(operation, request, **request_fields)
+        assert not reply.failed, decode_failure(reply.body)
+        return msgspec.msgpack.decode(reply.body, type=kind)
+
+    async def fail(self, operation: str, request: object, **request_fields: Any) -> Failure:
+        """The failure, which must be one."""
+        reply = await self.ask(operation, request, **request_fields)
+        assert reply.failed
+        return decode_failure(reply.body)

@@ -1,0 +1,316 @@
+"""A valid request for each operation of the catalogue, with the keys and roles that its record must list."""
+
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache, partial
+from typing import Any
+
+import msgspec
+
+from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.schema.records import MemberRole
+from keycluster.node.identity.pki import to_pem
+from keycluster.node.identity.recovery_key import derive_recovery_key
+from tests.support.identity_machine import trust_policy, web_trust_policy
+from tests.support.node.audit.audited_node import OWNER, AuditedNode, key_policy
+from tests.support.node.operations.tenant_context import PASSWORD, TenantContext
+from tests.support.policy_region import allow, policy
+from tests.support.token_issuer import AUDIENCE, URL, TokenIssuer, key_set
+from tests.support.usual_requests import fitting_key, usual_request
+
+Fields = dict[str, Any]
+DOCUMENT = policy(allow("kms:Encrypt"))
+ISSUER = TokenIssuer()
+
+
+@dataclass
+class Prepared:
+    request: Fields
+    resources: tuple[str, ...] = ()
+    """Those that exist before the call, all of the owner's account."""
+
+
+@dataclass
+class Scene:
+    """Creates what a request needs in the owner's account. Keys and roles are open to the accounts `guests` too."""
+
+    node: AuditedNode
+    guests: tuple[str, ...] = ()
+
+    @property
+    def root(self) -> Caller:
+        return self.node.root(OWNER)
+
+    def ask(self, operation: str, /, **fields: Any) -> Fields:
+        if operation == "CreateKey":
+            fields["Policy"] = key_policy(OWNER, *self.guests)
+        if operation == "CreateGrant" and self.guests:
+            fields["RetiringPrincipal"] = f"arn:aws:iam::{self.guests[0]}:root"
+        return self.node.ask(self.root, operation, **fields)
+
+    def operate(self, operation: str, /, **fields: Any) -> Fields:
+        return self.node.ask(self.node.operator, operation, **fields)
+
+    def user(self) -> Fields:
+        user = {"UserName": self.node.name()}
+        self.ask("iam:CreateUser", **user)
+        return user
+
+    def role(self, trust: str = "") -> tuple[Fields, str]:
+        """Its name and its ARN, which has a path."""
+        role = {"RoleName": self.node.name()}
+        trust = trust or trust_policy({"AWS": [OWNER, *self.guests]})
+        return role, self.ask("iam:CreateRole", **role, Path="/team/", AssumeRolePolicyDocument=trust)["Role"]["Arn"]
+
+    def service(self) -> Fields:
+        return {"AWSServiceName": self.operate("RegisterService", Name=self.node.name())["Principal"]}
+
+    def token(self) -> str:
+        self.operate("RegisterIssuer", Url=URL, Audiences=[AUDIENCE], Keys=key_set(ISSUER))
+        return ISSUER.token(ISSUER.claims(self.node.server.context.consensus.cluster_time()))
+
+
+def _fixed(**fields: Any) -> Callable[[Scene], Prepared]:
+    return lambda _: Prepared(dict(fields))
+
+
+def _on_key(operation: str, scene: Scene) -> Prepared:
+    key = fitting_key(scene.ask, operation)
+    request = usual_request(scene.ask, operation, key)
+    if operation == "CancelKeyDeletion":
+        scene.ask("ScheduleKeyDeletion", KeyId=key)
+    if operation == "UpdateAlias":
+        return Prepared(request, (key, scene.ask("DescribeKey", KeyId=request["AliasName"])["KeyMetadata"]["Arn"]))
+    return Prepared(request, (key, request["DestinationKeyId"]) if operation == "ReEncrypt" else (key,))
+
+
+def _on_user(*, has: str = "", **fields: Any) -> Callable[[Scene], Prepared]:
+    def prepare(scene: Scene) -> Prepared:
+        user = scene.user()
+        if has == "policy":
+            scene.ask("iam:PutUserPolicy", **user, PolicyName="p", PolicyDocument=DOCUMENT)
+        if has == "access key":
+            user["AccessKeyId"] = scene.ask("iam:CreateAccessKey", **user)["AccessKey"]["AccessKeyId"]
+        return Prepared(user | fields)
+
+    return prepare
+
+
+def _on_role(*, has: str = "", **fields: Any) -> Callable[[Scene], Prepared]:
+    def prepare(scene: Scene) -> Prepared:
+        role, arn = scene.role()
+        if has == "policy":
+            scene.ask("iam:PutRolePolicy", **role, PolicyName="p", PolicyDocument=DOCUMENT)
+        return Prepared(role | fields, (arn,))
+
+    return prepare
+
+
+def _create_role(scene: Scene) -> Prepared:
+    name = scene.node.name()
+    request = {"RoleName": name, "Path": "/team/", "AssumeRolePolicyDocument": trust_policy({"AWS": OWNER})}
+    return Prepared(request | {"Description": "d"}, (f"arn:aws:iam::{OWNER}:role/team/{name}",))
+
+
+def _assume_role(scene: Scene) -> Prepared:
+    _, arn = scene.role()
+    return Prepared({"RoleArn": arn, "RoleSessionName": "session", "ExternalId": "external"}, (arn,))
+
+
+def _session(scene: Scene) -> Prepared:
+    role = _assume_role(scene)
+    session = scene.node.ask(scene.node.admin(OWNER), "sts:AssumeRole", **role.request)["Credentials"]
+    return Prepared({"AccessKeyId": session["AccessKeyId"]}, role.resources)
+
+
+def web_identity_request(scene: Scene, *, is_trusted: bool = True) -> Prepared:
+    token = scene.token()
+    _, arn = scene.role(web_trust_policy() if is_trusted else web_trust_policy("somebody else"))
+    return Prepared({"RoleArn": arn, "RoleSessionName": "session", "WebIdentityToken": token}, (arn,))
+
+
+def _linked_role(scene: Scene) -> Prepared:
+    role = scene.ask("iam:CreateServiceLinkedRole", **scene.service())["Role"]
+    return Prepared({"RoleName": role["RoleName"]}, (role["Arn"],))
+
+
+def _deletion_status(scene: Scene) -> Prepared:
+    role = _linked_role(scene)
+    return Prepared(scene.ask("iam:DeleteServiceLinkedRole", **role.request), role.resources)
+
+
+_tenants = cache(TenantContext)
+
+
+def _new_cluster(_scene: Scene) -> Prepared:
+    context = _tenants()
+    context.tenant = context.new_tenant()
+    asked = msgspec.structs.replace(context.asked, cluster_id=context.tenant.cluster_id, trust_anchor=context.tenant.ca)
+    return Prepared(msgspec.to_builtins(asked, builtin_types=(bytes,)))
+
+
+def _cluster(scene: Scene) -> Prepared:
+    request = _new_cluster(scene).request
+    certificate = _tenants().certificate(scene.ask("RegisterHsmCluster", **request)["PublicKey"])
+    scene.ask("RegisterHsmCluster", **request, ClientCertificate=certificate)
+    return Prepared({"ClusterId": request["ClusterId"]})
+
+
+def _new_store(scene: Scene) -> Prepared:
+    """The account's other stores are deleted first: it may have only ten."""
+    for store in scene.ask("DescribeCustomKeyStores")["CustomKeyStores"]:
+        named = {"CustomKeyStoreId": store["CustomKeyStoreId"]}
+        scene.node.call(scene.root, "DisconnectCustomKeyStore", **named)
+        scene.ask("DeleteCustomKeyStore", **named)
+    for cluster in scene.ask("ListHsmClusters")["HsmClusters"]:
+        scene.ask("DeregisterHsmCluster", ClusterId=cluster["ClusterId"])
+    return Prepared(
+        {
+            "CustomKeyStoreName": scene.node.name(),
+            "CloudHsmClusterId": _cluster(scene).request["ClusterId"],
+            "TrustAnchorCertificate": to_pem(_tenants().tenant.ca),
+            "KeyStorePassword": PASSWORD,
+        }
+    )
+
+
+def _on_store(*, connects: bool = False, **fields: Any) -> Callable[[Scene], Prepared]:
+    def prepare(scene: Scene) -> Prepared:
+        store = scene.ask("CreateCustomKeyStore", **_new_store(scene).request)
+        if connects:
+            scene.ask("ConnectCustomKeyStore", **store)
+        return Prepared(store | fields)
+
+    return prepare
+
+
+def _recovery_key(_scene: Scene) -> Prepared:
+    key = derive_recovery_key(os.urandom(32)).for_nodes
+    return Prepared({"PublicKey": key.public_key, "AuthenticationKey": key.authentication_key, "Replace": True})
+
+
+def _with_recovery_key(scene: Scene) -> Prepared:
+    scene.operate("SetRecoveryKey", **_recovery_key(scene).request)
+    return Prepared({})
+
+
+def _backup(scene: Scene) -> Prepared:
+    """A node holds one backup at a time. If it refuses another, that of an earlier test is still there."""
+    _with_recovery_key(scene)
+    scene.node.call(scene.node.operator, "CreateBackup")
+    return Prepared({"BackupId": scene.node.last_responses["CreateBackup"].backup_id, "Number": 0})
+
+
+def _stored_backup(scene: Scene) -> Prepared:
+    _with_recovery_key(scene)
+    status = scene.operate("NodeStatus")
+    return Prepared({"Taken": int(status["ClusterTime"]) * 10**9, "RecoveryKey": status["Backups"]["RecoveryKey"]})
+
+
+def _join_token(scene: Scene) -> Prepared:
+    issued = scene.node.call(scene.node.operator, "IssueJoinToken", Az="b", Role="learner")
+    return Prepared({"TokenId": issued.records[OWNER]["responseElements"]["tokenId"]})
+
+
+def _learner(scene: Scene) -> Prepared:
+    name, region = scene.node.name(), scene.node.region
+    scene.node.run(partial(region.join, name, az="b", role=MemberRole.LEARNER))
+    scene.node.run(region.stop, name)
+    return Prepared({"NodeId": name})
+
+
+def _issuer(scene: Scene) -> Prepared:
+    return Prepared({"Url": f"https://{scene.node.name()}.example", "Audiences": [AUDIENCE], "Keys": key_set(ISSUER)})
+
+
+def _registered_issuer(scene: Scene) -> Prepared:
+    return Prepared({"Url": scene.operate("RegisterIssuer", **_issuer(scene).request)["Url"]})
+
+
+def _access_key(scene: Scene) -> Prepared:
+    return Prepared({"AccessKeyId": scene.operate("CreateAccessKey", Account=OWNER)["AccessKeyId"]})
+
+
+_WITHOUT_FIELDS = (
+    "ListKeys",
+    "DescribeCustomKeyStores",
+    "ListHsmClusters",
+    "ListNodes",
+    "NodeStatus",
+    "DeliverAuditRecords",
+    "TransferLeadership",
+    "ListAccessKeys",
+    "ListAuditHeads",
+    "ConfirmTime",
+    "ConfirmRestore",
+    "DescribeRestore",
+    "RotateDomainKey",
+    "RenewAuthorities",
+    "DescribeRotation",
+    "ListServices",
+    "ListIssuers",
+    "sts:GetCallerIdentity",
+    "iam:ListUsers",
+    "iam:ListRoles",
+)
+
+CALLS: dict[str, Callable[[Scene], Prepared]] = {
+    **{name: partial(_on_key, name) for name, operation in OPERATIONS.items() if operation.key_states is not None},
+    **dict.fromkeys(_WITHOUT_FIELDS, _fixed()),
+    "ListAliases": partial(_on_key, "ListAliases"),
+    "GenerateRandom": _fixed(NumberOfBytes=8),
+    "CreateKey": _fixed(Description="d", Tags=[{"TagKey": "a", "TagValue": "b"}], Policy=key_policy(OWNER)),
+    "ListRetirableGrants": _fixed(RetiringPrincipal=f"arn:aws:iam::{OWNER}:root"),
+    "SimulateAccess": _fixed(Principal="user/admin", ActionName="kms:ListKeys"),
+    "RegisterHsmCluster": _new_cluster,
+    "DeregisterHsmCluster": _cluster,
+    "CreateCustomKeyStore": _new_store,
+    "UpdateCustomKeyStore": _on_store(NewCustomKeyStoreName="renamed", KeyStorePassword=PASSWORD),
+    "DeleteCustomKeyStore": _on_store(),
+    "ConnectCustomKeyStore": _on_store(),
+    "DisconnectCustomKeyStore": _on_store(connects=True),
+    "IssueJoinToken": _fixed(Az="b", Role="learner"),
+    "RevokeJoinToken": _join_token,
+    "RemoveNode": _learner,
+    "CreateAccessKey": _fixed(Account="444444444444", Operator=True),
+    "CreateScopedAccessKey": _fixed(Account="444444444444", Scope="read"),
+    "DeactivateAccessKey": _access_key,
+    "DescribeAccount": _fixed(Account=OWNER),
+    "SetAccountQuota": _fixed(Account=OWNER, KeysMax=5_000),
+    "SetRecoveryKey": _recovery_key,
+    "CreateBackup": _with_recovery_key,
+    "ReadBackup": _backup,
+    "RecordBackup": _stored_backup,
+    "RegisterIssuer": _issuer,
+    "ReplayRevocation": _fixed(Kind="DeregisterIssuer", Target=URL),
+    "DeregisterIssuer": _registered_issuer,
+    "RegisterService": lambda scene: Prepared({"Name": scene.node.name()}),
+    "sts:AssumeRole": _assume_role,
+    "sts:AssumeRoleWithWebIdentity": web_identity_request,
+    "ListRoleSessions": _on_role(),
+    "RevokeRoleSessions": _session,
+    "iam:CreateUser": lambda scene: Prepared({"UserName": scene.node.name(), "Path": "/team/"}),
+    "iam:GetUser": _on_user(),
+    "iam:DeleteUser": _on_user(),
+    "iam:PutUserPolicy": _on_user(PolicyName="p", PolicyDocument=DOCUMENT),
+    "iam:GetUserPolicy": _on_user(has="policy", PolicyName="p"),
+    "iam:ListUserPolicies": _on_user(),
+    "iam:DeleteUserPolicy": _on_user(has="policy", PolicyName="p"),
+    "iam:CreateAccessKey": _on_user(),
+    "iam:ListAccessKeys": _on_user(),
+    "iam:UpdateAccessKey": _on_user(has="access key", Status="Inactive"),
+    "iam:DeleteAccessKey": _on_user(has="access key"),
+    "iam:CreateRole": _create_role,
+    "iam:GetRole": _on_role(),
+    "iam:DeleteRole": _on_role(),
+    "iam:UpdateAssumeRolePolicy": _on_role(PolicyDocument=trust_policy({"AWS": OWNER})),
+    "iam:PutRolePolicy": _on_role(PolicyName="p", PolicyDocument=DOCUMENT),
+    "iam:GetRolePolicy": _on_role(has="policy", PolicyName="p"),
+    "iam:ListRolePolicies": _on_role(),
+    "iam:DeleteRolePolicy": _on_role(has="policy", PolicyName="p"),
+    "iam:CreateServiceLinkedRole": lambda scene: Prepared(scene.service()),
+    "iam:DeleteServiceLinkedRole": _linked_role,
+    "iam:GetServiceLinkedRoleDeletionStatus": _deletion_status,
+}

@@ -1,0 +1,149 @@
+"""A small audit trail in a folder, made by the product's own code, and what somebody may do to it.
+
+Three hours of one account: each hour two files with two records each, and one digest. After the last one comes a file
+that no digest names yet.
+"""
+
+import gzip
+import json
+from collections.abc import Callable
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from keycluster.cluster.schema.commands import AnnouncedFile, AnnounceFiles
+from keycluster.cluster.schema.records import DigestRecord, load_audit_chain, load_digest_key
+from keycluster.cluster.types import SECOND, AccountId, ClusterTime
+from keycluster.node.audit.digests.content import digest_name, pack_stored, string_to_sign
+from keycluster.node.audit.digests.signing_key import DigestKey, open_digest_key, to_pem
+from keycluster.node.audit.directory_store import DirectoryStore, metadata_path
+from keycluster.node.audit.frames import encode_frame
+from keycluster.node.audit.packing import ChainHead, PackRequest, pack
+from keycluster.node.audit.record import AuditRecord, RequestOrigin
+from keycluster.node.audit_tools.checking.head import NotedDigest, TrailHead
+from keycluster.node.system.environment import RealDisk
+from tests.support.context_on_memory import ACCOUNT, REGION
+from tests.support.node.audit.digests.signed_region import HOUR_S, SignedRegion
+
+HOURS = 3
+Members = dict[str, Any]
+
+
+class SmallTrail:
+    """The region that made the trail goes on beside it."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.region = SignedRegion()
+        self._segment = 0
+        self._number = 0
+        self._heads: dict[str, ChainHead] = {}
+
+    async def make(self) -> None:
+        for _ in range(HOURS):
+            self.deliver(2)
+            self.deliver(2)
+            await self.sign()
+        self.deliver(1)
+
+    def deliver(self, count: int) -> str:
+        """Delivers a file with so many records, and announces it."""
+        time, self._segment = self.region.machine.time, self._segment + 1
+        records = [msgspec.msgpack.encode(self._record(time)) for _ in range(count)]
+        question = PackRequest(
+            REGION,
+            "n1",
+            "life",
+            self._segment,
+            encode_frame(records),
+            self._heads,
+        )
+        packed = pack(question)
+        self._heads = packed.heads
+        (file,) = packed.files
+        path = self.folder / file.name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(file.content)
+        announced = AnnouncedFile(ACCOUNT, "keycluster", file.name, bytes.fromhex(file.sha256), time, time)
+        self.region.machine.ok(AnnounceFiles((announced,)), caller=self.region.machine.region_speaks)
+        self.region.machine.pass_time(60)
+        return file.name
+
+    def _record(self, time: ClusterTime) -> AuditRecord:
+        self._number += 1
+        return AuditRecord(ACCOUNT, self._number, time, "Encrypt", "", "AKIA", RequestOrigin("192.0.2.1"))
+
+    async def sign(self) -> None:
+        self.region.machine.pass_time(HOUR_S)
+        await self.region.maker(DirectoryStore(self.folder, RealDisk())).look()
+
+    @property
+    def key(self) -> DigestKey:
+        record = load_digest_key(self.region.machine.state)
+        assert record is not None
+        return open_digest_key(self.region.keyring, record)
+
+    def head(self) -> TrailHead:
+        """As `keycluster audit head` prints it."""
+        newest = load_audit_chain(self.region.machine.state, ACCOUNT).newest
+        assert newest is not None
+        return TrailHead(REGION, to_pem(self.key.public_key).decode(), (_noted(newest),))
+
+
+def _noted(digest: DigestRecord) -> NotedDigest:
+    name = digest_name(REGION, AccountId(ACCOUNT), digest)
+    return NotedDigest(ACCOUNT, name, str(digest.end // SECOND), digest.sha256.hex(), digest.signature.hex())
+
+
+def logs(folder: Path) -> list[Path]:
+    """Oldest first, by their records' numbers."""
+    return sorted(
+        folder.glob("AWSLogs/*/CloudTrail/**/*.json.gz"),
+        key=lambda path: records_in(path)[0]["additionalEventData"]["keycluster"]["number"],
+    )
+
+
+def digests(folder: Path) -> list[Path]:
+    """Oldest first."""
+    return sorted(folder.glob("AWSLogs/*/CloudTrail-Digest/**/*.json.gz"))
+
+
+def records_in(path: Path) -> list[Members]:
+    found: list[Members] = json.loads(gzip.decompress(path.read_bytes()))["Records"]
+    return found
+
+
+def write_records(path: Path, records: list[Members]) -> str:
+    """Replaces a file's records. Returns the file's new hash."""
+    content = json.dumps({"Records": records}, sort_keys=True, separators=(",", ":")).encode()
+    path.write_bytes(gzip.compress(content))
+    return sha256(content).hexdigest()
+
+
+def sign_anew(path: Path, key: DigestKey, change: Callable[[Members], object]) -> tuple[str, str]:
+    """Changes a digest, and signs it with `key`. Returns its new hash and signature."""
+    members = json.loads(gzip.decompress(path.read_bytes()))
+    members["digestPublicKeyFingerprint"] = key.fingerprint
+    change(members)
+    content = json.dumps(members).encode()
+    place = f"{members['digestS3Bucket']}/{members['digestS3Object']}"
+    signed = string_to_sign(members["digestEndTime"], place, content, members["previousDigestSignature"])
+    signature = key.sign(signed).hex()
+    path.write_bytes(pack_stored(content))
+    metadata_path(path).write_text(json.dumps({"signature": signature, "signature-algorithm": "SHA256withRSA"}))
+    return sha256(content).hexdigest(), signature
+
+
+def sign_all_anew(folder: Path, key: DigestKey, change: Callable[[Members], object]) -> None:
+    """Changes all digests and signs a new chain: what root on a node can do."""
+    before: tuple[str, str] | None = None
+    for path in digests(folder):
+
+        def follow(members: Members, before: tuple[str, str] | None = before) -> None:
+            change(members)
+            if before is not None:
+                members["previousDigestHashValue"], members["previousDigestSignature"] = before
+
+        before = sign_anew(path, key, follow)

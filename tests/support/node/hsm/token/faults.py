@@ -1,0 +1,52 @@
+"""A PKCS #11 module that fails when a test says so (`faulty_module.c`)."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import trio
+
+from keycluster.node.hsm.token.pkcs11.constants import FUNCTIONS
+from keycluster.node.hsm.token.pkcs11.token import ModuleSettings
+from tests.support.node.hsm.token.tokens import settings, softhsm_or_skip
+
+SOURCE = Path(__file__).with_name("faulty_module.c")
+FAULTY = ("C_Login", "C_GenerateKey", "C_UnwrapKey", "C_Encrypt", "C_Decrypt")
+
+
+def build(folder: Path) -> Path:
+    module = folder / "faulty_module.so"
+    places = [f"-DINDEX_{name}={FUNCTIONS.index(name)}" for name in FAULTY]
+    compiler = os.environ.get("CC", "cc")
+    subprocess.run([compiler, "-Wall", "-Werror", "-shared", "-fPIC", *places, "-o", module, SOURCE], check=True)
+    return module
+
+
+class Faults:
+    """The faults of one token's module."""
+
+    def __init__(self, module: Path, folder: Path) -> None:
+        self._module = module
+        self._folder = folder
+        folder.mkdir()
+        os.mkfifo(folder / "hit")
+
+    def settings(self, token: Path) -> ModuleSettings:
+        variables = {"FAULTS": str(self._folder), "MODULE": softhsm_or_skip()}
+        return settings(token, module=str(self._module), variables=variables)
+
+    def order(self, function: str, fault: str) -> None:
+        """The function's next call does this: `hang`, `crash` or the number of an error; with `always`, each call."""
+        unfinished = self._folder / "order"
+        unfinished.write_text(fault)
+        unfinished.rename(self._folder / function)
+
+    def repair(self, function: str) -> None:
+        (self._folder / function).unlink()
+
+    def calls(self, function: str) -> int:
+        return (self._folder / f"{function}.calls").stat().st_size
+
+    async def hanging(self) -> int:
+        """Waits until a call hangs, and returns its process's id."""
+        return int(await trio.to_thread.run_sync((self._folder / "hit").read_text, abandon_on_cancel=True))

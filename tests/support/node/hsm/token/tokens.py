@@ -1,0 +1,98 @@
+"""Tokens of both kinds for tests."""
+
+import os
+import shutil
+import subprocess
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+import trio
+
+from keycluster.node.hsm.token.interface import Token, TokenKind
+from keycluster.node.hsm.token.pkcs11 import softhsm
+from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, Pkcs11Token, TokenSecrets, make_token
+from keycluster.node.hsm.token.software import SoftwareToken
+from keycluster.node.system.environment import RealDisk, RealEntropy
+from tests.support.full import FULL
+
+SECRET = bytes(range(32))
+MEMBERS = ("first", "second")
+
+
+def softhsm_or_skip() -> str:
+    """The module's path."""
+    library = softhsm.library()
+    if library is None:
+        (pytest.fail if FULL else pytest.skip)("no PKCS #11 module: run `make softhsm`")
+    return str(library)
+
+
+def settings(folder: Path, *, module: str = "", variables: dict[str, str] | None = None) -> ModuleSettings:
+    return ModuleSettings(module or softhsm_or_skip(), "keycluster", {**softhsm.variables(folder), **(variables or {})})
+
+
+def shown_keys(module: ModuleSettings, pin: bytes) -> dict[str, tuple[str, str]]:
+    """The token's secret keys by label, with what they may do and who may read them, as pkcs11-tool shows it."""
+    shown = pkcs11_tool(module, "--list-objects", pin=pin)
+    if shown is None:
+        pytest.skip("no pkcs11-tool: run `make softhsm`")
+    keys = {}
+    for part in shown.split("Secret Key Object; AES")[1:]:
+        lines = dict(line.strip().split(":", 1) for line in part.splitlines() if ":" in line)
+        keys[lines["label"].strip()] = (lines["Usage"].strip(), lines["Access"].strip())
+    return keys
+
+
+async def new_token(kind: TokenKind, folder: Path, *, secret: bytes = SECRET, keys_max: int = 100) -> Token:
+    """A token in this folder, made if there is none. Not opened yet."""
+    if kind is TokenKind.SOFTWARE:
+        return SoftwareToken(folder, secret=secret, disk=RealDisk(), entropy=RealEntropy(), keys_max=keys_max)
+    if not softhsm.has_tokens(folder):
+        await make_token(settings(folder), TokenSecrets.derive(secret))
+    return Pkcs11Token(settings(folder), TokenSecrets.derive(secret), keys_max=keys_max)
+
+
+@asynccontextmanager
+async def opened(*tokens: Token) -> AsyncIterator[None]:
+    async with trio.open_nursery() as nursery:
+        for token in tokens:
+            await nursery.start(token.run)
+        yield
+        nursery.cancel_scope.cancel()
+
+
+def pkcs11_tool(module: ModuleSettings, *arguments: str, pin: bytes) -> str | None:
+    """What OpenSC's pkcs11-tool prints of the token. None: there is no such program, or it lacks a library."""
+    program = shutil.which("pkcs11-tool", path=f"{softhsm.UNPACKED / 'usr/bin'}:{os.environ['PATH']}")
+    if program is None:
+        return None
+    libraries = ":".join(str(path.parent) for path in softhsm.UNPACKED.rglob("libopensc.so.*"))
+    variables = {**os.environ, **module.variables, "LD_LIBRARY_PATH": libraries, "PIN": pin.decode()}
+    call = [program, "--module", module.path, "--token-label", module.label, "--login", "--pin", "env:PIN", *arguments]
+    done = subprocess.run(call, env=variables, capture_output=True, text=True, check=False, timeout=60)
+    return None if done.returncode == 127 else done.stdout
+
+
+def make_first_member(kind: TokenKind, folder: Path) -> None:
+    """A token with a masking key."""
+
+    async def make() -> None:
+        token = await new_token(kind, folder)
+        async with opened(token):
+            await token.make_masking_key()
+
+    trio.run(make)
+
+
+def make_cluster(kind: TokenKind, folder: Path) -> None:
+    """Two tokens that have one masking key, in the folders `MEMBERS`."""
+
+    async def make() -> None:
+        first, second = [await new_token(kind, folder / name) for name in MEMBERS]
+        async with opened(first, second):
+            await first.make_masking_key()
+            await second.take_masking_key(await first.wrap_masking_key(await second.make_transport_key()))
+
+    trio.run(make)

@@ -1,0 +1,143 @@
+"""A region whose policies count: commands are applied, and a node answers from the same state.
+
+region = PolicyRegion()
+alice = region.user("alice", allow("kms:Encrypt"))
+key = region.key(policy=key_policy(allow("kms:*", region.root)))
+region.may(alice, EncryptRequest(key_id=key, plaintext=b"x"))
+
+The node's caches hear of each change as a real node's do: by the rows that were written. So they can be out of date.
+"""
+
+import json
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from keycluster.cluster.schema.commands import Caller, CommandBody
+from keycluster.cluster.schema.identity_commands import PutRolePolicy, PutUserPolicy
+from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.types import AccountId
+from keycluster.cluster.wire.errors import AccessDeniedException, KmsError
+from keycluster.cluster.wire.operations import CreateKeyRequest, Shape
+from keycluster.node.operations.registry import response_type
+from tests.support.applying_context import ApplyingContext
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.identity_machine import IdentityMachine, trust_policy
+
+ROOT = f"arn:aws:iam::{ACCOUNT}:root"
+OTHER_ROOT = f"arn:aws:iam::{OTHER_ACCOUNT}:root"
+
+
+def allow(action: str | list[str], principal: str | dict[str, Any] | None = None, **elements: Any) -> dict[str, Any]:
+    """A statement: of an identity policy, or of a key policy if it has a principal."""
+    statement = {"Effect": "Allow", "Action": action, "Resource": "*", **elements}
+    if principal is not None:
+        statement["Principal"] = {"AWS": principal} if isinstance(principal, str) and principal != "*" else principal
+    return statement
+
+
+def deny(action: str | list[str], principal: str | dict[str, Any] | None = None, **elements: Any) -> dict[str, Any]:
+    return allow(action, principal, Effect="Deny", **elements)
+
+
+def policy(*statements: dict[str, Any]) -> str:
+    return json.dumps({"Version": "2012-10-17", "Statement": list(statements)})
+
+
+class PolicyRegion(ApplyingContext):
+    def __init__(self) -> None:
+        self.identities = IdentityMachine()
+        super().__init__(self.identities)
+        self.root = self.machine.caller
+        self.other_root = self.machine.other
+
+    # Who there is
+
+    def user(self, name: str, *statements: dict[str, Any], account: AccountId = ACCOUNT) -> Caller:
+        root = self._root_of(account)
+        self.identities.ok(self.identities.new_user(name), caller=root)
+        if statements:
+            self.change(PutUserPolicy(name, "own", policy(*statements)), caller=root)
+        return self.user_again(name, account=account)
+
+    def user_again(self, name: str, *, account: AccountId = ACCOUNT) -> Caller:
+        """With another access key."""
+        from keycluster.cluster.schema.identity_commands import CreateUserAccessKey
+
+        made = self.identities.made(
+            CreateUserAccessKey(name, self.identities.credential("AKIA")), caller=self._root_of(account)
+        )
+        self.hear()
+        return self.identities.caller_with(made)
+
+    def session(self, role: str, *statements: dict[str, Any]) -> Caller:
+        """Of a new role, taken by a new user."""
+        traveller = self.identities.traveller(f"{role}-traveller")
+        trusts = trust_policy({"AWS": traveller.principal})
+        self.identities.ok(self.identities.new_role(role, trust_policy=trusts))
+        if statements:
+            self.change(PutRolePolicy(role, "own", policy(*statements)))
+        begun = self.identities.made(self.identities.new_session(role), caller=traveller)
+        self.hear()
+        return self.identities.caller_with(begun)
+
+    def _root_of(self, account: AccountId) -> Caller:
+        return self.root if account == ACCOUNT else self.other_root
+
+    # What they do
+
+    def key(self, *statements: dict[str, Any], caller: Caller | None = None, **members: Any) -> str:
+        """A new key's ARN. Without statements it has the default policy."""
+        if statements:
+            members = {"policy": policy(*statements), "bypass_policy_lockout_safety_check": True, **members}
+        created = self.ask(CreateKeyRequest(**members), caller)
+        arn: str = created.key_metadata.arn
+        return arn
+
+    def change(self, body: CommandBody, *, caller: Caller | None = None) -> Any:
+        """Applies a command, and tells the node. Raises its refusal."""
+        outcome = self.machine.apply(body, caller=caller)
+        self.hear()
+        refusal = outcome.error()
+        if refusal is not None:
+            raise refusal
+        return outcome
+
+    def hear(self) -> None:
+        """The step that moves the node's view."""
+        touched = sorted(self.machine.state.touched)
+        self.machine.state.touched.clear()
+        self.context.invalidate(touched)
+
+    def ask(self, request: Shape, caller: Caller | None = None) -> Any:
+        """Carries out a request by its type, as a node does: writes by a command."""
+        operation = OPERATIONS[type(request).__name__.removesuffix("Request")]
+        if operation.plane is not Plane.WRITE:
+            return self.read(operation.name, request, caller=caller)
+        outcome = self.change(self.body(operation.name, request, caller=caller), caller=caller)
+        return msgspec.msgpack.decode(outcome.ok, type=response_type(operation))
+
+    def refusal(self, request: Shape, caller: Caller) -> str:
+        """The text of the refusal for want of rights. Empty: the caller may do it."""
+        try:
+            self.ask(request, caller)
+        except AccessDeniedException as refused:
+            return refused.message or "refused"
+        return ""
+
+    def may(self, caller: Caller, request: Shape) -> bool:
+        return not self.refusal(request, caller)
+
+
+def code_of(call: Any, *arguments: Any, **named: Any) -> str:
+    """The code of the refusal."""
+    try:
+        call(*arguments, **named)
+    except KmsError as refused:
+        return refused.code
+    return ""
+
+
+def from_address(caller: Caller, source: str, *, secure: bool = True) -> Caller:
+    return replace(caller, source=source, secure=secure)

@@ -1,0 +1,43 @@
+"""Runs commands of the command line inside the test's process, in a working directory of their own."""
+
+import json
+import shlex
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keycluster.cli.main import main
+from tests.support.region.dev_region import DevRegion
+
+
+class CommandLine:
+    """Takes each command as one line, without `keycluster`."""
+
+    def __init__(
+        self, region: DevRegion, directory: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        self._capfd = capfd
+        monkeypatch.chdir(directory)
+        monkeypatch.setenv("KEYCLUSTER_ENDPOINTS", str(region.endpoints_file))
+        # These would lock the memory and redirect the logging of all tests.
+        monkeypatch.setattr("keycluster.node.system.hardening.harden", lambda: None)
+        monkeypatch.setattr("keycluster.cli.region.operator_recovery.set_up_logging", lambda *_, **__: None)
+
+    def run(self, line: str) -> tuple[int, str, str]:
+        """The exit status, standard output and standard error."""
+        status = main(shlex.split(line))
+        return status, *self._capfd.readouterr()
+
+    def ok(self, line: str) -> str:
+        status, printed, said = self.run(line)
+        assert status == 0, f"{line}: {said}"
+        return printed.strip()
+
+    def json(self, line: str) -> Any:
+        return json.loads(self.ok(f"{line} --json"))
+
+    def fails(self, line: str) -> str:
+        status, _, said = self.run(line)
+        assert status != 0, line
+        return said

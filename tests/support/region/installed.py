@@ -1,0 +1,28 @@
+"""The programs of `sdks/`, with what they need from their languages' registries. They are kept in `.sdks/`."""
+
+import shutil
+import subprocess
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import TESTS
+
+SOURCES = TESTS / "region/sdks"
+INSTALLED = Path(__file__).parents[3] / ".sdks"
+INSTALL_S_MAX = 900
+NPM = "npm install --silent --no-package-lock --no-audit --no-fund --no-update-notifier --ignore-scripts"
+GO = "go build -o program ."
+
+
+@cache
+def installed(name: str, command: str) -> Path:
+    """The program's folder. Skips the test on a machine that lacks the language."""
+    words = command.split()
+    if shutil.which(words[0]) is None:
+        pytest.skip(f"there is no {words[0]} on this machine")
+    folder = INSTALLED / name
+    shutil.copytree(SOURCES / name, folder, dirs_exist_ok=True)
+    subprocess.run(words, cwd=folder, check=True, timeout=INSTALL_S_MAX)
+    return folder

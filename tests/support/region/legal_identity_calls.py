@@ -1,0 +1,105 @@
+"""The same as legal_calls.py, for users, roles and temporary credentials."""
+
+from collections.abc import Callable
+from typing import Any
+
+from tests.support.region.legal_calls import POLICY, TRUST, Call, Members, Scene
+
+
+def _create_role(scene: Scene) -> list[Call]:
+    role = {
+        "Path": "/team/red/",
+        "RoleName": scene.name("role-"),
+        "AssumeRolePolicyDocument": TRUST,
+        "Description": "what & why <é>",
+        "MaxSessionDuration": 43_200,
+    }
+    return [(role, "")]
+
+
+def _page(call: Callable[..., Any], **members: Any) -> list[Call]:
+    """The page behind the first entry."""
+    return [({**members, "MaxItems": 1, "Marker": call(**members, MaxItems=1)["Marker"]}, "")]
+
+
+def _users(scene: Scene) -> list[Call]:
+    scene.user(), scene.user()
+    return _page(scene.iam.list_users, PathPrefix="/")
+
+
+def _roles(scene: Scene) -> list[Call]:
+    scene.role(), scene.role()
+    return _page(scene.iam.list_roles, PathPrefix="/")
+
+
+def _user_policies(scene: Scene) -> list[Call]:
+    user = scene.user(policy_name="a")
+    scene.iam.put_user_policy(UserName=user, PolicyName="b", PolicyDocument=POLICY)
+    return _page(scene.iam.list_user_policies, UserName=user)
+
+
+def _role_policies(scene: Scene) -> list[Call]:
+    role = scene.role(policy_name="a")
+    scene.iam.put_role_policy(RoleName=role, PolicyName="b", PolicyDocument=POLICY)
+    return _page(scene.iam.list_role_policies, RoleName=role)
+
+
+def _access_keys(scene: Scene) -> list[Call]:
+    user = scene.user()
+    scene.access_key(user), scene.access_key(user)
+    return _page(scene.iam.list_access_keys, UserName=user)
+
+
+def _access_key(scene: Scene) -> Members:
+    user = scene.user()
+    return {"UserName": user, "AccessKeyId": scene.access_key(user)}
+
+
+def _new_policy(owner: Members) -> list[Call]:
+    return [(owner | {"PolicyName": "use-keys", "PolicyDocument": POLICY}, "")]
+
+
+def _take_role(scene: Scene) -> list[Call]:
+    role = {"RoleArn": scene.role_to_take, "RoleSessionName": "nightly", "DurationSeconds": 900}
+    return [(role | {"ExternalId": "shared:7"}, "")]
+
+
+def _show_token(scene: Scene) -> list[Call]:
+    role = {"RoleArn": scene.web_role, "RoleSessionName": "pod", "DurationSeconds": 900}
+    return [(role | {"WebIdentityToken": scene.token}, "")]
+
+
+def _deletion(scene: Scene) -> list[Call]:
+    task = scene.iam.delete_service_linked_role(RoleName=scene.linked_role())["DeletionTaskId"]
+    return [({"DeletionTaskId": task}, "")]
+
+
+IDENTITIES: dict[str, Callable[[Scene], list[Call]]] = {
+    "sts:GetCallerIdentity": lambda _: [({}, "")],
+    "sts:AssumeRole": _take_role,
+    "sts:AssumeRoleWithWebIdentity": _show_token,
+    "iam:CreateUser": lambda scene: [({"Path": "/team/red/", "UserName": scene.name("user-")}, "")],
+    "iam:GetUser": lambda scene: [({"UserName": scene.user()}, "")],
+    "iam:ListUsers": _users,
+    "iam:DeleteUser": lambda scene: [({"UserName": scene.user()}, "")],
+    "iam:CreateRole": _create_role,
+    "iam:GetRole": lambda scene: [({"RoleName": scene.role()}, "")],
+    "iam:ListRoles": _roles,
+    "iam:DeleteRole": lambda scene: [({"RoleName": scene.role()}, "")],
+    "iam:CreateServiceLinkedRole": lambda scene: [({"AWSServiceName": scene.service(), "Description": "files"}, "")],
+    "iam:DeleteServiceLinkedRole": lambda scene: [({"RoleName": scene.linked_role()}, "")],
+    "iam:GetServiceLinkedRoleDeletionStatus": _deletion,
+    "iam:UpdateAssumeRolePolicy": lambda scene: [({"RoleName": scene.role(), "PolicyDocument": TRUST}, "")],
+    "iam:PutUserPolicy": lambda scene: _new_policy({"UserName": scene.user()}),
+    "iam:GetUserPolicy": lambda scene: [({"UserName": scene.user(policy_name="a"), "PolicyName": "a"}, "")],
+    "iam:ListUserPolicies": _user_policies,
+    "iam:DeleteUserPolicy": lambda scene: [({"UserName": scene.user(policy_name="a"), "PolicyName": "a"}, "")],
+    "iam:PutRolePolicy": lambda scene: _new_policy({"RoleName": scene.role()}),
+    "iam:GetRolePolicy": lambda scene: [({"RoleName": scene.role(policy_name="a"), "PolicyName": "a"}, "")],
+    "iam:ListRolePolicies": _role_policies,
+    "iam:DeleteRolePolicy": lambda scene: [({"RoleName": scene.role(policy_name="a"), "PolicyName": "a"}, "")],
+    "iam:CreateAccessKey": lambda scene: [({"UserName": scene.user()}, "")],
+    "iam:ListAccessKeys": _access_keys,
+    "iam:UpdateAccessKey": lambda scene: [(_access_key(scene) | {"Status": "Inactive"}, "")],
+    "iam:DeleteAccessKey": lambda scene: [(_access_key(scene), "")],
+}

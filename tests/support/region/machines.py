@@ -1,0 +1,153 @@
+"""Nodes as an operator installs them, on one machine: each step of the runbook a process of its own."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+import tomllib
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from tests.support.ports import free_port
+from tests.support.region.dev_region import PROCESSES
+
+WAIT_S_MAX = 40.0
+Started = subprocess.Popen[bytes]
+
+
+class Machines:
+    """Node folders in one folder, and the processes in them."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.endpoints = folder / "region.json"
+        self._nodes: dict[str, Started] = {}
+
+    def configure(
+        self,
+        name: str,
+        *,
+        az: str,
+        role: str = "voter",
+        seal: str = "key-file",
+        connections_max: int | None = None,
+        processes: int | None = PROCESSES,
+    ) -> None:
+        """Writes the configuration that the runbook shows, with loopback addresses."""
+        limit = "" if connections_max is None else f"\nconnections_max = {connections_max}"
+        peer, native, aws = (f"127.0.0.1:{free_port()}" for _ in range(3))
+        folder = self.folder / name
+        folder.mkdir()
+        seal_lines = 'kind = "key-file"\npath = "seal.key"' if seal == "key-file" else 'kind = "passphrase"'
+        (folder / "node.toml").write_text(
+            f'region = "on-prem-1"\nnode = "{name}"\naz = "{az}"\nrole = "{role}"\ndata = "data"\n'
+            f"[seal]\n{seal_lines}\n"
+            f'[peer]\nlisten = "{peer}"\n[native]\nlisten = "{native}"{limit}\n[aws]\nlisten = "{aws}"{limit}\n'
+            + ("" if processes is None else f"[serve]\nprocesses = {processes}\n")
+        )
+
+    def run(self, *words: str, given: bytes = b"", status: int = 0, seconds_max: float = WAIT_S_MAX) -> str:
+        """A command to its end; what it prints, or complains of where it has to fail."""
+        done = subprocess.run(
+            [sys.executable, "-m", "keycluster", *words],
+            input=given,
+            capture_output=True,
+            timeout=seconds_max,
+            check=False,
+            cwd=self.folder,
+            env={**os.environ, "KEYCLUSTER_ENDPOINTS": str(self.endpoints)},
+        )
+        assert done.returncode == status, done.stderr.decode()
+        return (done.stdout if status == 0 else done.stderr).decode().strip()
+
+    def config(self, name: str) -> tuple[str, str]:
+        return ("--config", str(self.folder / name / "node.toml"))
+
+    def init(self, name: str, given: bytes = b"", status: int = 0) -> str:
+        return self.run("init", *self.config(name), "--endpoints", str(self.endpoints), given=given, status=status)
+
+    def start(self, name: str, given: bytes = b"", *, under: Sequence[str] = ()) -> None:
+        """Starts the node; `given` is piped into it. `under`: a command that runs the node's."""
+        with (self.folder / name / "node.log").open("ab") as log:
+            process = subprocess.Popen(
+                [*under, sys.executable, "-m", "keycluster", "node", *self.config(name), "--parent", str(os.getpid())],
+                stdin=subprocess.PIPE if given else subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
+        if process.stdin is not None:
+            process.stdin.write(given)
+            process.stdin.close()
+        self._nodes[name] = process
+
+    def stop(self, name: str) -> int:
+        """SIGTERM; returns the exit status."""
+        process = self._nodes.pop(name)
+        process.send_signal(signal.SIGTERM)
+        return process.wait(timeout=WAIT_S_MAX)
+
+    def kill(self, name: str) -> None:
+        """SIGKILL, and gone when this returns."""
+        process = self._nodes.pop(name)
+        process.kill()
+        process.wait(timeout=WAIT_S_MAX)
+
+    def end_of(self, name: str) -> int:
+        """The exit status of a node that ends by itself."""
+        return self._nodes.pop(name).wait(timeout=WAIT_S_MAX)
+
+    def log(self, name: str) -> str:
+        return (self.folder / name / "node.log").read_text()
+
+    def leader(self) -> str:
+        """Empty if nobody leads."""
+        return str(self._region()["leader"] or "")
+
+    def status(self) -> dict[str, dict[str, object]]:
+        """Of each node in the endpoints file."""
+        return {node["id"]: node for node in self._region()["nodes"]}
+
+    def _region(self) -> dict[str, Any]:
+        done = subprocess.run(
+            [sys.executable, "-m", "keycluster", "status", "--endpoints", str(self.endpoints), "--json"],
+            capture_output=True,
+            timeout=WAIT_S_MAX,
+            check=False,
+        )
+        region: dict[str, Any] = json.loads(done.stdout)["regions"]["on-prem-1"]
+        return region
+
+    def until(self, what: Callable[[dict[str, dict[str, object]]], bool]) -> None:
+        deadline = time.monotonic() + WAIT_S_MAX
+        while not what(status := self.status()):
+            assert time.monotonic() < deadline, status
+            time.sleep(0.1)
+
+    def until_serves(self, name: str, role: str) -> None:
+        self.until(lambda nodes: nodes[name]["lease"] is True and nodes[name]["role"] == role)
+
+    def list_node(self, name: str) -> None:
+        """Adds a node to the endpoints file, as the runbook tells."""
+        config = tomllib.loads((self.folder / name / "node.toml").read_text())
+        content = json.loads(self.endpoints.read_text())
+        content["regions"]["on-prem-1"]["nodes"].append(
+            {
+                "id": name,
+                "az": config["az"],
+                "role": config["role"],
+                "native": config["native"]["listen"],
+                "aws": f"http://{config['aws']['listen']}",
+            }
+        )
+        self.endpoints.write_text(json.dumps(content))
+
+    def pid(self, name: str) -> int:
+        return self._nodes[name].pid
+
+    def end(self) -> None:
+        for process in self._nodes.values():
+            process.kill()
+            process.wait()

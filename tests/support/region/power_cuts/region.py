@@ -1,0 +1,85 @@
+"""A region of two voters, whose disks are recorded. Each answered change is on both of them, and so is each vote."""
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+
+from keycluster import KeyClient
+from keycluster.cli.common.bootstrap import init_region
+from keycluster.cluster.schema.records import load_key
+from keycluster.cluster.types import AccountId, KeyId
+from keycluster.node.config import load_config
+from keycluster.node.data_directory import Stores
+from keycluster.node.membership.join_token import parse_join_token
+from keycluster.node.membership.joining import join_region
+from keycluster.node.system.environment import real_environment
+from tests.support.region.node_disk import NodeDisk
+from tests.support.region.power_cuts.recording import Recording
+from tests.support.region.upgrade_region import Release, UpgradeRegion
+
+
+@dataclass(slots=True)
+class Promised:
+    """All that the region has answered so far. It binds each voter, also for the time before it became one."""
+
+    keys: list[str] = field(default_factory=list)
+    last_index: int = 0
+    term: int = 0
+    vote: str | None = None
+
+    def assert_kept(self, stores: Stores) -> None:
+        """`stores` have applied their log."""
+        lost = [key for key in self.keys if load_key(stores.state.view, KeyId(key)) is None]
+        assert not lost, f"{len(lost)} of {len(self.keys)} keys are gone"
+        assert stores.log.last_index >= self.last_index
+        found = stores.log.hard_state
+        assert found.term > self.term or (found.term, found.vote) == (self.term, self.vote), f"{found}, not {self}"
+
+
+class RecordedRegion(UpgradeRegion):
+    """Begins with one node, `a1`."""
+
+    node_script = Path(__file__).parent / "small_node.py"
+
+    def __init__(self, folder: Path, *, records: Path) -> None:
+        super().__init__(folder)
+        self.recordings: dict[str, Recording] = {}
+        self._records = records
+        self._promised = Promised()
+        self.configure("a1")
+        config = load_config(folder / "a1" / "node.toml")
+        init_region(config, account=AccountId("123456789012"), endpoints=self.endpoints, environment=real_environment())
+
+    def disk(self, name: str) -> NodeDisk:
+        return NodeDisk.of(self.folder / name)
+
+    def environment(self, name: str) -> Mapping[str, str]:
+        """Has the node's data folder recorded, as it stands when the node is started."""
+        self.recordings[name] = Recording(self.disk(name).data, record=self._records / name)
+        return self.recordings[name].environment
+
+    async def grow(self, client: KeyClient, name: str) -> None:
+        """Returns once the new node votes."""
+        self.configure(name)
+        config = load_config(self.folder / name / "node.toml")
+        issued = await client.issue_join_token(az=config.az, role=config.role)
+        await join_region(config, parse_join_token(issued.token), environment=real_environment())
+        self.start(name, Release.TODAYS)
+        await self.until_serves(name)
+
+    async def create_keys(self, client: KeyClient, count: int) -> None:
+        """Each answer promises the key, and every entry up to it."""
+        for _ in range(count):
+            created = await client.create_key()
+            self._promised.keys.append(created.key_metadata.key_id)
+            self._promised.last_index = (await client.node_status()).applied_index
+            self._promise()
+
+    async def elect(self, name: str) -> None:
+        """The new leader has got both votes."""
+        self._promised.term, self._promised.vote = await self.lead(name), name
+        self._promise()
+
+    def _promise(self) -> None:
+        for recording in self.recordings.values():
+            recording.promise(asdict(self._promised))

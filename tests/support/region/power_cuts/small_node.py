@@ -1,0 +1,13 @@
+"""Runs `keycluster` like `tests/support/region/short_log.py`, and with early checkpoints: a short run then has all that
+a long one has."""
+
+import runpy
+from pathlib import Path
+
+from keycluster.cluster.store import database
+
+WAL_PAGES = 20
+
+if __name__ == "__main__":
+    database.WAL_PAGES_LARGE = WAL_PAGES
+    runpy.run_path(str(Path(__file__).parent.parent / "short_log.py"), run_name="__main__")

@@ -1,0 +1,267 @@
+"""A load on a region that is being upgraded. Each release's interpreter runs this same program, so with its own client:
+
+    PYTHON tests/support/region/upgrade_load.py ENDPOINTS
+
+It tells *stories*: a key is made, changed, disabled and nearly deleted, each step at another node. Then every change is
+asked for again at the other nodes, under its old request id: that must bring the first answer, and change nothing.
+Beside that, calls that any node may answer go on without a pause.
+
+After each story a line of JSON says what has come of it all so far (`Report`). At the end of standard input the program
+finishes what it has begun, and ends.
+"""
+
+import dataclasses
+import json
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from itertools import cycle
+from typing import Any
+
+import trio
+
+from keycluster import KeyClient, Tag, errors
+from keycluster.client.endpoints import read_endpoints
+
+try:
+    from keycluster.client.environment import REAL
+except ImportError:  # As the released version calls it.
+    from keycluster.client.surroundings import REAL
+
+CALL_S_MAX = 15.0
+NODE_BACK_S_MAX = 60.0  # A call to one certain node waits until that has been upgraded.
+PAUSE_S = 0.03  # After each call of a story.
+PAUSE_ANYWHERE_S = 0.1
+PLAINTEXT = b"what must come back"
+
+REQUEST_ID: ContextVar[bytes] = ContextVar("request_id")
+Answer = tuple[str, Any]
+"""The name of a refusal and its text, or an empty name and the response."""
+
+
+@dataclass
+class Report:
+    """`failed` and `wrong` stay empty, whatever happens to the region."""
+
+    stories: int = 0
+    calls: int = 0
+    repeats: int = 0
+    slowest_s: float = 0.0
+    failed: list[str] = field(default_factory=list)
+    wrong: list[str] = field(default_factory=list)
+
+    def check(self, what: str, found: object, expected: object) -> None:
+        if found != expected:
+            self.wrong.append(f"{what}: {found!r} instead of {expected!r}")
+
+
+@dataclass(frozen=True)
+class Change:
+    operation: str
+    arguments: dict[str, Any]
+    request_id: bytes
+    node: str
+    answer: Answer
+
+
+class Caller:
+    """Makes calls and notes what comes of them."""
+
+    def __init__(self, client: KeyClient, nodes: list[str], report: Report) -> None:
+        self.client = client
+        self.nodes = nodes
+        self.report = report
+
+    async def ask(self, node: str | None, operation: str, /, refused: str = "", **arguments: Any) -> Answer:
+        """The answer of that node, or of any. One that isn't `refused` by that name, or not at all, has failed."""
+        at = self.client if node is None else self.client.at(node)
+        began = trio.current_time()
+        try:
+            response = await getattr(at, operation)(
+                **arguments, timeout=CALL_S_MAX if node is None else NODE_BACK_S_MAX
+            )
+            answer: Answer = ("", response)
+        except errors.KeyclusterError as error:
+            answer = (type(error).__name__, str(error))
+        self.report.calls += 1
+        if node is None:
+            self.report.slowest_s = max(self.report.slowest_s, trio.current_time() - began)
+        if answer[0] != refused:
+            self.report.failed.append(f"{operation} at {node or 'any node'}: {answer!r} instead of {refused or 'done'}")
+        await trio.sleep(PAUSE_ANYWHERE_S if node is None else PAUSE_S)
+        return answer
+
+
+class Story:
+    """One key's life."""
+
+    def __init__(self, caller: Caller, number: int) -> None:
+        self._caller = caller
+        self._report = caller.report
+        self._alias = f"alias/story-{os.getpid()}-{number}"
+        self._nodes = cycle(caller.nodes[number % len(caller.nodes) :] + caller.nodes[: number % len(caller.nodes)])
+        self._changes: list[Change] = []
+
+    async def tell(self) -> None:
+        _, made = await self._change("create_key", description="first", tags=(Tag(tag_key="stage", tag_value="1"),))
+        if not isinstance(made, str):
+            key = made.key_metadata.key_id
+            blobs = await self._use(key)
+            await self._rename(key)
+            await self._disable(key)
+            await self._rotate(key)
+            await self._nearly_delete(key)
+            await self._change("update_key_description", key_id=key, description="last")
+            await self._repeat()
+            await self._look(key, blobs)
+
+    async def _change(self, operation: str, /, refused: str = "", **arguments: Any) -> Answer:
+        """Made at the next node, under a request id that `_repeat` uses again."""
+        node, request_id = next(self._nodes), os.urandom(16)
+        with request_id_is(request_id):
+            answer = await self._caller.ask(node, operation, refused=refused, **arguments)
+        self._changes.append(Change(operation, arguments, request_id, node, answer))
+        return answer
+
+    async def _use(self, key: str) -> list[bytes]:
+        """What one node encrypts, the next one decrypts."""
+        blobs = []
+        for node in self._caller.nodes:
+            sealed = await self._caller.ask(node, "encrypt", key_id=key, plaintext=PLAINTEXT)
+            data_key = await self._caller.ask(node, "generate_data_key", key_id=key, key_spec="AES_256")
+            for (refusal, response), plaintext in ((sealed, PLAINTEXT), (data_key, None)):
+                if not refusal:
+                    blobs.append(response.ciphertext_blob)
+                    await self._decrypt(response.ciphertext_blob, plaintext or response.plaintext)
+        return blobs
+
+    async def _decrypt(self, blob: bytes, plaintext: bytes) -> None:
+        refusal, opened = await self._caller.ask(next(self._nodes), "decrypt", ciphertext_blob=blob)
+        if not refusal:
+            self._report.check("decrypt", opened.plaintext, plaintext)
+
+    async def _rename(self, key: str) -> None:
+        await self._change("create_alias", alias_name=self._alias, target_key_id=key)
+        await self._change("create_alias", alias_name=self._alias, target_key_id=key, refused="AlreadyExistsException")
+        await self._change("update_alias", alias_name=self._alias, target_key_id=key)
+        await self._change("update_key_description", key_id=key, description="second")
+        await self._change("tag_resource", key_id=key, tags=(Tag(tag_key="owner", tag_value="story"),))
+        await self._change("untag_resource", key_id=key, tag_keys=("stage",))
+        await self._change("delete_alias", alias_name=self._alias)
+        await self._change("delete_alias", alias_name=self._alias, refused="NotFoundException")
+        await self._change("create_alias", alias_name=f"{self._alias}/kept", target_key_id=key)
+
+    async def _disable(self, key: str) -> None:
+        """Once that has returned no node uses the key, and all refuse in the same words."""
+        await self._change("disable_key", key_id=key)
+        await self._change("disable_key", key_id=key)
+        refusals = [
+            await self._caller.ask(node, "encrypt", key_id=key, plaintext=PLAINTEXT, refused="DisabledException")
+            for node in self._caller.nodes
+        ]
+        self._report.check("refusals of a disabled key", refusals, refusals[:1] * len(refusals))
+        await self._change("rotate_key_on_demand", key_id=key, refused="DisabledException")
+        await self._change("enable_key", key_id=key)
+
+    async def _rotate(self, key: str) -> None:
+        await self._change("enable_key_rotation", key_id=key, rotation_period_in_days=100)
+        await self._change("rotate_key_on_demand", key_id=key)
+
+    async def _nearly_delete(self, key: str) -> None:
+        await self._change("schedule_key_deletion", key_id=key, pending_window_in_days=3, refused="ValidationException")
+        await self._change("schedule_key_deletion", key_id=key, pending_window_in_days=7)
+        await self._change("enable_key", key_id=key, refused="KMSInvalidStateException")
+        await self._change("schedule_key_deletion", key_id=key, refused="KMSInvalidStateException")
+        await self._change("cancel_key_deletion", key_id=key)
+        await self._change("cancel_key_deletion", key_id=key, refused="KMSInvalidStateException")
+        await self._change("enable_key", key_id=key)
+
+    async def _repeat(self) -> None:
+        """At the other nodes, where the state has long moved on."""
+        for change in self._changes:
+            for node in self._caller.nodes:
+                if node != change.node:
+                    with request_id_is(change.request_id):
+                        answer = await self._caller.ask(
+                            node, change.operation, refused=change.answer[0], **change.arguments
+                        )
+                    self._report.check(
+                        f"{change.operation} at {change.node}, repeated at {node}", answer, change.answer
+                    )
+                    self._report.repeats += 1
+        made = self._changes[0]
+        with request_id_is(made.request_id):
+            mismatch = "IdempotentParameterMismatchException"
+            await self._caller.ask(next(self._nodes), made.operation, description="another", refused=mismatch)
+
+    async def _look(self, key: str, blobs: list[bytes]) -> None:
+        """The repeats changed nothing, and what was encrypted at first can still be read."""
+        for node in self._caller.nodes:
+            refusal, described = await self._caller.ask(node, "describe_key", key_id=key)
+            if not refusal:
+                found = described.key_metadata
+                self._report.check(f"the key at {node}", (found.description, found.key_state), ("last", "Enabled"))
+        for blob in blobs:
+            await self._caller.ask(next(self._nodes), "decrypt", ciphertext_blob=blob)
+
+
+async def tell_stories(caller: Caller, ending: trio.Event) -> None:
+    while not ending.is_set():
+        await Story(caller, caller.report.stories).tell()
+        caller.report.stories += 1
+        print_report(caller.report)
+
+
+async def work_anywhere(caller: Caller, ending: trio.Event) -> None:
+    """As an application does, which doesn't care which node answers."""
+    refusal, made = await caller.ask(None, "create_key", description="0")
+    count = 0
+    while not refusal and not ending.is_set():
+        key, count = made.key_metadata.key_id, count + 1
+        await caller.ask(None, "update_key_description", key_id=key, description=str(count))
+        _, described = await caller.ask(None, "describe_key", key_id=key)
+        if not isinstance(described, str):
+            caller.report.check("the description", described.key_metadata.description, str(count))
+        failed, sealed = await caller.ask(None, "encrypt", key_id=key, plaintext=PLAINTEXT)
+        if not failed:
+            await caller.ask(None, "decrypt", ciphertext_blob=sealed.ciphertext_blob)
+
+
+@contextmanager
+def request_id_is(request_id: bytes) -> Iterator[None]:
+    """For the changes that this task makes meanwhile."""
+    token = REQUEST_ID.set(request_id)
+    try:
+        yield
+    finally:
+        REQUEST_ID.reset(token)
+
+
+def next_request_id() -> bytes:
+    return REQUEST_ID.get(None) or os.urandom(16)
+
+
+async def run(endpoints_file: str) -> None:
+    endpoints = read_endpoints(endpoints_file)
+    environment = dataclasses.replace(REAL, new_request_id=next_request_id)
+    report, ending = Report(), trio.Event()
+    async with KeyClient(endpoints, surroundings=environment) as client, trio.open_nursery() as nursery:
+        caller = Caller(client, sorted(address.node for address in endpoints.nodes), report)
+        nursery.start_soon(tell_stories, caller, ending)
+        nursery.start_soon(work_anywhere, caller, ending)
+        async with trio.lowlevel.FdStream(os.dup(sys.stdin.fileno())) as standard_input:
+            while await standard_input.receive_some():
+                pass
+        ending.set()
+    print_report(report)
+
+
+def print_report(report: Report) -> None:
+    print(json.dumps(dataclasses.asdict(report)), flush=True)
+
+
+if __name__ == "__main__":
+    trio.run(run, sys.argv[1])

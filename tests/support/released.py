@@ -1,0 +1,39 @@
+"""Released versions, each in a venv of its own, for tests that run one beside today's code.
+
+They are taken from git, so a clone needs its history. An installation takes a minute and is kept in `.released/`.
+"""
+
+import fcntl
+import subprocess
+import sys
+from pathlib import Path
+
+COMMITS = {"0.1.0": "94b13db", "0.2.0": "73672c9"}
+ROOT = Path(__file__).parents[2]
+
+
+def released_python(release: str) -> Path:
+    """The interpreter that runs a release: `PYTHON -m keycluster …`. Blocking."""
+    folder = (ROOT / ".released").resolve() / COMMITS[release]
+    python, finished = folder / "venv" / "bin" / "python", folder / "installed"
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Test files run concurrently.
+        if not finished.exists():
+            _install(COMMITS[release], folder / "source", python)
+            finished.touch()
+    return python
+
+
+def unpack(commit: str, folder: Path) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, check=True, capture_output=True).stdout
+    subprocess.run(["tar", "-x"], cwd=folder, input=archive, check=True)
+
+
+def _install(commit: str, source: Path, python: Path) -> None:
+    unpack(commit, source)
+    subprocess.run([sys.executable, "-m", "venv", "--clear", python.parent.parent], check=True)
+    pip = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
+    subprocess.run([*pip, "--require-hashes", "--requirement", source / "requirements.lock"], check=True)
+    subprocess.run([*pip, "--no-deps", "--no-build-isolation", "--editable", source], check=True, capture_output=True)

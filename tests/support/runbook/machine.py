@@ -1,0 +1,136 @@
+"""A machine: namespaces for its network, its mounts and its processes. Needs root.
+
+It has the host's programs, and its own /etc, /opt, /root, /run, /var/lib and /var/log. All machines share /srv. Their
+cables end at a bridge inside the first one, so no packet reaches the host's network. The namespaces have no names, and
+end with the test's process at the latest.
+"""
+
+import os
+import pty
+import select
+import shutil
+import subprocess
+import sys
+import termios
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from string import ascii_lowercase
+
+import pytest
+
+from tests.support.runbook.page import masked, on_screen
+
+COMMANDS_S_MAX = 180
+HOSTS = {name: number for number, name in enumerate(("desk", *ascii_lowercase), start=1)}
+NETWORK = "192.0.2"
+ENVIRONMENT = {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", "LANG": "C.UTF-8"}
+UNSHARE = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
+BOOT = """
+mkdir -p changes opt log home
+mount -t tmpfs changes changes
+mkdir changes/etc changes/work
+mount -t overlay etc -o lowerdir=/etc,upperdir=changes/etc,workdir=changes/work /etc
+mount --no-canonicalize --bind ../shared /srv
+for pair in bin:/usr/local/bin opt:/opt log:/var/log home:/root; do
+    mount --no-canonicalize --bind "${pair%:*}" "${pair#*:}"
+done
+mount -t tmpfs -o mode=755 run /run
+mount -t tmpfs -o mode=755,size=4G disk /var/lib
+mkdir -p /etc/systemd/system
+ip link set lo up
+echo up
+read -r
+"""
+
+Typed = Sequence[tuple[str, str]]
+"""Prompts, each with the line that is typed once it shows."""
+
+
+def lacking() -> str | None:
+    """What this host would need for machines."""
+    for tool in ("unshare", "nsenter", "setpriv", "ip", "useradd", "curl", "python3"):
+        if shutil.which(tool, path=ENVIRONMENT["PATH"]) is None:
+            return tool
+    same_python = f"import ensurepip, sys; assert sys.version_info[:2] == {sys.version_info[:2]}"
+    for need, command in (
+        ("the right to make namespaces", [*UNSHARE, "true"]),
+        ("a /usr/bin/python3 of the tests' version, with venv", ["env", "/usr/bin/python3", "-c", same_python]),
+    ):
+        if subprocess.run(command, capture_output=True, check=False).returncode:
+            return need
+    return None
+
+
+class Machine:
+    def __init__(self, host: str, folder: Path, *, switch: "Machine | None") -> None:
+        self.host, self.folder = host, folder
+        self.environment = dict(ENVIRONMENT)
+        shutil.copytree(Path(__file__).parent / "bin", folder / "bin")
+        (folder / "home").mkdir(mode=0o700)
+        self._process = subprocess.Popen(
+            [*UNSHARE, "bash", "-euc", BOOT],
+            cwd=folder,
+            env=ENVIRONMENT,
+            umask=0o022,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
+        assert self._process.stdout.readline() == b"up\n"
+        names = "".join(f"{NETWORK}.{number} {name}.example.net\n" for name, number in HOSTS.items())
+        self.run('rm -f /etc/hosts; echo "127.0.0.1 localhost\n$NAMES" > /etc/hosts', {"NAMES": names})
+        if switch is None:
+            self.run("ip link add eth0 type bridge")
+        else:
+            port = f"port{self._process.pid}"
+            cable = f"ip link add {port} up master eth0 type veth peer name eth0 netns {self._process.pid}"
+            at_switch = ["nsenter", "--net", f"--target={switch._process.pid}"]
+            subprocess.run([*at_switch, *cable.split()], env=ENVIRONMENT, check=True)
+        # A successor gets the same hardware address, because others remember it for a minute.
+        number = HOSTS[host]
+        self.run(f"ip link set eth0 address 02:00:00:00:00:{number:02x} up; ip addr add {NETWORK}.{number}/24 dev eth0")
+
+    def file(self, name: str) -> Path:
+        """Where the test finds a file of this machine. Relative names start at root's home folder."""
+        return Path(f"/proc/{self._process.pid}/root{Path('/root', name)}")
+
+    def run(self, script: str, variables: Mapping[str, str] | None = None, typed: Typed = ()) -> str:
+        """By root's shell at a terminal. Every command has to succeed. Returns what the terminal showed."""
+        __tracebackhide__ = True  # pytest would show the arguments, and so what is typed.
+        assert self._process.poll() is None
+        pid = self._process.pid
+        enter = ["nsenter", f"--target={pid}", "--net", "--mount", f"--pid=/proc/{pid}/ns/pid_for_children"]
+        ours, theirs = pty.openpty()
+        modes = termios.tcgetattr(theirs)
+        modes[3] &= ~termios.ECHO
+        termios.tcsetattr(theirs, termios.TCSANOW, modes)
+        shell = subprocess.Popen(
+            [*enter, "bash", "-euo", "pipefail", "-c", f"cd\n{script}"],
+            env={**self.environment, **(variables or {})},
+            umask=0o022,
+            stdin=theirs,
+            stdout=theirs,
+            stderr=theirs,
+            start_new_session=True,
+        )
+        os.close(theirs)
+        shown, answered, left, deadline = b"", 0, list(typed), time.monotonic() + COMMANDS_S_MAX
+        with suppress(OSError):  # Reading fails once nobody has the terminal's other end.
+            while select.select([ours], [], [], max(0, deadline - time.monotonic()))[0]:
+                shown += os.read(ours, 65_536)
+                if left and left[0][0].encode() in shown[answered:]:
+                    os.write(ours, left.pop(0)[1].encode() + b"\n")
+                    shown += b"(typed)\n"
+                    answered = len(shown)
+            shell.kill()
+        os.close(ours)
+        text = on_screen(shown)
+        if shell.wait() or left:
+            pytest.fail(f"{self.host}: status {shell.returncode} of\n{script}\n{masked(text)}", pytrace=False)
+        return text
+
+    def destroy(self) -> None:
+        """The kernel kills all of its processes when the first one ends. Its data and seal were in memory."""
+        if self._process.returncode is None:
+            self._process.communicate(timeout=COMMANDS_S_MAX)

@@ -1,0 +1,310 @@
+"""The format of a stored region, and how its nodes are run.
+
+A stored region is one file, `NAME-RELEASE.tar.xz`:
+
+    manifest.json          what must be found in it: `Manifest`
+    region.json            the endpoints file with the first access key
+    region.ca.pem          by which clients check the nodes
+    NODE/node.toml         the node's configuration; its paths are relative, so it holds wherever it is unpacked
+    NODE/seal.key          opens the node's data; or
+    NODE/passphrase        does so, given to the node's standard input
+    NODE/data/…            what the node had stored when it was stopped
+
+From release 0.2.0 on it also has:
+
+    features.json          what else must be found: `Features` in features.py
+    trail/, head.json      the audit trail, and the output of `audit head`
+    region.backup, shares/ a backup, and the shares of its recovery key
+    hsm/NAME.toml, …       an HSM cluster with software tokens: members, the tenant's directory, a KMIP client's files
+
+Keys, secrets and seals in it are test data: they protect nothing else. They are packed for a second reason too: an
+access key in a readable file looks like one of AWS's that was committed by mistake.
+
+The nodes' addresses are part of what they stored, so they can't be chosen anew. They are loopback addresses that
+nothing else uses, and a region whose addresses are taken waits for them.
+"""
+
+import io
+import lzma
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tarfile
+import time
+from collections.abc import Iterable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+import msgspec
+import trio
+
+from keycluster import Endpoints, KeyClient, errors
+from keycluster.client.endpoints import Credentials, read_endpoints
+from keycluster.node.config import load_config
+from keycluster.node.hsm.config import load_hsm_config
+from tests.support.paths import TESTS
+
+ARCHIVES: Final = {path.name.removesuffix(".tar.xz"): path for path in sorted(TESTS.glob("stored/*.tar.xz"))}
+MANIFEST: Final = "manifest.json"
+ENDPOINTS: Final = "region.json"
+CA_FILE: Final = "region.ca.pem"
+CONFIG: Final = "node.toml"
+PASSPHRASE: Final = "passphrase"
+FEATURES: Final = "features.json"
+TRAIL: Final = "trail"
+HEAD: Final = "head.json"
+BACKUP: Final = "region.backup"
+SHARES: Final = "shares"
+HSM: Final = "hsm"
+OFFICER: Final = ("--tenant", "hsm/tenant", "--passphrase-file", "hsm/passphrase")
+LOG: Final = "node.log"
+KEYCLUSTER: Final = ("-m", "keycluster")
+START_S_MAX: Final = 60.0
+STOP_S_MAX: Final = 40.0
+COMMAND_S_MAX: Final = 60.0
+PORTS_FREE_S_MAX: Final = 60.0
+
+
+class Sealed(msgspec.Struct, frozen=True):
+    """Something encrypted, and what it has to decrypt to."""
+
+    made: str  # By which operation.
+    sealed: bytes
+    plaintext: bytes
+    context: dict[str, str] = {}
+
+
+class Rotation(msgspec.Struct, frozen=True):
+    date: float
+    type: str
+
+
+class StoredKey(msgspec.Struct, frozen=True):
+    """A KMS key as the release described it."""
+
+    key_id: str
+    account: str
+    state: str
+    description: str
+    created: float
+    deletion_date: float | None
+    tags: dict[str, str]
+    aliases: tuple[str, ...]
+    policy: str
+    rotation_period_days: int | None
+    next_rotation: float | None
+    rotations: tuple[Rotation, ...]
+    ciphertexts: tuple[Sealed, ...]
+    messages: tuple[Sealed, ...]  # Of envelope encryption: text of `encrypt_text`, or a file's bytes.
+
+
+class StoredAccessKey(msgspec.Struct, frozen=True):
+    access_key_id: str
+    secret: str
+    account: str
+    operator: bool
+    active: bool
+
+
+class RememberedRequest(msgspec.Struct, frozen=True):
+    """A change that a caller may repeat. It gets the first answer again, and nothing is changed."""
+
+    request_id: bytes
+    operation: str
+    arguments: dict[str, Any]
+    error: str | None  # The name of the refusal.
+    key_id: str | None  # In the answer to a CreateKey.
+
+
+class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What must be found in a stored region."""
+
+    keys: tuple[StoredKey, ...]
+    access_keys: tuple[StoredAccessKey, ...]  # The first one is in the endpoints file.
+    requests: tuple[RememberedRequest, ...]
+    join_token: str
+    members: dict[str, str]  # The state of each node, removed ones included.
+
+
+def pack(folder: Path, names: Iterable[str], archive: Path) -> None:
+    """Packs these files and folders. The same content gives the same archive. Raises FileExistsError."""
+    packed = io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w", format=tarfile.USTAR_FORMAT) as tar:
+        for path in sorted({found for name in names for found in (folder / name, *(folder / name).rglob("*"))}):
+            entry = tarfile.TarInfo(str(path.relative_to(folder)))
+            if path.is_dir():
+                entry.type, entry.mode = tarfile.DIRTYPE, 0o700
+                tar.addfile(entry)
+            else:
+                content = path.read_bytes()
+                entry.size, entry.mode = len(content), 0o600
+                tar.addfile(entry, io.BytesIO(content))
+    with archive.open("xb") as file:
+        file.write(lzma.compress(packed.getvalue(), preset=9 | lzma.PRESET_EXTREME))
+
+
+def unpack(archive: Path, folder: Path) -> "StoredRegion":
+    with tarfile.open(archive) as tar:
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has none.
+        tar.extractall(folder)
+    return StoredRegion(folder)
+
+
+class StoredRegion:
+    """Nodes' folders in one folder, and the processes that run on them."""
+
+    def __init__(self, folder: Path, python: Path | str = sys.executable) -> None:
+        """`python` has the version of Keycluster that is to run."""
+        self.folder = folder
+        self._python = python
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._hsms: dict[str, subprocess.Popen[bytes]] = {}
+
+    @property
+    def names(self) -> list[str]:
+        """The nodes, sorted."""
+        return sorted(config.parent.name for config in self.folder.glob(f"*/{CONFIG}"))
+
+    @property
+    def hsm_configs(self) -> list[Path]:
+        return sorted((self.folder / HSM).glob("*.toml"))
+
+    @property
+    def manifest(self) -> Manifest:
+        return msgspec.json.decode((self.folder / MANIFEST).read_bytes(), type=Manifest)
+
+    def aws_endpoint(self, name: str) -> str:
+        return f"http://{load_config(self.config(name)).aws.advertised}"
+
+    def config(self, name: str) -> Path:
+        return self.folder / name / CONFIG
+
+    def endpoints(self, at: str | None = None, access_key: StoredAccessKey | None = None) -> Endpoints:
+        """For a client of the whole region or of one node, with the first access key or a given one."""
+        found = read_endpoints(self.folder / ENDPOINTS)
+        credentials = found.credentials
+        if access_key is not None:
+            credentials = Credentials(access_key.access_key_id, access_key.secret)
+        nodes = tuple(node for node in found.nodes if at in (None, node.node))
+        return replace(found, nodes=nodes, credentials=credentials, ca_file=str(self.folder / CA_FILE))
+
+    def run(self, *words: str | Path, for_node: str | None = None) -> str:
+        """Runs Python to its end, mostly `-m keycluster …`. Returns what it prints."""
+        with self._given_to(for_node) as given:
+            done = subprocess.run(
+                [self._python, *words],
+                stdin=given,
+                capture_output=True,
+                text=True,
+                timeout=COMMAND_S_MAX,
+                check=False,
+                cwd=self.folder,  # Python imports from here first, so not from a checkout.
+            )
+        assert done.returncode == 0, done.stderr or done.stdout
+        return done.stdout
+
+    def start(self, *names: str, program: tuple[str | Path, ...] = KEYCLUSTER) -> None:
+        """Starts these nodes, or all. Returns before they serve."""
+        for name in names or self.names:
+            self._wait_for_ports(name)
+            command = ("node", "--config", self.config(name), "--parent", str(os.getpid()))
+            with (self.folder / name / LOG).open("ab") as log, self._given_to(name) as given:
+                self._processes[name] = subprocess.Popen(
+                    [self._python, *program, *command], stdin=given, stdout=log, stderr=log, cwd=self.folder
+                )
+
+    def start_hsm(self, config: Path) -> None:
+        """Returns once the HSM node listens."""
+        listen = load_hsm_config(config).link.listen
+        _wait_for_port(listen, config.stem)
+        command = (*KEYCLUSTER, "hsm", "node", "--config", config, "--parent", str(os.getpid()))
+        with config.with_suffix(".log").open("ab") as log:
+            process = self._hsms[config.stem] = subprocess.Popen(
+                [self._python, *command], stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self.folder
+            )
+        deadline = time.monotonic() + START_S_MAX
+        while not _is_listening(listen):
+            assert process.poll() is None, self.says()
+            assert time.monotonic() < deadline, self.says()
+            time.sleep(0.05)
+
+    async def serve(self) -> None:
+        """Returns once all started nodes serve, in the roles that they are to have."""
+        deadline = time.monotonic() + START_S_MAX
+        for name, process in self._processes.items():
+            role = load_config(self.config(name)).role
+            while not await self._serves(name, role):
+                if process.poll() is not None:
+                    raise AssertionError(f"{name} ended:\n{self.says()}")
+                if time.monotonic() > deadline:
+                    raise AssertionError(f"{name} doesn't serve:\n{self.says()}")
+                await trio.sleep(0.05)
+
+    async def _serves(self, name: str, role: str) -> bool:
+        try:
+            async with KeyClient(self.endpoints(name), timeout=1) as client:
+                status = await client.node_status()
+                return status.serving and status.role == role
+        except errors.KeyClientError:
+            return False
+
+    def stop(self) -> None:
+        """SIGTERM to all nodes, one after the other."""
+        for process in (*self._processes.values(), *self._hsms.values()):
+            process.send_signal(signal.SIGTERM)
+            assert process.wait(timeout=STOP_S_MAX) == 0, self.says()
+        self._processes.clear()
+        self._hsms.clear()
+
+    def end(self, *names: str) -> None:
+        """Ends these nodes' processes, or all, whatever they do."""
+        for name in names or (*self._processes, *self._hsms):
+            process = self._processes.pop(name, None) or self._hsms.pop(name)
+            process.kill()
+            process.wait()
+
+    def says(self) -> str:
+        """The end of each node's log, for a failed assertion."""
+        logs = sorted(self.folder.glob("*/*.log"))
+        return "\n".join(f"--- {log.relative_to(self.folder)}\n{log.read_text()[-3000:]}" for log in logs)
+
+    def _given_to(self, node: str | None) -> BinaryIO:
+        """The standard input of a node's process."""
+        passphrase = self.folder / (node or "") / PASSPHRASE
+        return (passphrase if passphrase.exists() else Path(os.devnull)).open("rb")
+
+    def _wait_for_ports(self, name: str) -> None:
+        config = load_config(self.config(name))
+        for listener in (config.peer, config.native, config.aws):
+            _wait_for_port(listener.listen, name)
+
+
+def _wait_for_port(address: str, name: str) -> None:
+    deadline = time.monotonic() + PORTS_FREE_S_MAX
+    while not _is_free(address):
+        if time.monotonic() > deadline:
+            raise AssertionError(
+                f"{address} is taken, and {name} can't move: end what listens there. "
+                "It may be the same test in another checkout."
+            )
+        time.sleep(0.2)
+
+
+def _is_listening(address: str) -> bool:
+    host, _, port = address.rpartition(":")
+    with socket.socket() as probe:
+        return probe.connect_ex((host, int(port))) == 0
+
+
+def _is_free(address: str) -> bool:
+    host, _, port = address.rpartition(":")
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((host, int(port)))
+        except OSError:
+            return False
+    return True

@@ -1,0 +1,34 @@
+"""Rules for imports that the contracts in `pyproject.toml` can't express."""
+
+import ast
+from itertools import permutations
+
+import grimp
+import pytest
+
+from keycluster.cli.main import GROUPS
+from tests.support.paths import TESTS
+
+
+@pytest.fixture(scope="module")
+def graph():
+    """Includes imports inside functions and under `TYPE_CHECKING`."""
+    return grimp.build_graph("keycluster", cache_dir=None)
+
+
+def test_no_command_imports_another_command(graph):
+    commands = [module.__name__ for _, modules in GROUPS for module in modules]
+    assert len(commands) > 10
+    assert [pair for pair in permutations(commands, 2) if graph.chain_exists(*pair)] == []
+
+
+def test_no_test_is_imported():
+    found = []
+    for path in TESTS.rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                for alias in node.names:
+                    parts = f"{getattr(node, 'module', None) or ''}.{alias.name}".strip(".").split(".")
+                    if parts[0] == "tests" and any(part.startswith("test_") or part == "conftest" for part in parts):
+                        found.append(f"{path.relative_to(TESTS)}:{node.lineno}")
+    assert found == []
