@@ -1,6 +1,7 @@
 """The system calls of the client and of the CLI's client commands that differ between Linux, macOS and Windows.
 
-Each function checks whether Python has the call, not which system it runs on. tests/other_systems.py relies on that.
+Each function checks whether Python has the call, not which system it runs on. tests/support/other_systems.py relies on
+that.
 """
 
 import errno

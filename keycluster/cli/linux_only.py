@@ -3,7 +3,7 @@
 import argparse
 from typing import Final
 
-from keycluster.cli.output import CommandFailed
+from keycluster.cli.common.output import CommandFailed
 from keycluster.client import system
 
 SERVER_COMMANDS: Final = (

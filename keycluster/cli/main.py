@@ -16,11 +16,12 @@ from typing import Any, Final, NoReturn
 from keycluster.cli import completion_command
 from keycluster.cli.access import account_commands, grant_commands, iam_commands, service_commands
 from keycluster.cli.audit import audit_commands, usage_command
-from keycluster.cli.backup import backup_commands
+from keycluster.cli.backup import backup_commands, confirm_restore
 from keycluster.cli.common.output import CommandFailed, Output, reason
 from keycluster.cli.dev import dev_command
 from keycluster.cli.hsm import hsm_commands, key_store_commands
 from keycluster.cli.keys import data_commands, key_commands, signature_commands
+from keycluster.cli.linux_only import check_system, mark_server_commands
 from keycluster.cli.region import (
     admin_commands,
     config_commands,
@@ -29,8 +30,7 @@ from keycluster.cli.region import (
     rotation_commands,
     seal_command,
 )
-from keycluster.cli.linux_only import check_system, mark_server_commands
-from keycluster.cli.output import bench_command, simulate_command, torture_command
+from keycluster.cli.testing import bench_command, simulate_command, torture_command
 
 DESCRIPTION: Final = "A key management service on machines you own. To try it: `keycluster dev --dir DIR`."
 EPILOG: Final = (
@@ -49,7 +49,7 @@ GROUPS: Final = (
             endpoints_command,
         ),
     ),
-    ("backups", (backup_commands,)),
+    ("backups", (backup_commands, confirm_restore)),
     ("keys and data", (key_commands, data_commands, signature_commands)),
     ("who may do what", (account_commands, iam_commands, grant_commands, service_commands)),
     ("dedicated HSMs", (hsm_commands, key_store_commands)),

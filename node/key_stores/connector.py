@@ -173,8 +173,8 @@ class KeyStoreConnector:
         await self._propose(EndConnecting(store_id, number, error))
 
     def _current(self, store_id: str, number: int) -> KeyStoreRecord:
-        """Returns the store's current record. Raises `AttemptSuperseded` if this node may no longer contact its HSMs in this
-        attempt."""
+        """Returns the store's current record. Raises `AttemptSuperseded` if this node may no longer contact its HSMs in
+        this attempt."""
         store = load_key_store(self._consensus.view, store_id)
         if store is None or store.state is not ConnectionState.CONNECTING or store.attempt != number:
             raise AttemptSuperseded("the attempt is over")
@@ -195,7 +195,8 @@ class KeyStoreConnector:
             raise NoAccess(str(unknown)) from None
 
     async def _propose(self, body: CommandBody) -> None:
-        """Proposes a command. Raises `AttemptSuperseded` if it fails or times out; the current leader then retries the attempt."""
+        """Proposes a command. Raises `AttemptSuperseded` if it fails or times out; the current leader then retries the
+        attempt."""
         with trio.move_on_after(PROPOSAL_S):
             try:
                 refusal = (await self._consensus.propose(encode_command(body, self._caller))).error()

@@ -4,7 +4,7 @@ import anyio
 import pytest
 
 from keycluster import DataKeyCacheLimits, KeyClient, errors
-from tests.client.loops import run_on
+from tests.support.client.loops import run_on
 
 
 def test_one_task_opens_and_another_closes(run, region_of):

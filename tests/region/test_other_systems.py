@@ -8,8 +8,8 @@ import time
 import pytest
 
 from keycluster.cli.linux_only import SERVER_COMMANDS
-from tests.other_systems import PLATFORMS, command
-from tests.region.dev_region import dev_region
+from tests.support.other_systems import PLATFORMS, command
+from tests.support.region.dev_region import dev_region
 
 RUN_LINES = """
 import contextlib, io, json, shlex, sys

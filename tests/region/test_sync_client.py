@@ -15,7 +15,7 @@ from dataclasses import replace
 import pytest
 
 from keycluster import Credentials, KeyClient, SyncKeyClient, errors, read_endpoints
-from tests.region.dev_region import dev_region
+from tests.support.region.dev_region import dev_region
 
 FORKING = """
 import gc, os, sys, threading

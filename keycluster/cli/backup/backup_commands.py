@@ -3,28 +3,21 @@
 import argparse
 import hashlib
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from keycluster.cli.common.arguments import moment_of
 from keycluster.cli.common.connection import endpoints_file, read_region, region_command, with_client
 from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, config_and_environment, hardened
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
-from keycluster.cli.common.progress import file_progress
 from keycluster.cli.common.recovery_shares import add_asking_options, add_share_options
-from keycluster.cli.common.trail_files import MISTAKEN, listing, open_sources, parse_place, readings, word
+from keycluster.cli.common.trail_files import parse_place
 
 if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
-
     from keycluster import KeyClient
-    from keycluster.cli.backup.replay_report import Review
     from keycluster.cluster.environment import Bucket, Environment
-    from keycluster.cluster.wire.admin import DescribeRestoreResponse
-    from keycluster.node.audit_tools.replay.plan import Task
     from keycluster.node.backup.file import BackupFile
     from keycluster.node.backup.format import BackupHead, OpenedBackup
     from keycluster.node.config import NodeConfig
@@ -124,7 +117,6 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         action="store_true",
         help="the region may have one already; backups made until now need the old one's shares",
     )
-    _add_confirm_restore(commands)
 
 
 # Making and checking backups.

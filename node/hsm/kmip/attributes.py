@@ -103,9 +103,7 @@ RULES: Final[dict[str, Rule]] = {
     Name.CERTIFICATE_SUBJECT: Rule(Kind.STRUCTURE, ClientPermission.GIVES),
     Name.CERTIFICATE_ISSUER: Rule(Kind.STRUCTURE, ClientPermission.GIVES),
     "Cryptographic Domain Parameters": Rule(Kind.STRUCTURE, ClientPermission.GIVES),
-    "Operation Policy Name": Rule(
-        Kind.TEXT, ClientPermission.CHANGES
-    ),  # VAST and Synology set it. It has no effect.
+    "Operation Policy Name": Rule(Kind.TEXT, ClientPermission.CHANGES),  # VAST and Synology set it. It has no effect.
     Name.USAGE_MASK: Rule(Kind.INTEGER, ClientPermission.GIVES),
     Name.STATE: Rule(Kind.ENUMERATION, ClientPermission.READS),
     Name.INITIAL_DATE: Rule(Kind.DATE, ClientPermission.READS),

@@ -1,7 +1,7 @@
 """Runs Python on Linux without the names that macOS or Windows lack, according to Python's documentation.
 
-`python tests/other_systems.py SYSTEM CODE [ARGUMENT...]`. This finds calls that don't exist there. It can't find calls
-that behave differently there.
+`python tests/support/other_systems.py SYSTEM CODE [ARGUMENT...]`. This finds calls that don't exist there. It can't
+find calls that behave differently there.
 """
 
 import importlib

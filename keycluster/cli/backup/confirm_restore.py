@@ -1,0 +1,265 @@
+"""`keycluster confirm-restore`: repeats the revocations that a backup lacks, and ends the hold on a restored region."""
+
+import argparse
+import sys
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from keycluster.cli.common.arguments import moment_of
+from keycluster.cli.common.connection import region_command, with_client
+from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.cli.common.progress import file_progress
+from keycluster.cli.common.trail_files import MISTAKEN, listing, open_sources, parse_place, readings, word
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
+
+    from keycluster import KeyClient
+    from keycluster.cli.backup.replay_report import Review
+    from keycluster.cluster.wire.admin import DescribeRestoreResponse
+    from keycluster.node.audit_tools.replay.plan import Task
+
+CALLS_IN_FLIGHT: Final = 16
+KEY_BYTES_MAX: Final = 65_536
+CONFIRMED: Final = "noted: access keys from before the restore work again; deletions go on in 24 hours"
+
+DESCRIPTION: Final = (
+    "A backup lacks every later revocation, so a restored region refuses older access keys until this command confirms "
+    "the restore. With --trail it lists the writes since the backup, and changes nothing. With --trail and --replay it "
+    "repeats their revocations and then confirms, unless something is left for you to judge (exit status 1). Without "
+    "--trail it just confirms. See docs/restore-replay.md."
+)
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    """Adds the command."""
+    help_text = "repeat the revocations made since the backup, and let older access keys work again"
+    parser = region_command(commands, "confirm-restore", help_text, _run, description=DESCRIPTION)
+    parser.add_argument(
+        "--trail",
+        action="extend",
+        nargs="+",
+        type=parse_place,
+        metavar="PLACE",
+        help="the old region's audit trail: the directories of all its nodes, or s3://BUCKET[/PREFIX]",
+    )
+    parser.add_argument("--replay", action="store_true", help="repeat the revocations, after asking")
+    parser.add_argument("--yes", action="store_true", help="with --replay: don't ask")
+    parser.add_argument(
+        "--ignore",
+        action="extend",
+        nargs="+",
+        type=word,
+        default=[],
+        metavar="EVENT",
+        help="treat these writes as if they had not been made, such as an attacker's",
+    )
+    parser.add_argument(
+        "--accept-unsigned", action="store_true", help="you have judged the unsigned records: use them like signed ones"
+    )
+    older = parser.add_argument_group("for a backup made by release 0.2.0")
+    older.add_argument("--since", type=moment_of, metavar="TIME", help="the backup's time, as `restore` printed it")
+    older.add_argument(
+        "--public-key", type=Path, metavar="FILE", help="the key that signed the trail (PEM), if the backup lacks it"
+    )
+
+
+def _run(options: argparse.Namespace, output: Output) -> int:
+    if options.trail is not None:
+        return _review_and_replay(options, output)
+    for name in ("replay", "ignore", "accept_unsigned", "since", "public_key"):
+        if getattr(options, name):
+            raise CommandFailed(f"--{name.replace('_', '-')} needs --trail", status=MISTAKEN)
+    _confirm(options)
+    output.result({}, lines=[CONFIRMED])
+    print(
+        "keycluster: warning: the audit trail was not checked. Access that was revoked after the backup works again, "
+        "unless you have revoked it again. `keycluster audit query PLACE --writes --from TIME` lists the writes",
+        file=sys.stderr,
+    )
+    return 0
+
+
+def _confirm(options: argparse.Namespace) -> None:
+    with_client(options, lambda client: client.confirm_restore(timeout=options.timeout))
+
+
+def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
+    from keycluster.node.audit_tools.replay.plan import Status
+
+    if options.replay and output.json and not options.yes:
+        raise CommandFailed("--replay with --json needs --yes", status=MISTAKEN)
+    review = _review(options)
+    _send(options, review.tasks(Status.TO_REPLAY, Status.UNSIGNED), dry_run=True)
+    if not output.json:
+        review.print(output)
+    if not options.replay:
+        output.result(review.as_json(is_confirmed=False), lines=["nothing was changed: add --replay to go on"])
+        return 0
+    tasks = review.tasks(Status.TO_REPLAY)
+    if not options.yes:
+        _ask(len(tasks), will_confirm=not review.obstacles())
+    for phase in sorted({task.phase for task in tasks}):
+        _send(options, [task for task in tasks if task.phase == phase], dry_run=False)
+    obstacles = review.obstacles()
+    if not obstacles:
+        _confirm(options)
+    lines = [*review.outcome(tasks), *([] if obstacles else [CONFIRMED])]
+    output.result(review.as_json(is_confirmed=not obstacles), lines=lines)
+    if obstacles:
+        raise CommandFailed(
+            f"the restore is not confirmed: {'; '.join(obstacles)}",
+            hint="run this again with --accept-unsigned or --ignore EVENT, or repeat those revocations yourself and "
+            "then run `keycluster confirm-restore` without --trail",
+        )
+    return 0
+
+
+def _review(options: argparse.Namespace) -> "Review":
+    """Reads the writes since the backup, and plans the replay."""
+    from keycluster.cli.backup.replay_report import Review
+    from keycluster.node.audit_tools.checking.coverage import check_coverage
+    from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files
+    from keycluster.node.audit_tools.replay.plan import MARGIN, plan_replay
+    from keycluster.node.audit_tools.replay.writes import read_writes
+
+    restore = with_client(options, lambda client: client.describe_restore(timeout=options.timeout))
+    backup_time, restore_time = _times(restore, options.since)
+    keys, since = _public_keys(options, restore), backup_time - MARGIN
+    with open_sources(options.trail) as sources:
+        with listing() as listed:
+            files = list_files(sources, period=Period(since, ALWAYS.end), listed=listed)
+            files = [file for file in files if f"/{restore.region}/" in file.name]
+        with file_progress("verifying", None, prints=False) as show:
+            coverage = check_coverage(
+                sources,
+                region=restore.region,
+                keys=keys,
+                since=since,
+                until=restore_time,
+                progress=lambda done, _total: show(done),
+            )
+        with readings(len(files)) as reading:
+            writes = plan_replay(
+                read_writes(files, coverage, since=since, reporter=reading),
+                backup_time=backup_time,
+                restore_time=restore_time,
+                ignored=set(options.ignore),
+                accepts_unsigned=options.accept_unsigned,
+            )
+    unknown = set(options.ignore) - {write.record.event.event_id for write in writes}
+    if unknown:
+        raise CommandFailed(f"--ignore: no write since the backup has the event id {min(unknown)}", status=MISTAKEN)
+    damage = (str(finding) for finding in coverage.findings if finding.is_damage)
+    problems = [*damage, *(f"{place}: {why}" for place, why in reading.unreadable.items())]
+    if not any(write.first.time < restore_time for write in writes):
+        problems.append(f"the trail has no write of region {restore.region} since the backup, not even the backup")
+    warnings = [str(finding) for finding in coverage.findings if not finding.is_damage]
+    return Review(writes, backup_time, coverage.gaps, problems, warnings)
+
+
+def _times(restore: "DescribeRestoreResponse", since: datetime | None) -> tuple[datetime, datetime]:
+    """The times of the backup and of the restore."""
+    if restore.restore_time is None:
+        raise CommandFailed(f"region {restore.region} has no restore that waits for a confirmation")
+    restore_time = datetime.fromtimestamp(restore.restore_time, UTC)
+    if restore.backup_time is not None:
+        if since is not None:
+            raise CommandFailed("--since isn't needed: the region knows the time of its backup", status=MISTAKEN)
+        return datetime.fromtimestamp(restore.backup_time, UTC), restore_time
+    if since is None or not datetime.fromtimestamp(0, UTC) < since < restore_time:
+        raise CommandFailed(
+            "the region doesn't know the time of its backup: give --since TIME, which is before the restore",
+            hint="`keycluster backup verify FILE` prints that time; write it as in 2026-12-20T04:00",
+            status=MISTAKEN,
+        )
+    return since, restore_time
+
+
+def _public_keys(options: argparse.Namespace, restore: "DescribeRestoreResponse") -> "dict[str, RSAPublicKey]":
+    """Never the key that the trail brings along: whoever can write to the store could sign records with their own."""
+    from keycluster.cli.common.text_files import read_text_file
+    from keycluster.node.audit.digests.signing_key import to_pem
+    from keycluster.node.audit_tools.checking.digest_files import InvalidPublicKey, load_public_keys
+
+    contents = [] if restore.public_key is None else [to_pem(restore.public_key)]
+    if options.public_key is not None:
+        contents.append(read_text_file(options.public_key, "a public key", bytes_max=KEY_BYTES_MAX).encode())
+    try:
+        return load_public_keys(contents)
+    except InvalidPublicKey as error:
+        raise CommandFailed(f"{options.public_key}: {error}", status=MISTAKEN) from None
+
+
+def _ask(count: int, *, will_confirm: bool) -> None:
+    """Raises CommandFailed unless the operator agrees."""
+    then = " and confirm the restore" if will_confirm else ""
+    sys.stdout.flush()
+    print(f"replay {count:,} revocations{then}? [y/N] ", end="", file=sys.stderr, flush=True)
+    answer = b"" if sys.stdin is None else sys.stdin.buffer.readline(100)
+    if answer.strip().lower() not in (b"y", b"yes"):
+        raise CommandFailed("nothing was changed", hint=None if answer else "--yes replays without asking")
+
+
+def _send(options: argparse.Namespace, tasks: "Sequence[Task]", *, dry_run: bool) -> None:
+    """Sends the tasks to the region, and updates their status."""
+    import trio
+
+    from keycluster import errors
+
+    async def send_all(client: "KeyClient") -> None:
+        waiting, failures = iter(enumerate(tasks)), list[Exception]()
+
+        async def work() -> None:
+            try:
+                for done, task in waiting:
+                    show(done)
+                    await _send_one(client, task, dry_run=dry_run, seconds_max=options.timeout)
+            except (errors.KmsError, errors.KeyClientError, OSError) as failure:  # Raised below, without a group.
+                failures.append(failure)
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(CALLS_IN_FLIGHT):
+                nursery.start_soon(work)
+        if failures:
+            raise failures[0]
+
+    if tasks:
+        with file_progress("comparing" if dry_run else "replaying", len(tasks), prints=False) as show:
+            with_client(options, send_all)
+
+
+async def _send_one(client: "KeyClient", task: "Task", *, dry_run: bool, seconds_max: float) -> None:
+    from keycluster import errors
+    from keycluster.node.audit_tools.replay.plan import Status
+
+    step = task.step
+    try:
+        response = await client.replay_revocation(
+            kind=step.kind.value,
+            account=step.account or None,
+            target=step.target or None,
+            name=step.name or None,
+            value=step.value,
+            time=step.time,
+            event_id=task.event_id,
+            dry_run=dry_run or None,
+            timeout=seconds_max,
+        )
+    except (
+        errors.ValidationException,
+        errors.LimitExceededException,
+        errors.MalformedPolicyDocumentException,
+        errors.InvalidAliasNameException,
+        errors.InvalidGrantIdException,
+        errors.TagException,
+    ) as refusal:  # About this one revocation. Any other error would stop the rest too.
+        task.status, task.note = Status.FAILED, refusal.message or refusal.code
+        return
+    if not response.changed and not task.contradicts:
+        task.status = Status.NOTHING_TO_REVOKE
+    elif not dry_run:
+        task.status = Status.REPLAYED
