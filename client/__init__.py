@@ -1,16 +1,19 @@
-"""What an application imports: a client of a region, on trio and asyncio.
+"""The Python client: `KeyClient` for trio and asyncio, and the blocking `SyncKeyClient`.
 
-key_client.py   KeyClient: opens and closes, calls and envelope encryption
-operations.py   one typed method per operation, generated
-region.py       which node gets a call, retries, connecting
-nodes.py        what the client knows of each node
-connection.py   one pipelined connection: shared frames, replies by number, deadlines, silent nodes
-login.py        the log-in, by which client and node prove who they are
-environment.py  the interface to the outside: connections, randomness and the machine's clock
-transport.py    TLS 1.3 over anyio's sockets
-envelope/       data of any size, in the AWS Encryption SDK's message format
-endpoints.py    where a region is; the file that `keycluster dev` writes
-errors.py       all that can be raised
-
-Each module imports only modules below it, and of the rest of Keycluster only cluster/wire and cluster/types.
+sync_client.py      SyncKeyClient
+sync_operations.py  its methods, generated from the async ones
+blocking.py         its background thread, and fork handling
+key_client.py       KeyClient: opening, closing and envelope encryption
+operations.py       one typed method per operation, generated; likewise iam.py and sts.py
+region.py           routing, retries, failover and node discovery
+nodes.py            each node's address and health
+connection.py       one pipelined connection: batching, deadlines and liveness checks
+login.py            mutual authentication of client and node
+envelope/           data of any size, in the AWS Encryption SDK's message format
+environment.py      the replaceable interface to the network, randomness and the clock
+transport.py        TLS 1.3 over anyio's sockets
+runtime.py          direct access to trio and asyncio, and background tasks
+endpoints.py        a region's addresses and credentials, and the endpoints file
+errors.py           all exceptions
+system.py           system calls that differ between Linux, macOS and Windows
 """

@@ -1,4 +1,4 @@
-"""The base of the generated methods in operations.py: an operation's name, response and kind, and how it is called."""
+"""Base classes and helpers for the generated methods in operations.py, iam.py and sts.py."""
 
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
@@ -14,33 +14,33 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Operation(Generic[R]):
-    """One operation as the client calls it."""
+    """An operation's name, its response decoder, and whether it is a write."""
 
     name: str
     decoder: msgspec.msgpack.Decoder[R]
     is_change: bool
-    """Whether requests carry a request id, by which the region makes a change once however often it is sent."""
+    """Whether this is a write. Writes carry a request id, which makes retries idempotent."""
 
 
 def reading(name: str, response: type[R]) -> Operation[R]:
-    """An operation that changes nothing in the region."""
+    """Declares an operation that doesn't modify the region's state."""
     return Operation(name, msgspec.msgpack.Decoder(response), is_change=False)
 
 
 def changing(name: str, response: type[R]) -> Operation[R]:
-    """An operation that changes what the region agrees on."""
+    """Declares a write operation."""
     return Operation(name, msgspec.msgpack.Decoder(response), is_change=True)
 
 
 class Calls:
-    """The base of all operations' methods. A subclass decides which node gets a call."""
+    """The base class of the generated methods. A subclass routes each call to a node."""
 
     def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         raise NotImplementedError
 
 
 class ServiceCalls(Calls):
-    """The operations of another service than KMS. Its calls go the way of the client's own."""
+    """The base class for IAM and STS operations, which are routed like the client's own calls."""
 
     def __init__(self, client: Calls) -> None:
         self._client = client
@@ -50,14 +50,14 @@ class ServiceCalls(Calls):
 
 
 def members(given: Sequence[T] | None) -> tuple[T, ...] | None:
-    """A list argument as requests have it. Raises TypeError for a string, which would pass for a list of letters."""
+    """Converts an optional list argument to a tuple. Raises TypeError for a string or bytes."""
     if given is None:
         return None
     return listed(given)
 
 
 def listed(given: Sequence[T]) -> tuple[T, ...]:
-    """Like `members`, for required arguments."""
+    """Converts a required list argument to a tuple. Raises TypeError for a string or bytes."""
     if isinstance(given, str | bytes):
         raise TypeError(f"a list is needed, not {given!r}")
     return tuple(given)

@@ -1,14 +1,14 @@
-"""One logged-in, pipelined connection to a node.
+"""An authenticated, pipelined connection to one node.
 
-Callers put their calls into a queue and wait. One task packs queued calls into shared frames, one hands out the replies
-by number, and one watches deadlines and silence. There is no lock and no task per call: 64 callers that wake together
-make one frame.
+Callers add their calls to a queue and wait. One task batches queued calls into frames, one matches responses to calls
+by number, and one checks deadlines and liveness. There is no lock and no task per call: 64 concurrent callers produce
+one frame.
 
-- A call ends exactly once: with its reply, at its deadline, or when the connection is lost.
-- A call that its caller gave up keeps its number and its place among the calls in flight until its reply comes or the
-  connection ends, because the node still works on it.
-- A node that is silent while calls wait is asked for a sign of life. If none comes, the connection counts as lost. So
-  a stopped process or a dropped route costs a second and a half, not a whole deadline.
+- A call completes exactly once: with its response, at its deadline, or when the connection is lost.
+- An abandoned call keeps its number and counts as in flight until its response arrives or the connection closes,
+  because the node is still working on it.
+- If a node is silent while calls are waiting, the client pings it, and drops the connection if there is no response. So
+  a stopped process or a dropped route costs 1.5 seconds, not a whole timeout.
 """
 
 import contextlib
@@ -40,16 +40,16 @@ from keycluster.cluster.wire.frames import (
 _LOST_UNANSWERED = Mark("a connection is lost before the answer to a call", within=("region",))
 
 REQUEST_OVERHEAD_BYTES = 128  # Number, operation, deadline and request id, and the frame's own few bytes.
-WATCH_SECONDS = 0.5  # How long a node may be silent before it is asked for a sign of life.
-SILENCE_SECONDS_MAX = 1.0  # How long that sign may take. A shorter limit would take a garbage collection for a death.
-SECOND_LOOK_SECONDS = 0.05  # Enough for the reader to take in what arrived while the event loop was blocked.
-SIGN_OF_LIFE = "NodeStatus"  # Every node answers it at once. Any answer will do, a refusal too.
+WATCH_SECONDS = 0.5  # A node that is silent for this long is pinged.
+SILENCE_SECONDS_MAX = 1.0  # Ping timeout. With less, a garbage collection pause would look like a crash.
+SECOND_LOOK_SECONDS = 0.05  # Lets the reader process data that arrived while the event loop was blocked.
+SIGN_OF_LIFE = "NodeStatus"  # The ping. Every node responds immediately, and an error response counts too.
 _NUMBER_MAX = 2**32 - 1
 _EMPTY = Raw(b"\x80")  # An empty map.
 
 
 class ConnectionLost(Exception):
-    """The connection ended before the reply. If `was_sent`, the request may have been carried out."""
+    """The connection closed before the response arrived. If `was_sent`, the request may have been executed."""
 
     def __init__(self, reason: str, *, was_sent: bool) -> None:
         super().__init__(reason)
@@ -77,18 +77,18 @@ class _Call:
 
 
 class Connection:
-    """`run` does the work until the connection ends. Meanwhile any number of tasks may call `ask`."""
+    """Multiplexes calls over one stream. While `run` is running, any number of tasks may call `ask`."""
 
     def __init__(self, stream: Stream, welcome: Welcome, runtime: Runtime, *, in_flight_max: int) -> None:
         self.request_bytes_max = min(welcome.frame_bytes_max, FRAME_BYTES_MAX) - REQUEST_OVERHEAD_BYTES
         self.ended_while_idle = False
-        """Whether the node closed the connection while no call waited: that is no sign of trouble."""
+        """Whether the node closed the connection while no call was waiting, which is not a failure."""
         self._in_flight_max = max(1, min(in_flight_max, welcome.requests_in_flight_max))
         self._stream = stream
         self._now = runtime.now
         self._new_event = runtime.new_event
         self._queue: deque[_Call] = deque()
-        self._in_flight: dict[int, _Call | None] = {}  # None: the caller has given up, but the reply is still to come.
+        self._in_flight: dict[int, _Call | None] = {}  # None: abandoned, but its response is still due.
         self._last_number = 0
         self._wake = runtime.new_event()
         self._writer_waits = False  # Whether `_write` waits for `_wake`.
@@ -96,25 +96,25 @@ class Connection:
         self._watch_scope = anyio.CancelScope()
         self._heard_at = runtime.now()
         self._sign_asked_at: float | None = None
-        self._suspected_at = math.inf  # When the sign of life was first found overdue.
+        self._suspected_at = math.inf  # When the ping was first found overdue.
         self.is_open = True
         self._lost = ""  # Why the connection ended.
         self._scope = anyio.CancelScope()
 
     @property
     def in_flight(self) -> int:
-        """Requests without a reply, including those that their callers have given up."""
+        """The number of requests without a response, including abandoned ones."""
         return len(self._in_flight)
 
     @property
     def queued(self) -> int:
-        """Calls that wait to be sent."""
+        """The number of calls waiting to be sent."""
         return len(self._queue)
 
     async def ask(self, operation: str, body: Raw, *, request_id: bytes | None, deadline: float) -> Reply[Raw]:
-        """Sends one call and returns its reply. `deadline` is a time on the event loop's clock.
+        """Sends one request and returns its response. `deadline` is a time on the event loop's clock.
 
-        Raises `ConnectionLost` or `DeadlineExceeded`. May be cancelled: a reply that comes later is dropped.
+        Raises `ConnectionLost` or `DeadlineExceeded`. If the caller is cancelled, a late response is discarded.
         """
         if not self.is_open:
             raise ConnectionLost(self._lost, was_sent=False)
@@ -134,7 +134,7 @@ class Connection:
         return call.reply
 
     async def run(self) -> None:
-        """Runs until the connection ends by itself, by `close` or by cancellation. Then ends all calls and closes the
+        """Runs until the connection breaks, is closed or is cancelled. Then fails pending calls and closes the
         stream."""
         try:
             with self._scope:
@@ -154,7 +154,7 @@ class Connection:
             await self._stream.aclose()
 
     def close(self) -> None:
-        """Makes `run` end."""
+        """Makes `run` return."""
         self._lose("the client closed the connection")
 
     def _lose(self, reason: str) -> None:
@@ -185,7 +185,7 @@ class Connection:
             self._lose(str(error))
 
     def _next_batch(self) -> list[Request[Raw]]:
-        """The requests for the next frame, bounded in number, in bytes, and by the calls that may be in flight."""
+        """Takes the next frame's requests from the queue, within the limits on count, bytes and requests in flight."""
         requests: list[Request[Raw]] = []
         queue, in_flight, now = self._queue, self._in_flight, self._now()
         bytes_left = self.request_bytes_max + REQUEST_OVERHEAD_BYTES
@@ -199,7 +199,7 @@ class Connection:
             if bytes_left < 0:
                 break
             queue.popleft()
-            if call.deadline <= now:  # This process was stopped meanwhile. A change sent late could undo a newer one.
+            if call.deadline <= now:  # This process was suspended. A late write could undo a newer one.
                 call.fail(DeadlineExceeded(f"{call.operation} could not be sent within its time"))
                 continue
             call.number = number = self._next_number()
@@ -253,10 +253,10 @@ class Connection:
             elif reply.id == 0:
                 self._lose(f"the node closes the connection: {decode_failure(reply.body).message}")
 
-    # Time.
+    # Deadlines and liveness.
 
     def _watch_until(self, deadline: float) -> None:
-        """Lets `_watch` look at this deadline, or sooner, to see whether the node is silent."""
+        """Schedules `_watch` for this deadline, or earlier if the liveness check is due first."""
         self._watch_at = min(deadline, self._now() + WATCH_SECONDS)
         self._watch_scope.deadline = self._watch_at
 
@@ -276,10 +276,10 @@ class Connection:
                 self._watch_at = min(next_deadline, now + self._check_silence(now))
 
     def _check_silence(self, now: float) -> float:
-        """Asks a silent node for a sign of life, or gives it up. Returns in how many seconds to look again.
+        """Pings a silent node, or drops its connection. Returns the seconds until the next check.
 
-        An application may block the event loop for longer than the sign may take. Then this runs before the reader,
-        while the node's answer waits in the socket. So an overdue sign is only a suspicion until a second look.
+        An application may block the event loop for longer than the ping timeout. This check then runs before the
+        reader, while the response is already in the socket. So an overdue ping is checked a second time.
         """
         if self._sign_asked_at is None:
             if now - self._heard_at >= WATCH_SECONDS:
@@ -293,8 +293,7 @@ class Connection:
         return WATCH_SECONDS
 
     def _ask_for_sign(self) -> None:
-        """Sends the question past the queue, even if that is one request more than may be in flight: the node's refusal
-        would be a sign of life too."""
+        """Sends a ping, bypassing the queue and the in-flight limit: an error response proves liveness too."""
         number = self._next_number()
         self._in_flight[number] = None
         try:

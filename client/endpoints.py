@@ -1,4 +1,4 @@
-"""A region's addresses and credentials, which a client needs, and the file with them that `dev` and `init` write."""
+"""A region's addresses and credentials, and the endpoints file in which `dev` and `init` store them."""
 
 import os
 from collections.abc import Mapping
@@ -16,7 +16,7 @@ FILE_NAME = "endpoints.json"
 
 @dataclass(frozen=True, slots=True)
 class NodeAddress:
-    """Where one node serves the native API."""
+    """The address of a node's native API."""
 
     node: NodeId
     az: str
@@ -26,7 +26,7 @@ class NodeAddress:
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """An access key. The secret never leaves the process: the log-in only proves that the client has it."""
+    """An access key. The secret never leaves the process: the login only proves that the client knows it."""
 
     access_key_id: str
     secret_access_key: str
@@ -37,13 +37,13 @@ class Credentials:
 
 @dataclass(frozen=True, slots=True)
 class Endpoints:
-    """One region's addresses, with the credentials for it."""
+    """The node addresses, credentials and CA certificate for one region."""
 
     region: str
     nodes: tuple[NodeAddress, ...]
     credentials: Credentials
     ca_file: str
-    """The certificate of the region's client CA, PEM."""
+    """The path of the region's client CA certificate (PEM)."""
 
 
 class _Node(msgspec.Struct):
@@ -70,11 +70,11 @@ _FILES: Final = msgspec.json.Decoder(_File)
 
 
 def read_endpoints(path: str | os.PathLike[str], region: str | None = None) -> Endpoints:
-    """Reads an endpoints file, or `endpoints.json` in a folder. Without `region`, takes the first one in the file.
+    """Reads an endpoints file, or `endpoints.json` in a directory. `region` defaults to the first one in the file.
 
-    A relative `ca_file` starts at the file's folder, so that both can be copied to another machine, or, if nothing is
-    there, at the current folder. Raises OSError if the file can't be read, ValueError if it isn't an endpoints file or
-    lacks the region.
+    A relative `ca_file` is resolved against the file's directory, so that both can be copied to another machine, and
+    failing that against the working directory. Raises OSError if the file can't be read, and ValueError if it isn't an
+    endpoints file or doesn't contain the region.
     """
     file, content = _read(path)
     try:
@@ -88,12 +88,12 @@ def read_endpoints(path: str | os.PathLike[str], region: str | None = None) -> E
 
 
 def read_region_names(path: str | os.PathLike[str]) -> tuple[str, ...]:
-    """The names of the regions in an endpoints file, in its order. Raises as `read_endpoints` does."""
+    """Returns the region names in an endpoints file, in order. Raises the errors of `read_endpoints`."""
     return tuple(_read(path)[1].regions)
 
 
 def read_json(path: str | os.PathLike[str]) -> dict[str, Any]:
-    """All that is in an endpoints file. Raises as `read_endpoints` does."""
+    """Returns the complete content of an endpoints file. Raises the errors of `read_endpoints`."""
     file, _ = _read(path)
     return dict(msgspec.json.decode(read_text(file.read_bytes()).encode()))
 

@@ -1,7 +1,7 @@
-"""The client's interface to the outside: connections, randomness and the machine's clock.
+"""The client's access to the network, randomness and the system clock.
 
-`KeyClient` uses the real ones (`REAL`) unless it is given others: simulations put in their network and a seed, tests
-whatever they need. Not meant for applications. Deadlines are on the event loop's clock, which isn't part of this.
+`KeyClient` uses `REAL` by default. Simulations and tests substitute their own; applications don't need to. Deadlines
+use the event loop's clock, which isn't part of this interface.
 """
 
 import os
@@ -19,7 +19,7 @@ from keycluster.cluster.wire.frames import REQUEST_ID_BYTES
 
 
 class Stream(Protocol):
-    """A connected, encrypted stream. One task receives and one writes. If it breaks, methods raise `StreamBroken`."""
+    """A connected, encrypted stream for one reader and one writer. If it breaks, methods raise `StreamBroken`."""
 
     @property
     def certificate(self) -> bytes:
@@ -36,11 +36,11 @@ class Stream(Protocol):
         ...
 
     async def flush(self) -> None:
-        """Sends what is buffered. If this is cancelled, the stream is of no more use."""
+        """Sends the buffered data. If this is cancelled, the stream is unusable."""
         ...
 
     async def receive(self) -> bytes:
-        """Waits for content and returns all that has arrived, or nothing at the end of the stream."""
+        """Waits for data and returns all that has arrived, or no bytes at the end of the stream."""
         ...
 
     async def aclose(self) -> None:
@@ -54,21 +54,21 @@ Connect = Callable[[str, int], Awaitable[Stream]]
 
 @dataclass(frozen=True, slots=True)
 class ClientEnvironment:
-    """All that a client gets from outside its own code."""
+    """The functions through which a client reaches the operating system."""
 
     connect_by: Callable[[str], Connect]
-    """Takes the path of the CA's certificate and returns how to connect to nodes with certificates of this CA.
-    Raises OSError or ssl.SSLError if the file can't be read."""
+    """Takes the path of a CA certificate, and returns a function that connects to nodes certified by that CA. Raises
+    OSError or ssl.SSLError if the file can't be read."""
     random_bytes: Callable[[int], bytes]
-    """Returns that many bytes, fit for nonces and message ids."""
+    """Returns the given number of cryptographically secure random bytes."""
     new_request_id: Callable[[], bytes]
-    """The id by which the region makes a change only once. Called once for each changing call, in the caller's task."""
+    """Returns the request id that makes a write idempotent. Called once per write, in the caller's task."""
     new_jitter: Callable[[], random.Random]
-    """A generator for pauses and the choice of nodes, for nothing secret."""
+    """Returns a generator for backoff and node selection. Not for secrets."""
     new_signing_key: Callable[[], ec.EllipticCurvePrivateKey]
-    """A key on P-384, for one signed message."""
+    """Generates a P-384 key for signing one message."""
     machine_seconds: Callable[[], float]
-    """A clock that goes on while the machine sleeps; the event loop's clock may stand still then."""
+    """Reads a clock that counts while the machine is suspended, which the event loop's clock may not."""
 
 
 def _connect_by(ca_file: str) -> Connect:

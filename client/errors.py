@@ -1,17 +1,18 @@
-"""What a call of the client can raise.
+"""The exceptions that the client raises.
 
-KeyclusterError              either of the two
-├── KmsError                 a node's refusal, by AWS's names (cluster/wire/errors.py): NotFoundException, …
-└── KeyClientError           what the client itself finds
-    ├── DeadlineExceeded     no answer in the caller's time (also a TimeoutError); a change may have been made
-    ├── NodesUnreachable     no node of the region could be reached in the caller's time (also a ConnectionError)
-    ├── RequestTooLarge      a request that no node takes (also a ValueError): nothing was sent
-    ├── NodeNotTrusted       no node could prove that it is the one we meant: no request was sent
-    ├── ClientClosed         the client was used outside its `async with`
-    └── EnvelopeError        a message that isn't one, isn't whole, or doesn't verify
+KeyclusterError
+├── KmsError                 an error response, with AWS's name (cluster/wire/errors.py): NotFoundException, …
+└── KeyClientError           an error detected by the client
+    ├── DeadlineExceeded     no response within the timeout (also a TimeoutError); a write may have taken effect
+    ├── NodesUnreachable     no node was reachable within the timeout (also a ConnectionError)
+    ├── RequestTooLarge      the request exceeds the frame size (also a ValueError); nothing was sent
+    ├── NodeNotTrusted       no node passed authentication; nothing was sent
+    ├── ClientClosed         the client isn't open
+    ├── WrongEventLoop       the client is open on another event loop (also a RuntimeError)
+    └── EnvelopeError        an encrypted message is malformed, truncated or fails verification
 
-A deadline never hides a refusal: if it ends a series of retries, the last refusal is raised. The exception is a change
-that may have been made: then `DeadlineExceeded` is raised, with the last refusal as its cause.
+If retries run into the deadline, the last error response is raised. The exception is a write that may have taken
+effect: it raises `DeadlineExceeded`, with the last error response as its cause.
 """
 
 from keycluster.cluster.wire.errors import (
@@ -75,30 +76,30 @@ from keycluster.cluster.wire.errors import (
 
 
 class KeyClientError(KeyclusterError):
-    """An error that the client itself found. A node's refusals are `KmsError`."""
+    """An error detected by the client. An error response from a node is a `KmsError` instead."""
 
 
 class DeadlineExceeded(KeyClientError, TimeoutError):
-    """No answer came within the caller's time. A change may have been made, or may be made yet.
+    """No response arrived within the timeout. A write may have taken effect, or still may.
 
-    A change called again gets a new request id, so it counts as a second change: look before you repeat.
+    Calling the method again uses a new request id and counts as a second write, so check the state first.
     """
 
 
 class NodesUnreachable(KeyClientError, ConnectionError):
-    """No node of the region could be reached within the caller's time; the request was sent to none."""
+    """No node could be reached within the timeout. The request was not sent."""
 
 
 class RequestTooLarge(KeyClientError, ValueError):
-    """The request doesn't fit into a frame; no operation's request within AWS's limits is that long."""
+    """The request doesn't fit into a frame and was not sent. Requests within AWS's limits always fit."""
 
 
 class NodeNotTrusted(KeyClientError):
-    """The process at a node's address doesn't know our secret, or is another node. No request was sent to it."""
+    """The server at a node's address failed authentication, or is a different node. No request was sent to it."""
 
 
 class ClientClosed(KeyClientError):
-    """The client is used before `async with` was entered, or after it was left."""
+    """The client was used before it was opened or after it was closed."""
 
 
 class WrongEventLoop(KeyClientError, RuntimeError):
@@ -106,7 +107,7 @@ class WrongEventLoop(KeyClientError, RuntimeError):
 
 
 class EnvelopeError(KeyClientError):
-    """The message isn't of this format, isn't whole, or doesn't verify. Discard any plaintext written so far."""
+    """The encrypted message is malformed, truncated or fails verification. Discard any plaintext written so far."""
 
 
 __all__ = [

@@ -1,4 +1,4 @@
-"""`KeyClient`, through which an application uses a region."""
+"""`KeyClient`, the async client for trio and asyncio."""
 
 import math
 import os
@@ -23,22 +23,22 @@ from keycluster.client.sts import StsOperations
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.operations import Shape
 
-TIMEOUT_SECONDS = 10.0  # An election takes 1 s, and leases of a dead node one more: a call outlives several.
+TIMEOUT_SECONDS = 10.0  # Covers several failovers: an election takes 1 s, a dead node's lease another.
 FOR_EVER_SECONDS = 1e9  # Thirty years, in place of `math.inf`: deadlines are computed with it.
 IN_FLIGHT_MAX = 1024  # Requests on one connection; a node may allow fewer. Further calls wait in the client.
 
 
 class RegionOperations(Operations):
-    """All operations, sent to the best node, or always to the same one."""
+    """All operations, sent to the preferred node or to one fixed node."""
 
     def __init__(self, region: Region, *, timeout: float, only_at: list[KnownNode] | None = None) -> None:
         self._region = region
         self._timeout = _finite(timeout)
         self._only_at = only_at
         self.iam = IamOperations(self)
-        """Users, roles and their policies."""
+        """IAM operations: users, roles and their policies."""
         self.sts = StsOperations(self)
-        """Who the caller is, and temporary credentials."""
+        """STS operations: the caller's identity and temporary credentials."""
 
     def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         seconds = self._timeout if timeout is None else _finite(timeout)
@@ -46,20 +46,19 @@ class RegionOperations(Operations):
 
 
 def _finite(timeout: float) -> float:
-    """Raises ValueError for NaN, which is neither before nor after any time."""
+    """Caps an infinite timeout. Raises ValueError for NaN, which would never expire."""
     if math.isnan(timeout):
         raise ValueError("a timeout is a number of seconds")
     return min(timeout, FOR_EVER_SECONDS)
 
 
 class KeyClient(RegionOperations):
-    """A client of one region, on trio or asyncio. Use it as `async with KeyClient…(…) as client:`.
+    """An async client for one region, on trio or asyncio. Use it with `async with`, or call `open` and `aclose`.
 
-    It connects on entry and closes all connections on exit. Any number of tasks may call it in between; calls made at
-    the same time share frames. Each call ends within its `timeout`, at worst with `DeadlineExceeded`, and may be
-    cancelled. A call that fails at one node is retried at others where that is safe, and a retried change is made only
-    once. To ensure that, a change that was sent and not answered is repeated for two minutes at most, however long its
-    `timeout` is. A refusal by the region is raised as a `KmsError`. See `keycluster.errors`.
+    Any number of tasks on the event loop that opened it may call it concurrently; their requests are batched. Every
+    call can be cancelled, and returns or raises within its `timeout`. If a node fails, the call fails over to another
+    one. Retried writes are idempotent. To guarantee that, a write without a response is retried for at most two
+    minutes, however long its `timeout` is. An error response is raised as a `KmsError`; see `keycluster.errors`.
     """
 
     def __init__(
@@ -116,10 +115,10 @@ class KeyClient(RegionOperations):
         data_key_cache: DataKeyCacheLimits | None = None,
         discover_nodes: bool = True,
     ) -> Self:
-        """A client for a region in an endpoints file, as `keycluster dev` and `keycluster init` write it.
+        """Creates a client from an endpoints file, as written by `keycluster dev` and `keycluster init`.
 
-        `path` is the file, or a folder with an `endpoints.json`. Without `region`, takes the first one in the file.
-        Raises OSError if the file can't be read, ValueError if it isn't an endpoints file or lacks the region.
+        `path` is the file, or a directory that contains `endpoints.json`. `region` defaults to the first one in the
+        file. Raises OSError if the file can't be read, and ValueError if it is malformed or doesn't contain the region.
         """
         return cls(
             read_endpoints(path, region),
@@ -168,14 +167,14 @@ class KeyClient(RegionOperations):
         await self.aclose()
 
     def at(self, node: str) -> RegionOperations:
-        """The same operations, sent to this node only: to find out what this very node answers.
+        """Returns the same operations, sent only to this node and without failover.
 
-        Valid as long as the client is open. Raises ValueError if the region has no such node.
+        The result is valid while the client is open. Raises ValueError if the region has no such node.
         """
         return RegionOperations(self._region, timeout=self._timeout, only_at=self._region.find(NodeId(node)))
 
     def statistics(self) -> tuple[NodeStatistics, ...]:
-        """The state of each node as this client sees it, preferred nodes first."""
+        """Returns the state of each node as this client sees it, preferred nodes first."""
         return self._region.statistics()
 
     # Envelope encryption.
@@ -192,12 +191,12 @@ class KeyClient(RegionOperations):
         plaintext_bytes: int | None = None,
         progress: Progress | None = None,
     ) -> EnvelopeResult:
-        """Encrypts a binary file of any size, plain or async, under a data key of its own. Memory stays flat.
+        """Encrypts a binary file of any size under a new data key, in constant memory.
 
-        The message is one of the AWS Encryption SDK (format version 2). `plaintext_bytes` is the file's length, if it
-        is known: another length is an `EnvelopeError`, and only such messages may share data keys by the client's
-        `data_key_cache`. `progress` is called with the bytes read so far. Neither file is closed. Raises what
-        `generate_data_key` and the files raise.
+        The output is an AWS Encryption SDK message (format version 2). `plaintext_bytes` is the file's length, if
+        known. A different length raises `EnvelopeError`, and only messages of known length use the `data_key_cache`.
+        `progress` is called with the number of bytes read so far. Neither file is closed. Raises the errors of
+        `generate_data_key` and of the files.
         """
         return await streams.encrypt_stream(
             self,
@@ -223,12 +222,12 @@ class KeyClient(RegionOperations):
         frame_bytes_max: int = FRAME_BYTES_MAX_DEFAULT,
         progress: Progress | None = None,
     ) -> EnvelopeResult:
-        """Decrypts a message of `encrypt_stream` or of AWS's SDKs. If it raises, discard what was written.
+        """Decrypts a message from `encrypt_stream` or an AWS Encryption SDK. If it raises, discard the output.
 
-        Only authenticated text is written, but the signature comes last. With `key_id` only a data key under that key
-        is used; the message must have been made with all pairs of `encryption_context`. Frames longer than
-        `frame_bytes_max` are refused: one is held in memory. Raises `EnvelopeError`, and what `decrypt` and the files
-        raise.
+        Only authenticated plaintext is written, but the signature is verified last. With `key_id`, only a data key
+        encrypted under that key is used. The message must have been encrypted with all pairs of `encryption_context`. A
+        frame is held in memory, so frames longer than `frame_bytes_max` are rejected. Raises `EnvelopeError`, and the
+        errors of `decrypt` and of the files.
         """
         return await streams.decrypt_stream(
             self,
@@ -249,7 +248,7 @@ class KeyClient(RegionOperations):
         encryption_context: Mapping[str, str] | None = None,
         suite: Suite = Suite.SIGNED,
     ) -> str:
-        """Encrypts into one Base64 text with both the encrypted data key and the data, for a field or a variable."""
+        """Encrypts bytes into one Base64 string that includes the encrypted data key, for a column or a variable."""
         return await streams.encrypt_text(
             self,
             plaintext,
@@ -263,7 +262,7 @@ class KeyClient(RegionOperations):
     async def decrypt_text(
         self, text: str, *, key_id: str | None = None, encryption_context: Mapping[str, str] | None = None
     ) -> bytes:
-        """Decrypts a text that `encrypt_text` made. Arguments and errors as for `decrypt_stream`."""
+        """Decrypts a string from `encrypt_text`. Arguments and errors are those of `decrypt_stream`."""
         return await streams.decrypt_text(
             self, text, key_id=key_id, encryption_context=encryption_context, cache=self._cache()
         )

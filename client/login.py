@@ -1,4 +1,4 @@
-"""The client's side of the log-in (security.md, 9): client and node prove who they are before any request is sent."""
+"""The client's side of the login (security.md, 9): mutual authentication before any request is sent."""
 
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
@@ -35,7 +35,7 @@ Exchange = Callable[[ClientGreeting], Awaitable[ServerGreeting]]
 
 
 class RefusedAtLogIn(Exception):
-    """The node refused the log-in, for the reason in `error`. If `retryable`, another node may accept it."""
+    """The node rejected the login with `error`. If `retryable`, another node may accept it."""
 
     def __init__(self, refused: Refused) -> None:
         super().__init__(refused.code)
@@ -44,9 +44,9 @@ class RefusedAtLogIn(Exception):
 
 
 async def log_in(stream: Stream, credentials: Credentials, *, region: str, node: NodeId, nonce: bytes) -> Welcome:
-    """Logs in at `node` of `region`; another node's answer raises `NodeNotTrusted`.
+    """Logs in at `node` of `region`. `nonce` is `NONCE_BYTES` fresh random bytes.
 
-    `nonce` is `NONCE_BYTES` fresh random bytes. Raises `RefusedAtLogIn`, `NodeNotTrusted` or `StreamBroken`.
+    Raises `RefusedAtLogIn`, `StreamBroken`, or `NodeNotTrusted` (also if a different node responds).
     """
     splitter = FrameSplitter(GREETING_BYTES_MAX)
 

@@ -1,8 +1,8 @@
-"""What the client knows of each node: its address, its connection, and whether calls should avoid it for a while.
+"""Tracks each node's address, connection and health.
 
-Calls avoid a node in two states. It is *down* when it can't be reached or its connection broke: a task of its own
-connects again after growing pauses. It *rests* after it refused a call with "try another node" (it has no lease, say):
-a single call is sent to it now and then as a probe.
+Calls avoid a node in two states. It is *down* if it is unreachable or its connection broke: a background task
+reconnects with exponential backoff. It *rests* after a retryable error (for example, it has no lease): like a half-open
+circuit breaker, it gets a single call now and then as a probe.
 """
 
 import random
@@ -23,56 +23,55 @@ REST_SECONDS_MAX = 1.0
 
 @dataclass(frozen=True, slots=True)
 class NodeStatistics:
-    """One node as the client sees it now."""
+    """A snapshot of the client's view of one node."""
 
     node: NodeId
     az: str
     is_connected: bool
     is_well: bool
-    """False while the node can't be reached or refuses calls, say for lack of a lease. Calls go to other nodes then."""
+    """False while the node is unreachable or rejects calls, for example without a lease. Calls then go elsewhere."""
     in_flight: int
-    """Requests without a reply, including those that their callers have given up."""
+    """The number of requests without a response, including abandoned ones."""
     queued: int
-    """Calls that wait to be sent."""
+    """The number of calls waiting to be sent."""
 
 
 class KnownNode:
-    """One node of the region. Only the client's tasks change it, and never across an await."""
+    """The client's state for one node. Only the client's tasks modify it, and never across an await."""
 
     def __init__(self, address: NodeAddress) -> None:
         self.address = address
         self.other_address: NodeAddress | None = None
-        """Tried next when nothing is reached at `address`."""
+        """The address to try next if `address` is unreachable."""
         self.is_gone = False
         """Whether the region has removed the node."""
         self.connection: Connection | None = None
-        """The node's connection, None before the log-in and after the end."""
+        """None before the login and after the connection has closed."""
         self.attempt: Event | None = None
-        """Exists while a connection is being made, and is set when the attempt has succeeded or failed."""
+        """Exists during a connection attempt, and is set when the attempt succeeds or fails."""
         self.is_kept = False
         """Whether a task of the client maintains the connection."""
         self.trouble: Exception | None = None
-        """Why the last attempt to connect failed."""
+        """The error of the last connection attempt."""
         self.refusal: KmsError | None = None
-        """The node's final refusal of the last log-in: another attempt would get the same answer."""
+        """The non-retryable error with which the node rejected the last login."""
         self.refused_at = 0.0
-        """When that log-in ended. Says nothing without `refusal`."""
+        """The time of that rejection. Meaningless without `refusal`."""
         self.is_well = True
-        """Neither down nor resting."""
+        """Whether the node is neither down nor resting."""
         self.down_until = 0.0
         self._down_seconds = 0.0
         self._rests_until = 0.0
         self._rest_seconds = 0.0
 
     def learn_address(self, told: NodeAddress) -> None:
-        """Takes the address that the region has for the node. The one that works stays in use: a client behind a
-        tunnel or a port mapping can't reach what nodes call each other by."""
+        """Stores the node's advertised address as a fallback. A working address stays in use, because a client
+        behind a tunnel or a port mapping can't reach the advertised one."""
         if told != self.address:
             self.other_address = told
 
     def is_usable(self, now: float) -> bool:
-        """Whether to send this node a call now. When its rest is over, one caller gets True: its call is the probe, and
-        for all others the node rests on."""
+        """Whether to send this node a call now. After a rest only one caller gets True: its call is the probe."""
         if self.down_until > 0.0:
             return False
         if self._rests_until > 0.0:
@@ -82,7 +81,7 @@ class KnownNode:
         return True
 
     def mark_down(self, now: float, jitter: random.Random) -> float:
-        """The node can't be reached. Returns how many seconds to wait before the next attempt."""
+        """Marks the node as unreachable. Returns the seconds to wait before the next attempt."""
         self.is_well = False
         if self.other_address is not None:
             self.address, self.other_address = self.other_address, self.address
@@ -97,19 +96,19 @@ class KnownNode:
         self.is_well = self._rests_until == 0.0
 
     def mark_refused(self, now: float, jitter: random.Random) -> None:
-        """The node answered "try another node"."""
+        """Rests the node after a retryable error."""
         self.is_well = False
         self._rest_seconds = decorrelated(self._rest_seconds, REST_SECONDS_MIN, REST_SECONDS_MAX, jitter)
         self._rests_until = now + self._rest_seconds
 
     def mark_answered(self) -> None:
-        """The node answered a call."""
+        """Ends the node's rest after a successful response."""
         if not self.is_well:
             self._rests_until = self._rest_seconds = 0.0
             self.is_well = self.down_until == 0.0
 
     def statistics(self) -> NodeStatistics:
-        """The node's state as `KeyClient.statistics` shows it."""
+        """Returns this node's entry for `KeyClient.statistics`."""
         connection = self.connection
         return NodeStatistics(
             node=self.address.node,
@@ -122,23 +121,25 @@ class KnownNode:
 
 
 def decorrelated(previous: float, least: float, most: float, jitter: random.Random) -> float:
-    """The next pause: random between `least` and three times the previous one, but not above `most`.
+    """Returns the next backoff delay: random between `least` and three times the previous one, capped at `most`.
 
-    The pauses of different clients drift apart, even if one event made them start together.
+    This spreads out the retries of clients that failed at the same moment.
     Source: "Exponential Backoff And Jitter", AWS Architecture Blog.
     """
     return min(most, jitter.uniform(least, max(previous, least) * 3))
 
 
 def by_preference(addresses: tuple[NodeAddress, ...], az: str | None, jitter: random.Random) -> list[KnownNode]:
-    """Nodes of the client's own AZ first; within each group in random order, so that clients spread over the nodes."""
+    """Orders the nodes: the client's own AZ first, and randomly within each group to balance the load."""
     shuffled = jitter.sample(addresses, len(addresses))
     return [KnownNode(address) for address in sorted(shuffled, key=lambda address: az is not None and address.az != az)]
 
 
 def follow_region(nodes: list[KnownNode], told: Iterable[NodeAddress], az: str | None, jitter: random.Random) -> None:
-    """Makes `nodes` those that the region names, at least one, in the same order. New ones get random places among
-    those that are preferred alike, so that clients spread over them too."""
+    """Updates `nodes` in place to the region's current, non-empty list, keeping their order.
+
+    New nodes get random positions among equally preferred ones, to balance the load.
+    """
     addresses = {address.node: address for address in told}
     for node in nodes:
         address = addresses.pop(node.address.node, None)

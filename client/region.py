@@ -1,15 +1,15 @@
-"""Calls to a region: which node gets them, and what happens when a node refuses or doesn't answer.
+"""Routes calls to a region's nodes, with retries and failover.
 
-- A call goes to the preferred usable node, and waits there until the node answers or the connection is lost.
-- After a lost connection, or a refusal that says "try another node", the call goes to the next node at once. When all
-  nodes have been tried, it pauses first, with decorrelated jitter. A throttled call pauses each time.
-- Retrying is safe. Reads and the data plane change nothing. A change carries the same request id each time, by which
-  the region makes it once (security.md, 7). The region remembers the id for minutes only, so no attempt is made after
-  the call's deadline, even if this process was stopped or its machine slept meanwhile.
-- Any other refusal is raised at once. At the deadline the last refusal is raised, if there is one. But if a change was
-  sent and not answered, or a node said that it may still be made, `DeadlineExceeded` says that the outcome is unknown.
+- A call goes to the preferred usable node, and waits until the node responds or the connection is lost.
+- After a lost connection or a retryable error, the call goes to the next node immediately. Once all nodes have been
+  tried, it backs off with decorrelated jitter. A throttled call backs off every time.
+- Retries are safe. Reads and cryptographic operations modify nothing. A write carries the same request id in every
+  attempt, which makes it idempotent (security.md, 7). The region remembers the id only for minutes, so no attempt
+  starts after the call's deadline, even if this process or its machine was suspended.
+- Any other error is raised immediately. At the deadline, the last error response is raised, if there is one. But if a
+  write got no response, or a node said that it may still commit, `DeadlineExceeded` reports an unknown outcome.
 
-The endpoints file may be old. So the region is asked now and then who its nodes are, and whenever one is lost.
+The endpoints file may be out of date, so the client lists the region's nodes periodically and whenever it loses one.
 """
 
 import math
@@ -45,22 +45,22 @@ from keycluster.cluster.wire.frames import NONCE_BYTES, FrameMalformed, Reply, d
 from keycluster.cluster.wire.nodes import ListNodesRequest, ListNodesResponse
 from keycluster.cluster.wire.operations import Shape
 
-CONNECT_SECONDS_MAX = 3.0  # TCP, TLS and log-in take 5 ms. A stopped process accepts the connection and never answers.
+CONNECT_SECONDS_MAX = 3.0  # TCP, TLS and login take 5 ms. A stopped process accepts but never responds.
 CONNECT_PATIENCE_SECONDS = 0.3  # How long one call waits for a connection before it goes to the next node.
 CHANGE_REPEATED_SECONDS = 120.0
-"""How long a change is repeated after the first attempt that may have made it, however long the call's time-out is. The
-region remembers requests for three minutes at least (cluster/state_machine/requests.py): a later attempt could make the
-change twice."""
+"""The time limit for retrying a write, from the first attempt that may have committed, whatever the call's timeout.
+The region remembers request ids for at least three minutes (cluster/state_machine/requests.py); a later attempt
+could apply the write twice."""
 PAUSE_SECONDS_MIN = 0.01
 PAUSE_SECONDS_MAX = 0.25
 NODES_FIRST_ASKED_SECONDS = 10.0
-"""When a client first asks who the region's nodes are. One that works for a moment never does."""
+"""The delay before the first ListNodes request. A short-lived client never sends one."""
 NODES_SOON_ASKED_SECONDS = 1.0
-"""The same for a client that knows one node, or can't reach one."""
+"""That delay for a client that knows only one node, or can't reach one."""
 NODES_ASKED_SECONDS = 300.0
-"""How often it asks, at least. This also keeps a connection from ending for idleness: a node waits 600 s."""
+"""The longest interval between ListNodes requests. It also beats a node's idle timeout of 600 s."""
 NODES_ASKED_AGAIN_SECONDS = 5.0
-"""The time between two questions, however many nodes are lost."""
+"""The shortest interval between ListNodes requests, however many nodes are lost."""
 NODES_ANSWER_SECONDS = 10.0
 
 _NOT_OPEN = "the client is not open: use it inside `async with`, or call `open` first"
@@ -70,7 +70,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class _Tries:
-    """The state of one call while it is tried at one node after the other."""
+    """The state of one call across its attempts."""
 
     __slots__ = (
         "began",
@@ -89,16 +89,16 @@ class _Tries:
         self.nodes = nodes
         self.began = began
         self.deadline = began + timeout
-        self.machine_deadline = math.inf  # For changes only, on the clock `ClientEnvironment.machine_seconds`.
+        self.machine_deadline = math.inf  # Writes only, on the clock `ClientEnvironment.machine_seconds`.
         self.repeated_until = math.inf  # Likewise.
         self.failed_at: list[KnownNode] = []  # In the current round through the nodes.
         self.pause_seconds = 0.0
         self.was_throttled = False
-        self.unanswered = False  # Whether a node got the call and never answered, or doesn't know the outcome.
+        self.unanswered = False  # Whether a node received the call and didn't respond, or doesn't know the outcome.
         self.last_error: KmsError | None = None
 
     def check_log_in(self, node: KnownNode) -> None:
-        """Raises the node's final refusal of a log-in, unless that is from before the call: the key may be good now."""
+        """Raises the node's login error, unless it predates this call: the access key may be valid by now."""
         if node.refusal is not None and node.refused_at >= self.began:
             raise node.refusal
 
@@ -115,7 +115,7 @@ class Region:
         environment: ClientEnvironment,
         discover_nodes: bool = True,
     ) -> None:
-        """`discover_nodes`: whether to use other nodes than those in `endpoints` as the region names them."""
+        """`discover_nodes`: whether to also use nodes that the region lists but `endpoints` doesn't."""
         self._endpoints = endpoints
         self._az = az
         self._discover_nodes = discover_nodes
@@ -124,11 +124,11 @@ class Region:
         self._in_flight_max = in_flight_max
         self._jitter = environment.new_jitter()
         self._nodes = by_preference(endpoints.nodes, az, self._jitter)
-        """Always the same list: calls that are under way see new nodes in it."""
+        """Modified in place, so that calls in flight see new nodes."""
         self._by_name = {node.address.node: node for node in self._nodes}
-        """Those that the region has removed are still there, for callers that ask them by name."""
+        """Includes removed nodes, for callers that address them by name."""
         self._lost: Event | None = None
-        """Set when a node is lost: maybe the region has others now. None while nobody waits for it."""
+        """Set when a node is lost, to trigger discovery. None while no task waits for it."""
         self._background: BackgroundTasks | None = None
         self._runtime: Runtime | None = None  # None while the client is closed.
 
@@ -194,21 +194,21 @@ class Region:
         self._task_group().start_soon(task)
 
     def find(self, node: NodeId) -> list[KnownNode]:
-        """That node, as a list for `call`'s `only_at`. Raises ValueError if the region has no such node."""
+        """Returns the node as a list for `call`'s `only_at`. Raises ValueError if the region has no such node."""
         if node not in self._by_name:
             raise ValueError(f"no node {node} in {self._endpoints.region}, but {', '.join(sorted(self._by_name))}")
         return [self._by_name[node]]
 
     def statistics(self) -> tuple[NodeStatistics, ...]:
-        """The state of each node, preferred nodes first."""
+        """Returns the state of each node, preferred nodes first."""
         return tuple(node.statistics() for node in self._nodes)
 
     async def call(
         self, operation: Operation[R], request: Shape, *, timeout: float, only_at: list[KnownNode] | None = None
     ) -> R:
-        """Makes one call, retried until `timeout` seconds have passed. With `only_at`, no other node is asked.
+        """Makes one call, with retries for up to `timeout` seconds. With `only_at`, no other node is tried.
 
-        Raises the region's refusal, a `KmsError`, or a `KeyClientError`.
+        Raises a `KmsError` for an error response, or a `KeyClientError`.
         """
         self.check_event_loop()
         self._task_group()  # Raises if the client isn't running.
@@ -243,12 +243,12 @@ class Region:
             await self._before_next(tries, operation)
 
     def _check_attempt(self, tries: _Tries, operation: Operation[R]) -> None:
-        """Called before each attempt at a change. Raises if the attempt would come too late. Uses the machine's clock,
-        since the event loop's doesn't notice that the machine slept."""
+        """Raises if it is too late for another attempt at a write. Uses the machine's clock, because the event
+        loop's doesn't count suspend."""
         now = self._environment.machine_seconds()
         if now > min(tries.machine_deadline, tries.repeated_until):
             self._raise_outcome(tries, operation)
-        if not tries.unanswered:  # No earlier attempt can have made the change.
+        if not tries.unanswered:  # No earlier attempt can have committed the write.
             tries.repeated_until = now + CHANGE_REPEATED_SECONDS
 
     def _clock(self) -> float:
@@ -257,8 +257,7 @@ class Region:
         return self._runtime.now()
 
     def _choose(self, tries: _Tries) -> KnownNode:
-        """The most preferred usable node at which the call hasn't failed yet; if there is none, the node that is back
-        first."""
+        """Returns the most preferred usable node that this call hasn't tried, or else the next one to reconnect."""
         for node in tries.nodes:
             if node not in tries.failed_at and (node.is_well or node.is_usable(self._clock())):
                 return node
@@ -266,7 +265,7 @@ class Region:
         return min(untried or tries.nodes, key=lambda node: node.down_until)
 
     def _take_failure(self, node: KnownNode, tries: _Tries, reply: Reply[Raw]) -> None:
-        """Raises the node's refusal, unless it says that another node may accept the call."""
+        """Records a retryable error response, and raises any other."""
         try:
             failure = decode_failure(reply.body)
         except FrameMalformed as error:
@@ -282,7 +281,7 @@ class Region:
             node.mark_refused(self._clock(), self._jitter)
 
     async def _before_next(self, tries: _Tries, operation: Operation[R] | None) -> None:
-        """Pauses if all nodes have failed or one was overloaded. Raises if no time is left for the pause."""
+        """Backs off if all nodes have failed or one throttled the call. Raises if the deadline is too close."""
         tried_all = all(node in tries.failed_at for node in tries.nodes)
         if tried_all or tries.was_throttled:
             tries.pause_seconds = decorrelated(tries.pause_seconds, PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX, self._jitter)
@@ -309,13 +308,13 @@ class Region:
 
     @staticmethod
     def _are_all_untrusted(tries: _Tries) -> bool:
-        """Whether no node could prove its identity: then another round is of no use."""
+        """Whether every node failed authentication, in which case retrying is pointless."""
         return all(node.connection is None and isinstance(node.trouble, NodeNotTrusted) for node in tries.nodes)
 
-    # Following the region.
+    # Node discovery.
 
     async def _follow(self, runtime: Runtime) -> None:
-        """Keeps `_nodes` as the region has them."""
+        """Keeps `_nodes` up to date with the region's membership."""
         has_others = len(self._nodes) > 1 and all(node.is_well for node in self._nodes)
         wait = NODES_FIRST_ASKED_SECONDS if has_others else NODES_SOON_ASKED_SECONDS
         lost = self._lost = runtime.new_event()
@@ -323,7 +322,7 @@ class Region:
             with anyio.move_on_after(wait):
                 await lost.wait()
             lost = self._lost = runtime.new_event()
-            with suppress(KeyclusterError, ValueError):  # Nodes of release 0.1.0 don't know the question.
+            with suppress(KeyclusterError, ValueError):  # Nodes of release 0.1.0 don't have ListNodes.
                 answer = await self.call(_LIST_NODES, ListNodesRequest(), timeout=NODES_ANSWER_SECONDS)
                 if answer.nodes:
                     follow_region(self._nodes, _addresses(answer), self._az, self._jitter)
@@ -338,14 +337,14 @@ class Region:
     # Connecting.
 
     async def _connected(self, node: KnownNode, tries: _Tries) -> Connection | None:
-        """The node's connection, made if there is none. None if that fails or takes longer than a call should wait.
+        """Returns the node's connection, connecting if necessary. Returns None if that fails or is too slow.
 
-        Raises the node's refusal of the log-in if another attempt would get the same answer.
+        Raises the node's login error if it isn't retryable.
         """
         if self._runtime is None:
             raise ClientClosed(_NOT_OPEN)
         group = self._task_group()
-        tries.check_log_in(node)  # It may have been refused while this call was at another node.
+        tries.check_log_in(node)  # The login may have been rejected while this call was at another node.
         if not node.is_kept:
             node.is_kept = True
             node.attempt = self._runtime.new_event()
@@ -360,9 +359,9 @@ class Region:
         return node.connection if node.connection is not None and node.connection.is_open else None
 
     async def _keep(self, node: KnownNode, runtime: Runtime) -> None:
-        """Maintains the node's connection: makes it, runs it, and makes it again after a pause when it breaks.
+        """Connects to the node, runs the connection, and reconnects with backoff when it breaks.
 
-        Ends when the node closes an idle connection or refuses the log-in for good; the next call starts it again.
+        Returns if the node closes an idle connection or rejects the login permanently. The next call restarts it.
         """
         try:
             while True:
@@ -396,8 +395,7 @@ class Region:
             node.attempt = None
 
     async def _attempt(self, node: KnownNode, runtime: Runtime) -> Connection | None:
-        """A logged-in connection. If it fails, returns None and leaves the reason in `node.trouble`, and a final
-        refusal also in `node.refusal`."""
+        """Connects and logs in. On failure, returns None and sets `node.trouble`, and `node.refusal` if permanent."""
         refusal: KmsError | None = None
         trouble: Exception = StreamBroken(f"no log-in within {CONNECT_SECONDS_MAX:g} s")
         with anyio.move_on_after(CONNECT_SECONDS_MAX):
@@ -429,7 +427,7 @@ class Region:
 
 
 def _addresses(answer: ListNodesResponse) -> list[NodeAddress]:
-    """Raises ValueError for an address that isn't understood."""
+    """Extracts the node addresses. Raises ValueError for a malformed one."""
     return [NodeAddress(NodeId(node.node_id), node.az, *split_address(node.native_address)) for node in answer.nodes]
 
 
@@ -443,5 +441,5 @@ def _decode(operation: Operation[R], reply: Reply[Raw]) -> R:
         return operation.decoder.decode(reply.body)
     except msgspec.MsgspecError as error:
         raise KeyClientError(f"the answer to {operation.name} isn't understood: {error}") from None
-    except UnicodeDecodeError:  # Its text would show a byte of the answer.
+    except UnicodeDecodeError:  # Its message would reveal a byte of the response.
         raise KeyClientError(f"the answer to {operation.name} isn't understood: a text isn't UTF-8") from None

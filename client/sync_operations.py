@@ -1453,12 +1453,12 @@ class SyncEnvelopeMethods:
         plaintext_bytes: int | None = None,
         progress: Progress | None = None,
     ) -> EnvelopeResult:
-        """Encrypts a binary file of any size, plain or async, under a data key of its own. Memory stays flat.
+        """Encrypts a binary file of any size under a new data key, in constant memory.
 
-        The message is one of the AWS Encryption SDK (format version 2). `plaintext_bytes` is the file's length, if it
-        is known: another length is an `EnvelopeError`, and only such messages may share data keys by the client's
-        `data_key_cache`. `progress` is called with the bytes read so far. Neither file is closed. Raises what
-        `generate_data_key` and the files raise.
+        The output is an AWS Encryption SDK message (format version 2). `plaintext_bytes` is the file's length, if
+        known. A different length raises `EnvelopeError`, and only messages of known length use the `data_key_cache`.
+        `progress` is called with the number of bytes read so far. Neither file is closed. Raises the errors of
+        `generate_data_key` and of the files.
         """
         call = BlockingCall()
         return self._runner.run(
@@ -1485,12 +1485,12 @@ class SyncEnvelopeMethods:
         frame_bytes_max: int = FRAME_BYTES_MAX_DEFAULT,
         progress: Progress | None = None,
     ) -> EnvelopeResult:
-        """Decrypts a message of `encrypt_stream` or of AWS's SDKs. If it raises, discard what was written.
+        """Decrypts a message from `encrypt_stream` or an AWS Encryption SDK. If it raises, discard the output.
 
-        Only authenticated text is written, but the signature comes last. With `key_id` only a data key under that key
-        is used; the message must have been made with all pairs of `encryption_context`. Frames longer than
-        `frame_bytes_max` are refused: one is held in memory. Raises `EnvelopeError`, and what `decrypt` and the files
-        raise.
+        Only authenticated plaintext is written, but the signature is verified last. With `key_id`, only a data key
+        encrypted under that key is used. The message must have been encrypted with all pairs of `encryption_context`. A
+        frame is held in memory, so frames longer than `frame_bytes_max` are rejected. Raises `EnvelopeError`, and the
+        errors of `decrypt` and of the files.
         """
         call = BlockingCall()
         return self._runner.run(
@@ -1513,7 +1513,7 @@ class SyncEnvelopeMethods:
         encryption_context: Mapping[str, str] | None = None,
         suite: Suite = Suite.SIGNED,
     ) -> str:
-        """Encrypts into one Base64 text with both the encrypted data key and the data, for a field or a variable."""
+        """Encrypts bytes into one Base64 string that includes the encrypted data key, for a column or a variable."""
         return self._runner.run(
             lambda client: client.encrypt_text(
                 plaintext=plaintext, key_id=key_id, encryption_context=encryption_context, suite=suite
@@ -1523,7 +1523,7 @@ class SyncEnvelopeMethods:
     def decrypt_text(
         self, text: str, *, key_id: str | None = None, encryption_context: Mapping[str, str] | None = None
     ) -> bytes:
-        """Decrypts a text that `encrypt_text` made. Arguments and errors as for `decrypt_stream`."""
+        """Decrypts a string from `encrypt_text`. Arguments and errors are those of `decrypt_stream`."""
         return self._runner.run(
             lambda client: client.decrypt_text(text=text, key_id=key_id, encryption_context=encryption_context)
         )

@@ -1,8 +1,7 @@
-"""TLS 1.3 over anyio's sockets, through memory buffers: `receive` returns all that one read of the socket brought.
+"""TLS 1.3 over anyio's sockets, through memory buffers, so that `receive` returns a whole socket read.
 
-anyio's own TLS stream returns one record (16 KiB) at a time, with a pass through the scheduler for each.
-One task receives and one writes. Only the writing task sends. OpenSSL's own answers (key updates) wait for it, so that
-records leave in the order in which they were made.
+anyio's own TLS stream returns one record (16 KiB) at a time, with a pass through the scheduler for each. One task reads
+and one writes. Only the writer sends, including OpenSSL's own messages (key updates), so that records stay in order.
 """
 
 import contextlib
@@ -21,11 +20,11 @@ CLOSE_SECONDS_MAX = 0.5  # For sending TLS's close_notify: the other side may no
 
 
 class StreamBroken(Exception):
-    """The connection is of no more use; the text says why."""
+    """The connection is unusable. The message gives the reason."""
 
 
 def client_context(ca_file: str | None) -> ssl.SSLContext:
-    """Accepts only TLS 1.3, and only certificates of the region's client CA."""
+    """Creates a context that accepts only TLS 1.3, and only certificates from the region's client CA."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # Checks certificate and host name.
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     try:
@@ -40,7 +39,7 @@ def client_context(ca_file: str | None) -> ssl.SSLContext:
 
 
 class SecureStream:
-    """A connected stream after the TLS handshake. `connect` makes it, `aclose` ends it."""
+    """An established TLS connection. Create it with `connect` and close it with `aclose`."""
 
     def __init__(self, raw: SocketStream, context: ssl.SSLContext, host: str) -> None:
         self._raw = raw
@@ -50,7 +49,7 @@ class SecureStream:
 
     @classmethod
     async def connect(cls, host: str, port: int, context: ssl.SSLContext) -> "SecureStream":
-        """Raises `StreamBroken`, or `NodeNotTrusted` for a certificate that isn't the region's."""
+        """Connects and completes the handshake. Raises `StreamBroken`, or `NodeNotTrusted` for a bad certificate."""
         try:
             raw = await anyio.connect_tcp(host, port)
         except OSError as error:
@@ -96,14 +95,15 @@ class SecureStream:
         return self._outgoing.pending > 0
 
     def write_nowait(self, content: bytes) -> None:
-        """Encrypts; `flush` sends. Raises `StreamBroken`."""
+        """Encrypts and buffers data for `flush`. Raises `StreamBroken`."""
         try:
             self._tls.write(content)
         except ssl.SSLError as error:
             raise StreamBroken(f"TLS failed: {error.reason}") from error
 
     async def flush(self) -> None:
-        """Sends what is buffered. If this is cancelled, half a record may have left: the stream is of no more use."""
+        """Sends the buffered data. If this is cancelled, part of a record may have been sent: the stream is
+        unusable."""
         if encrypted := self._outgoing.read():
             try:
                 await self._raw.send(encrypted)
@@ -111,7 +111,7 @@ class SecureStream:
                 raise StreamBroken("the connection broke") from error
 
     async def receive(self) -> bytes:
-        """Returns all that one read of the socket brought, or nothing at the end of the stream."""
+        """Returns all data from one socket read, or no bytes at the end of the stream."""
         while True:
             try:
                 parts = [self._tls.read(SOCKET_READ_BYTES)]

@@ -2,11 +2,11 @@
 
 The messages are those of the AWS Encryption SDK, format version 2, so AWS's own SDKs read and write them too.
 
-format.py      the header's fields, encoding and decoding, and every limit
-keys.py        keys derived from a data key: message key, commitment, header authentication; the signature
-encryptor.py   plaintext in, message out: no file, no network
-decryptor.py   message in, authenticated plaintext out: no file, no network
-data_keys.py   data keys kept for further messages, if the client may
-files.py       plain and async files, behind one interface
-streams.py     encryption and decryption of files with a region's keys, as `KeyClient` offers them
+format.py      the header's fields, their encoding, and all limits
+keys.py        key derivation, key commitment, header authentication and signatures
+encryptor.py   incremental encryption, without I/O
+decryptor.py   incremental decryption, without I/O
+data_keys.py   the optional data key cache
+files.py       one interface for blocking and async files
+streams.py     encryption and decryption of files with a region's keys, for `KeyClient`
 """

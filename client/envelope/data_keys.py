@@ -1,8 +1,8 @@
-"""Keeps data keys for further messages, which saves calls to the region. `DataKeyCacheLimits` says what that costs.
+"""Caches data keys, which saves calls to the region. `DataKeyCacheLimits` explains the trade-off.
 
-Messages under one data key share no key all the same: each derives its own from the data key and its message id
-(keys.py). An entry serves one client, one KMS key as the caller names it, and one encryption context; and entries for
-encrypting never decrypt. AWS's caching of data keys follows the same rules.
+Messages that share a data key still have different message keys, derived from the data key and the message id
+(keys.py). An entry serves one client, one KMS key as the caller names it, and one encryption context. Entries for
+encryption are never used for decryption. AWS's data key caching has the same rules.
 """
 
 import math
@@ -25,24 +25,24 @@ PAUSE_SECONDS_MIN: Final = 0.1
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataKeyCacheLimits:
-    """Lets a client use data keys of envelope encryption again, within these limits.
+    """Limits within which a client may reuse data keys for envelope encryption.
 
-    The region doesn't hear of such a use. So for `seconds_max` after a key was disabled or a right withdrawn, the
-    client may go on, and the audit trail has one record for many messages. Who learns one data key reads all messages
-    under it. Raises ValueError for a limit that is out of range.
+    The region doesn't see a reuse. So the client may keep working for `seconds_max` after a key is disabled or a
+    permission is revoked, and the audit trail has one record for many messages. Anyone who learns a data key can read
+    all messages under it. Raises ValueError if a limit is out of range.
     """
 
     seconds_max: float
-    """How long a data key is used, counted from when the region was asked for it."""
+    """The lifetime of a cached data key, counted from the request for it."""
     uses_max: int = 1_000
-    """Messages encrypted under one data key."""
+    """The most messages encrypted under one data key."""
     bytes_max: int = 1 << 30
-    """Plaintext encrypted under one data key. A longer message gets one of its own, and so does one whose length isn't
-    known when it begins."""
+    """The most plaintext bytes encrypted under one data key. A longer message, or one of unknown length, gets its
+    own."""
     data_keys_max: int = 1_000
-    """Data keys in memory. One more takes the place of the least recently used."""
+    """The cache's capacity. When it is full, the least recently used data key is evicted."""
     for_decryption: bool = False
-    """Whether messages are decrypted with kept data keys too. If not, a disabled key opens nothing from that moment."""
+    """Whether decryption uses the cache too. If not, disabling a key stops decryption immediately."""
 
     def __post_init__(self) -> None:
         if not 0 < self.seconds_max < math.inf:
@@ -54,36 +54,36 @@ class DataKeyCacheLimits:
 
 @dataclass(frozen=True, slots=True)
 class DataKey:
-    """What messages are encrypted with."""
+    """A data key in plaintext and encrypted form, with its context and signing key."""
 
     plaintext: bytes = field(repr=False)
     ciphertext: bytes
     key_arn: str
-    """Of the KMS key that wraps it."""
+    """The ARN of the KMS key that wraps it."""
     context: Mapping[str, str]
-    """What it is bound to: the caller's pairs and, for signed messages, the public key."""
+    """Its encryption context: the caller's pairs and, for signed messages, the public key."""
     signing_key: ec.EllipticCurvePrivateKey | None
 
 
 @dataclass(slots=True)
 class _Entry:
     secret: bytearray = field(repr=False)
-    """The plaintext data key, in the one place where Python can overwrite it."""
+    """The plaintext data key, in a bytearray so that it can be overwritten."""
     ends: float
     data_key: DataKey | None = None
-    """Without its plaintext. None for decryption."""
+    """The data key without its plaintext. None in entries for decryption."""
     uses_left: int = 0
     bytes_left: int = 0
 
 
 class DataKeyCache:
-    """The kept data keys of one client. Used on its event loop only.
+    """One client's LRU cache of data keys. Use it only on the client's event loop.
 
-    Data keys are handed out as copies, which Python frees after use and can't overwrite.
+    It returns copies of data keys, which Python frees after use but can't overwrite.
     """
 
     def __init__(self, limits: DataKeyCacheLimits, *, now: Callable[[], float]) -> None:
-        """`now`: seconds on a clock that goes on while the machine sleeps."""
+        """`now`: a clock in seconds that counts while the machine is suspended."""
         self._limits = limits
         self._now = now
         self._entries: OrderedDict[tuple[object, ...], _Entry] = OrderedDict()  # The least recently used first.
@@ -97,13 +97,13 @@ class DataKeyCache:
         suite: Suite,
         plaintext_bytes: int | None,
     ) -> DataKey:
-        """A data key for a message of `plaintext_bytes`: a kept one, or what `ask` gets from the region."""
+        """Returns a data key for a message of `plaintext_bytes`, from the cache or else from `ask`."""
         if plaintext_bytes is None or plaintext_bytes > self._limits.bytes_max:
             return await ask()
         place = ("encrypt", key_id, suite, _digest(context))
         entry = self._find(place)
         if entry is None or entry.data_key is None or entry.uses_left < 1 or entry.bytes_left < plaintext_bytes:
-            ends = self._now() + self._limits.seconds_max  # The key may be disabled while the answer is on its way.
+            ends = self._now() + self._limits.seconds_max  # The key may be disabled while the response is in flight.
             data_key = await ask()
             entry = _Entry(
                 bytearray(data_key.plaintext),
@@ -122,7 +122,7 @@ class DataKeyCache:
     async def to_decrypt(
         self, ask: Callable[[], Awaitable[bytes]], *, key_arn: str, ciphertext: bytes, context: Mapping[str, str]
     ) -> bytes:
-        """The plaintext of a message's data key: a kept one, or what `ask` gets from the region."""
+        """Returns the plaintext of a message's data key, from the cache or else from `ask`."""
         if not self._limits.for_decryption:
             return await ask()
         place = ("decrypt", key_arn, sha256(ciphertext).digest(), _digest(context))
@@ -153,7 +153,7 @@ class DataKeyCache:
             entry.secret[:] = bytes(len(entry.secret))
 
     async def drop_expired(self) -> None:
-        """Runs until it is cancelled, so that no data key lies in an idle client's memory for long after its time."""
+        """Evicts expired data keys until cancelled, so that they don't stay in an idle client's memory."""
         while True:
             await anyio.sleep(max(self._limits.seconds_max, PAUSE_SECONDS_MIN))
             now = self._now()
@@ -161,7 +161,7 @@ class DataKeyCache:
                 self._drop(place)
 
     def clear(self) -> None:
-        """Drops all data keys."""
+        """Overwrites and removes all data keys."""
         for place in list(self._entries):
             self._drop(place)
 

@@ -1,6 +1,6 @@
-"""Reads a message: bytes in, in portions of any size; plaintext out, each frame only once its tag has verified.
+"""Decrypts a message incrementally, without I/O. A frame's plaintext is released only after its tag is verified.
 
-A `HeaderReader` comes first, since the data key is known only after the header. Its `unlock` returns a `BodyReader`.
+Start with a `HeaderReader`, because the header contains the encrypted data key. Its `unlock` returns a `BodyReader`.
 """
 
 from collections.abc import Mapping
@@ -35,7 +35,7 @@ HEADER_PORTION_BYTES = 16 * 1024  # More than most headers have.
 
 
 class HeaderReader:
-    """`feed` until it returns the header, unwrap one of its data keys, `unlock`. Raises `EnvelopeError`."""
+    """Parses a header. Call `feed` until it returns one, decrypt a data key, then `unlock`. Raises `EnvelopeError`."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
@@ -44,7 +44,7 @@ class HeaderReader:
         self._header: Header | None = None
 
     def feed(self, content: bytes) -> Header | None:
-        """Takes more of the message. Returns the header once it is whole; it isn't authenticated before `unlock`."""
+        """Adds input. Returns the header once it is complete; it is unauthenticated until `unlock`."""
         self._buffer += content
         if self._header is None and len(self._buffer) >= self._needed:
             self._header = self._parse()
@@ -64,7 +64,7 @@ class HeaderReader:
         return header
 
     def finish(self) -> None:
-        """Called at the end of the source. Raises `EnvelopeError` if the header isn't whole."""
+        """Marks the end of the input. Raises `EnvelopeError` if the header is incomplete."""
         if self._header is None:
             raise EnvelopeError("the message ends too early")
 
@@ -75,11 +75,10 @@ class HeaderReader:
         frame_bytes_max: int = FRAME_BYTES_MAX_DEFAULT,
         unwritten: Mapping[str, str] = NOTHING_UNWRITTEN,
     ) -> "BodyReader":
-        """Checks commitment and header under the data key. The reader starts with the bytes that followed the header.
+        """Verifies the key commitment and the header, and returns a reader for the bytes after the header.
 
-        `frame_bytes_max`: the longest frame (or message without frames) that is read. It bounds the memory used.
-        `unwritten`: the pairs of the encryption context that the message was made with and doesn't contain. AWS calls
-        them required: who decrypts has to know them.
+        `frame_bytes_max`: the longest frame, or unframed message, to accept. It bounds memory use.
+        `unwritten`: encryption context pairs that the message was encrypted with but doesn't store (AWS: "required").
         """
         header = self._header
         if header is None:
@@ -118,10 +117,10 @@ class _State(Enum):
 
 
 class BodyReader:
-    """`feed` returns authenticated plaintext. The last frame of a signed message is held back until its signature is
-    verified, and so is a signed message without frames.
+    """Decrypts a message body. The last frame of a signed message, or all of an unframed one, is held back until the
+    signature is verified.
 
-    After an `EnvelopeError` the reader must not be used again. Not for use by two threads at once.
+    Not thread-safe, and unusable after an `EnvelopeError`.
     """
 
     def __init__(
@@ -136,13 +135,13 @@ class BodyReader:
         self._needed = 0  # Bytes to have in the buffer before it is worth looking again.
         self._state = _State.BODY
         self._unsigned: list[bytes] = []
-        """The last frame until the signature is verified."""
+        """Holds the last frame until the signature is verified."""
         self._sequence = 0
         self._read_part = self._read_frame if header.content_type is ContentType.FRAMED else self._read_single
 
     def feed(self, content: bytes) -> bytes:
-        """Takes more of the message and returns the plaintext of all frames that are now whole. May be called with no
-        bytes, to read those that came with the header."""
+        """Adds input and returns the plaintext of all complete frames. Pass no bytes to process the input that
+        arrived with the header."""
         self._buffer += content
         if len(self._buffer) < self._needed:
             return b""
@@ -169,12 +168,12 @@ class BodyReader:
         return self._state is _State.FOOTER
 
     def finish(self) -> None:
-        """Called at the end of the source. Raises `EnvelopeError` unless the message is whole, signature included."""
+        """Marks the end of the input. Raises `EnvelopeError` if the message or its signature is incomplete."""
         if self._state is not _State.DONE:
             raise EnvelopeError("the message ends too early")
 
     def _has(self, view: memoryview, count: int) -> bool:
-        """Whether the buffer has `count` more unread bytes. If not, `feed` waits for them before it looks again."""
+        """Whether the buffer has `count` more unread bytes. If not, `feed` waits for them before parsing again."""
         self._needed = self._at + count
         return len(view) >= self._needed
 
@@ -234,7 +233,7 @@ class BodyReader:
         return self._sequence
 
     def _open(self, view: memoryview, nonce: int, content: int, aad: bytes) -> bytes:
-        """Decrypts from `content` to the end of what `_has` asked for, which is the end of the tag."""
+        """Decrypts from offset `content` to the end of the tag, which the last `_has` call determined."""
         try:
             return self._aead.decrypt(view[nonce : nonce + NONCE_BYTES], view[content : self._needed], aad)
         except InvalidTag:

@@ -1,4 +1,4 @@
-"""Makes a message: plaintext in, in portions of any size; message out."""
+"""Encrypts a message incrementally, without I/O."""
 
 import struct
 from collections.abc import Mapping
@@ -25,9 +25,9 @@ _FRAME_OVERHEAD = 4 + NONCE_BYTES + TAG_BYTES  # Sequence number ‖ nonce ‖ �
 
 
 class MessageEncryptor:
-    """The message is `header`, then the results of `update` for all plaintext, then that of `finish`.
+    """Produces one message: `header`, then the results of `update`, then the result of `finish`.
 
-    Holds less than a frame of plaintext between calls. Not for use by two threads at once.
+    Buffers less than one frame of plaintext between calls. Not thread-safe.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class MessageEncryptor:
             signer.update(self.header)
 
     def update(self, plaintext: bytes) -> bytearray:
-        """Returns all frames that this plaintext fills. The rest of it waits for the next call."""
+        """Returns the frames that this plaintext completes, and buffers the rest."""
         content = self._rest + plaintext if self._rest else plaintext
         count = len(content) // self._frame_bytes
         if self._sequence + count >= FRAMES_MAX:
@@ -91,7 +91,7 @@ class MessageEncryptor:
         )
 
     def finish(self) -> bytes:
-        """The last frame, which may be empty, and the signature."""
+        """Returns the last frame, which may be empty, and the signature."""
         self._sequence += 1
         nonce = frame_nonce(self._sequence)
         aad = last_frame_aad(self._message_id, self._sequence, len(self._rest))

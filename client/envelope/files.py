@@ -1,4 +1,4 @@
-"""Reads and writes binary files: plain files in a worker thread, async files by their own methods."""
+"""Reads and writes binary files: blocking files in a worker thread, async files directly."""
 
 import inspect
 import io
@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 class Source(Protocol):
-    """A plain binary file. `read` may return fewer bytes than asked for, and returns none at the end."""
+    """A blocking binary file. `read` may return fewer bytes than requested, and returns none at the end."""
 
     def read(self, count: int, /) -> bytes: ...
 
@@ -23,7 +23,7 @@ class AsyncSource(Protocol):
 
 
 class Sink(Protocol):
-    """A plain binary file. `write` may take fewer bytes than given, as with raw files."""
+    """A blocking binary file. `write` may accept only part of the data, as raw files do."""
 
     def write(self, content: Any, /) -> int | None: ...
 
@@ -35,7 +35,7 @@ class AsyncSink(Protocol):
 
 
 class Opened:
-    """A plain or async file behind one interface. It isn't closed here: that is left to the code that opened it."""
+    """Gives blocking and async files one interface. It never closes the file."""
 
     def __init__(self, file: Source | AsyncSource | Sink | AsyncSink, method: str) -> None:
         self._call: Callable[..., Any] = getattr(file, method)
@@ -69,8 +69,8 @@ def _bytes_of(answer: object) -> bytes:
 
 
 def _taken(answer: object, offered: int) -> int:
-    """How many bytes write() took. None counts as all of them. (Only raw files in non-blocking mode, which aren't
-    supported, return None when they took nothing.)"""
+    """Returns the number of bytes that write() accepted. None counts as all: only non-blocking raw files, which
+    aren't supported, use None for zero."""
     if answer is None:
         return offered
     if not isinstance(answer, int) or not 0 < answer <= offered:
@@ -79,5 +79,5 @@ def _taken(answer: object, offered: int) -> int:
 
 
 async def in_thread(work: Callable[[], T]) -> T:
-    """Runs `work` in a worker thread. A cancelled caller still waits for its end, so that no two threads use a file."""
+    """Runs `work` in a worker thread. A cancelled caller waits for it, so that two threads never share a file."""
     return await anyio.to_thread.run_sync(work)

@@ -36,7 +36,7 @@ FRAMES_MAX = 0xFFFF_FFFE  # 0xFFFFFFFF in place of a sequence number marks the l
 class Suite(IntEnum):
     """The algorithms that protect a message: AES-256-GCM, HKDF-SHA-512 and a commitment to the key in both suites.
 
-    `SIGNED` adds an ECDSA P-384 signature under a key made for the message. So a principal that may only decrypt can't
+    `SIGNED` adds an ECDSA P-384 signature under a key generated per message. So a principal that may only decrypt can't
     forge messages. (AWS: AES_256_GCM_HKDF_SHA512_COMMIT_KEY_ECDSA_P384 and AES_256_GCM_HKDF_SHA512_COMMIT_KEY.)
     """
 
@@ -67,7 +67,7 @@ class Header:
     commitment: bytes
 
     def encode(self) -> bytes:
-        """The header's body, which the tag authenticates. Raises `EnvelopeError` if a limit is exceeded."""
+        """Encodes the header body, which the tag authenticates. Raises `EnvelopeError` if a limit is exceeded."""
         context = encode_context(self.context)
         if not 0 < len(self.keys) <= KEYS_MAX:
             raise EnvelopeError(f"a message has 1 to {KEYS_MAX} encrypted data keys, not {len(self.keys)}")
@@ -95,7 +95,7 @@ def _prefixed(part: bytes, bytes_max: int, what: str) -> bytes:
 
 
 def encode_context(context: Mapping[str, str]) -> bytes:
-    """The number of pairs, then each name and value with its u16 length, sorted by the names' UTF-8 bytes. An empty
+    """Encodes the pair count, then each name and value with a u16 length, sorted by the names' UTF-8 bytes. An empty
     context is encoded as no bytes."""
     if not context:
         return b""
@@ -113,7 +113,7 @@ def encode_context(context: Mapping[str, str]) -> bytes:
 
 
 class Incomplete(Exception):
-    """The header isn't whole yet. `needed` is how many bytes it has in all, at least."""
+    """The header is incomplete. `needed` is a lower bound on its total length."""
 
     def __init__(self, needed: int) -> None:
         super().__init__(needed)
@@ -146,9 +146,9 @@ class _Cursor:
 
 
 def decode_header(content: bytes) -> tuple[Header, int]:
-    """The header at the start of a message, and the length of its body in bytes.
+    """Parses the header at the start of a message. Returns it and the length of its body in bytes.
 
-    Raises `Incomplete` if more bytes are needed, `EnvelopeError` as soon as the bytes can't be a header's.
+    Raises `Incomplete` if more bytes are needed, and `EnvelopeError` as soon as the input is invalid.
     """
     cursor = _Cursor(content)
     suite = _read_suite(cursor)
@@ -195,7 +195,7 @@ def _read_framing(cursor: _Cursor) -> tuple[ContentType, int]:
 
 
 def decode_context(encoded: bytes) -> dict[str, str]:
-    """The pairs in the message's order, since AWS's SDKs don't all sort alike. A repeated name is refused."""
+    """Decodes the pairs in the message's order, because AWS's SDKs sort differently. Rejects a duplicate name."""
     if not encoded:
         return {}
     cursor = _Cursor(encoded)

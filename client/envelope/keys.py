@@ -1,8 +1,8 @@
 """The keys that are derived from a message's data key, and the signature of a signed message.
 
 HKDF-SHA-512 derives two values from the data key (32 bytes), with the message id as salt: the message key (info: suite
-‖ "DERIVEKEY") for AES-256-GCM, and the commitment (info: "COMMITKEY"), which stands in the header. GCM alone doesn't
-commit to a key: without the check of the commitment one message could open as two texts under two keys.
+‖ "DERIVEKEY") for AES-256-GCM, and the commitment (info: "COMMITKEY"), which is stored in the header. GCM alone doesn't
+commit to a key: without the check of the commitment one message could decrypt to two plaintexts.
 Source: AWS Encryption SDK Developer Guide, "Algorithm suites reference", and RFC 5869.
 """
 
@@ -47,8 +47,8 @@ class MessageKeys:
         return self.aead.encrypt(frame_nonce(0), b"", body)
 
     def verify(self, *, commitment: bytes, body: bytes, tag: bytes) -> None:
-        """Raises `EnvelopeError` unless the header was made under this data key. The error doesn't say which check
-        failed. `body` is all that the tag authenticates."""
+        """Raises `EnvelopeError` unless the header was created with this data key, without saying which check
+        failed. `body` is all data that the tag authenticates."""
         committed = hmac.compare_digest(commitment, self.commitment)
         try:
             self.aead.decrypt(frame_nonce(0), tag, body)
@@ -63,10 +63,10 @@ def _derive(data_key: bytes, salt: bytes, info: bytes, count: int) -> bytes:
 
 
 class Signer:
-    """Signs one message with a key made for its data key. The public key travels in the encryption context."""
+    """Signs one message. The public key is stored in the encryption context."""
 
     def __init__(self, key: ec.EllipticCurvePrivateKey) -> None:
-        """`key`: on P-384, made with the message's data key and used for nothing but messages under that."""
+        """`key`: a P-384 key that was generated with the data key, and signs only messages under that data key."""
         self._key = key
         self._hash = hashes.Hash(hashes.SHA384())
 
@@ -79,7 +79,7 @@ class Signer:
         self._hash.update(content)
 
     def footer(self) -> bytes:
-        """The message's end: u16 length ‖ signature."""
+        """Returns the message's footer: u16 length ‖ signature."""
         digest = self._hash.finalize()
         while True:
             signature = self._key.sign(digest, ec.ECDSA(Prehashed(hashes.SHA384())))

@@ -1,8 +1,7 @@
-"""Encrypts and decrypts files of any size with data keys of a region, in bounded memory and off the event loop.
+"""Envelope-encrypts and decrypts files of any size, in bounded memory and off the event loop.
 
-Each message has a data key of its own, made by GenerateDataKey and stored nowhere, unless there is a cache of data
-keys. Worker threads do the work in portions of `PORTION_BYTES`. They also read and write plain files; async files are
-awaited between the portions.
+Each message gets a new data key from GenerateDataKey, unless there is a data key cache. Worker threads process chunks
+of `PORTION_BYTES`, and also read and write blocking files. Async files are awaited between chunks.
 """
 
 import base64
@@ -34,7 +33,7 @@ from keycluster.cluster.wire.operations import DecryptResponse, GenerateDataKeyR
 PORTION_BYTES = 1024 * 1024  # A thread hop costs 0.1 ms; a portion takes 1.5 ms, or 0.3 ms without a signature.
 
 Progress = Callable[[int], None]
-"""Called on the event loop with the bytes read from the source so far, after each portion."""
+"""Called on the event loop after each chunk, with the number of bytes read so far."""
 
 
 class DataKeys(Protocol):
@@ -55,7 +54,7 @@ class DataKeys(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class EnvelopeResult:
-    """The result, once all is written and, when decrypting, verified."""
+    """Describes a message that has been completely encrypted, or decrypted and verified."""
 
     key_id: str
     """The ARN of the KMS key that wraps the message's data key."""
@@ -80,10 +79,10 @@ async def encrypt_stream(
     cache: DataKeyCache | None = None,
     environment: ClientEnvironment = REAL,
 ) -> EnvelopeResult:
-    """Reads `source` to its end and writes one message. Raises what `generate_data_key` and the files raise.
+    """Reads all of `source` and writes one message. Raises the errors of `generate_data_key` and of the files.
 
-    With `plaintext_bytes`, raises `EnvelopeError` if the source is longer or shorter. Then the message isn't whole, and
-    nobody will take it for one. Only a message whose length is given so may have a data key of `cache`.
+    With `plaintext_bytes`, raises `EnvelopeError` if the source has a different length; the output is then incomplete
+    and won't decrypt. Only a message with `plaintext_bytes` may use a data key from `cache`.
     """
     if plaintext_bytes is not None and plaintext_bytes < 0:
         raise ValueError(f"plaintext_bytes is a length, not {plaintext_bytes}")
@@ -124,12 +123,12 @@ async def decrypt_stream(
     progress: Progress | None = None,
     cache: DataKeyCache | None = None,
 ) -> EnvelopeResult:
-    """Reads one message to the end of `source` and writes its plaintext, each frame once it is authenticated.
+    """Reads one message from `source`, and writes each frame's plaintext once it is authenticated.
 
-    If this raises, discard what was written: the signature comes last, and an attacker may have cut the message.
-    With `key_id`, only a data key under that key is used. The message must have been made with all pairs of
-    `encryption_context`, whether it contains them or not. Raises `EnvelopeError` for a message that isn't whole or
-    doesn't verify, and the `KmsError` of `decrypt`.
+    If this raises, discard the output: the signature comes last, and an attacker may have truncated the message. With
+    `key_id`, only a data key under that key is used. The message must have been encrypted with all pairs of
+    `encryption_context`, whether or not it stores them. Raises `EnvelopeError` if the message is incomplete or fails
+    verification, and the `KmsError` of `decrypt`.
     """
     copy = _Copy(Opened(source, "read"), Opened(sink, "write"), progress)
     reader = HeaderReader()
@@ -156,7 +155,7 @@ async def encrypt_text(
     cache: DataKeyCache | None = None,
     environment: ClientEnvironment = REAL,
 ) -> str:
-    """A message like `encrypt_stream`'s, as Base64 text with both the encrypted data key and the data."""
+    """Encrypts `plaintext` into a message like `encrypt_stream`'s, and returns it as Base64."""
     context = _own_context(encryption_context)
     encryptor, _ = await _start_message(
         keys,
@@ -180,12 +179,12 @@ async def decrypt_text(
     encryption_context: Mapping[str, str] | None = None,
     cache: DataKeyCache | None = None,
 ) -> bytes:
-    """Decrypts a text that `encrypt_text` made. Arguments and errors as for `decrypt_stream`."""
+    """Decrypts a string from `encrypt_text`. Arguments and errors are those of `decrypt_stream`."""
     try:
         message = base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError):
         raise EnvelopeError("the text is not Base64") from None
-    if base64.b64encode(message).decode() != text:  # The signature couldn't tell two texts of one message apart.
+    if base64.b64encode(message).decode() != text:  # The signature can't tell two encodings of one message apart.
         raise EnvelopeError("the text is not Base64 as it is written")
     reader = HeaderReader()
     header = reader.feed(message)
@@ -201,7 +200,7 @@ async def decrypt_text(
 
 
 class _Copy:
-    """Moves portions from a source through a step into a sink, with one thread hop each if both files are plain."""
+    """Copies chunks from a source through a transform to a sink, in one thread hop each if both files are blocking."""
 
     def __init__(self, source: Opened, sink: Opened, progress: Progress | None) -> None:
         self._source = source
@@ -211,7 +210,7 @@ class _Copy:
         self.bytes_written = 0
 
     async def run(self, step: Callable[[bytes], bytes | bytearray]) -> None:
-        """Moves portions until the source ends."""
+        """Copies chunks until the source is exhausted."""
         one_hop = not (self._source.is_async or self._sink.is_async)
         move: Callable[[], Awaitable[bool]] = self._move_in_thread(step) if one_hop else self._move_awaiting(step)
         while await move():
@@ -238,7 +237,7 @@ class _Copy:
         return move
 
     async def read(self) -> bytes:
-        """Reads a portion outside `run`. Returns no bytes at the end."""
+        """Reads a chunk outside `run`. Returns no bytes at the end."""
         portion = await self._read()
         self._report()
         return portion
@@ -282,7 +281,7 @@ async def _start_message(
     cache: DataKeyCache | None,
     environment: ClientEnvironment,
 ) -> tuple[MessageEncryptor, str]:
-    """An encryptor under a data key that is fresh or from the cache, and the ARN of the KMS key that wraps it."""
+    """Returns an encryptor with a new or cached data key, and the ARN of the KMS key that wraps it."""
     ask = partial(_new_data_key, keys, key_id, context, suite, environment)
     if cache is None:
         data_key = await ask()
@@ -314,8 +313,8 @@ async def _new_data_key(
 
 
 def _unwritten(header: Header, required: Mapping[str, str] | None) -> dict[str, str]:
-    """The required pairs that the message doesn't contain. It may have been made with them all the same: then they open
-    its data key. Raises `EnvelopeError` if it contains another value."""
+    """Returns the required context pairs that the message doesn't store. They may still be needed to decrypt its
+    data key. Raises `EnvelopeError` if the message stores a different value."""
     unwritten = {}
     for name, value in (required or {}).items():
         found = header.context.get(name)
@@ -337,9 +336,9 @@ async def _unwrap(
     unwritten: Mapping[str, str],
     cache: DataKeyCache | None,
 ) -> tuple[bytes, str]:
-    """The first data key that a node decrypts, and its KMS key's ARN. If there is none, raises the first refusal.
+    """Returns the first data key that the region decrypts, with its KMS key's ARN, or raises the first error.
 
-    The node must decrypt a blob under the KMS key that the message names beside it: a swapped pair is refused.
+    Each encrypted data key must decrypt under the KMS key that the message names for it.
     """
     refusals: list[KmsError] = []
     context = {**header.context, **unwritten}
