@@ -56,7 +56,7 @@ class ConnectionLost(Exception):
         self.was_sent = was_sent
 
 
-class _Call:
+class _PendingCall:
     __slots__ = ("body", "deadline", "done", "ended", "failure", "number", "operation", "reply", "request_id")
 
     def __init__(self, operation: str, body: Raw, request_id: bytes | None, deadline: float, done: Event) -> None:
@@ -87,15 +87,15 @@ class Connection:
         self._stream = stream
         self._now = runtime.now
         self._new_event = runtime.new_event
-        self._queue: deque[_Call] = deque()
-        self._in_flight: dict[int, _Call | None] = {}  # None: abandoned, but its response is still due.
+        self._queue: deque[_PendingCall] = deque()
+        self._in_flight: dict[int, _PendingCall | None] = {}  # None: abandoned, but its response is still due.
         self._last_number = 0
         self._wake = runtime.new_event()
         self._writer_waits = False  # Whether `_write` waits for `_wake`.
         self._watch_at = math.inf
         self._watch_scope = anyio.CancelScope()
         self._heard_at = runtime.now()
-        self._sign_asked_at: float | None = None
+        self._ping_sent_at: float | None = None
         self._suspected_at = math.inf  # When the ping was first found overdue.
         self.is_open = True
         self._lost = ""  # Why the connection ended.
@@ -118,7 +118,7 @@ class Connection:
         """
         if not self.is_open:
             raise ConnectionLost(self._lost, was_sent=False)
-        call = _Call(operation, body, request_id, deadline, self._new_event())
+        call = _PendingCall(operation, body, request_id, deadline, self._new_event())
         self._queue.append(call)
         if self._writer_waits:
             self._wake_writer()
@@ -216,7 +216,7 @@ class Connection:
         self._last_number = number
         return number
 
-    def _give_up(self, call: _Call) -> None:
+    def _give_up(self, call: _PendingCall) -> None:
         call.ended = True
         if call.number in self._in_flight:
             self._in_flight[call.number] = None
@@ -231,7 +231,7 @@ class Connection:
         try:
             while content := await self._stream.receive():
                 self._heard_at = self._now()
-                self._sign_asked_at = None
+                self._ping_sent_at = None
                 self._suspected_at = math.inf
                 for body in splitter.feed(content):
                     self._take_replies(decode_replies(body))
@@ -281,18 +281,18 @@ class Connection:
         An application may block the event loop for longer than the ping timeout. This check then runs before the
         reader, while the response is already in the socket. So an overdue ping is checked a second time.
         """
-        if self._sign_asked_at is None:
+        if self._ping_sent_at is None:
             if now - self._heard_at >= WATCH_SECONDS:
-                self._sign_asked_at = now
-                self._ask_for_sign()
+                self._ping_sent_at = now
+                self._send_ping()
         elif now - self._suspected_at >= SECOND_LOOK_SECONDS:
             self._lose("the node is silent")
-        elif now - self._sign_asked_at >= SILENCE_SECONDS_MAX:
+        elif now - self._ping_sent_at >= SILENCE_SECONDS_MAX:
             self._suspected_at = min(self._suspected_at, now)
             return SECOND_LOOK_SECONDS
         return WATCH_SECONDS
 
-    def _ask_for_sign(self) -> None:
+    def _send_ping(self) -> None:
         """Sends a ping, bypassing the queue and the in-flight limit: an error response proves liveness too."""
         number = self._next_number()
         self._in_flight[number] = None

@@ -46,27 +46,27 @@ class Endpoints:
     """The path of the region's client CA certificate (PEM)."""
 
 
-class _Node(msgspec.Struct):
+class _NodeEntry(msgspec.Struct):
     id: str
     az: str
     native: str
 
 
-class _Region(msgspec.Struct):
-    nodes: list[_Node]
+class _RegionEntry(msgspec.Struct):
+    nodes: list[_NodeEntry]
 
 
-class _File(msgspec.Struct):
-    regions: dict[str, _Region]
+class _EndpointsFile(msgspec.Struct):
+    regions: dict[str, _RegionEntry]
     access_key_id: str
     secret_access_key: str
     ca_file: str
 
     def __repr__(self) -> str:
-        return f"_File(regions={sorted(self.regions)}, access_key_id={self.access_key_id!r})"
+        return f"_EndpointsFile(regions={sorted(self.regions)}, access_key_id={self.access_key_id!r})"
 
 
-_FILES: Final = msgspec.json.Decoder(_File)
+_FILES: Final = msgspec.json.Decoder(_EndpointsFile)
 
 
 def read_endpoints(path: str | os.PathLike[str], region: str | None = None) -> Endpoints:
@@ -98,7 +98,7 @@ def read_json(path: str | os.PathLike[str]) -> dict[str, Any]:
     return dict(msgspec.json.decode(read_text(file.read_bytes()).encode()))
 
 
-def _read(path: str | os.PathLike[str]) -> tuple[Path, _File]:
+def _read(path: str | os.PathLike[str]) -> tuple[Path, _EndpointsFile]:
     file = Path(path)
     if file.is_dir():
         file /= FILE_NAME

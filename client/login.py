@@ -62,7 +62,7 @@ async def log_in(stream: Stream, credentials: Credentials, *, region: str, node:
         raise StreamBroken("the node hung up during the log-in")
 
     try:
-        return await _converse(
+        return await _authenticate(
             exchange,
             credentials,
             region=region,
@@ -74,7 +74,7 @@ async def log_in(stream: Stream, credentials: Credentials, *, region: str, node:
         raise StreamBroken(f"the log-in went wrong: {error}") from None
 
 
-async def _converse(
+async def _authenticate(
     exchange: Exchange,
     credentials: Credentials,
     *,

@@ -69,7 +69,7 @@ _LIST_NODES = reading("ListNodes", ListNodesResponse)
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class _Tries:
+class _RetryState:
     """The state of one call across its attempts."""
 
     __slots__ = (
@@ -145,14 +145,14 @@ class Region:
             if timeout is not None:
                 await self.connect(timeout)
             if self._discover_nodes:
-                self._task_group().start_soon(self._follow, runtime)
+                self._task_group().start_soon(self._discover, runtime)
         except BaseException:
             await self.aclose()
             raise
 
     async def connect(self, timeout: float) -> None:
         """Waits until one node is connected, so that a wrong address, secret or certificate is reported early."""
-        tries = _Tries(self._nodes, self._clock(), timeout)
+        tries = _RetryState(self._nodes, self._clock(), timeout)
         while True:
             node = self._choose(tries)
             if await self._connected(node, tries) is not None:
@@ -212,7 +212,7 @@ class Region:
         """
         self.check_event_loop()
         self._task_group()  # Raises if the client isn't running.
-        tries = _Tries(only_at or self._nodes, self._clock(), timeout)
+        tries = _RetryState(only_at or self._nodes, self._clock(), timeout)
         body = Raw(_encode(request))
         request_id = None
         if operation.is_change:
@@ -242,7 +242,7 @@ class Region:
             tries.failed_at.append(node)
             await self._before_next(tries, operation)
 
-    def _check_attempt(self, tries: _Tries, operation: Operation[R]) -> None:
+    def _check_attempt(self, tries: _RetryState, operation: Operation[R]) -> None:
         """Raises if it is too late for another attempt at a write. Uses the machine's clock, because the event
         loop's doesn't count suspend."""
         now = self._environment.machine_seconds()
@@ -256,7 +256,7 @@ class Region:
             raise ClientClosed(_NOT_OPEN)
         return self._runtime.now()
 
-    def _choose(self, tries: _Tries) -> KnownNode:
+    def _choose(self, tries: _RetryState) -> KnownNode:
         """Returns the most preferred usable node that this call hasn't tried, or else the next one to reconnect."""
         for node in tries.nodes:
             if node not in tries.failed_at and (node.is_well or node.is_usable(self._clock())):
@@ -264,7 +264,7 @@ class Region:
         untried = [node for node in tries.nodes if node not in tries.failed_at]
         return min(untried or tries.nodes, key=lambda node: node.down_until)
 
-    def _take_failure(self, node: KnownNode, tries: _Tries, reply: Reply[Raw]) -> None:
+    def _take_failure(self, node: KnownNode, tries: _RetryState, reply: Reply[Raw]) -> None:
         """Records a retryable error response, and raises any other."""
         try:
             failure = decode_failure(reply.body)
@@ -280,7 +280,7 @@ class Region:
         else:
             node.mark_refused(self._clock(), self._jitter)
 
-    async def _before_next(self, tries: _Tries, operation: Operation[R] | None) -> None:
+    async def _before_next(self, tries: _RetryState, operation: Operation[R] | None) -> None:
         """Backs off if all nodes have failed or one throttled the call. Raises if the deadline is too close."""
         tried_all = all(node in tries.failed_at for node in tries.nodes)
         if tried_all or tries.was_throttled:
@@ -293,7 +293,7 @@ class Region:
         if tried_all:
             tries.failed_at.clear()
 
-    def _raise_outcome(self, tries: _Tries, operation: Operation[R] | None) -> NoReturn:
+    def _raise_outcome(self, tries: _RetryState, operation: Operation[R] | None) -> NoReturn:
         """Raises the error for a call whose deadline has passed."""
         if tries.unanswered and operation is not None and (operation.is_change or tries.last_error is None):
             unknown = "; it may have been made" if operation.is_change else ""
@@ -307,13 +307,13 @@ class Region:
         raise NodesUnreachable(f"no node of {self._endpoints.region} could be reached ({text or 'no answer yet'})")
 
     @staticmethod
-    def _are_all_untrusted(tries: _Tries) -> bool:
+    def _are_all_untrusted(tries: _RetryState) -> bool:
         """Whether every node failed authentication, in which case retrying is pointless."""
         return all(node.connection is None and isinstance(node.trouble, NodeNotTrusted) for node in tries.nodes)
 
     # Node discovery.
 
-    async def _follow(self, runtime: Runtime) -> None:
+    async def _discover(self, runtime: Runtime) -> None:
         """Keeps `_nodes` up to date with the region's membership."""
         has_others = len(self._nodes) > 1 and all(node.is_well for node in self._nodes)
         wait = NODES_FIRST_ASKED_SECONDS if has_others else NODES_SOON_ASKED_SECONDS
@@ -336,7 +336,7 @@ class Region:
 
     # Connecting.
 
-    async def _connected(self, node: KnownNode, tries: _Tries) -> Connection | None:
+    async def _connected(self, node: KnownNode, tries: _RetryState) -> Connection | None:
         """Returns the node's connection, connecting if necessary. Returns None if that fails or is too slow.
 
         Raises the node's login error if it isn't retryable.
@@ -348,7 +348,7 @@ class Region:
         if not node.is_kept:
             node.is_kept = True
             node.attempt = self._runtime.new_event()
-            group.start_soon(self._keep, node, self._runtime)
+            group.start_soon(self._maintain_connection, node, self._runtime)
         if node.attempt is not None:
             patience = tries.deadline - self._runtime.now()
             if len(tries.nodes) > 1:
@@ -358,7 +358,7 @@ class Region:
         tries.check_log_in(node)
         return node.connection if node.connection is not None and node.connection.is_open else None
 
-    async def _keep(self, node: KnownNode, runtime: Runtime) -> None:
+    async def _maintain_connection(self, node: KnownNode, runtime: Runtime) -> None:
         """Connects to the node, runs the connection, and reconnects with backoff when it breaks.
 
         Returns if the node closes an idle connection or rejects the login permanently. The next call restarts it.

@@ -139,10 +139,10 @@ class SecureStream:
         """Sends close_notify if that can be done quickly, and closes. Not interrupted by a cancellation."""
         with anyio.move_on_after(CLOSE_SECONDS_MAX, shield=True):
             with contextlib.suppress(ssl.SSLError, StreamBroken):
-                self._say_farewell()
+                self._queue_close_notify()
                 await self.flush()
             await anyio.aclose_forcefully(self._raw)
 
-    def _say_farewell(self) -> None:
+    def _queue_close_notify(self) -> None:
         with contextlib.suppress(ssl.SSLWantReadError):
             self._tls.unwrap()

@@ -42,7 +42,7 @@ __all__ = [
     "read_endpoints",
 ]
 
-_HOMES = {
+_MODULES = {
     "ConditionKeyValues": "cluster.wire.access",
     "Credentials": "client.endpoints",
     "DataKeyCacheLimits": "client.envelope.data_keys",
@@ -67,8 +67,8 @@ def __getattr__(name: str) -> "Any":
 
     if name == "errors":
         return import_module("keycluster.client.errors")
-    if name in _HOMES:
-        return getattr(import_module(f"keycluster.{_HOMES[name]}"), name)
+    if name in _MODULES:
+        return getattr(import_module(f"keycluster.{_MODULES[name]}"), name)
     raise AttributeError(f"module 'keycluster' has no attribute {name!r}")
 
 

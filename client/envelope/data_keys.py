@@ -66,7 +66,7 @@ class DataKey:
 
 
 @dataclass(slots=True)
-class _Entry:
+class _CacheEntry:
     secret: bytearray = field(repr=False)
     """The plaintext data key, in a bytearray so that it can be overwritten."""
     ends: float
@@ -86,7 +86,7 @@ class DataKeyCache:
         """`now`: a clock in seconds that counts while the machine is suspended."""
         self._limits = limits
         self._now = now
-        self._entries: OrderedDict[tuple[object, ...], _Entry] = OrderedDict()  # The least recently used first.
+        self._entries: OrderedDict[tuple[object, ...], _CacheEntry] = OrderedDict()  # The least recently used first.
 
     async def to_encrypt(
         self,
@@ -105,7 +105,7 @@ class DataKeyCache:
         if entry is None or entry.data_key is None or entry.uses_left < 1 or entry.bytes_left < plaintext_bytes:
             ends = self._now() + self._limits.seconds_max  # The key may be disabled while the response is in flight.
             data_key = await ask()
-            entry = _Entry(
+            entry = _CacheEntry(
                 bytearray(data_key.plaintext),
                 ends,
                 replace(data_key, plaintext=b""),
@@ -131,17 +131,17 @@ class DataKeyCache:
             return bytes(entry.secret)
         ends = self._now() + self._limits.seconds_max
         plaintext = await ask()
-        self._keep(place, _Entry(bytearray(plaintext), ends))
+        self._keep(place, _CacheEntry(bytearray(plaintext), ends))
         return plaintext
 
-    def _find(self, place: tuple[object, ...]) -> _Entry | None:
+    def _find(self, place: tuple[object, ...]) -> _CacheEntry | None:
         entry = self._entries.get(place)
         if entry is None or self._now() >= entry.ends:
             return None
         self._entries.move_to_end(place)
         return entry
 
-    def _keep(self, place: tuple[object, ...], entry: _Entry) -> None:
+    def _keep(self, place: tuple[object, ...], entry: _CacheEntry) -> None:
         self._drop(place)
         self._entries[place] = entry
         while len(self._entries) > self._limits.data_keys_max:

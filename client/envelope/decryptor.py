@@ -110,7 +110,7 @@ def is_message(file: BinaryIO) -> bool:
     return is_empty
 
 
-class _State(Enum):
+class _ReadPhase(Enum):
     BODY = auto()
     FOOTER = auto()
     DONE = auto()
@@ -133,7 +133,7 @@ class BodyReader:
         self._buffer = bytearray(first)
         self._at = 0  # Where in the buffer the unread bytes begin.
         self._needed = 0  # Bytes to have in the buffer before it is worth looking again.
-        self._state = _State.BODY
+        self._state = _ReadPhase.BODY
         self._unsigned: list[bytes] = []
         """Holds the last frame until the signature is verified."""
         self._sequence = 0
@@ -147,16 +147,16 @@ class BodyReader:
             return b""
         plaintext: list[bytes] = []
         with memoryview(self._buffer) as view:
-            while self._state is _State.BODY and (part := self._read_part(view)) is not None:
+            while self._state is _ReadPhase.BODY and (part := self._read_part(view)) is not None:
                 (self._unsigned if self._awaits_signature else plaintext).append(part)
             if self._verifier is not None:
                 self._verifier.update(view[: self._at])
-            if self._state is _State.FOOTER:
+            if self._state is _ReadPhase.FOOTER:
                 self._read_footer(view)
         del self._buffer[: self._at]
         self._needed = max(self._needed - self._at, 0)
         self._at = 0
-        if self._state is _State.DONE:
+        if self._state is _ReadPhase.DONE:
             if self._buffer:
                 raise EnvelopeError("bytes follow after the end of the message")
             plaintext += self._unsigned
@@ -165,11 +165,11 @@ class BodyReader:
 
     @property
     def _awaits_signature(self) -> bool:
-        return self._state is _State.FOOTER
+        return self._state is _ReadPhase.FOOTER
 
     def finish(self) -> None:
         """Marks the end of the input. Raises `EnvelopeError` if the message or its signature is incomplete."""
-        if self._state is not _State.DONE:
+        if self._state is not _ReadPhase.DONE:
             raise EnvelopeError("the message ends too early")
 
     def _has(self, view: memoryview, count: int) -> bool:
@@ -223,7 +223,7 @@ class BodyReader:
 
     def _end_body(self) -> None:
         self._at = self._needed
-        self._state = _State.DONE if self._verifier is None else _State.FOOTER
+        self._state = _ReadPhase.DONE if self._verifier is None else _ReadPhase.FOOTER
 
     def _next_sequence(self, view: memoryview, at: int) -> int:
         """Raises unless frames come in order with none missing: otherwise valid frames could be swapped or dropped."""
@@ -249,4 +249,4 @@ class BodyReader:
             return
         self._verifier.verify(bytes(view[self._at + 2 : self._needed]))
         self._at = self._needed
-        self._state = _State.DONE
+        self._state = _ReadPhase.DONE

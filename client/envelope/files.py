@@ -34,7 +34,7 @@ class AsyncSink(Protocol):
     async def write(self, content: Any, /) -> int | None: ...
 
 
-class Opened:
+class FileAdapter:
     """Gives blocking and async files one interface. It never closes the file."""
 
     def __init__(self, file: Source | AsyncSource | Sink | AsyncSink, method: str) -> None:

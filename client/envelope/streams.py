@@ -14,7 +14,7 @@ from typing import Protocol
 from keycluster.client.envelope.data_keys import DataKey, DataKeyCache
 from keycluster.client.envelope.decryptor import FRAME_BYTES_MAX_DEFAULT, BodyReader, HeaderReader
 from keycluster.client.envelope.encryptor import MessageEncryptor
-from keycluster.client.envelope.files import AsyncSink, AsyncSource, Opened, Sink, Source, in_thread
+from keycluster.client.envelope.files import AsyncSink, AsyncSource, FileAdapter, Sink, Source, in_thread
 from keycluster.client.envelope.format import (
     FRAME_BYTES_DEFAULT,
     MESSAGE_ID_BYTES,
@@ -97,7 +97,7 @@ async def encrypt_stream(
         cache=cache,
         environment=environment,
     )
-    copy = _Copy(Opened(source, "read"), Opened(sink, "write"), progress)
+    copy = _StreamCopier(FileAdapter(source, "read"), FileAdapter(sink, "write"), progress)
 
     def encrypt(portion: bytes) -> bytearray:
         if plaintext_bytes is not None and copy.bytes_read > plaintext_bytes:
@@ -130,7 +130,7 @@ async def decrypt_stream(
     `encryption_context`, whether or not it stores them. Raises `EnvelopeError` if the message is incomplete or fails
     verification, and the `KmsError` of `decrypt`.
     """
-    copy = _Copy(Opened(source, "read"), Opened(sink, "write"), progress)
+    copy = _StreamCopier(FileAdapter(source, "read"), FileAdapter(sink, "write"), progress)
     reader = HeaderReader()
     while (header := reader.feed(portion := await copy.read())) is None:
         if not portion:
@@ -199,10 +199,10 @@ async def decrypt_text(
     return plaintext
 
 
-class _Copy:
+class _StreamCopier:
     """Copies chunks from a source through a transform to a sink, in one thread hop each if both files are blocking."""
 
-    def __init__(self, source: Opened, sink: Opened, progress: Progress | None) -> None:
+    def __init__(self, source: FileAdapter, sink: FileAdapter, progress: Progress | None) -> None:
         self._source = source
         self._sink = sink
         self._progress = progress

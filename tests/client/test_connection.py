@@ -173,9 +173,9 @@ def test_call_is_not_sent_after_its_deadline(run: Run, region_of: RegionOf) -> N
             connection = client._region._nodes[0].connection
             assert connection is not None
 
-            def queue(seconds: float) -> connection_module._Call:
+            def queue(seconds: float) -> connection_module._PendingCall:
                 deadline = connection._now() + seconds
-                call = connection_module._Call("Encrypt", msgspec.Raw(b"\x80"), None, deadline, anyio.Event())
+                call = connection_module._PendingCall("Encrypt", msgspec.Raw(b"\x80"), None, deadline, anyio.Event())
                 connection._queue.append(call)
                 return call
 
