@@ -59,5 +59,5 @@ def members(given: Sequence[T] | None) -> tuple[T, ...] | None:
 def listed(given: Sequence[T]) -> tuple[T, ...]:
     """Converts a required list argument to a tuple. Raises TypeError for a string or bytes."""
     if isinstance(given, str | bytes):
-        raise TypeError(f"a list is needed, not {given!r}")
+        raise TypeError(f"expected a list, got {given!r}")
     return tuple(given)

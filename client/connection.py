@@ -130,7 +130,7 @@ class Connection:
             if not call.ended:
                 self._give_up(call)
         if call.reply is None:
-            raise call.failure or ConnectionLost("the connection ended", was_sent=True)
+            raise call.failure or ConnectionLost("the connection closed", was_sent=True)
         return call.reply
 
     async def run(self) -> None:
@@ -200,7 +200,7 @@ class Connection:
                 break
             queue.popleft()
             if call.deadline <= now:  # This process was suspended. A late write could undo a newer one.
-                call.fail(DeadlineExceeded(f"{call.operation} could not be sent within its time"))
+                call.fail(DeadlineExceeded(f"{call.operation} could not be sent before the timeout"))
                 continue
             call.number = number = self._next_number()
             in_flight[number] = call
@@ -251,7 +251,7 @@ class Connection:
                 call.ended = True
                 call.done.set()
             elif reply.id == 0:
-                self._lose(f"the node closes the connection: {decode_failure(reply.body).message}")
+                self._lose(f"the node is closing the connection: {decode_failure(reply.body).message}")
 
     # Deadlines and liveness.
 
@@ -269,7 +269,7 @@ class Connection:
             for call in waiting:
                 if call.deadline <= now and not call.ended:
                     self._give_up(call)
-                    call.fail(DeadlineExceeded(f"no answer to {call.operation} within its time"))
+                    call.fail(DeadlineExceeded(f"no response to {call.operation} within the timeout"))
             self._watch_at = math.inf
             next_deadline = min((call.deadline for call in waiting if not call.ended), default=None)
             if next_deadline is not None:
@@ -286,7 +286,7 @@ class Connection:
                 self._ping_sent_at = now
                 self._send_ping()
         elif now - self._suspected_at >= SECOND_LOOK_SECONDS:
-            self._lose("the node is silent")
+            self._lose("the node is not responding")
         elif now - self._ping_sent_at >= SILENCE_SECONDS_MAX:
             self._suspected_at = min(self._suspected_at, now)
             return SECOND_LOOK_SECONDS

@@ -116,9 +116,9 @@ def _choose(regions: Mapping[str, Any], region: str | None) -> tuple[str, Any]:
     if region is None:
         for name, found in regions.items():
             return name, found
-        raise ValueError("no region in it")
+        raise ValueError("the file lists no region")
     if region not in regions:
-        raise ValueError(f"no region {region} in it, but {', '.join(regions) or 'none'}")
+        raise ValueError(f"no region {region} in the file; it lists: {', '.join(regions) or 'none'}")
     return region, regions[region]
 
 

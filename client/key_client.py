@@ -48,7 +48,7 @@ class RegionOperations(Operations):
 def _finite(timeout: float) -> float:
     """Caps an infinite timeout. Raises ValueError for NaN, which would never expire."""
     if math.isnan(timeout):
-        raise ValueError("a timeout is a number of seconds")
+        raise ValueError("timeout must be a number of seconds, not NaN")
     return min(timeout, FOR_EVER_SECONDS)
 
 
@@ -87,7 +87,7 @@ class KeyClient(RegionOperations):
         Raises OSError or ssl.SSLError if `ca_file` can't be read, ValueError if there are no nodes or `timeout` is NaN.
         """
         if not endpoints.nodes:
-            raise ValueError(f"no nodes of {endpoints.region} are given")
+            raise ValueError(f"no nodes of {endpoints.region} are listed in the endpoints")
         if environment is REAL:
             environment = surroundings
         region = Region(

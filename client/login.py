@@ -57,9 +57,9 @@ async def log_in(stream: Stream, credentials: Credentials, *, region: str, node:
             bodies = splitter.feed(content)
             if bodies:
                 if len(bodies) > 1 or splitter.pending:
-                    raise FrameMalformed("more than one message at once")
+                    raise FrameMalformed("received more than one message")
                 return decode_server_greeting(bodies[0])
-        raise StreamBroken("the node hung up during the log-in")
+        raise StreamBroken("the node closed the connection during login")
 
     try:
         return await _authenticate(
@@ -71,7 +71,7 @@ async def log_in(stream: Stream, credentials: Credentials, *, region: str, node:
             certificate_sha256=certificate_fingerprint(stream.certificate),
         )
     except FrameMalformed as error:
-        raise StreamBroken(f"the log-in went wrong: {error}") from None
+        raise StreamBroken(f"login failed: {error}") from None
 
 
 async def _authenticate(
@@ -87,14 +87,14 @@ async def _authenticate(
     hello = Hello(PROTOCOL_VERSION, credentials.access_key_id, nonce)
     challenge = _expect(Challenge, await exchange(hello))
     if (challenge.region, challenge.node) != (region, node):
-        raise NodeNotTrusted(f"{challenge.node} of {challenge.region} answers where {node} of {region} should be")
+        raise NodeNotTrusted(f"{challenge.node} of {challenge.region} responded at the address of {node} of {region}")
 
     def proof_of(side: Side) -> bytes:
         return prove(key, side, hello=hello, challenge=challenge, certificate_sha256=certificate_sha256)
 
     welcome = _expect(Welcome, await exchange(Proof(proof_of(Side.CLIENT))))
     if not verify_proof(welcome.proof, proof_of(Side.SERVER)):
-        raise NodeNotTrusted("it took our proof but can't prove that it knows the secret itself")
+        raise NodeNotTrusted("the server accepted the login but can't prove that it knows the secret access key")
     return welcome
 
 

@@ -137,7 +137,7 @@ class Region:
         if self._runtime is not None and not self._runtime.is_current():
             await self.aclose()  # Succeeds only if that event loop has shut down.
         if self._runtime is not None:
-            raise ClientClosed("the client is open already")
+            raise ClientClosed("the client is already open")
         runtime = self._runtime = current_runtime()
         background = self._background = BackgroundTasks(runtime)
         try:
@@ -196,7 +196,9 @@ class Region:
     def find(self, node: NodeId) -> list[KnownNode]:
         """Returns the node as a list for `call`'s `only_at`. Raises ValueError if the region has no such node."""
         if node not in self._by_name:
-            raise ValueError(f"no node {node} in {self._endpoints.region}, but {', '.join(sorted(self._by_name))}")
+            raise ValueError(
+                f"no node {node} in {self._endpoints.region}; its nodes are {', '.join(sorted(self._by_name))}"
+            )
         return [self._by_name[node]]
 
     def statistics(self) -> tuple[NodeStatistics, ...]:
@@ -269,7 +271,7 @@ class Region:
         try:
             failure = decode_failure(reply.body)
         except FrameMalformed as error:
-            raise KeyClientError(f"{node.address.node} refuses in a way that isn't understood") from error
+            raise KeyClientError(f"{node.address.node} sent a malformed error response") from error
         refusal = error_of(failure.code, failure.message)
         if not failure.retryable:
             raise refusal
@@ -296,15 +298,15 @@ class Region:
     def _raise_outcome(self, tries: _RetryState, operation: Operation[R] | None) -> NoReturn:
         """Raises the error for a call whose deadline has passed."""
         if tries.unanswered and operation is not None and (operation.is_change or tries.last_error is None):
-            unknown = "; it may have been made" if operation.is_change else ""
-            raise DeadlineExceeded(f"no answer to {operation.name} within its time{unknown}") from tries.last_error
+            unknown = "; it may have taken effect" if operation.is_change else ""
+            raise DeadlineExceeded(f"no response to {operation.name} within the timeout{unknown}") from tries.last_error
         if tries.last_error is not None:
             raise tries.last_error
         troubles = {node.address.node: node.trouble for node in tries.nodes if node.trouble is not None}
         text = "; ".join(f"{name}: {trouble}" for name, trouble in sorted(troubles.items()))
         if self._are_all_untrusted(tries):
             raise NodeNotTrusted(text)
-        raise NodesUnreachable(f"no node of {self._endpoints.region} could be reached ({text or 'no answer yet'})")
+        raise NodesUnreachable(f"no node of {self._endpoints.region} could be reached ({text or 'no response yet'})")
 
     @staticmethod
     def _are_all_untrusted(tries: _RetryState) -> bool:
@@ -397,7 +399,7 @@ class Region:
     async def _attempt(self, node: KnownNode, runtime: Runtime) -> Connection | None:
         """Connects and logs in. On failure, returns None and sets `node.trouble`, and `node.refusal` if permanent."""
         refusal: KmsError | None = None
-        trouble: Exception = StreamBroken(f"no log-in within {CONNECT_SECONDS_MAX:g} s")
+        trouble: Exception = StreamBroken(f"login timed out after {CONNECT_SECONDS_MAX:g} s")
         with anyio.move_on_after(CONNECT_SECONDS_MAX):
             try:
                 return await self._connect(node, runtime)
@@ -440,6 +442,6 @@ def _decode(operation: Operation[R], reply: Reply[Raw]) -> R:
     try:
         return operation.decoder.decode(reply.body)
     except msgspec.MsgspecError as error:
-        raise KeyClientError(f"the answer to {operation.name} isn't understood: {error}") from None
+        raise KeyClientError(f"malformed response to {operation.name}: {error}") from None
     except UnicodeDecodeError:  # Its message would reveal a byte of the response.
-        raise KeyClientError(f"the answer to {operation.name} isn't understood: a text isn't UTF-8") from None
+        raise KeyClientError(f"malformed response to {operation.name}: a string isn't valid UTF-8") from None

@@ -73,7 +73,7 @@ class SecureStream:
             except ssl.SSLWantReadError:
                 await self.flush()
                 if not await self._fetch():
-                    raise StreamBroken("the other side hung up during the TLS handshake") from None
+                    raise StreamBroken("the server closed the connection during the TLS handshake") from None
             except ssl.SSLError as error:
                 with contextlib.suppress(StreamBroken):
                     await self.flush()  # Sends the alert that tells the other side the reason.

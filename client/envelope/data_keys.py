@@ -46,10 +46,10 @@ class DataKeyCacheLimits:
 
     def __post_init__(self) -> None:
         if not 0 < self.seconds_max < math.inf:
-            raise ValueError(f"seconds_max is a number of seconds above 0, not {self.seconds_max}")
+            raise ValueError(f"seconds_max must be finite and above 0, not {self.seconds_max}")
         for name, most in (("uses_max", USES_MAX), ("bytes_max", BYTES_MAX), ("data_keys_max", DATA_KEYS_MAX)):
             if not 0 < getattr(self, name) <= most:
-                raise ValueError(f"{name} is 1 to {most}, not {getattr(self, name)}")
+                raise ValueError(f"{name} must be 1 to {most}, not {getattr(self, name)}")
 
 
 @dataclass(frozen=True, slots=True)

@@ -60,7 +60,7 @@ class HeaderReader:
         if len(self._buffer) < self._needed:
             return None
         if (PUBLIC_KEY_NAME in header.context) != (header.suite is Suite.SIGNED):
-            raise EnvelopeError(f"{PUBLIC_KEY_NAME} belongs into the context of signed messages, and only there")
+            raise EnvelopeError(f"{PUBLIC_KEY_NAME} must be in the context of signed messages, and only there")
         return header
 
     def finish(self) -> None:
@@ -82,7 +82,7 @@ class HeaderReader:
         """
         header = self._header
         if header is None:
-            raise EnvelopeError("the message's header is not whole yet")
+            raise EnvelopeError("the message's header is incomplete")
         body, tag = bytes(self._buffer[: self._body_bytes]), bytes(self._buffer[self._body_bytes : self._needed])
         keys = MessageKeys(data_key=data_key, suite=header.suite, message_id=header.message_id)
         keys.verify(commitment=header.commitment, body=body + encode_context(unwritten), tag=tag)
@@ -158,7 +158,7 @@ class BodyReader:
         self._at = 0
         if self._state is _ReadPhase.DONE:
             if self._buffer:
-                raise EnvelopeError("bytes follow after the end of the message")
+                raise EnvelopeError("there is data after the end of the message")
             plaintext += self._unsigned
             self._unsigned = []
         return b"".join(plaintext)

@@ -43,7 +43,7 @@ class MessageEncryptor:
     ) -> None:
         """`message_id`: 32 fresh random bytes. The signed suite needs a `signer`, whose public key is in `context`."""
         if not 0 < frame_bytes <= FRAME_BYTES_MAX:
-            raise EnvelopeError(f"a frame has 1 to {FRAME_BYTES_MAX} bytes, not {frame_bytes}")
+            raise EnvelopeError(f"a frame must have 1 to {FRAME_BYTES_MAX} bytes, not {frame_bytes}")
         if (signer is not None) != (suite is Suite.SIGNED) or len(message_id) != MESSAGE_ID_BYTES:
             raise EnvelopeError("the signed suite needs a signer, the other has none, and a message id has 32 bytes")
         keys = MessageKeys(data_key=data_key, suite=suite, message_id=message_id)
@@ -66,7 +66,7 @@ class MessageEncryptor:
         content = self._rest + plaintext if self._rest else plaintext
         count = len(content) // self._frame_bytes
         if self._sequence + count >= FRAMES_MAX:
-            raise EnvelopeError(f"a message has at most {FRAMES_MAX} frames: choose longer ones")
+            raise EnvelopeError(f"a message has at most {FRAMES_MAX} frames: increase frame_bytes")
         encrypted = bytearray(count * (self._frame_bytes + _FRAME_OVERHEAD))
         with memoryview(content) as source, memoryview(encrypted) as target:
             for index in range(count):

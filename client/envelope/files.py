@@ -64,7 +64,7 @@ class FileAdapter:
 
 def _bytes_of(answer: object) -> bytes:
     if not isinstance(answer, bytes):
-        raise TypeError(f"read() gave {type(answer).__name__}: open the file in binary, blocking mode")
+        raise TypeError(f"read() returned {type(answer).__name__}: open the file in binary, blocking mode")
     return answer
 
 
@@ -74,7 +74,7 @@ def _taken(answer: object, offered: int) -> int:
     if answer is None:
         return offered
     if not isinstance(answer, int) or not 0 < answer <= offered:
-        raise io.UnsupportedOperation(f"write() gave {answer!r} for {offered} bytes")
+        raise io.UnsupportedOperation(f"write() returned {answer!r} for {offered} bytes")
     return answer
 
 

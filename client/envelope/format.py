@@ -102,7 +102,7 @@ def encode_context(context: Mapping[str, str]) -> bytes:
     try:
         pairs = sorted((name.encode(), value.encode()) for name, value in context.items())
     except UnicodeEncodeError:
-        raise EnvelopeError("the encryption context has a lone surrogate, which UTF-8 can't say") from None
+        raise EnvelopeError("the encryption context has a lone surrogate, which UTF-8 can't encode") from None
     parts = [struct.pack(">H", min(len(pairs), 0xFFFF))]
     for pair in pairs:
         parts += [_prefixed(part, CONTEXT_BYTES_MAX, "encryption context") for part in pair]
@@ -163,20 +163,22 @@ def decode_header(content: bytes) -> tuple[Header, int]:
 def _read_suite(cursor: _Cursor) -> Suite:
     version = cursor.number(1)
     if version == 1:
-        raise EnvelopeError("this message is of format version 1, which doesn't commit to its key: not read here")
+        raise EnvelopeError("this message is of format version 1, which has no key commitment and is not supported")
     if version != VERSION:
         raise EnvelopeError("this is not an AWS Encryption SDK message of format version 2")
     suite = cursor.number(2)
     try:
         return Suite(suite)
     except ValueError:
-        raise EnvelopeError(f"the message names algorithm suite 0x{suite:04x}, which is not one of version 2") from None
+        raise EnvelopeError(
+            f"the message names algorithm suite 0x{suite:04x}, which format version 2 doesn't have"
+        ) from None
 
 
 def _read_keys(cursor: _Cursor) -> tuple[EncryptedDataKey, ...]:
     count = cursor.number(2)
     if not 0 < count <= KEYS_MAX:
-        raise EnvelopeError(f"the message has {count} encrypted data keys; 1 to {KEYS_MAX} are read")
+        raise EnvelopeError(f"the message has {count} encrypted data keys; 1 to {KEYS_MAX} are supported")
     what = "encrypted data key"
     return tuple(
         EncryptedDataKey(*(cursor.part(KEY_PART_BYTES_MAX, what) for _ in ("provider", "info", "ciphertext")))

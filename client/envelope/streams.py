@@ -85,7 +85,7 @@ async def encrypt_stream(
     and won't decrypt. Only a message with `plaintext_bytes` may use a data key from `cache`.
     """
     if plaintext_bytes is not None and plaintext_bytes < 0:
-        raise ValueError(f"plaintext_bytes is a length, not {plaintext_bytes}")
+        raise ValueError(f"plaintext_bytes must be 0 or more, not {plaintext_bytes}")
     context = _own_context(encryption_context)
     encryptor, key_arn = await _start_message(
         keys,
@@ -185,7 +185,7 @@ async def decrypt_text(
     except (binascii.Error, ValueError):
         raise EnvelopeError("the text is not Base64") from None
     if base64.b64encode(message).decode() != text:  # The signature can't tell two encodings of one message apart.
-        raise EnvelopeError("the text is not Base64 as it is written")
+        raise EnvelopeError("the text is not Base64 in canonical form")
     reader = HeaderReader()
     header = reader.feed(message)
     if header is None:
@@ -266,7 +266,7 @@ def _own_context(given: Mapping[str, str] | None) -> dict[str, str]:
     context = dict(given or {})
     for name in context:
         if name.startswith(RESERVED_PREFIX):
-            raise EnvelopeError(f"names that start with {RESERVED_PREFIX} are kept for the format: {name}")
+            raise EnvelopeError(f"names that start with {RESERVED_PREFIX} are reserved: {name}")
     return context
 
 
@@ -362,7 +362,7 @@ async def _unwrap(
 async def _open_data_key(keys: DataKeys, arn: str, blob: bytes, context: dict[str, str]) -> bytes:
     opened = await keys.decrypt(ciphertext_blob=blob, encryption_context=context or None, key_id=arn)
     if opened.key_id != arn:
-        raise EnvelopeError(f"the data key was opened under {opened.key_id}, not {arn}")
+        raise EnvelopeError(f"the data key was decrypted under {opened.key_id}, not {arn}")
     return opened.plaintext
 
 

@@ -132,7 +132,7 @@ def test_arguments_that_cannot_be_said_fail_at_their_caller(run: Run, region_of:
         async with region_of(1) as region, region.client() as client:
             with pytest.raises(TypeError):
                 await client.encrypt(key_id="k", plaintext=object())  # type: ignore[arg-type]  # That is the point.
-            with pytest.raises(TypeError, match="a list is needed"):
+            with pytest.raises(TypeError, match="expected a list"):
                 await client.untag_resource(key_id="k", tag_keys="Name")
             with pytest.raises(UnicodeEncodeError):
                 await client.encrypt(key_id="\ud800", plaintext=b"x")
@@ -151,9 +151,9 @@ def test_call_ends_at_its_deadline(run: Run, region_of: RegionOf) -> None:
         async with region_of(1) as region, region.client(timeout=0.3) as client:
             region.nodes[0].handler = hold
             start = anyio.current_time()
-            with pytest.raises(errors.DeadlineExceeded, match=r"Encrypt within its time$"):
+            with pytest.raises(errors.DeadlineExceeded, match=r"Encrypt within the timeout$"):
                 await client.encrypt(key_id="k", plaintext=b"x")
-            with pytest.raises(errors.DeadlineExceeded, match="may have been made"):
+            with pytest.raises(errors.DeadlineExceeded, match="may have taken effect"):
                 await client.create_key(timeout=0.1)
             assert 0.4 <= anyio.current_time() - start < 1.0
             first, second = region.nodes[0].requests
@@ -301,7 +301,7 @@ def test_refusal_is_not_hidden_by_the_deadline(run: Run, region_of: RegionOf) ->
             first.handler = lambda request: errors.KMSInternalException("no leader")
             await until(lambda: client._region.find(NodeId("node-1"))[0].is_usable(anyio.current_time()))
             client._region.find(NodeId("node-1"))[0].mark_answered()
-            with pytest.raises(errors.DeadlineExceeded, match="may have been made") as caught:
+            with pytest.raises(errors.DeadlineExceeded, match="may have taken effect") as caught:
                 await client.create_key(timeout=0.1)
             assert isinstance(caught.value.__cause__, errors.KMSInternalException)
 

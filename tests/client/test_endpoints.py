@@ -69,7 +69,7 @@ def test_secret_is_in_no_repr(folder: Path) -> None:
 
 def test_unknown_region_is_told_with_those_there_are(folder: Path) -> None:
     """A ValueError names the file and its regions."""
-    with pytest.raises(ValueError, match=r"endpoints\.json: no region x in it, but us-east-1, eu-west-1"):
+    with pytest.raises(ValueError, match=r"endpoints\.json: no region x in the file; it lists: us-east-1, eu-west-1"):
         KeyClient.from_endpoints(folder, region="x")
 
 

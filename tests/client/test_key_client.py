@@ -89,7 +89,7 @@ def test_another_node_at_the_address_is_not_trusted(run: Run, region_of: RegionO
     async def body() -> None:
         async with region_of(1) as region:
             region.nodes[0].claims = claim
-            with pytest.raises(errors.NodeNotTrusted, match="answers where"):
+            with pytest.raises(errors.NodeNotTrusted, match="responded at the address"):
                 async with region.client(timeout=0.5):
                     pytest.fail("opened")
             assert region.nodes[0].log_ins == 0
@@ -341,7 +341,7 @@ def test_change_whose_fate_a_node_does_not_know_is_not_called_throttled(run: Run
         async with region_of(2) as region, region.client() as client:
             region.nodes[0].handler = lambda request: errors.DependencyTimeoutException("not in time")
             region.nodes[1].handler = lambda request: errors.ThrottlingException("slow down")
-            with pytest.raises(errors.DeadlineExceeded, match="may have been made"):
+            with pytest.raises(errors.DeadlineExceeded, match="may have taken effect"):
                 await client.create_key(timeout=0.2)
             with pytest.raises(errors.KmsError):
                 await client.describe_key(key_id="k", timeout=0.2)
@@ -376,7 +376,7 @@ def test_change_is_not_repeated_after_its_machine_slept(
                 assert [len(node.requests) for node in region.nodes] == [1, 1]
                 for node in region.nodes:
                     node.handler = sleep
-                with pytest.raises(errors.DeadlineExceeded, match="may have been made"):
+                with pytest.raises(errors.DeadlineExceeded, match="may have taken effect"):
                     await client.create_key(timeout=timeout)
                 assert sum(len(node.requests) for node in region.nodes) == 3
 
@@ -485,7 +485,7 @@ def test_answer_of_another_shape_is_an_error(run: Run, region_of: RegionOf, answ
     async def body() -> None:
         async with region_of(1) as region, region.client() as client:
             region.nodes[0].handler = lambda request: answer
-            with pytest.raises(errors.KeyClientError, match="isn't understood"):
+            with pytest.raises(errors.KeyClientError, match="malformed"):
                 await client.encrypt(key_id="k", plaintext=b"x")
 
     run(body)

@@ -350,7 +350,7 @@ def test_text_with_stray_bits_is_refused(run: Run, keys: LocalKeys) -> None:
         alphabet = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
         changed = text[:at] + alphabet[alphabet.index(text[at]) + 1] + text[at + 1 :]
         assert base64.b64decode(changed) == base64.b64decode(text)
-        with pytest.raises(EnvelopeError, match="as it is written"):
+        with pytest.raises(EnvelopeError, match="canonical form"):
             await streams.decrypt_text(keys, changed)
 
     run(body)
@@ -378,7 +378,7 @@ def test_node_that_opens_under_another_key_is_not_believed(run: Run) -> None:
     async def body() -> None:
         keys = KeysThatNameAnother()
         message = await make(keys, b"text")
-        with pytest.raises(EnvelopeError, match="was opened under"):
+        with pytest.raises(EnvelopeError, match="was decrypted under"):
             await read(keys, message)
 
     run(body)
