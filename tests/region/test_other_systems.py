@@ -7,6 +7,7 @@ import time
 
 import pytest
 
+from keycluster import SyncKeyClient
 from keycluster.cli.linux_only import SERVER_COMMANDS
 from tests.support.other_systems import PLATFORMS, command
 from tests.support.region.dev_region import dev_region
@@ -84,6 +85,11 @@ pytestmark = pytest.mark.parametrize("system", PLATFORMS)
 @pytest.fixture(scope="module")
 def region(tmp_path_factory):
     with dev_region(tmp_path_factory.mktemp("region") / "region", "--nodes", "1") as running:
+        with SyncKeyClient.from_endpoints(running.endpoints_file) as client:
+            client.create_key()
+            client.deliver_audit_records()
+        while not any((running.folder / "objects").rglob("*.gz")):
+            time.sleep(0.05)
         yield running
 
 
