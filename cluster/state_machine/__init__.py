@@ -1,1 +1,1 @@
-"""The key state machine: what committed commands do to the region's state. `apply.py` has the entry point."""
+"""The replicated key state machine, which applies committed commands. The entry point is in `apply.py`."""

@@ -1,19 +1,19 @@
-"""The key state machine: applies one committed log entry, which changes rows and gives an outcome.
+"""The key state machine: applies one committed log entry, which updates rows and produces an outcome.
 
-It is deterministic: nothing here reads a clock, draws a random number or depends on the order of a set. So every node
-makes the same rows from the same log.
+It is deterministic: nothing here reads a clock, generates a random number or depends on the order of a set. Every node
+therefore computes the same rows from the same log.
 
-A mistake of the caller becomes a refusal, which is an Outcome with an error. Handlers run inside a savepoint, so a
-refused command leaves none of their changes. Any other exception, such as an I/O error or a broken invariant, is not a
-result: it propagates to the store, which rolls back the batch, and the node stops.
+A caller's mistake becomes a rejection: an Outcome with an error. Handlers run inside a savepoint, so a rejected command
+leaves none of their writes behind. Any other exception, such as an I/O error or a broken invariant, is not a result. It
+propagates to the store, which rolls back the batch, and the node stops.
 
-The steps for a caller's command:
+A caller's command is applied in these steps:
 
 1. Its stamp advances the clock.
-2. The caller's access key is looked up again (security.md, 7), and the user or role that it acts for.
-3. A repeated request gets the outcome of the first one.
-4. A command that was under way for too long is refused.
-5. The handler for its body resolves the key, authorises the caller, checks the key's state and changes rows.
+2. The caller's access key, and the user or role that owns it, are looked up again (security.md, 7).
+3. A retried request gets the outcome of the first attempt.
+4. A command that was in flight for too long is rejected.
+5. The handler for its body resolves the key, authorises the caller, checks the key's state and writes rows.
 """
 
 from collections.abc import Callable
@@ -119,9 +119,10 @@ CALLERS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     for operation in OPERATIONS.values()
     if operation.plane is Plane.WRITE and operation.service in (Service.KMS, Service.KEYCLUSTER)
 }
-"""Commands that any access key may send, for its own account: the catalogue's writes.
+"""Handlers of the catalogue's write operations, which any access key may send for its own account.
 
-`CreateKey` is applied by the function `create_key`, in one of the modules that `_handler_of` looks through."""
+Handlers are found by name: `CreateKey` is applied by `create_key`, in one of the modules listed in `_handler_of`.
+"""
 
 IDENTITY_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     identity_commands.CreateUser: apply_identities.create_user,
@@ -140,12 +141,12 @@ IDENTITY_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     service_commands.CreateServiceLinkedRole: apply_services.create_service_linked_role,
     service_commands.DeleteServiceLinkedRole: apply_services.delete_service_linked_role,
 }
-"""The same for users, roles and sessions: IAM's and STS's."""
+"""Handlers of the IAM and STS commands on users, roles and sessions, which any access key may send."""
 
 TOKEN_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     identity_commands.AssumeRoleWithWebIdentity: apply_sessions.assume_role_with_web_identity,
 }
-"""Commands of callers with an identity token instead of an access key."""
+"""Handlers of the commands that are authenticated by an identity token instead of an access key."""
 
 OPERATORS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     commands.IssueJoinToken: apply_region.issue_join_token,
@@ -166,7 +167,7 @@ OPERATORS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     rotation_commands.RotateDomainKey: apply_rotation.rotate_domain_key,
     rotation_commands.RenewAuthorities: apply_rotation.renew_authorities,
 }
-"""Commands that need an operator's access key."""
+"""Handlers of the commands that require an operator's access key."""
 
 REGIONS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     commands.CompleteKeyDeletion: apply_keys.complete_key_deletion,
@@ -201,12 +202,13 @@ REGIONS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     rotation_commands.ActivateAuthorities: apply_rotation.activate_authorities,
     rotation_commands.NoteCertificates: apply_rotation.note_certificates,
 }
-"""Commands that only the region itself may send. FoundRegion is another, handled apart because no region exists yet."""
+"""Handlers of internal commands, which only nodes may propose. FoundRegion is handled separately: no region exists yet.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class _Committed:
-    """A command from the log, and the state that it meets."""
+    """A committed command, together with the state that it is applied to."""
 
     state: StateWriter
     region: RegionRecord | None
@@ -278,10 +280,10 @@ def _carry_out_regions(committed: _Committed) -> Outcome:
 
 
 def _carry_out_callers(committed: _Committed) -> Outcome:
-    """Carries out a caller's command, or returns the remembered outcome of the request that it repeats.
+    """Executes a caller's command or, if it is a retry, returns the stored outcome of the first attempt.
 
-    Refusals that are not remembered are raised: an access key that is no longer valid, other parameters under the same
-    request id, a command that is too old, too many remembered requests.
+    Raises the errors that are not stored for retries: the access key is no longer valid, the request id was reused with
+    different parameters, the command is too old, or the caller has too many stored outcomes.
     """
     state, command, now = committed.state, committed.command, committed.clock.running_ns
     has_token = command.caller.is_web_identity
@@ -305,7 +307,10 @@ def _carry_out_callers(committed: _Committed) -> Outcome:
 
 
 def _judge(committed: _Committed, access_key: AccessKeyRecord | None) -> Outcome:
-    """Carries out a new request and returns its outcome, refusals included. None: the caller has an identity token."""
+    """Executes a new request and returns its outcome, which may be a rejection.
+
+    `access_key` is None if the caller presented an identity token.
+    """
     body = committed.command.body
     try:
         if access_key is not None and access_key.scope:
@@ -345,14 +350,15 @@ def _run(handler: Handler, transition: Transition, committed: _Committed) -> Out
     body = committed.command.body
     with transition.state.savepoint():
         response = handler(transition, body)
-        if transition.clearances < _clearances(transition, body):  # A fault of ours: fails closed.
+        # The handler skipped a permission check: fail closed.
+        if transition.clearances < _clearances(transition, body):
             raise KMSInternalException(f"{type(body).__name__} was not authorised")
         ok = NOTHING if response is None else encode(response)
         return Outcome(ok=ok, receipt=journal.note_change(transition, committed.command, committed.encoded, ok))
 
 
 def _clearances(transition: Transition, body: CommandBody) -> int:
-    """How many times the handler must have checked the caller's rights."""
+    """The number of permission checks that the command's handler must have made."""
     if transition.operation is not None:
         return transition.operation.clearances
     return int(type(body) in IDENTITY_COMMANDS or type(body) in TOKEN_COMMANDS)

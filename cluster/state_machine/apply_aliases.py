@@ -1,4 +1,4 @@
-"""The commands on aliases. Each alias has its own row, and its name is also in the record of the key it points to."""
+"""Applies the alias commands. Each alias has its own row, and its name is also stored in its target key's record."""
 
 from keycluster.cluster.authorisation.resolve import alias_arn
 from keycluster.cluster.invariant import InvariantBroken
@@ -53,7 +53,7 @@ def delete_alias(transition: Transition, body: commands.DeleteAlias) -> operatio
 
 
 def _existing(transition: Transition, name: str) -> tuple[AliasRecord, KeyRecord]:
-    """Finds an alias of the caller's account and its key, if the caller may carry out the operation on both.
+    """Returns an alias of the caller's account and its target key, after authorising the operation on both.
 
     Raises NotFoundException or AccessDeniedException.
     """

@@ -1,13 +1,13 @@
-"""The commands that make digests of the audit trail: signed lists of its files, one chain for each account.
+"""Applies the commands that build audit digests: signed lists of the trail's files, in one chain per account.
 
-A node announces the files that it has delivered. Their rows wait until a digest names them. The leader makes a digest
-in three steps, and may be another node after each of them:
+A node announces the files that it has delivered, and their rows are kept until a digest lists them. The leader builds a
+digest in three steps, and leadership may change after any of them:
 
-1. `BeginDigest` fixes the digest's place and time and which files it names. What comes later is for the next one.
-2. The leader makes the digest from these rows, signs it and stores it. Whoever does that makes the same bytes.
-3. `EndDigest` makes it the chain's head and deletes the rows of its files.
+1. `BeginDigest` fixes the digest's location, its time range and its files. Later files go into the next digest.
+2. The leader builds the digest from these rows, signs it and uploads it. Any leader would produce the same bytes.
+3. `EndDigest` makes it the head of the chain and deletes the rows of its files.
 
-A command that comes a second time finds that its step is done, and changes nothing.
+Each step is idempotent: a repeated command finds that its step is done, and changes nothing.
 """
 
 import re
@@ -41,8 +41,8 @@ from keycluster.cluster.wire.errors import ValidationException
 
 FILES_PER_COMMAND_MAX: Final = 64
 FILES_PER_DIGEST_MAX: Final = 256
-"""The rest is for another digest, which the leader makes at once. `EndDigest` deletes as many rows."""
-NAME_BYTES_MAX: Final = 1_024  # As in S3.
+"""Further files go into another digest, which the leader builds immediately. Also bounds the work of `EndDigest`."""
+NAME_BYTES_MAX: Final = 1_024  # S3's limit on object keys.
 HASH_BYTES: Final = 32
 PUBLIC_KEY_BYTES_MAX: Final = 1_024
 SEALED_BYTES_MAX: Final = 4_096
@@ -105,7 +105,7 @@ def end_digest(transition: Transition, body: commands.EndDigest) -> None:
 
 
 def files_of(state: StateReader, account: AccountId, digest: DigestRecord) -> Sequence[tuple[bytes, AuditFileRecord]]:
-    """The rows of the files that a digest names, as long as it isn't ended."""
+    """Returns the rows of the files that a digest lists. They exist only until its `EndDigest` is applied."""
     rows = state.scan(Table.AUDIT_FILES, prefix=account_row(account), limit=FILES_PER_DIGEST_MAX)
     return [(row, decode_record(file, AuditFileRecord)) for row, file in rows if _index_of(row) < digest.before]
 

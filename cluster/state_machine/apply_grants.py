@@ -1,10 +1,10 @@
-"""The commands on grants, and the end of a key's grants.
+"""Applies the grant commands, and cleans up the grants of deleted keys.
 
-Each grant is one row, with index rows by which it is found (`schema/grants.py`). When a key is deleted, its grants
-count for nothing any more, since nobody gets past the missing key. Their rows go a few with each Tick: a key may have
-50,000.
+Each grant is one row, plus the index rows by which it is found (`schema/grants.py`). When a key is deleted, its grants
+immediately stop having any effect, because every request fails on the missing key. Their rows are deleted in small
+batches, one per Tick, because a key may have 50,000 grants.
 
-Texts are those that AWS sends, where they are known.
+Error messages are AWS's, where those are known.
 """
 
 import re
@@ -69,17 +69,17 @@ from keycluster.cluster.wire.errors import (
     ValidationException,
 )
 
-GONE_PER_TICK: Final = 128  # Takes some milliseconds.
+GONE_PER_TICK: Final = 128  # Deleting this many grants takes a few milliseconds.
 INDEX_BYTES: Final = BLOCK_BYTES
-"""What a grant's index rows count for."""
-SOURCE_ARN_CHARACTERS_MAX: Final = 512  # AWS's, as are the next two.
+"""The bytes charged to the account's quota for one grant's index rows."""
+SOURCE_ARN_CHARACTERS_MAX: Final = 512  # This limit and the next two are AWS's.
 SERVICE_CHARACTERS_MAX: Final = 128
 NAME_CHARACTERS_MAX: Final = 256
 GRANT_ID_PATTERN: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
 
 def create_grant(transition: Transition, body: commands.CreateGrant) -> operations.CreateGrantResponse:
-    """With a name it may be repeated: the same members are the same grant."""
+    """Creates a grant. With a name the call is idempotent: identical parameters identify the same grant."""
     check_new_grant(body)
     key = transition.key(body.key)
     _check_operations(key, body)
@@ -93,7 +93,7 @@ def create_grant(transition: Transition, body: commands.CreateGrant) -> operatio
 
 
 def revoke_grant(transition: Transition, body: commands.RevokeGrant) -> operations.RevokeGrantResponse:
-    """For whoever may do that with the key."""
+    """Deletes a grant, if the caller has `kms:RevokeGrant` on the key."""
     grant_id = parse_grant_id(body.grant_id)
     key = transition.key(body.key)
     grant = load_grant(transition.state, key.key_id, grant_id)
@@ -105,7 +105,7 @@ def revoke_grant(transition: Transition, body: commands.RevokeGrant) -> operatio
 
 
 def retire_grant(transition: Transition, body: commands.RetireGrant) -> operations.RetireGrantResponse:
-    """For whom the grant itself names, and for the account that issued it."""
+    """Deletes a grant on behalf of a principal that the grant names, or of the account that issued it."""
     grant_id = parse_grant_id(body.grant_id)
     named = parse_reference(body.key, transition.caller, transition.region, aliases=False)
     key_id = KeyId(named.name)
@@ -122,7 +122,8 @@ def retire_grant(transition: Transition, body: commands.RetireGrant) -> operatio
 def _authorise_retiring(transition: Transition, grant: GrantRecord) -> None:
     """Raises AccessDeniedException unless the caller may retire the grant.
 
-    An account that may do so can pass that on by identity policies. So can the key's. Key policies have no say.
+    The key's account, the issuing account and a retiring account can delegate this permission through identity
+    policies. Key policies are not evaluated.
     """
     account, subject, constraint = transition.caller.account, transition.subject, grant.constraints
     equals = constraint.context if constraint.exact else None
@@ -144,7 +145,7 @@ def _authorise_retiring(transition: Transition, grant: GrantRecord) -> None:
         identity_policies=subject.policies,
         grant=lambda: grant.grant_id.hex() if _names(grant, subject.principal) else "",
     )
-    if not verdict.allowed:  # Nobody else learns whether there is such a grant.
+    if not verdict.allowed:  # Unrelated accounts must not learn whether the grant exists.
         told = AccessDeniedException(refusal(question, verdict))
         raise told if is_concerned else unseen(transition.caller.principal, question.action)
     transition.changed = question.resource
@@ -158,11 +159,11 @@ def _names(grant: GrantRecord, principal: Principal) -> bool:
     return is_retiring or (grant.operations & RETIRE_GRANT != 0 and grant.grantee.identity in itself)
 
 
-# Checks.
+# Validation.
 
 
 def check_new_grant(body: commands.CreateGrant) -> None:
-    """Checks the members by themselves, as AWS does before it looks for the key."""
+    """Validates the request's fields without reading any state, as AWS does before it looks up the key."""
     if (body.grantee_principal is None) is (body.grantee_service_principal is None):
         raise ValidationException("You must specify either GranteePrincipal or GranteeServicePrincipal, but not both.")
     is_retired_by = (body.retiring_principal is not None) + (body.retiring_service_principal is not None)
@@ -205,7 +206,7 @@ def _check_context(body: commands.CreateGrant) -> None:
 
 
 def _check_operations(key: KeyRecord, body: commands.CreateGrant) -> None:
-    """Raises ValidationException for what no grant on this key can allow."""
+    """Raises ValidationException for operations or constraints that this kind of key doesn't support."""
     beyond = operation_names(operation_set(body.operations) & ~operations_of(key.spec, key.usage))
     if beyond:
         raise ValidationException(
@@ -217,14 +218,14 @@ def _check_operations(key: KeyRecord, body: commands.CreateGrant) -> None:
 
 
 def parse_grant_id(text: str) -> bytes:
-    """Raises InvalidGrantIdException for what is no grant's id."""
+    """Decodes a hexadecimal grant id. Raises InvalidGrantIdException if it is malformed."""
     if GRANT_ID_PATTERN.fullmatch(text) is None:
         raise InvalidGrantIdException(f"The specified GrantId is not valid: {text}")
     return bytes.fromhex(text)
 
 
 def _end_dry_run(body: commands.CreateGrant | commands.RetireGrant | commands.RevokeGrant) -> None:
-    """Called when everything is done: the refusal undoes it."""
+    """Ends a dry run by raising, which rolls back the handler's writes. Call it last, after all checks have passed."""
     if body.dry_run:
         raise DryRunOperationException(DRY_RUN_SUCCEEDED)
 
@@ -323,8 +324,7 @@ def _count_form(transition: Transition, grant: GrantRecord, change: int) -> None
 
 
 def leave_grants(transition: Transition, key: KeyRecord) -> None:
-    """The key is deleted: from now on its grants don't count towards its account's quota, and `drop_left_grants` finds
-    them."""
+    """Marks a deleted key's grants for cleanup by `drop_left_grants`, and releases their share of the quota."""
     left = load_key_grants(transition.state, key.key_id)
     if left.grants:
         transition.state.delete(Table.KEY_GRANTS, key_grants_row(key.key_id))
@@ -333,7 +333,7 @@ def leave_grants(transition: Transition, key: KeyRecord) -> None:
 
 
 def drop_left_grants(transition: Transition, most: int = GONE_PER_TICK) -> None:
-    """Deletes up to `most` grants of one key that is gone."""
+    """Deletes up to `most` grants of one deleted key."""
     for row, _ in transition.state.scan(Table.KEY_GRANTS, prefix=GONE, limit=1):
         key_id = KeyId(row[len(GONE) :].decode())
         grants = grants_of(transition.state, key_id, limit=most)

@@ -1,6 +1,6 @@
-"""The commands on users, roles, their policies and users' access keys. Those on sessions are in `apply_sessions.py`.
+"""Applies the commands on users, roles, their policies and users' access keys. For sessions see `apply_sessions.py`.
 
-Texts are those that AWS sends.
+Error messages are AWS's.
 """
 
 from typing import Final, TypeVar
@@ -111,7 +111,7 @@ def delete_user_policy(transition: Transition, body: commands.DeleteUserPolicy) 
 
 
 def create_access_key(transition: Transition, body: commands.CreateUserAccessKey) -> iam.CreateAccessKeyResponse:
-    """A user may have two: the new one is brought to all programs before the old one is deleted."""
+    """Creates an access key. A user may have two, so that a new one can be rolled out before the old one is deleted."""
     user = _user(transition, body.user, body.operation)
     if len(user.access_keys) >= USER_ACCESS_KEYS_MAX:
         raise LimitExceededException(f"Cannot exceed quota for AccessKeysPerUser: {USER_ACCESS_KEYS_MAX}")
@@ -133,9 +133,9 @@ def create_access_key(transition: Transition, body: commands.CreateUserAccessKey
 
 
 def update_access_key(transition: Transition, body: commands.UpdateUserAccessKey) -> iam.UpdateAccessKeyResponse:
-    """Switches an access key off or on. Its version rises, so that commands in flight are refused.
+    """Activates or deactivates an access key. Its version is incremented, so that commands in flight are rejected.
 
-    Switching it off revokes the sessions that it started. They stay revoked when it is switched on again.
+    Deactivating it revokes the sessions that it started. They stay revoked when it is activated again.
     """
     access_key = _access_key(transition, _user(transition, body.user, body.operation), body.access_key_id)
     if access_key.active is not body.active:
@@ -163,7 +163,10 @@ def drop_access_key(transition: Transition, access_key: AccessKeyRecord) -> None
 
 
 def check_new_credential(transition: Transition, new: commands.NewCredential, prefix: str) -> None:
-    """Checks what the proposer made. Raises KMSInternalException, which is retryable, if its id is taken."""
+    """Validates an access key that the proposer generated.
+
+    Raises KMSInternalException, which is retryable, if its id is already in use.
+    """
     if ACCESS_KEY_ID_PATTERN.fullmatch(new.access_key_id) is None or not new.access_key_id.startswith(prefix):
         raise ValidationException("The command's access key id is malformed")
     transition.check_sealed(new.secret_sealed, "access key's secret")
@@ -231,11 +234,11 @@ def delete_role_policy(transition: Transition, body: commands.DeleteRolePolicy) 
     return iam.DeleteRolePolicyResponse()
 
 
-# What the handlers above have in common.
+# Helpers for the handlers above.
 
 
 def _user(transition: Transition, name: str, action: str) -> UserRecord:
-    """The user of the caller's account, if the caller may do this with it."""
+    """Returns a user of the caller's account, after authorising `action` on it."""
     partition, account = transition.region.partition, transition.caller.account
     user = load_user(transition.state, account, name)
     arn = f"arn:{partition}:iam::{account}:user/{name}" if user is None else user_arn(partition, user)
@@ -246,7 +249,7 @@ def _user(transition: Transition, name: str, action: str) -> UserRecord:
 
 
 def _role(transition: Transition, name: str, action: str) -> RoleRecord:
-    """The role of the caller's account, if the caller may do this with it, and it is the account's own."""
+    """Returns a role of the caller's account, after authorising `action` on it. Rejects service-linked roles."""
     role = find_role(transition, name, action)
     if role.path.startswith(LINKED_PATH):
         raise UnmodifiableEntityException(
@@ -256,7 +259,7 @@ def _role(transition: Transition, name: str, action: str) -> RoleRecord:
 
 
 def find_role(transition: Transition, name: str, action: str) -> RoleRecord:
-    """The same for one that may belong to a service."""
+    """Returns a role of the caller's account, after authorising `action` on it. It may be a service-linked role."""
     partition, account = transition.region.partition, transition.caller.account
     role = load_role(transition.state, account, name)
     arn = f"arn:{partition}:iam::{account}:role/{name}" if role is None else role_arn(partition, role)
@@ -286,7 +289,7 @@ def _put_access_key(transition: Transition, access_key: AccessKeyRecord) -> None
 
 
 def add_identity(transition: Transition, new: UserRecord | RoleRecord, kind: IdentityKind) -> None:
-    """Counts a new user or role, and notes whose the unique id is from now on."""
+    """Counts a new user or role towards the account's limit, and registers its unique id."""
     if UNIQUE_ID_PATTERN.fullmatch(new.unique_id) is None or kind_of(new.unique_id) is not kind:
         raise ValidationException("The command's unique id is malformed")
     if load_identity(transition.state, new.unique_id) is not None:
@@ -301,7 +304,7 @@ def add_identity(transition: Transition, new: UserRecord | RoleRecord, kind: Ide
 
 
 def drop_identity(transition: Transition, gone: UserRecord | RoleRecord) -> None:
-    """Invalidates everything that names the unique id. For a role that includes sessions chained from its own."""
+    """Invalidates everything that refers to the unique id. For a role, that includes sessions chained from its own."""
     transition.state.delete(Table.IDENTITIES, gone.unique_id.encode())
     _count(transition, gone, -1)
     if isinstance(gone, RoleRecord):
@@ -345,12 +348,12 @@ def _check_without_policies(owner: UserRecord | RoleRecord) -> None:
 
 
 def _whom_it_trusts(transition: Transition, trust_policy: str) -> tuple[tuple[str, str], ...]:
-    """Checks a trust policy. Returns what `RoleRecord.trusted` is."""
+    """Validates a trust policy, and returns the value for `RoleRecord.trusted`."""
     return identities_behind(transition.state, read_new_policy(trust_policy, PolicyKind.TRUST, transition.version))
 
 
 def identities_behind(state: StateReader, document: Document) -> tuple[tuple[str, str], ...]:
-    """ARN and unique id of each user and role that a policy names as a principal. They are stored with the policy.
+    """Returns the ARN and unique id of each user and role that a policy names as a principal, to be stored with it.
 
     Raises MalformedPolicyDocumentException if one doesn't exist.
     """
@@ -364,7 +367,7 @@ def identities_behind(state: StateReader, document: Document) -> tuple[tuple[str
     return tuple(found)
 
 
-# Checks.
+# Validation.
 
 
 def _check_name(name: str, member: str, *, most: int = NAME_CHARACTERS_MAX) -> None:

@@ -1,4 +1,7 @@
-"""The commands on imported key material. A key has one material for life, which may be deleted and imported again."""
+"""Applies the commands on imported key material.
+
+A key is permanently bound to the first material imported into it, which may be deleted and imported again.
+"""
 
 from typing import Final
 
@@ -34,7 +37,7 @@ from keycluster.cluster.wire.errors import (
 )
 
 FINGERPRINT_BYTES: Final = 32
-PARAMETERS_BYTES_MAX: Final = 4_096  # An import token and its public key together. With RSA-4096 they have 3,100.
+PARAMETERS_BYTES_MAX: Final = 4_096  # An import token and its public key together: 3,100 bytes with RSA-4096.
 INVALID_TOKEN: Final = "The import token is not valid, or belongs to another key."  # noqa: S105
 
 WRONG_MATERIAL: Final = (
@@ -69,7 +72,7 @@ def get_parameters_for_import(
 
 
 def check_parameters(key: KeyRecord, body: commands.GetParametersForImport, now: ClusterTime) -> None:
-    """Raises unless the key may have such an import token."""
+    """Raises KmsError if the wrapping algorithm can't carry this key's material, or the key has too many tokens."""
     is_long = KEY_SPECS[key.spec].family is Family.RSA or (key.spec, body.wrapping_key_spec) == (
         "ECC_NIST_P521",
         "RSA_2048",
@@ -86,7 +89,8 @@ def check_parameters(key: KeyRecord, body: commands.GetParametersForImport, now:
 def import_key_material(
     transition: Transition, body: commands.ImportKeyMaterial
 ) -> operations.ImportKeyMaterialResponse:
-    """A key that is disabled and has its material stays disabled: the right to import isn't the right to enable."""
+    """Imports key material. A disabled key that already has its material stays disabled: permission to import doesn't
+    imply permission to enable."""
     key, now = transition.key(body.key), transition.now
     _check_members(key, body, now)
     material, before = _material(key, body, now), imported_of(key)
@@ -116,7 +120,10 @@ def _check_members(key: KeyRecord, body: commands.ImportKeyMaterial, now: Cluste
 
 
 def _material(key: KeyRecord, body: commands.ImportKeyMaterial, now: ClusterTime) -> Material:
-    """Whether the token counts is decided here: the proposer may not have heard of it yet, or of its end."""
+    """Returns the command's key material, or raises the error that explains why it has none.
+
+    The import token's validity is decided here, because the proposer may not yet have applied its creation or deletion.
+    """
     secret = imported_of(key).secret(body.secret_id)
     if body.material is not Flaw.TOKEN and (body.token_valid_to if secret is None else secret.valid_to) <= now:
         raise ExpiredImportTokenException("The import token has expired. GetParametersForImport gives a new one.")
@@ -155,7 +162,10 @@ def delete_imported_key_material(
 
 
 def delete_expired_key_material(transition: Transition, body: commands.DeleteExpiredKeyMaterial) -> None:
-    """Nobody has used it since it expired (`KeyRecord.lacks_material`). It may have been imported again since."""
+    """Erases expired key material, unless it has been imported again since the command was proposed.
+
+    The material has been unusable since the moment it expired (`KeyRecord.lacks_material`).
+    """
     key = load_key(transition.state, body.key_id)
     valid_to = None if key is None else imported_of(key).valid_to
     if key is None or valid_to is None or valid_to > transition.now:
@@ -174,7 +184,7 @@ def forget_import_tokens(transition: Transition, body: commands.ForgetImportToke
 
 
 def imported_of(key: KeyRecord) -> Imported:
-    """Empty for a key of another origin."""
+    """Returns the key's import state, or an empty one if the key's origin isn't EXTERNAL."""
     return key.imported or Imported()
 
 

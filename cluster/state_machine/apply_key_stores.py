@@ -1,9 +1,9 @@
-"""The commands on HSM clusters and custom key stores, and what is special about the keys in a store.
+"""Applies the commands on HSM clusters and custom key stores, and the special rules for keys in a store.
 
     DISCONNECTED ──Connect──▶ CONNECTING ──the leader──▶ CONNECTED or FAILED
          ▲──────────────────── Disconnect ──────────────────────┘
 
-Texts say what AWS's exceptions say of themselves: what it sends with them isn't recorded anywhere.
+Error messages follow AWS's descriptions of its exceptions, because no recording of its actual messages is available.
 """
 
 from collections.abc import Callable
@@ -57,7 +57,7 @@ from keycluster.cluster.wire.errors import (
 )
 
 FORGOTTEN_MAX: Final = 256
-"""HSM keys in one command."""
+"""The maximum number of HSM keys in one `ForgetHsmKeys` command."""
 NAME_CHARACTERS_MAX: Final = 256
 CERTIFICATE_BYTES_MAX: Final = 4_096
 PUBLIC_KEY_BYTES_MAX: Final = 1_024
@@ -72,7 +72,7 @@ _STATE_TEXT: Final = "The ConnectionState of the custom key store is {}, which i
 def register_hsm_cluster(
     transition: Transition, body: store_commands.RegisterHsmCluster
 ) -> hsm_clusters.RegisterHsmClusterResponse:
-    """A new cluster gets the command's key pair. One that is registered keeps its own and gets the members."""
+    """Registers a new cluster with the command's key pair, or updates a known one, which keeps its own key pair."""
     transition.authorise(None)
     _check_cluster(body)
     account = transition.caller.account
@@ -167,7 +167,7 @@ def create_custom_key_store(
 def update_custom_key_store(
     transition: Transition, body: store_commands.UpdateCustomKeyStore
 ) -> operations.UpdateCustomKeyStoreResponse:
-    """A connected store can be renamed. Everything else needs a disconnected one."""
+    """Updates a store. A connected store can only be renamed; any other update requires a disconnected one."""
     known = _own(transition, body.custom_key_store_id)
     only_renames = body.cluster_id is None and body.password_sealed is None
     _check_state(known, ConnectionState.DISCONNECTED, *([ConnectionState.CONNECTED] if only_renames else []))
@@ -176,7 +176,7 @@ def update_custom_key_store(
         _check_name(transition, body.name)
         changed = replace(changed, name=body.name)
     if body.cluster_id is not None and _cluster(transition, body.cluster_id).cluster_id != known.cluster_id:
-        # Clusters are related if one was made from the other's backup, and there are no backups.
+        # Clusters are related if one was created from the other's backup, and no cluster is created that way here.
         raise CloudHsmClusterNotRelatedException(
             "The CloudHSM cluster does not share a backup history with the cluster of the custom key store."
         )
@@ -190,7 +190,10 @@ def update_custom_key_store(
 def delete_custom_key_store(
     transition: Transition, body: store_commands.DeleteCustomKeyStore
 ) -> operations.DeleteCustomKeyStoreResponse:
-    """What its HSMs were still to delete stays there: the leader drops those rows (`node/key_stores/deletions.py`)."""
+    """Deletes a store. Keys whose deletion is still pending stay in its HSMs.
+
+    The leader drops the rows of those pending deletions (`node/key_stores/deletions.py`).
+    """
     known = _own(transition, body.custom_key_store_id)
     _check_state(known, ConnectionState.DISCONNECTED)
     if transition.state.scan(Table.STORE_KEYS, prefix=key_store_row(known.store_id), limit=1):
@@ -205,7 +208,7 @@ def delete_custom_key_store(
 def connect_custom_key_store(
     transition: Transition, body: store_commands.ConnectCustomKeyStore
 ) -> operations.ConnectCustomKeyStoreResponse:
-    """The leader does the rest. A store that is connected, or about to be, stays as it is."""
+    """Marks a store as CONNECTING, for the leader to connect. Does nothing if it is connecting or connected."""
     known = _own(transition, body.custom_key_store_id)
     _check_state(known, ConnectionState.DISCONNECTED, ConnectionState.CONNECTING, ConnectionState.CONNECTED)
     if known.state is ConnectionState.DISCONNECTED:
@@ -222,11 +225,11 @@ def disconnect_custom_key_store(
     return operations.DisconnectCustomKeyStoreResponse()
 
 
-# What the leader finds out.
+# Results that the leader reports.
 
 
 def choose_key_store_password(transition: Transition, body: store_commands.ChooseKeyStorePassword) -> None:
-    """The first choice stands until it is known whether the HSMs have it."""
+    """Stores the next password of `kmsuser`. It can't be replaced until it is known whether the HSMs have it."""
     transition.check_sealed(body.password_sealed, "password")
     known = _connecting(transition, body)
     if known.next_password_sealed:
@@ -258,7 +261,7 @@ def forget_hsm_keys(transition: Transition, body: store_commands.ForgetHsmKeys) 
 
 
 def update_hsm_members(transition: Transition, body: store_commands.UpdateHsmMembers) -> None:
-    """Merges by version, so a late or repeated command undoes nothing."""
+    """Merges HSM members by version, so that a delayed or repeated command can't undo a newer one."""
     _check(len(body.members) <= HSMS_MAX and len(body.removed) <= HSMS_MAX, "number of HSMs")
     _check_members(body.members)
     known = load_key_store(transition.state, body.custom_key_store_id)
@@ -288,7 +291,10 @@ def note_key_store_outage(transition: Transition, body: store_commands.NoteKeySt
 
 
 def accept_store_key(transition: Transition, body: commands.CreateKey) -> BackingKey:
-    """The backing key of a new key, which the store's HSMs have made. Raises KmsError unless the store may be used."""
+    """Returns the backing key that the store's HSMs generated for a new key.
+
+    Raises KmsError unless the store belongs to the caller's account and is connected.
+    """
     store_id = body.custom_key_store_id or ""
     known = load_own_key_store(transition.state, transition.caller.account, store_id)
     if known is None:
@@ -302,7 +308,7 @@ def accept_store_key(transition: Transition, body: commands.CreateKey) -> Backin
 
 
 def release_store_key(transition: Transition, key: KeyRecord) -> None:
-    """Called for a key that is destroyed: HSMs are to delete it too, each as soon as it is there."""
+    """Queues a destroyed key's material for deletion in the HSMs. Each HSM deletes it as soon as it is reachable."""
     store_id = key.custom_key_store_id
     transition.state.delete(Table.STORE_KEYS, store_key_row(store_id, key.key_id))
     transition.state.put(Table.HSM_DELETIONS, hsm_deletion_row(store_id, key.current.id), EMPTY_ROW)
@@ -312,7 +318,7 @@ def no_key_store(store_id: str) -> CustomKeyStoreNotFoundException:
     return CustomKeyStoreNotFoundException(f"There is no custom key store {store_id}")
 
 
-# Checks.
+# Validation.
 
 
 def _own(transition: Transition, store_id: str) -> KeyStoreRecord:
@@ -326,7 +332,7 @@ def _own(transition: Transition, store_id: str) -> KeyStoreRecord:
 def _connecting(
     transition: Transition, body: store_commands.ChooseKeyStorePassword | store_commands.EndConnecting
 ) -> KeyStoreRecord:
-    """The store, if the attempt that the leader speaks of is still under way."""
+    """Returns the store, if the connection attempt that the command refers to is still in progress."""
     known = load_key_store(transition.state, body.custom_key_store_id)
     if known is None or known.state is not ConnectionState.CONNECTING or known.attempt != body.attempt:
         raise KMSInvalidStateException("This attempt to connect the custom key store is over")

@@ -1,7 +1,7 @@
-"""The commands on keys. Each handler changes rows and returns the operation's response, or raises KmsError.
+"""Applies the commands on keys. Each handler writes rows and returns the operation's response, or raises KmsError.
 
-The server has already made all checks that need no state. Those that rows and schedules rely on are repeated here,
-because a command may come from a node of another version.
+The request server has already run all checks that need no state. Those that rows and schedules rely on are repeated
+here, because a command may come from a node of another version.
 """
 
 from msgspec.structs import replace
@@ -69,7 +69,7 @@ def create_key(transition: Transition, body: commands.CreateKey) -> operations.C
         if body.custom_key_store_id is not None and (known.account, known.custom_key_store_id) == (
             caller.account,
             body.custom_key_store_id,
-        ):  # The request is repeated so late that its answer is forgotten. Its key id is the request's own.
+        ):  # A late retry, whose stored outcome has expired. The key id is derived from the request.
             return operations.CreateKeyResponse(key_metadata=key_metadata(known, transition.region, transition.state))
         raise AlreadyExistsException("The command's key id is taken")
     key = KeyRecord(
@@ -186,7 +186,7 @@ def put_key_policy(transition: Transition, body: commands.PutKeyPolicy) -> opera
 def enable_key_rotation(
     transition: Transition, body: commands.EnableKeyRotation
 ) -> operations.EnableKeyRotationResponse:
-    """The period begins now, even if rotation was already on: that is how AWS describes it."""
+    """Enables automatic rotation. As in AWS, the period starts now, even if rotation was already enabled."""
     check_rotation_period(body.period_days)
     key = transition.key(body.key)
     rotation_next = days_from(transition.now, body.period_days)
@@ -205,7 +205,7 @@ def disable_key_rotation(
 def rotate_key_on_demand(
     transition: Transition, body: commands.RotateKeyOnDemand
 ) -> operations.RotateKeyOnDemandResponse:
-    """The rotation is complete when the command is applied. So no rotation is ever in progress, and AWS's
+    """Rotates a key. The rotation is complete once the command is applied, so none is ever in progress, and AWS's
     ConflictException for that case never occurs."""
     key = transition.key(body.key)
     if key.on_demand_rotations >= ON_DEMAND_ROTATIONS_MAX:
@@ -243,10 +243,10 @@ def rotate_key_automatically(transition: Transition, body: commands.RotateKeyAut
 
 
 def complete_key_deletion(transition: Transition, body: commands.CompleteKeyDeletion) -> None:
-    """Destroys the key: its record with all tokens, and its aliases.
+    """Destroys the key: its record with all key tokens, and its aliases.
 
-    Raises KMSInvalidStateException if the key is not due for deletion, or while destruction is held because cluster
-    time has leapt (timekeeping.py).
+    Raises KMSInvalidStateException if the key is not due for deletion, or while destruction is on hold because cluster
+    time has jumped (timekeeping.py).
     """
     key = load_key(transition.state, body.key_id)
     if (

@@ -1,4 +1,4 @@
-"""Gives keys their policies, as CreateKey and PutKeyPolicy ask."""
+"""Validates a new key policy and derives the key's stored fields from it, for CreateKey and PutKeyPolicy."""
 
 from typing import Any
 
@@ -22,10 +22,10 @@ def policy_fields(
     bypasses_lockout_check: bool,
     of_key: Values = NO_VALUES,
 ) -> dict[str, Any]:
-    """The fields of a key's record that follow from its new policy. `of_key`: what conditions may ask of the key.
+    """Returns the fields of a key's record that follow from its new policy. `of_key` has the key's condition values.
 
-    The exact text of the default policy isn't stored, so that a million keys don't hold a million copies. Raises
-    LimitExceededException or MalformedPolicyDocumentException, also if the caller couldn't change the policy again.
+    The default policy isn't stored, so that a million keys don't hold a million copies. Raises LimitExceededException
+    or MalformedPolicyDocumentException, the latter also if the policy would lock the caller out.
     """
     partition = transition.region.partition
     if text is None or text == default_policy(account, partition):

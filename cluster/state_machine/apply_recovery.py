@@ -1,10 +1,10 @@
-"""The recovery key, and what becomes of a backup's state when a new region begins with it.
+"""Applies the commands on the recovery key, and turns a backup's state into that of a new region.
 
-The new region has the old one's keys, accounts and policies. It has nothing of what only made sense between the old
-nodes and their clients: members, join tokens, sessions, remembered requests.
+The restored region has the old one's keys, accounts and policies. It drops the state that only made sense between the
+old nodes and their clients: members, join tokens, sessions and stored request outcomes.
 
-Something may have been withdrawn since the backup, and works again in its state. So no older access key counts, and no
-key is destroyed, until an operator has confirmed that all of it is withdrawn once more.
+Anything that was revoked after the backup is valid again in the restored state. Older access keys are therefore
+rejected, and no key is destroyed, until an operator confirms that those revocations have been repeated.
 """
 
 from typing import Final
@@ -48,11 +48,14 @@ OLD_REGIONS: Final = (
     Table.AUDIT_SPOOLS,
     Table.LAST_BACKUP,
 )
-"""Tables that a restored region begins without."""
+"""The tables that a restore empties."""
 
 
 def set_recovery_key(transition: Transition, body: commands.SetRecoveryKey) -> admin.SetRecoveryKeyResponse:
-    """Refused if the region has another recovery key than the proposer saw: older backups need that one's shares."""
+    """Sets the recovery key, unless the current one differs from the one that the proposer saw.
+
+    It must not be replaced by accident, because older backups can only be opened with its shares.
+    """
     if len(body.public_key) != HYBRID_KEY_BYTES:
         raise ValidationException("The command's recovery key is malformed")
     if [number for number, _ in body.wraps] != [generation.number for generation in load_generations(transition.state)]:
@@ -69,11 +72,11 @@ def set_recovery_key(transition: Transition, body: commands.SetRecoveryKey) -> a
 
 
 def record_backup(transition: Transition, body: commands.RecordBackup) -> admin.RecordBackupResponse:
-    """Keeps the newest backup for the current recovery key."""
+    """Records a verified backup, if it is the newest one for the current recovery key."""
     key = load_recovery_key(transition.state)
     if key is None or recovery_key_id(key.public_key) != body.recovery_key:
         raise ConflictException("The backup isn't encrypted to the region's current recovery key")
-    if body.taken > transition.now:  # It would keep the alert for old backups silent.
+    if body.taken > transition.now:  # A future time would silence the alert for stale backups.
         raise ValidationException("The backup's time is later than the region's")
     last = load_last_backup(transition.state)
     if last is None or last.recovery_key != body.recovery_key or last.taken < body.taken:
@@ -94,11 +97,11 @@ def restore_region(transition: Transition, body: commands.RestoreRegion) -> None
     region = replace(transition.region, operators=transition.region.operators + 1, held_before=transition.now)
     store(state, Table.REGION, ONLY_ROW, replace(region, backup_time=body.backup_time))
     store(state, Table.CLOCK, ONLY_ROW, held_until_confirmed(transition.clock))
-    change_rotation(state, generation_due=True)  # Nobody knows where the old machines are.
+    change_rotation(state, generation_due=True)  # The old machines still have the domain key, and may be anywhere.
 
 
 def confirm_restore(transition: Transition, body: commands.ConfirmRestore) -> admin.ConfirmRestoreResponse:
-    """Repeating it changes nothing."""
+    """Lifts the hold on older access keys after a restore. Idempotent."""
     if transition.region.held_before:
         note_confirmed_restore(transition.state, transition.region.held_before)
         store(transition.state, Table.REGION, ONLY_ROW, replace(transition.region, held_before=ClusterTime(0)))

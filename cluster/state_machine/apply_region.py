@@ -1,10 +1,10 @@
-"""The commands on the region itself: its founding, members, access keys and time.
+"""Applies the commands on the region itself: its creation, members, access keys and time.
 
-A member's role follows Raft's membership entries: they decide which nodes are voters and learners, and when a node is
-out (`apply_membership`).
+A member's role follows Raft's membership entries, which decide whether a node is a voter or a learner, and when it has
+left (`apply_membership`).
 
-A response that should contain a secret is the stored record, in which the secret is sealed. The node that answers the
-caller opens it. So a repeat under the same request id shows the same secret, even if another node answers it.
+If a response has to contain a secret, the outcome is the stored record, in which the secret is sealed. The node that
+responds to the caller unseals it. A retry with the same request id therefore returns the same secret, at any node.
 """
 
 import re
@@ -77,7 +77,7 @@ CERTIFICATES_MAX = 8
 SEALED_BYTES_MAX = 16_384
 WRAPPED_BYTES_MAX = 1024
 WRAPS_MAX = 64
-WITHOUT_WRAPS: Final = 2  # From this version on no domain key in the state is wrapped by X25519 alone.
+WITHOUT_WRAPS: Final = 2  # From this version on, no domain key in the state is wrapped with X25519 alone.
 WITH_REGION_ID: Final = 3
 REGION_ID_BYTES: Final = 16
 ADDRESS_CHARACTERS_MAX = 320
@@ -107,7 +107,7 @@ def found_region(state: StateWriter, now: ClusterTime, body: commands.FoundRegio
 
 
 def check_first(member: commands.NewMember, access_key: commands.NewAccessKey) -> None:
-    """Checks the node and the operator's access key that a region begins with. Raises ValidationException."""
+    """Validates the first member and the first operator's access key of a region. Raises ValidationException."""
     _check_member(member)
     _check_access_key(access_key)
 
@@ -144,9 +144,9 @@ def revoke_join_token(transition: Transition, body: commands.RevokeJoinToken) ->
 
 
 def admit_member(transition: Transition, body: commands.AdmitMember) -> MemberRecord:
-    """Uses up the join token and stores the new member. The leader then adds the node to Raft's membership.
+    """Consumes the join token and stores the new member. The leader then adds the node to Raft's membership.
 
-    A repeat for the same node with the same keys gets the same answer.
+    A retry for the same node with the same keys gets the same response.
     """
     _check_member(body.member)
     state, new = transition.state, body.member
@@ -160,7 +160,7 @@ def admit_member(transition: Transition, body: commands.AdmitMember) -> MemberRe
         raise AccessDeniedException("The join token is for another role or AZ")
     if member is not None:
         raise AlreadyExistsException(f"A node {new.node} is or was a member: an id is never given again")
-    if body.reads < transition.version:  # The node that took the question hadn't applied the rise yet.
+    if body.reads < transition.version:  # The node that received the request hadn't applied the new version yet.
         raise KMSInternalException("The region's version has just risen: try again")
     if new.wanted is MemberRole.VOTER:
         _check_placement(transition, {new.node: new.az})
@@ -171,12 +171,12 @@ def admit_member(transition: Transition, body: commands.AdmitMember) -> MemberRe
 
 
 def begin_remove_member(transition: Transition, body: commands.BeginRemoveMember) -> admin.RemoveNodeResponse:
-    """A theft may also be reported after the node has left."""
+    """Starts a member's removal. A node may also be reported as stolen after it has been removed."""
     member = load_member(transition.state, body.node)
     if member is not None and body.stolen:
         member = replace(member, is_stolen=True)
         _put_member(transition.state, member)
-        delete_rows(transition.state, Table.JOIN_TOKENS)  # The thief knows their secrets.
+        delete_rows(transition.state, Table.JOIN_TOKENS)  # The stolen node can unseal their secrets.
         if member.state is MemberState.REMOVED:
             _shut_out(transition.state, member)
             return admin.RemoveNodeResponse()
@@ -187,7 +187,7 @@ def begin_remove_member(transition: Transition, body: commands.BeginRemoveMember
     if member.wanted is MemberRole.VOTER:
         _check_placement(transition, {body.node: None})
     if member.role is None:
-        # The node is in no applied membership. If one that contains it is on its way, the leader removes it again.
+        # The node is in no applied membership. If one that contains it is in flight, the leader removes it again.
         _remove(transition.state, member)
     else:
         _put_member(transition.state, replace(member, state=MemberState.REMOVING))
@@ -210,7 +210,8 @@ def update_member_addresses(transition: Transition, body: commands.UpdateMemberA
 
 def register_hybrid_key(transition: Transition, body: commands.RegisterHybridKey) -> None:
     _check(len(body.public_key) == HYBRID_KEY_BYTES, "hybrid key")
-    if body.generation != transition.region.generation:  # From now on it counts as having every generation.
+    # Once registered, the member is assumed to hold every generation.
+    if body.generation != transition.region.generation:
         raise KMSInternalException(DOMAIN_KEY_CHANGED)
     member = load_member(transition.state, body.node)
     if member is None or member.state is MemberState.REMOVED:
@@ -219,7 +220,7 @@ def register_hybrid_key(transition: Transition, body: commands.RegisterHybridKey
 
 
 def recover_region(transition: Transition, body: commands.RecoverRegion) -> None:
-    """Forgets all members but one. The membership entry that follows makes that one the only voter."""
+    """Removes all members but the survivor. The membership entry that follows makes it the only voter."""
     state = transition.state
     survivor = load_member(state, body.node)
     if survivor is None or survivor.state is MemberState.REMOVED:
@@ -260,12 +261,12 @@ def recover_access_key(transition: Transition, body: commands.RecoverAccessKey) 
 def deactivate_access_key(
     transition: Transition, body: commands.DeactivateAccessKey
 ) -> admin.DeactivateAccessKeyResponse:
-    """Deactivates an access key for ever. Its version is raised too, so that commands already under way are refused.
+    """Deactivates an access key permanently. Its version is incremented, so that commands in flight are rejected.
 
-    One of a user or session is deleted: IAM could make it active again.
+    The access key of a user or session is deleted instead, because IAM could reactivate it.
 
-    The last active key of an operator can't be deactivated. Only `apply` can check that: two operators may deactivate
-    each other's key at the same time, and each sees the other's as still active.
+    The last active operator's key can't be deactivated. Only `apply` can check that: two operators may deactivate each
+    other's key concurrently, and each would see the other's as still active.
     """
     access_key = load_access_key(transition.state, body.access_key_id)
     if access_key is None:
@@ -303,19 +304,20 @@ def count_keys(transition: Transition, body: commands.CountKeys) -> None:
 
 
 def confirm_time(transition: Transition, body: commands.ConfirmTime) -> admin.ConfirmTimeResponse:
-    if transition.region.held_before:  # Keys may be about to be deleted whose deletion was cancelled since the backup.
+    if transition.region.held_before:  # This could destroy keys whose deletion was cancelled after the backup.
         raise ConflictException("The region was restored: first confirm that (keycluster confirm-restore)")
     store(transition.state, Table.CLOCK, ONLY_ROW, confirmed(transition.clock))
     return admin.ConfirmTimeResponse()
 
 
 def raise_version(state: StateWriter, version: int) -> None:
-    """From this entry on the region is in `version`.
+    """Raises the region's version to `version`, starting with this entry.
 
-    Release 0.1.0 stored the domain keys wrapped to each member, which nobody reads. They go with version 2, because
-    every copy of a disk would have them. Members that it removed have the domain key, so a new one is due.
+    Release 0.1.0 stored the domain keys wrapped to each member. Nothing reads those rows, and every copy of a disk
+    would contain them, so version 2 deletes them. Members that 0.1.0 removed still have the domain key, so a new one is
+    due.
 
-    All nodes tell the region from now on when keys are used. The entry has no time, but the one before is seconds old.
+    Nodes report key usage from this entry on. The entry has no timestamp, but the previous one is only seconds old.
     """
     region, clock = load_region(state), load_clock(state)
     if region is None or not region.version < version <= KNOWN.newest:
@@ -333,7 +335,7 @@ def raise_version(state: StateWriter, version: int) -> None:
 
 
 def _new_region_id(state: StateWriter, region: RegionRecord) -> str:
-    """`apply` can't draw random bytes, so this hashes some that the state has: the CAs' randomly generated keys."""
+    """Derives a region id from the CAs' randomly generated keys, because `apply` can't generate random bytes."""
     digest = sha256(b"keycluster/region-id/1" + region.founded.to_bytes(8, "big"))
     for _, row in state.scan(Table.AUTHORITIES, limit=SCAN_ROWS):
         digest.update(decode_record(row, AuthorityRecord).certificate)
@@ -341,7 +343,7 @@ def _new_region_id(state: StateWriter, region: RegionRecord) -> str:
 
 
 def apply_membership(state: StateWriter, membership: Membership) -> None:
-    """Sets every member's role to what Raft's newest applied membership says. Members that left it become REMOVED."""
+    """Sets each member's role from Raft's newest applied membership. Members that have left it become REMOVED."""
     for member in list(load_members(state)):
         if member.state is MemberState.REMOVED:
             continue
@@ -360,7 +362,7 @@ def _is_same_node(member: MemberRecord, new: commands.NewMember) -> bool:
 def _drop_expired_tokens(transition: Transition) -> None:
     """Deletes expired join tokens.
 
-    A used token stays until it expires, because the node that it admitted may have lost the answer and ask again.
+    A used token is kept until it expires, because the node that it admitted may have lost the response and retry.
     """
     for row, token in transition.state.scan(Table.JOIN_TOKENS, limit=SCAN_ROWS):
         if decode_record(token, JoinTokenRecord).expires <= transition.now:
@@ -374,7 +376,7 @@ def _role(node: NodeId, membership: Membership) -> MemberRole | None:
 
 
 def _remove(state: StateWriter, member: MemberRecord) -> None:
-    """Erases the node's keys and the domain keys wrapped to it. The row stays, so that its id is never given again."""
+    """Erases the node's keys and the domain keys wrapped to it. The row stays, so that its id is never reused."""
     removed = replace(
         member,
         identity_key=b"",
@@ -394,7 +396,7 @@ def _remove(state: StateWriter, member: MemberRecord) -> None:
 
 
 def _shut_out(state: StateWriter, member: MemberRecord) -> None:
-    """Makes keys due that the removed member has never had."""
+    """Schedules a new domain key that the removed member never had, and new CA keys too if it was stolen."""
     change_rotation(state, generation_due=True)
     if member.is_stolen:
         change_rotation(state, renewal_due=Renewal.REPLACE)

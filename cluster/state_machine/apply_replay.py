@@ -1,11 +1,11 @@
-"""Repeats a revocation after a restore, for an operator and in any account.
+"""Lets an operator repeat a revocation in any account after a restore.
 
-No policy is evaluated: the account's own principals can't call before the restore is confirmed, and a key policy may
-not allow its root. In return the command works only until that confirmation, and it has no way to enable a key, to add
-a grant, an access key or an identity, or to widen a policy.
+No policy is evaluated, because the account's own principals can't make requests before the restore is confirmed, and a
+key policy may exclude the account's root. In return, the command works only until that confirmation, and it can't
+enable a key, add a grant, an access key or an identity, or widen a policy.
 
-`find_change` only reads, so a node can also use it for a dry run. A revocation that is in effect, or whose target the
-backup doesn't have, changes nothing: each may be repeated.
+`find_change` only reads, so a node can also use it for a dry run. Revocations are idempotent: one that is already in
+effect, or whose target isn't in the backup, changes nothing.
 """
 
 from collections.abc import Callable
@@ -72,9 +72,10 @@ from keycluster.cluster.wire.errors import (
 )
 
 DELETION_DAYS_MIN: Final = 7
-"""A key that the backup had in use gets AWS's shortest waiting period, even if its deletion date has passed."""
+"""A key that was in use in the backup gets AWS's shortest waiting period, even if its deletion date has passed."""
 SAME_DATE_NS: Final = 60 * SECOND
-"""A deletion date that was computed from a record may be this much later than the stored one."""
+"""A deletion date computed from an audit record may be this much later than the stored one, and still count as equal.
+"""
 POLICY_KINDS: Final = {
     Revocation.NARROW_KEY_POLICY: PolicyKind.KEY,
     Revocation.NARROW_USER_POLICY: PolicyKind.IDENTITY,
@@ -110,7 +111,7 @@ def replay_revocation(transition: Transition, body: ReplayRevocation) -> admin.R
 
 
 def find_change(state: StateReader, region: RegionRecord, body: ReplayRevocation) -> Change | None:
-    """None if there is nothing to do. Raises KmsError."""
+    """Returns the change that puts the revocation into effect, or None if there is nothing to do. Raises KmsError."""
     if not region.held_before:
         raise ConflictException("Revocations can only be replayed between a restore and its confirmation")
     if not 0 <= body.time * SECOND <= commands.TIME_MAX:
@@ -119,12 +120,12 @@ def find_change(state: StateReader, region: RegionRecord, body: ReplayRevocation
 
 
 def stored_policy(state: StateReader, region: RegionRecord, body: ReplayRevocation) -> StoredPolicy | None:
-    """For the kinds in `POLICY_KINDS`. None if there is no such key, user or role."""
+    """Returns the policy that a revocation in `POLICY_KINDS` narrows, or None if its key, user or role is missing."""
     return _Replay(state, region, body).stored_policy()
 
 
 def current_unique_id(state: StateReader, named: NamedIdentity) -> str | None:
-    """The unique id of the user or role that has this ARN today."""
+    """Returns the unique id of the user or role that currently has this ARN."""
     kind = IdentityKind.ROLE if named.is_role else IdentityKind.USER
     return unique_id_of(state, AccountId(named.account), named.name, named.path, kind)
 
@@ -160,7 +161,7 @@ class _Replay:
         return self._changing(key, state=KeyState.DISABLED)
 
     def schedule_key_deletion(self) -> Change | None:
-        """A deletion is never brought forward."""
+        """Schedules the key's deletion. A deletion that is already scheduled is never brought forward."""
         key, date = self._key, self._time
         if key is None or (key.deletion_at is not None and date <= key.deletion_at + SAME_DATE_NS):
             return None
@@ -172,7 +173,8 @@ class _Replay:
         return Change(self._arn(key), schedule)
 
     def cancel_key_deletion(self) -> Change | None:
-        """Revokes nothing, but without it the restore would destroy the key. The key stays unusable."""
+        """Cancels the key's deletion and leaves it disabled. This revokes nothing, but keeps the key from being
+        destroyed."""
         key = self._key
         if key is None or key.state is not KeyState.PENDING_DELETION:
             return None
@@ -189,7 +191,7 @@ class _Replay:
         if key is None or not _has_imported_material(key):
             return None
         imported = apply_imports.imported_of(key)
-        if imported.valid_to is not None and imported.valid_to <= expiry + SECOND:  # Records have whole seconds.
+        if imported.valid_to is not None and imported.valid_to <= expiry + SECOND:  # Audit records have whole seconds.
             return None
         return self._changing(key, imported=replace(imported, valid_to=expiry))
 
@@ -200,7 +202,7 @@ class _Replay:
             return None
         return Change(self._arn(key), lambda transition: apply_grants.drop_grant(transition, grant))
 
-    # Tags and aliases. Conditions can allow or deny by them, so only their later values are certain to revoke.
+    # Tags and aliases. Conditions can allow or deny by them, so only their latest values are certain to revoke.
 
     def set_tag(self) -> Change | None:
         key, name, value = self._key, self.body.name, self.body.value
@@ -214,7 +216,10 @@ class _Replay:
         )
 
     def set_alias(self) -> Change | None:
-        """Deletes the alias if its later key was created after the backup: nothing may use the old key through it."""
+        """Points an alias at its latest target.
+
+        If that key was created after the backup, the alias is deleted, so that nothing uses the old key through it.
+        """
         account, name = AccountId(self.body.account), self.body.target
         check_alias_name(name)
         row = alias_row(account, name)
@@ -282,7 +287,7 @@ class _Replay:
         return tuple(sorted(policies, key=lambda policy: policy.name))
 
     def _unique_ids(self, document: Document) -> tuple[tuple[str, str], ...]:
-        """Leaves out users and roles that were created after the backup: their names match nobody."""
+        """Resolves the policy's principals, except those created after the backup, whose names then match nobody."""
         found = ((named.arn, current_unique_id(self.state, named)) for named in document.names)
         return tuple((arn, unique_id) for arn, unique_id in found if unique_id is not None)
 
@@ -316,7 +321,7 @@ class _Replay:
         )
 
     def deactivate_access_key(self) -> Change | None:
-        """A user's access key is deleted even if it is inactive: IAM could activate it again."""
+        """Deactivates an access key. A user's key is deleted even if it is inactive, because IAM could reactivate it."""
         access_key = load_access_key(self.state, self.body.target)
         if access_key is None or not (access_key.active or access_key.identity):
             return None
@@ -345,7 +350,7 @@ class _Replay:
         return Change(None, lambda transition: deregister_issuer(transition, DeregisterIssuer(self.body.target)))
 
     def replace_authorities(self) -> Change | None:
-        """`time` is that of the original request. Keys from after it are good."""
+        """Schedules new CA keys, unless they were replaced after `time`, the time of the original request."""
         authority = load_authority(self.state, "client")
         is_replaced = authority is not None and any(former.replaced >= self._time for former in authority.former)
         if is_replaced or load_rotation(self.state).renewal_due is Renewal.REPLACE:

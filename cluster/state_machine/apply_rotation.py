@@ -1,8 +1,8 @@
-"""The life of domain key generations and authorities (docs/rotation.md).
+"""Applies the commands that rotate the domain key and the CAs (docs/rotation.md).
 
-A generation is activated, every secret is sealed anew under it, and then the ones before it are retired. `apply` opens
-no secret, but it alone decides that none is left under an old generation: it walks all rows itself, and accepts no new
-secret under any generation but the active one.
+A new generation is activated, every secret is resealed under it, and then the earlier generations are retired. `apply`
+unseals no secret, but it alone decides that none is left under an old generation: it walks all rows itself, and accepts
+new secrets only under the active generation.
 """
 
 from typing import Final
@@ -62,7 +62,7 @@ def renew_authorities(transition: Transition, body: commands.RenewAuthorities) -
 
 
 def activate_domain_key(transition: Transition, body: commands.ActivateDomainKey) -> None:
-    """Refused unless it is wrapped to exactly today's members and recovery key."""
+    """Activates a new generation, provided that it is wrapped to exactly the current members and recovery key."""
     state, number = transition.state, body.generation
     generations, recovery = load_generations(state), load_recovery_key(state)
     if (
@@ -91,7 +91,10 @@ def activate_domain_key(transition: Transition, body: commands.ActivateDomainKey
 
 
 def reseal_secrets(transition: Transition, body: commands.ResealSecrets) -> None:
-    """Goes on as far as the command's secrets reach: rows may have come and gone since its proposer looked."""
+    """Replaces sealed secrets row by row, and stops at the first row that the command doesn't cover.
+
+    Rows may have been added or deleted since the proposer read them.
+    """
     state, offered = transition.state, dict(body.secrets)
     place = load_rotation(state).resealed
     if place is None:
@@ -104,7 +107,7 @@ def reseal_secrets(transition: Transition, body: commands.ResealSecrets) -> None
             break
         new = {secret.sealed: offered[secret.tag] for secret in outdated}
         for before, after in new.items():
-            if len(after) != len(before):  # Also keeps the row's size, which its account's quota counts.
+            if len(after) != len(before):  # This also preserves the row's size, which counts towards a quota.
                 raise ValidationException("The command's secret is malformed")
             transition.check_generation(after)
         if new:
@@ -128,7 +131,7 @@ def retire_domain_key(transition: Transition, body: commands.RetireDomainKey) ->
 
 
 def activate_authorities(transition: Transition, body: commands.ActivateAuthorities) -> None:
-    """Waits for a generation that is due: the machine that has left must not be able to open the new keys."""
+    """Installs renewed CAs. Rejected while a new domain key is due: a removed node must not be able to unseal them."""
     state, rotation = transition.state, load_rotation(transition.state)
     if rotation.generation_due or not body.authorities:
         raise ConflictException(OUTDATED)
@@ -141,7 +144,7 @@ def activate_authorities(transition: Transition, body: commands.ActivateAuthorit
         former = (FormerAuthority(old.certificate, new.link, transition.now), *old.former) if new.link else old.former
         record = AuthorityRecord(new.name, new.certificate, new.private_key_sealed, former[:FORMER_AUTHORITIES_MAX])
         store(state, Table.AUTHORITIES, authority_row(new.name), record)
-    delete_rows(state, Table.JOIN_TOKENS)  # They name the old certificate.
+    delete_rows(state, Table.JOIN_TOKENS)  # They pin the old CA certificate.
     change_rotation(state, renewal_due=Renewal.NONE)
 
 

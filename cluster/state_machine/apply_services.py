@@ -1,7 +1,7 @@
-"""The commands on services: an operator registers them, and accounts let them in and throw them out.
+"""Applies the commands on services: an operator registers them, and each account grants or revokes their access.
 
-What a service may do for an account rests on its linked role. When the role is deleted, its sessions are good for
-nothing at any node. The AWS managed key stays, because what was encrypted under it does too.
+All of a service's access to an account depends on its service-linked role. When the role is deleted, its sessions
+become invalid at every node. The AWS managed key is kept, because data encrypted under it still exists.
 """
 
 from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN, UUID_PATTERN
@@ -78,7 +78,7 @@ def register_service(transition: Transition, body: commands.RegisterService) -> 
 def create_service_linked_role(
     transition: Transition, body: commands.CreateServiceLinkedRole
 ) -> iam.CreateServiceLinkedRoleResponse:
-    """Lets a service in."""
+    """Grants a service access to the caller's account, and creates its AWS managed key if there is none yet."""
     partition, account, name = transition.region.partition, transition.caller.account, name_in(body.service)
     role = RoleRecord(
         account=account,
@@ -105,8 +105,11 @@ def create_service_linked_role(
 
 
 def _create_managed_key(transition: Transition, body: commands.CreateServiceLinkedRole, name: str) -> None:
-    """The account's own key for what the service keeps for it. No other account may know of it, so it is shared with
-    none, although its policy says `*`: the conditions there leave only this account."""
+    """Creates the account's AWS managed key for a service.
+
+    Its policy's principal is `*`, but its conditions admit only this account. It is therefore not indexed as shared
+    with other accounts, which must not learn that it exists.
+    """
     state, region, account = transition.state, transition.region, transition.caller.account
     if UUID_PATTERN.fullmatch(body.key_id) is None or not is_managed(body.key_id):
         raise ValidationException("The command's key id is malformed")
@@ -134,7 +137,7 @@ def _create_managed_key(transition: Transition, body: commands.CreateServiceLink
 def delete_service_linked_role(
     transition: Transition, body: commands.DeleteServiceLinkedRole
 ) -> iam.DeleteServiceLinkedRoleResponse:
-    """Throws a service out. It is out when the call returns, so AWS's task is done from the start."""
+    """Revokes a service's access. This takes effect before the call returns, so AWS's deletion task is already done."""
     role = find_role(transition, body.role, body.operation)
     if not role.path.startswith(LINKED_PATH):
         raise NoSuchEntityException(f"{role.name} is no service-linked role")

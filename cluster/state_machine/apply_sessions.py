@@ -1,8 +1,8 @@
-"""The commands that assume a role or revoke sessions, and those on the issuers of identity tokens.
+"""Applies the commands that assume a role, revoke sessions, and register issuers of identity tokens.
 
 A session is an access key that expires. `session_rows.py` stores and deletes its rows.
 
-Texts are those that AWS sends.
+Error messages are AWS's.
 """
 
 from typing import Final, cast
@@ -96,7 +96,7 @@ _Asks = commands.AssumeRole | commands.AssumeRoleWithWebIdentity
 
 
 def assume_role(transition: Transition, body: commands.AssumeRole) -> sts.AssumeRoleResponse:
-    """A user, the session of a role, or a service takes a role. An account's root can't, as at AWS."""
+    """Lets a user, a role session or a service assume a role. As in AWS, an account's root can't."""
     region, caller, access_key = transition.region, transition.caller, transition.access_key
     principal = None if access_key is None else principal_of(transition.state, region.partition, access_key)
     service = service_of(transition.state, caller.account)
@@ -124,7 +124,7 @@ def assume_role(transition: Transition, body: commands.AssumeRole) -> sts.Assume
 def assume_role_with_web_identity(
     transition: Transition, body: commands.AssumeRoleWithWebIdentity
 ) -> sts.AssumeRoleWithWebIdentityResponse:
-    """The holder of a valid identity token assumes a role. Its trust policy alone decides."""
+    """Lets the holder of a valid identity token assume a role. Only the role's trust policy is evaluated."""
     region, shown = transition.region, body.web_identity
     role = authorise_token(transition.state, region, transition.now, transition.caller, body)
     transition.clearances += 1
@@ -164,7 +164,10 @@ def authorise_token(
 
 
 def revoke_role_sessions(transition: Transition, body: commands.RevokeRoleSessions) -> RevokeRoleSessionsResponse:
-    """The caller needs the permission on the role, unless it revokes a session that its own credential started."""
+    """Revokes one session, or all sessions of a role.
+
+    The caller needs the permission on the role, unless it revokes a session that its own credential started.
+    """
     if bool(body.role) == bool(body.access_key_id):
         raise ValidationException("Give either a RoleName or the AccessKeyId of a session")
     if body.role:
@@ -177,7 +180,7 @@ def revoke_role_sessions(transition: Transition, body: commands.RevokeRoleSessio
 
 
 def _find_session(transition: Transition, access_key_id: str) -> tuple[RoleRecord, AccessKeyRecord]:
-    """The session and its role, if the caller may revoke it."""
+    """Returns a session's role and the session, if the caller may revoke it."""
     state, partition, account = transition.state, transition.region.partition, transition.caller.account
     session = load_access_key(state, access_key_id)
     role = None if session is None else owner_of(state, session)
@@ -196,7 +199,7 @@ def _find_session(transition: Transition, access_key_id: str) -> tuple[RoleRecor
 
 
 def _named_role(state: StateReader, region: RegionRecord, arn: str) -> tuple[AccountId, RoleRecord | None]:
-    """The account that the ARN names, and its role if there is such a one."""
+    """Returns the account in a role's ARN, and the role, or None if it doesn't exist."""
     parts = arn.split(":", 5)
     if len(parts) != 6 or not parts[-1].startswith("role/"):
         raise ValidationException(f"{arn} is invalid")
@@ -206,9 +209,9 @@ def _named_role(state: StateReader, region: RegionRecord, arn: str) -> tuple[Acc
 
 
 def _decide(role: RoleRecord | None, question: AccessRequest, policies: tuple[Policy, ...] = ()) -> Decision:
-    """Whether the principal may take the role: by its trust policy, and for a user or session by their own policies.
+    """Decides whether the principal may assume the role, from the trust policy and the caller's identity policies.
 
-    A role that isn't there trusts nobody.
+    If the role doesn't exist, the request is denied.
     """
     if role is None:
         return Decision(False, Reason.NO_RESOURCE_POLICY)
@@ -250,7 +253,7 @@ def _origin(transition: Transition, role: RoleRecord, shown: WebIdentity | None)
 
 
 def _check_quotas(state: StateReader, role: RoleRecord, origin: SessionOrigin | None) -> None:
-    """Raises ThrottlingException, which SDKs retry: sessions expire."""
+    """Raises ThrottlingException if a session quota is used up. SDKs retry that error, which helps as sessions expire."""
     if load_identity_counts(state, role.account).sessions >= SESSIONS_MAX:
         raise ThrottlingException(f"The account has {SESSIONS_MAX:,} sessions, as many as it may have at a time")
     if origin is None:
@@ -270,8 +273,11 @@ def _check_quotas(state: StateReader, role: RoleRecord, origin: SessionOrigin | 
 
 
 def register_issuer(transition: Transition, body: commands.RegisterIssuer) -> IssuerRecord:
-    """Keys were looked at by the node that was asked: what a cryptographic library makes of them is no matter of
-    `apply`."""
+    """Registers or updates an issuer.
+
+    The node that received the request has parsed the keys. `apply` doesn't, because its result must not depend on a
+    cryptographic library.
+    """
     _check(ISSUER_PATTERN.fullmatch(body.url) is not None and len(body.url) <= ISSUER_CHARACTERS_MAX, "issuer")
     _check(1 <= len(body.audiences) <= ISSUER_AUDIENCES_MAX, "number of audiences")
     _check(all(1 <= len(audience) <= ISSUER_CHARACTERS_MAX for audience in body.audiences), "audience")
@@ -295,7 +301,7 @@ def deregister_issuer(transition: Transition, body: commands.DeregisterIssuer) -
     session_rows.revoke_source(transition, body.url)
 
 
-# Checks.
+# Validation.
 
 
 def _check_session(body: _Asks) -> None:

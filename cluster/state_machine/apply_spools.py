@@ -1,4 +1,4 @@
-"""Tracks which nodes have drained their audit spools, and notes the incidents that the trail has to tell of."""
+"""Tracks which nodes have drained their audit spools, and queues the incidents that the audit trail must report."""
 
 from msgspec.structs import replace
 
@@ -52,7 +52,10 @@ def forget_incident(transition: Transition, body: ForgetIncident) -> None:
 
 
 def note_removal(state: StateWriter, member: MemberRecord) -> None:
-    """Called when a member leaves. One that never was in Raft's membership has never served."""
+    """Records a gap in the audit trail if a member leaves without draining its spool.
+
+    A node that was never in Raft's membership has never served a request, so it leaves no gap.
+    """
     clock = load_clock(state)
     if clock is not None and member.role is not None and not load_spool(state, member.node).is_drained:
         _note(state, IncidentRecord(IncidentKind.GAP, clock.time, member.node))

@@ -1,6 +1,6 @@
-"""When keys were last used, for GetKeyLastUsage. Nodes tell the region now and then (`node/audit/use_reports.py`).
+"""Stores each key's last use, for GetKeyLastUsage. Nodes report uses periodically (`node/audit/use_reports.py`).
 
-These rows don't count towards anybody's quota: a customer's own calls must not use it up.
+These rows don't count towards any quota, because merely using a key must not consume the account's quota.
 """
 
 from typing import Final
@@ -12,13 +12,13 @@ from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.wire.errors import ValidationException
 
 USES_PER_COMMAND_MAX: Final = 64
-"""Takes some milliseconds. Changes that callers wait for are applied in the same line."""
+"""Limits one command to a few milliseconds, because callers' writes wait behind it in the log."""
 OPERATION_CHARS_MAX: Final = 64
 ID_BYTES: Final = 16
 
 
 def note_key_uses(transition: Transition, body: commands.NoteKeyUses) -> None:
-    """Keeps the newest use of each key. A key that is gone leaves no row."""
+    """Stores the newest use of each key. Uses of deleted keys are ignored."""
     _check(1 <= len(body.uses) <= USES_PER_COMMAND_MAX, "number of uses")
     state = transition.state
     for key_id, use in body.uses:
@@ -26,7 +26,7 @@ def note_key_uses(transition: Transition, body: commands.NoteKeyUses) -> None:
         _check(1 <= len(use.operation) <= OPERATION_CHARS_MAX, "operation")
         _check(len(use.event) == ID_BYTES and len(use.request) in (0, ID_BYTES), "ids")
         known = load_key_use(state, key_id)
-        # A key's own row may be large, so it is read for the first use only.
+        # A key's row may be large, so it is read only for the key's first use.
         is_news = state.get(Table.KEYS, key_row(key_id)) is not None if known is None else known.time < use.time
         if is_news:
             store(state, Table.KEY_USES, key_row(key_id), use)

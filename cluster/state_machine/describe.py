@@ -16,7 +16,7 @@ _MATERIAL_LABEL = b"keycluster/key-material/1"
 
 
 def unix_seconds(time: ClusterTime) -> UnixSeconds:
-    """The time as AWS sends it, in seconds since 1970 with milliseconds."""
+    """Converts a time to AWS's format: seconds since 1970, with millisecond precision."""
     return (time // 1_000_000) / 1000
 
 
@@ -26,13 +26,13 @@ def key_material_id(key_id: KeyId, backing_key_id: bytes) -> str:
 
 
 def current_material_id(key: KeyRecord) -> str | None:
-    """AWS names the material of symmetric encryption keys outside custom key stores."""
+    """Returns the current `KeyMaterialId`. AWS has one only for symmetric encryption keys outside custom key stores."""
     is_named = key.spec == key_specs.SYMMETRIC_DEFAULT and key.backing_keys and not key.custom_key_store_id
     return key_material_id(key.key_id, key.current.id) if is_named else None
 
 
 def algorithms_of(key: KeyRecord, usage: str) -> tuple[str, ...] | None:
-    """None unless the key has this usage."""
+    """Returns the key's algorithms for `usage`, or None if the key has a different usage."""
     return key_specs.KEY_SPECS[key.spec].algorithms[usage] if key.usage == usage else None
 
 

@@ -60,8 +60,8 @@ def session_description(session: AccessKeyRecord) -> access.RoleSession:
     )
 
 
-# What follows has a secret. It is sealed here, in Base64, and the node that was asked opens it
-# (`node/operations/handlers/identity_writes.py`).
+# The responses below contain a secret. Here it is sealed and Base64-encoded; the node that received the request unseals
+# it (`identity_writes.py`).
 
 
 def new_access_key(user: UserRecord, access_key: AccessKeyRecord) -> iam.CreateAccessKeyResponse:

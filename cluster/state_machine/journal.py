@@ -1,7 +1,7 @@
-"""Keeps each change in the state until its audit record is on a node's disk.
+"""The write journal: keeps each committed write in the state until its audit record is on a node's disk.
 
-The node that answers the caller writes that record. It may die before it does, so the change itself brings along what
-another node needs to write it: in the same entry, and so with the change or not at all.
+The node that responds to the caller writes that record, but may crash first. The journal row has everything that
+another node needs to write the record instead, and it is stored atomically with the write itself.
 """
 
 from hashlib import sha256
@@ -16,12 +16,12 @@ from keycluster.cluster.types import ClusterTime, LogIndex
 from keycluster.cluster.wire.errors import ValidationException
 
 SINCE: Final = 2
-"""The region's version that brings the journal."""
+"""The region version that introduces the journal."""
 RECEIPTS_SINCE: Final = 3
-"""From this version on `apply` chooses event ids. In version 2 they follow from request ids, which callers choose."""
+"""From this version on, `apply` chooses event ids. In version 2 they derive from request ids, which callers choose."""
 EVENT_ID_BYTES: Final = 16
 FORGOTTEN_MAX: Final = 256
-"""Events in one command."""
+"""The maximum number of events in one `ForgetChanges` command."""
 REGIONS_CHANGES: Final = (
     commands.CompleteKeyDeletion,
     commands.RotateKeyAutomatically,
@@ -34,8 +34,8 @@ REGIONS_CHANGES: Final = (
     rotation_commands.RetireDomainKey,
     rotation_commands.ActivateAuthorities,
 )
-"""What the region does by itself and is on record. The others change nothing that a caller could see, or bring to an
-end what one has asked for."""
+"""The internal commands that are audited. The others change nothing that a caller can see, or only complete an
+operation that a caller requested."""
 
 _CALLERS_LABEL: Final = b"keycluster/event/1/request"
 _REGIONS_LABEL: Final = b"keycluster/event/1/index"
@@ -43,17 +43,20 @@ _APPLIED_LABEL: Final = b"keycluster/event/2"
 
 
 def event_of(requester: str, request_id: bytes) -> bytes:
-    """The event id of a write by `Caller.requester` in a region of version 2."""
+    """Returns the event id of a caller's write in a version 2 region. `requester` is `Caller.requester`."""
     return sha256(b"\0".join((_CALLERS_LABEL, request_id, requester.encode()))).digest()[:EVENT_ID_BYTES]
 
 
 def event_at(index: LogIndex) -> bytes:
-    """The event id of the region's own write in a region of version 2."""
+    """Returns the event id of an internal write in a version 2 region."""
     return sha256(_REGIONS_LABEL + index.to_bytes(8, "big")).digest()[:EVENT_ID_BYTES]
 
 
 def note_change(transition: Transition, command: Command, encoded: bytes, response: bytes) -> Receipt | None:
-    """Called for each command that was carried out. `encoded`: as in the log. `response`: as in its outcome."""
+    """Adds a successful command to the journal, if it is audited. Returns its receipt from version 3 on.
+
+    `encoded` is the command as stored in the log, and `response` the encoded response in its outcome.
+    """
     if transition.version < SINCE or (command.caller.is_region and not isinstance(command.body, REGIONS_CHANGES)):
         return None
     caller, now = command.caller, transition.now
@@ -69,10 +72,10 @@ def note_change(transition: Transition, command: Command, encoded: bytes, respon
 
 
 def _new_event(transition: Transition, command: Command) -> bytes:
-    """An id that no other write has, not even after a restore, which uses log indexes again.
+    """Returns an event id that no other write has, even after a restore, which reuses log indexes.
 
-    A request id is carried out again only after minutes of running time. It stands in for the log index, which a tenant
-    could otherwise recover from the hash to see how busy the region is.
+    A request id can be executed again only after minutes of running time. It is hashed in place of the log index, which
+    a tenant could otherwise recover from the hash to see how busy the region is.
     """
     has_id = command.request_id != NO_REQUEST_ID
     place = command.request_id.hex() if has_id else transition.index
@@ -81,7 +84,7 @@ def _new_event(transition: Transition, command: Command) -> bytes:
 
 
 def receipt_of(outcome: Outcome, caller: Caller, request_id: bytes) -> Receipt:
-    """The receipt of a caller's successful command. Before version 3 outcomes have none, and its time is unknown."""
+    """Returns the receipt of a caller's successful command. Before version 3 it is reconstructed, without a time."""
     if outcome.receipt is not None:
         return outcome.receipt
     return Receipt(event_of(caller.requester, request_id), ClusterTime(0), caller.access_key_id, caller.source)

@@ -1,12 +1,12 @@
-"""Quotas of an account: keys, aliases of a key, and bytes of its rows. From version 2 on (`cluster/versions.py`).
+"""Per-account quotas on keys, aliases per key, and stored bytes. From version 2 on (`cluster/versions.py`).
 
-Every change of a key's row is counted where it is applied, so all nodes agree on who has how much. Rows count in whole
-blocks: most changes leave their number as it is, and then the account's row needn't be written.
+Every write to a key's row is counted in `apply`, so all nodes agree on each account's usage. Rows are counted in whole
+blocks: most writes don't change the number of blocks, and then the account's row needn't be written.
 
-A region that was founded before has keys that nobody has counted. The leader has them counted in small steps, in the
-order of their ids (`CountKeys`). The region's row says how far that is; later keys are counted when their turn comes.
+A region created before version 2 has uncounted keys. The leader has them counted in small batches, in order of key id
+(`CountKeys`). The region's row records the progress, and keys beyond that point are counted when their turn comes.
 
-Only what grows is refused. So an account that has more than its quota keeps it, and can always delete.
+Only growth is rejected. An account that is over its quota keeps its data, and can always delete.
 """
 
 from collections import defaultdict
@@ -36,28 +36,30 @@ from keycluster.cluster.wire.errors import LimitExceededException
 SINCE: Final = 2
 KEYS_MAX: Final = 100_000
 BYTES_MAX: Final = 1 << 30
-BLOCK_BYTES: Final = 512  # A key without policy, tags and aliases has one.
-COUNTED_AT_ONCE: Final = 32  # Rows may have 180 kB. So one command takes some milliseconds at most.
+BLOCK_BYTES: Final = 512  # A key without policy, tags or aliases takes one block.
+COUNTED_AT_ONCE: Final = 32  # A row can be 180 kB; this limits one command to a few milliseconds.
 ALL_COUNTED: Final = "~"
-"""Comes after every key id."""
+"""A value of `RegionRecord.counted` that sorts after every key id."""
 
 
 def in_blocks(row: bytes) -> int:
-    """The bytes that a row counts for."""
+    """Returns the bytes charged for a row: its size, rounded up to whole blocks."""
     return -(-len(row) // BLOCK_BYTES) * BLOCK_BYTES
 
 
 def count_key(
     state: StateWriter, region: RegionRecord, key: KeyRecord, *, keys: int, growth: int, enforce: bool = True
 ) -> None:
-    """Counts a change: `keys` more keys, and `growth` more bytes. Raises LimitExceededException beyond the account's
-    quota, unless `enforce` is false: what the region does by itself is never refused."""
+    """Adds `keys` keys and `growth` bytes to the usage of the key's account.
+
+    Raises LimitExceededException if that exceeds the quota, unless `enforce` is false, as it is for internal commands.
+    """
     if region.version >= SINCE and key.key_id <= region.counted and (keys or growth):
         _count(state, key.account, keys=keys, growth=growth, enforce=enforce)
 
 
 def count_bytes(state: StateWriter, account: AccountId, growth: int, *, enforce: bool = True) -> None:
-    """Counts rows other than keys: grants, and those of `row_charges.py`. Raises LimitExceededException."""
+    """Charges for rows other than keys: grants, and those of `row_charges.py`. Raises LimitExceededException."""
     _count(state, account, keys=0, growth=growth, enforce=enforce)
 
 
@@ -83,13 +85,13 @@ def bytes_max(account: AccountRecord) -> int:
 
 
 def aliases_max(state: StateReader, region: RegionRecord, account: AccountId) -> int:
-    """How many aliases each of the account's keys may have."""
+    """Returns the account's limit on aliases per key."""
     own = load_account(state, account).aliases_max if region.version >= SINCE else None
     return ALIASES_PER_KEY_MAX if own is None else own
 
 
 def count_keys(state: StateWriter, region: RegionRecord) -> None:
-    """Counts the next few keys that existed before anybody counted."""
+    """Counts the next batch of keys that were created before quotas existed."""
     if region.counted == ALL_COUNTED:
         return
     rows = state.scan(Table.KEYS, after=region.counted.encode() or None, limit=COUNTED_AT_ONCE)
@@ -105,7 +107,7 @@ def count_keys(state: StateWriter, region: RegionRecord) -> None:
 
 
 def set_quota(state: StateWriter, body: commands.SetAccountQuota) -> AccountRecord:
-    """Changes the given parts of an account's quota."""
+    """Updates the limits that the command sets, and leaves the others unchanged."""
     account = load_account(state, body.account)
     changed = replace(
         account,

@@ -1,33 +1,33 @@
-"""Remembers the outcomes of requests, so that a repeat gets the first outcome and changes nothing (security.md, 7).
+"""Makes writes idempotent: stores their outcomes, so that a retry gets the first outcome (security.md, 7).
 
-A request is repeated when its answer was lost: by the client, or by a node that forwards a held command again. A repeat
-has the same principal and request id. The same id with other parameters is an error.
+A request is retried when its response was lost, either by the client or by a node that forwards a pending command
+again. A retry has the same principal and request id. Reusing an id with different parameters is an error.
 
-Refusals are remembered like successes. Otherwise this could happen: a forwarded command is delayed, its repeat is
-refused, the client is told so and corrects what was wrong, and then the delayed copy arrives and is carried out. It
-would do what the client was told did not happen. Refusals that only say "try again" (`retryable`) are not remembered,
-because their repeats must be able to succeed.
+Rejections are stored like successes. Otherwise this could happen: a forwarded command is delayed, its retry is
+rejected, the client sees the error and fixes the cause, and then the delayed copy arrives and is executed, although the
+client was told that it had failed. Errors that are `retryable` are not stored, because a retry must be able to succeed.
 
-Limits per principal, all in running time, which no wall clock moves and which stands still while nobody leads
-(timekeeping.py):
+The limits are per principal. They are measured in running time, which is independent of wall clocks and stands still
+while there is no leader (timekeeping.py):
 
-- Each request is remembered for `REMEMBERED_NS`, 10 minutes.
-- Beyond `REMEMBERED_FREELY` requests, those older than `REMEMBERED_LEAST_NS` are dropped early. That is 3 minutes:
-  AWS's SDKs wait a minute for an answer before they ask again.
-- At `REMEMBERED_MAX` new requests are throttled, so that no younger one has to be dropped. From version 3 on an
-  operator's aren't: its principal is its account's root, which a stolen root access key could use up.
+- Each outcome is kept for `REMEMBERED_NS`, 10 minutes.
+- Beyond `REMEMBERED_FREELY` outcomes, those older than `REMEMBERED_LEAST_NS` are dropped early. That is 3 minutes,
+  because AWS's SDKs wait a minute for a response before they retry.
+- At `REMEMBERED_MAX`, new requests are throttled, so that no younger outcome has to be dropped. From version 3 on,
+  operators are exempt: an operator's principal is its account's root, whose limit a stolen root key could use up.
 
-Each request drops a few old ones of its own principal, and each Tick a few of the next principals in turn. So no single
-entry is slow to apply.
+Each request drops a few old outcomes of its own principal, and each Tick drops a few of the next principals in turn, so
+that no single entry is slow to apply.
 
-A request that was forgotten must not be carried out again. So each caller's command has a date, `Command.asked`: when a
-node takes the command from its caller, it notes the running time of the newest entry that it has applied. `apply`
-refuses a command more than `AGE_NS_MAX` after its date, unless it is a repeat that is still remembered.
+A request whose outcome was dropped must not be executed again. Each caller's command therefore has a timestamp,
+`Command.asked`: the running time of the newest entry that the node had applied when it received the request. `apply`
+rejects a command more than `AGE_NS_MAX` after that time, unless it is a retry whose outcome is still stored.
 
-Why that is enough: let a request be carried out at running time C and later forgotten, at C + `REMEMBERED_LEAST_NS` or
-after. A copy that arrives then and is not too old has a date of at least C + `REMEMBERED_LEAST_NS` - `AGE_NS_MAX`. So
-the node that took it had applied the original request before the caller sent this copy. The argument needs only the
-order of the log, no node's clock. A change can be made twice only if its caller repeats it minutes after it was made.
+This is sufficient. Suppose that a request is executed at running time C, and its outcome is dropped at C +
+`REMEMBERED_LEAST_NS` or later. A copy that arrives after that and is not too old has a timestamp of at least C +
+`REMEMBERED_LEAST_NS` - `AGE_NS_MAX`. So the node that received it had applied the original request before the caller
+sent this copy. The argument relies only on the order of the log, not on any node's clock. A write can be executed twice
+only if its caller repeats it minutes after it was executed.
 """
 
 from keycluster.cluster.invariant import InvariantBroken, require
@@ -63,41 +63,44 @@ from keycluster.cluster.wire.errors import (
 REMEMBERED_NS = 600 * SECOND
 REMEMBERED_LEAST_NS = 180 * SECOND
 AGE_NS_MAX = 30 * SECOND
-"""Twice as much as a date may lag behind when it is set (`AHEAD_NS_MAX` in cluster_time.py), and far more than the few
-seconds for which a node holds a command while nobody leads. It must be well below `REMEMBERED_LEAST_NS`: see above."""
+"""The maximum age of a command. It must be well below `REMEMBERED_LEAST_NS`: see above.
+
+It is twice the lag that `Command.asked` may have when it is set (`AHEAD_NS_MAX` in cluster_time.py), and far more than
+the few seconds for which a node holds a command while there is no leader.
+"""
 AGED_TEXT = (
     "This copy of the request was under way for too long and was not carried out; an earlier one may have been. "
     "It may be repeated."
 )
 REMEMBERED_FREELY = 10_000
 REMEMBERED_MAX = 400_000
-DROPPED_PER_REQUEST = 3  # More than the one that is added, so that the number of remembered requests can fall.
+DROPPED_PER_REQUEST = 3  # More than the one that is added, so that the number of stored outcomes can fall.
 DROPPED_PER_TICK = 128
 PRINCIPALS_PER_TICK = 16
 
 
 def is_remembered(command: Command) -> bool:
-    """Whether the command's outcome is remembered.
+    """Whether the command's outcome is stored for retries.
 
-    The region's own commands need no memory: they say which state they expect, and do nothing in any other.
+    Internal commands don't need that: they specify the state that they expect, and do nothing in any other.
     """
     return not command.caller.is_region and command.request_id != NO_REQUEST_ID
 
 
 def check_age(command: Command, now: RunningTime) -> None:
-    """Refuses a caller's command that was under way for too long, or whose date is later than any entry's.
+    """Rejects a caller's command that was in flight for too long, or whose timestamp is in the future.
 
-    Raises DependencyTimeoutException, which says that the change may have been made: another copy of the command may
-    have been carried out and forgotten since.
+    Raises DependencyTimeoutException, which means that the write may have happened: another copy of the command may
+    have been executed, and its outcome dropped since.
     """
     if not 0 <= now - command.asked <= AGE_NS_MAX:
         raise DependencyTimeoutException(AGED_TEXT)
 
 
 def recall(state: StateWriter, command: Command, now: RunningTime) -> Outcome | None:
-    """The remembered outcome of the request that `command` repeats, or None if it is new.
+    """Returns the stored outcome if `command` is a retry, or None if it is new.
 
-    Raises IdempotentParameterMismatchException if that request had other parameters.
+    Raises IdempotentParameterMismatchException if the first attempt had different parameters.
     """
     row = request_row(principal_row(command.caller.requester), command.request_id)
     request = load(state, Table.REQUESTS, row, RequestRecord)
@@ -112,9 +115,9 @@ def recall(state: StateWriter, command: Command, now: RunningTime) -> Outcome | 
 
 
 def make_room(state: StateWriter, principal: str, now: RunningTime, *, is_exempt: bool = False) -> PrincipalRecord:
-    """Forgets a few old requests of `principal` and returns the principal's updated record, for `remember`.
+    """Drops a few old outcomes of `principal`, and returns the principal's updated record for `remember`.
 
-    Raises ThrottlingException if `REMEMBERED_MAX` requests remain, unless the caller `is_exempt`.
+    Raises ThrottlingException if `REMEMBERED_MAX` outcomes remain, unless the caller `is_exempt`.
     """
     hashed = principal_row(principal)
     remembered = load(state, Table.PRINCIPALS, hashed, PrincipalRecord)

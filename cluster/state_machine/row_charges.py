@@ -1,9 +1,10 @@
 """Charges an account's quota for its rows other than keys and grants, from version 3 on.
 
-`ChargedState` sees every write of `apply`, so no handler can forget the charge.
+`ChargedState` intercepts every write of `apply`, so no handler can forget the charge.
 
-Rows from before version 3 are surveyed in small steps, in the order of tables and keys (`CountKeys`). A row is charged
-once the survey has passed it. The survey also lists the policies that are over the step budget, for `status`.
+Rows from before version 3 are charged by a background scan, the *survey*, in small batches and in order of table and
+key (`CountKeys`). Writes to a row are charged once the survey has passed it. The survey also lists the policies that
+exceed the step budget, for `status`.
 """
 
 from collections import Counter
@@ -34,20 +35,20 @@ from keycluster.cluster.types import AccountId
 SINCE: Final = 3
 SURVEYED_ROWS_MAX: Final = 32
 SURVEYED_BYTES_MAX: Final = 32_768
-"""One step of the survey ends at either limit, so that it compiles one or two long policies at most."""
+"""One batch of the survey ends at either limit, so that it compiles at most one or two long policies."""
 
 ACCESS_KEY_BYTES: Final = BLOCK_BYTES
 KEY_STORE_BYTES: Final = 4 * BLOCK_BYTES
-"""Fixed, so that a full quota can't keep anybody from deactivating an access key or disconnecting a store."""
+"""Fixed charges, so that a full quota never prevents deactivating an access key or disconnecting a store."""
 SHARED_KEY_BYTES: Final = 128
 
 _ACCOUNT_BYTES: Final = 12
 _DONE: Final = 256
-"""Comes after every table."""
+"""A table number above all real ones, which marks the survey as complete."""
 
 
 class SurveyRecord(Record, frozen=True):
-    """The last row that was surveyed. All rows before it were too."""
+    """The survey's progress: the last row that it has processed."""
 
     table: int = 0
     key: bytes = b""
@@ -71,20 +72,20 @@ _CHARGES: Final[dict[int, Callable[[bytes], int]]] = {
     Table.USERS: _user_bytes,
     Table.ROLES: lambda row: in_blocks(row) + BLOCK_BYTES,
 }
-"""The bytes that a row counts for, with its index rows. A key's own row is counted by `quotas.py`."""
+"""The bytes charged for a row of each table, including its index rows. A key's own row is charged by `quotas.py`."""
 
 CHARGED_TABLES: Final = tuple(sorted(_CHARGES))
 _WITH_POLICIES: Final = (Table.KEYS, Table.USERS, Table.ROLES)
 
 
 def charge_for(table: int, key: bytes, row: bytes) -> tuple[AccountId, int]:
-    """The account that a row of `CHARGED_TABLES` belongs to, and the bytes that it counts for."""
+    """Returns the account that owns a row of `CHARGED_TABLES`, and the bytes charged for it."""
     account = decode_record(row, KeyRecord).account if table == Table.KEYS else key[:_ACCOUNT_BYTES].decode()
     return AccountId(account), _CHARGES[table](row)
 
 
 def is_surveyed(state: StateReader, table: int = _DONE, key: bytes = b"") -> bool:
-    """Whether the survey has passed this row. Without a row: whether it is complete."""
+    """Whether the survey has passed this row or, if no row is given, is complete."""
     last = load(state, Table.SURVEY, ONLY_ROW, SurveyRecord)
     return last is not None and (table, key) <= (last.table, last.key)
 
@@ -152,7 +153,7 @@ def survey(state: StateWriter, region: RegionRecord) -> None:
 
 
 def _next_rows(state: StateReader, last: SurveyRecord) -> tuple[list[tuple[int, bytes, bytes]], SurveyRecord]:
-    """The rows of the survey's next step, and its position afterwards."""
+    """Returns the rows of the survey's next batch, and its position afterwards."""
     rows, size = [], 0
     for table in CHARGED_TABLES:
         if table < last.table:
@@ -170,7 +171,7 @@ def _costly_row(table: int, key: bytes) -> bytes:
 
 
 def _costly_arn(region: RegionRecord, table: int, row: bytes) -> str:
-    """The ARN of the key, user or role if its policies are over the budget. Otherwise empty."""
+    """Returns the ARN of the key, user or role if its policies exceed the step budget, and "" otherwise."""
     if table == Table.KEYS:
         key = decode_record(row, KeyRecord)
         is_over = key.policy is not None and is_over_budget(policy_of(key, region.partition))
@@ -185,5 +186,5 @@ def _costly_arn(region: RegionRecord, table: int, row: bytes) -> str:
 
 
 def costly_policies(state: StateReader, *, limit: int) -> list[str]:
-    """The ARNs of keys, users and roles whose policies are over the step budget, as far as the survey has come."""
+    """Returns the ARNs of the keys, users and roles surveyed so far whose policies exceed the step budget."""
     return [decode_record(row, CostlyPolicyRecord).arn for _, row in state.scan(Table.COSTLY_POLICIES, limit=limit)]

@@ -1,7 +1,7 @@
-"""Finds every sealed secret in the state, for the move to a new domain key generation.
+"""Finds every sealed secret in the state, so that it can be resealed under a new domain key generation.
 
-The leader, which seals them anew, and `apply`, which puts them into their rows, walk the state by the same function.
-A secret that is missing here is lost when its generation is retired.
+The leader, which reseals the secrets, and `apply`, which writes them to their rows, walk the state with the same
+function. A secret that this module misses is lost when its generation is retired.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -32,19 +32,19 @@ from keycluster.cluster.schema.rotation import Place
 BEGINNING: Final[Place] = (0, b"")
 STEP_ROWS: Final = 64
 STEP_BYTES: Final = 32 << 10
-"""A step ends with either limit. It takes the leader's event loop a few milliseconds."""
-SCANNED: Final = 8  # At a time: one row may have 180 kB.
+"""A batch ends at either limit, so that it blocks the leader's event loop for only a few milliseconds."""
+SCANNED: Final = 8  # Rows read per scan. One row can be 180 kB.
 
 
 @dataclass(frozen=True, slots=True)
 class SealedSecret:
     sealed: bytes
     bound_to: TokenMeta | tuple[Purpose, bytes]
-    """A key token's fields, or the purpose and owner of any other secret."""
+    """The associated data: a key token's metadata, or the purpose and owner of any other secret."""
 
     @property
     def tag(self) -> bytes:
-        """Names it in a command, which shall not hold what an old generation opens."""
+        """The authentication tag, which identifies the secret in a command without copying the old ciphertext there."""
         return self.sealed[-TAG_BYTES:]
 
     def __repr__(self) -> str:
@@ -76,12 +76,12 @@ SEALED_FIELDS: Final[Mapping[int, SealedFields]] = {
     Table.KEY_STORES: SealedFields(KeyStoreRecord, Purpose.HSM_PASSWORD, ("password_sealed", "next_password_sealed")),
     Table.RECOVERY_KEY: SealedFields(RecoveryKeyRecord, Purpose.RECOVERY, ("authentication_sealed",), _public_key_hash),
 }
-"""Beside these, the rows of keys have key tokens."""
+"""The sealed fields of each table. In addition, the rows of `Table.KEYS` contain key tokens."""
 
 
 @dataclass(frozen=True, slots=True)
 class SealedRow:
-    """A row of a table with secrets."""
+    """A decoded row that may contain sealed secrets."""
 
     table: Table
     key: bytes
@@ -101,11 +101,11 @@ class SealedRow:
         return [secret for secret in found if secret.sealed]
 
     def outdated(self, generation: int) -> list[SealedSecret]:
-        """Its secrets under other generations than this one."""
+        """Returns the row's secrets that are sealed under any generation other than `generation`."""
         return [secret for secret in self.secrets() if generation_claimed(secret.sealed) not in (generation, None)]
 
     def with_secrets(self, new: Mapping[bytes, bytes]) -> Record:
-        """Its record, with each sealed secret replaced that is a key of `new`."""
+        """Returns the row's record with its sealed secrets replaced according to `new`, which maps old to new."""
         record = self.record
         if isinstance(record, KeyRecord):
             backing_keys = tuple(replace(one, token=new.get(one.token, one.token)) for one in record.backing_keys)
@@ -118,7 +118,7 @@ class SealedRow:
 
 
 def token_meta(key: KeyRecord, backing_key_id: bytes) -> TokenMeta:
-    """What the token of one of the key's backing keys is bound to."""
+    """Returns the metadata that the token of one of the key's backing keys is bound to."""
     return TokenMeta(
         account=key.account,
         key_id=key.key_id,
@@ -130,7 +130,7 @@ def token_meta(key: KeyRecord, backing_key_id: bytes) -> TokenMeta:
 
 
 def import_meta(key: KeyRecord, secret_id: bytes) -> TokenMeta:
-    """The same for the secret of one of its import tokens. No key has this usage."""
+    """Returns the metadata that an import token's secret is bound to. No real key has the usage IMPORT."""
     return TokenMeta(
         account=key.account,
         key_id=key.key_id,
@@ -142,7 +142,7 @@ def import_meta(key: KeyRecord, secret_id: bytes) -> TokenMeta:
 
 
 def generation_claimed(sealed: bytes) -> int | None:
-    """None if the bytes are no sealed secret."""
+    """Returns the generation in a sealed secret's header, or None if the bytes are malformed."""
     try:
         return generation_of(sealed)
     except TokenInvalid:
@@ -150,7 +150,7 @@ def generation_claimed(sealed: bytes) -> int | None:
 
 
 def sealed_rows(state: StateReader, behind: Place = BEGINNING) -> Iterator[SealedRow]:
-    """All rows that may have secrets, in the order of tables and keys."""
+    """Yields all rows after `behind` that may contain secrets, in order of table and key."""
     for table in sorted((Table.KEYS, *SEALED_FIELDS)):
         if table < behind[0]:
             continue
@@ -163,7 +163,7 @@ def sealed_rows(state: StateReader, behind: Place = BEGINNING) -> Iterator[Seale
 
 
 def next_step(state: StateReader, behind: Place) -> tuple[list[SealedRow], bool]:
-    """The rows that one command seals anew, and whether they are the last."""
+    """Returns the rows that the next command reseals, and whether they are the last."""
     rows: list[SealedRow] = []
     size = 0
     for row in sealed_rows(state, behind):

@@ -8,11 +8,11 @@ from keycluster.cluster.schema.sessions import SOURCES_MAX, source_row, sources_
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.wire.errors import ValidationException
 
-SUBJECT_CHARACTERS_MAX = 255  # OpenID Connect Core, section 2. A longer subject is cut for display.
+SUBJECT_CHARACTERS_MAX = 255  # OpenID Connect Core, section 2. A longer subject is truncated for display.
 
 
 def origin_of_token(transition: Transition, role: RoleRecord, token: WebIdentity) -> SessionOrigin:
-    """Each subject of an issuer has its own quota."""
+    """Returns the origin of a session started with an identity token. Each subject of an issuer has its own quota."""
     [subject] = token.values("sub")
     holder = source_row(f"{token.issuer}\n{subject}").hex()
     started_by = f"{issuer_name(token.issuer)}:{subject[:SUBJECT_CHARACTERS_MAX]}"
@@ -20,10 +20,10 @@ def origin_of_token(transition: Transition, role: RoleRecord, token: WebIdentity
 
 
 def origin_of_access_key(transition: Transition, role: RoleRecord, caller: AccessKeyRecord) -> SessionOrigin:
-    """Raises ValidationException if the chain of sessions is too long.
+    """Returns the origin of a session started with an access key. Raises ValidationException if the chain is too long.
 
-    Another account has one quota, however many users and roles it creates, and the role's account sees only its number.
-    Within the account, a chained session uses the quota of the caller that started the chain.
+    Another account has a single quota, however many users and roles it creates, and the role's account sees only its
+    account id. Within the account, a chained session uses the quota of the caller that started the chain.
     """
     inherited = _live_sources(transition, caller) if caller.expires else ()
     sources = tuple(dict.fromkeys((*inherited, caller.access_key_id, role.unique_id)))
@@ -42,8 +42,10 @@ def origin_of_access_key(transition: Transition, role: RoleRecord, caller: Acces
 
 
 def _live_sources(transition: Transition, session: AccessKeyRecord) -> tuple[str, ...]:
-    """The session's sources without expired sessions. These can't be revoked any more, and a chain that renews itself
-    would collect them without bound."""
+    """Returns the session's sources, except expired sessions.
+
+    Those can no longer be revoked, and a chain that keeps renewing itself would accumulate them without bound.
+    """
     return tuple(source for source in sources_of(session) if not _is_expired_session(transition, source))
 
 

@@ -47,9 +47,9 @@ from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import ClusterTime, LogIndex
 
 BATCH: Final = 32
-"""The most sessions that one command deletes or migrates. One from a long chain counts as several (`_weight`)."""
+"""The most sessions that one command deletes or migrates. A session in a long chain counts as several (`_weight`)."""
 DROPPED_PER_SESSION: Final = 3  # More than the one that is added, so that the number of rows can fall.
-EXPIRED_PER_TICK_BEFORE_3: Final = 128  # Sessions had fewer rows then.
+EXPIRED_PER_TICK_BEFORE_3: Final = 128  # Sessions had fewer rows before version 3.
 
 
 def add_session(transition: Transition, session: AccessKeyRecord) -> None:
@@ -111,7 +111,7 @@ def needs_cleanup(state: StateReader) -> bool:
 
 
 def begin_migration(state: StateWriter) -> None:
-    """Called when the region rises to version 3."""
+    """Starts indexing the existing sessions. Called when the region is upgraded to version 3."""
     if state.scan(Table.SESSION_ENDS, limit=1):
         store(state, Table.SESSION_MIGRATION, ONLY_ROW, SessionMigrationRecord(b""))
 

@@ -1,16 +1,16 @@
-"""Cluster time as `apply` sees it, and the guard against leaps in time (security.md, 6).
+"""Tracks cluster time in `apply`, and guards against clock jumps (security.md, 6).
 
-Each command has a stamp with cluster time and the region's running time. Running time is advanced by the leaders'
-monotonic clocks and stands still while nobody leads (cluster_time.py). Neither goes backwards here, whatever a stamp
-says.
+Each command is stamped with cluster time and the region's running time. Running time is advanced by the leaders'
+monotonic clocks, and stands still while there is no leader (cluster_time.py). Neither goes backwards here, whatever a
+stamp says.
 
-The *excess* is how far cluster time has run ahead of running time. An election adds a second or two, a stop or
-suspension of the region its whole length, wrong clocks their whole error. After wrong clocks are put right, cluster
-time stands still until the median has caught up, which takes their error out again. The rest is forgiven at a rate of
-one hour in 24 running hours.
+The *excess* is the amount by which cluster time has run ahead of running time. An election adds a second or two, a
+shutdown or suspension of the region adds its whole duration, and wrong clocks add their whole error. After wrong clocks
+are corrected, cluster time stands still until the median has caught up, which removes their error again. The remainder
+decays by one hour per 24 hours of running time.
 
-When the excess passes an hour, destruction is held: nothing is destroyed until the region has run for 24 more hours, or
-an operator has confirmed that the time is right. Rotation goes on, because it destroys nothing.
+When the excess passes an hour, destruction is put on hold: nothing is destroyed until the region has run for 24 more
+hours, or an operator has confirmed that the time is right. Rotation continues, because it destroys nothing.
 """
 
 from msgspec.structs import replace
@@ -21,7 +21,7 @@ from keycluster.cluster.types import SECOND, ClusterTime, RunningTime
 EXCESS_MAX_NS = 3600 * SECOND
 HOLD_NS = 24 * 3600 * SECOND
 FOR_EVER_NS = 2**62
-FORGIVEN_PER_RUNNING = 24  # One hour in 24 running hours.
+FORGIVEN_PER_RUNNING = 24  # The excess decays by one hour per 24 hours of running time.
 
 
 def advance(clock: ClockRecord | None, *, time: ClusterTime, running_ns: int) -> ClockRecord:
@@ -45,22 +45,22 @@ def advance(clock: ClockRecord | None, *, time: ClusterTime, running_ns: int) ->
 
 
 def destruction_held(clock: ClockRecord) -> bool:
-    """Whether nothing may be destroyed now, because cluster time has leapt."""
+    """Whether destruction is on hold, after a jump in cluster time or a restore."""
     return clock.running_ns < clock.held_until_running_ns
 
 
 def held_until_confirmed(clock: ClockRecord) -> ClockRecord:
-    """The clock of a region that was restored: nothing is destroyed before an operator has confirmed the restore."""
+    """Returns the clock of a restored region: nothing is destroyed until an operator has confirmed the restore."""
     return replace(clock, excess_ns=0, held_until_running_ns=FOR_EVER_NS)
 
 
 def held_for_a_day(clock: ClockRecord) -> ClockRecord:
-    """The clock after that: what an operator has overlooked can be put right for 24 hours of running."""
+    """Returns the clock after a restore is confirmed: destruction waits 24 running hours, so mistakes can be fixed."""
     return replace(clock, held_until_running_ns=clock.running_ns + HOLD_NS)
 
 
 def confirmed(clock: ClockRecord) -> ClockRecord:
-    """The clock after an operator confirmed the time."""
+    """Returns the clock after an operator has confirmed the time: the hold on destruction is lifted."""
     return replace(clock, excess_ns=0, held_until_running_ns=0)
 
 

@@ -69,20 +69,20 @@ PROPOSER_BEHIND: Final = "The node that was asked had not heard of the latest ch
 
 @dataclass(slots=True)
 class Transition:
-    """The application of one command. Handlers change rows through it and raise KmsError to refuse."""
+    """The context for applying one command. Handlers write rows through it, and raise KmsError to reject the command."""
 
     state: StateWriter
     region: RegionRecord
     index: LogIndex  # The command's index in the log.
     clock: ClockRecord
     caller: Caller
-    access_key: AccessKeyRecord | None  # The caller's; None for the region's own commands.
-    operation: Operation | None = None  # The catalogue's row of what an account's caller asks for.
-    clearances: int = 0  # How many times the handler has checked that the caller may do that.
-    changed: str = ""  # The ARN of the key that it is about, for the journal.
-    body: Body | None = None  # The command's: conditions may ask what it says.
-    known_subject: Subject | None = None  # `subject`, once somebody has asked.
-    authorised: list[str] = field(default_factory=list)  # The resources that were decided on, for the journal.
+    access_key: AccessKeyRecord | None  # The caller's access key. None for internal commands and identity tokens.
+    operation: Operation | None = None  # The catalogue entry of the requested operation.
+    clearances: int = 0  # The number of permission checks that the handler has made.
+    changed: str = ""  # The ARN of the affected key, for the journal.
+    body: Body | None = None  # The command's body, which supplies condition values.
+    known_subject: Subject | None = None  # Caches `subject`.
+    authorised: list[str] = field(default_factory=list)  # The resources that were authorised, for the journal.
 
     def __post_init__(self) -> None:
         if self.version >= row_charges.SINCE:
@@ -90,12 +90,12 @@ class Transition:
 
     @property
     def steps_max(self) -> int:
-        """The budget of each policy decision."""
+        """The step budget of each policy decision."""
         return decision_steps_max(self.version)
 
     @property
     def version(self) -> int:
-        """The region's version: rows and refusals have its form, whatever this release could write."""
+        """The region's version, which determines the format of rows and errors even if this release knows a newer one."""
         return self.region.version
 
     @property
@@ -107,7 +107,7 @@ class Transition:
 
     @property
     def subject(self) -> Subject:
-        """The caller, as policies see it."""
+        """The caller's principal and identity policies."""
         if self.known_subject is None:
             access_key, partition = self.access_key, self.region.partition
             found = None if access_key is None else subject_of(self.state, partition, access_key, self.steps_max)
@@ -117,12 +117,12 @@ class Transition:
         return self.known_subject
 
     def context(self, of_key: Values = NO_VALUES) -> Context:
-        """What conditions may ask. `of_key`: of the key that the command is about."""
+        """Returns the request's condition values, including `of_key`, those of the affected key."""
         sender = Sender(self.region.region, self.now, self.caller, session_begin(self.access_key))
         return context_of(lambda: sender, of_request=values_of_command(self.body), of_key=of_key)
 
     def authorise(self, key: KeyRecord | None) -> None:
-        """Raises AccessDeniedException unless the caller may carry out the operation: on `key`, or on no key."""
+        """Raises AccessDeniedException unless the caller may perform the operation on `key`, or on `*` if it is None."""
         action = self._asked.action
         if key is None:
             self.authorise_on("*", action)
@@ -140,20 +140,19 @@ class Transition:
         self.clearances += 1
 
     def authorise_on(self, resource: str, action: str) -> None:
-        """Raises AccessDeniedException unless the caller may do `action` with what the ARN names in its account: a
-        user, a role or an alias."""
+        """Raises AccessDeniedException unless the caller may perform `action` on a user, role or alias of its account."""
         self.authorised.append(resource)
         authorise_on(self.subject, action, resource, self.context())
         self.clearances += 1
 
     def authorise_alias(self, alias: str) -> None:
-        """The same for the operation and an alias, which needs rights of its own beside those on its key."""
+        """Authorises the operation on an alias, which needs its own permission in addition to that on its key."""
         self.authorise_on(alias_arn(self.region, self.caller.account, alias), self._asked.action)
 
     def key(self, reference: str) -> KeyRecord:
-        """Finds the key that `reference` names.
+        """Returns the key that `reference` names.
 
-        Raises KmsError unless the caller may carry out the operation on it and its state allows that.
+        Raises KmsError unless the caller may perform the operation on it, and the key's state allows the operation.
         """
         operation = self._asked
         key = resolve(self.state, reference, self.caller, self.region, action=operation.action, aliases=False)
@@ -186,7 +185,7 @@ class Transition:
         self.put_key(replace(key, **fields), replacing=key)
 
     def delete_key(self, key: KeyRecord) -> None:
-        """Deletes the key's row, which holds all its tokens, its rows in the indexes, and that of its last use."""
+        """Deletes the key's row, which holds all its key tokens, its index rows, and the record of its last use."""
         for table, row in sorted(_index_rows(key)):
             self.state.delete(table, row)
         self.state.delete(Table.KEYS, key_row(key.key_id))
@@ -198,10 +197,10 @@ class Transition:
         count_key(self.state, self.region, key, keys=keys, growth=growth, enforce=not self.caller.is_region)
 
     def accept(self, backing: NewBackingKey, rotation: RotationType, spec: str = SYMMETRIC_DEFAULT) -> BackingKey:
-        """The record of the proposer's new backing key.
+        """Validates a backing key that the proposer generated, and returns its record.
 
         Raises ValidationException if it is malformed. Raises KMSInternalException, which is retryable, if its token is
-        not sealed under the active generation: a new attempt makes a new token.
+        not sealed under the active generation: a retry generates a new token.
         """
         check_backing_key(backing, spec)
         if generation_of(backing.token) != self.region.generation:
@@ -209,7 +208,7 @@ class Transition:
         return BackingKey(backing.id, backing.token, self.now, rotation, self.index)
 
     def check_sealed(self, sealed: bytes, what: str) -> None:
-        """Checks the form of a secret that the proposer sealed. Whether it opens can't be checked here.
+        """Validates the format of a secret that the proposer sealed. `apply` can't check that it decrypts.
 
         Raises ValidationException, or KMSInternalException if it is sealed under an old domain key.
         """
@@ -223,7 +222,10 @@ class Transition:
             raise KMSInternalException(DOMAIN_KEY_CHANGED)
 
     def check_generation(self, sealed: bytes) -> None:
-        """As `check_sealed`, for secrets whose form `apply` leaves alone in a region that has had one generation."""
+        """Raises KMSInternalException unless a secret is sealed under the active generation.
+
+        Unlike `check_sealed`, this checks nothing until the region has rotated its domain key.
+        """
         has_rotated = self.version > FIRST and self.region.generation > FIRST_GENERATION
         if has_rotated and generation_claimed(sealed) != self.region.generation:
             raise KMSInternalException(DOMAIN_KEY_CHANGED)
@@ -235,9 +237,9 @@ class Transition:
 
 
 def check_backing_key(backing: NewBackingKey, spec: str) -> None:
-    """Checks the form of a new backing key. Raises ValidationException.
+    """Validates the format of a new backing key. Raises ValidationException.
 
-    Whether the token opens can't be checked here, because `apply` has no access to the domain key.
+    `apply` has no access to the domain key, so it can't check that the token decrypts.
     """
     if len(backing.id) != BACKING_KEY_ID_BYTES or not is_token_length(len(backing.token), spec):
         raise ValidationException("The command's backing key is malformed")
@@ -248,15 +250,15 @@ def check_backing_key(backing: NewBackingKey, spec: str) -> None:
 
 
 def check_public_key(public_key: bytes, spec: str) -> None:
-    """Raises ValidationException unless exactly the material of a key pair comes with one."""
+    """Raises ValidationException unless a public key of valid size is present for key pairs, and only for those."""
     if bool(public_key) != KEY_SPECS[spec].is_pair or len(public_key) > PUBLIC_KEY_BYTES_MAX:
         raise ValidationException("The command's public key is malformed")
 
 
 def _index_rows(key: KeyRecord) -> set[tuple[Table, bytes]]:
-    """The key's rows in the schedule, and those for the accounts that its policy may allow something.
+    """Returns the key's rows in the maintenance schedule, and one for each account that its policy may give access.
 
-    A key that isn't enabled isn't rotated. A rotation that fell due meanwhile is made once the key is enabled again.
+    Only enabled keys are rotated. A rotation that fell due in the meantime happens when the key is enabled again.
     """
     rows = {(Table.SHARED_KEYS, shared_key_row(account, key.key_id)) for account in key.shared_with}
     if key.deletion_at is not None:
