@@ -1,4 +1,4 @@
-"""Rows and commands by which the region knows whether a node that leaves takes audit records with it."""
+"""Rows and commands that track whether a departing node has delivered all of its audit records."""
 
 from collections.abc import Iterator
 from enum import IntEnum
@@ -27,8 +27,8 @@ class IncidentRecord(Record, frozen=True):
     """An event that affects the audit trail itself. It stays until its record is delivered and signed."""
 
     kind: IncidentKind
-    time: ClusterTime  # Of the removal, or of the restore.
-    node: str = ""  # For a gap.
+    time: ClusterTime  # The time of the removal or the restore.
+    node: str = ""  # The removed node, if the incident is a gap.
 
 
 class RequestDrain(Body, frozen=True, tag=85):
@@ -37,7 +37,7 @@ class RequestDrain(Body, frozen=True, tag=85):
     since: ClassVar[int] = SINCE
 
     node: NodeId
-    must_drain: bool = True  # False withdraws the request, because the removal has to wait after all.
+    must_drain: bool = True  # False cancels the request, because the removal has to wait after all.
 
 
 class ReportSpool(Body, frozen=True, tag=86):
@@ -50,7 +50,7 @@ class ReportSpool(Body, frozen=True, tag=86):
 
 
 class ForgetIncident(Body, frozen=True, tag=87):
-    """The incident's record is in the trail."""
+    """Deletes an incident's row, once its audit record is in the trail."""
 
     since: ClassVar[int] = SINCE
 

@@ -13,7 +13,7 @@ class LastBackupRecord(Record, frozen=True):
     """The newest backup that a client has reported as stored and verified."""
 
     taken: ClusterTime  # The backup has the state as of this time.
-    recovery_key: str  # The id of the key that opens it.
+    recovery_key: str  # The id of the recovery key that decrypts it.
 
 
 def recovery_key_id(public_key: bytes) -> str:

@@ -1,4 +1,4 @@
-"""What every command in the log is built on. The commands are in `commands.py` and the modules `*_commands.py`."""
+"""Base classes of the commands in the log. The commands are in `commands.py` and the `*_commands.py` modules."""
 
 from typing import ClassVar, Final
 
@@ -15,13 +15,13 @@ class Body(Part, frozen=True):
     """A command's body: an array that begins with its tag."""
 
     since: ClassVar[int] = FIRST
-    """The region's version that brings the command. It may not be proposed before."""
+    """The region version that introduces the command. It must not be proposed in an earlier version."""
     grows: ClassVar[bool] = False
-    """Whether the state may need more room for it. Such commands are refused while disks are nearly full."""
+    """Whether the command may enlarge the state. Such commands are rejected while disks are nearly full."""
 
 
 class NewBackingKey(Part, frozen=True):
-    """A backing key that the proposer made: an id of 16 random bytes, and the key token."""
+    """A backing key that the proposer generated: an id of 16 random bytes, and the key token."""
 
     id: bytes
     token: bytes
@@ -31,4 +31,4 @@ class NewBackingKey(Part, frozen=True):
 
 
 NO_BACKING_KEY: Final = NewBackingKey(b"", b"")
-"""Where a command has none: for a key whose material is to be imported, or because the proposer expects a refusal."""
+"""A placeholder for a missing backing key: the material will be imported, or the proposer expects a rejection."""

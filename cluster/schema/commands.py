@@ -1,17 +1,18 @@
-"""The commands in the log, the stamp that the leader puts before each, and the outcome of applying one.
+"""The commands in the log, the stamp that the leader prepends to each, and the outcome of applying one.
 
     log payload = stamp version 1 byte (1) ‖ cluster time u64 ‖ running time u64 ‖ command          (big-endian)
-    command     = msgpack array [version, request id, caller, parameters' hash, running time when asked, body]
+    command     = msgpack array [version, request id, caller, parameters' hash, running time when received, body]
 
 docs/formats.md, "Log command", has the layout byte by byte, with test vectors.
 
-A command is complete: it contains all ids, random bytes and sealed secrets, and its stamp contains the time. So `apply`
-computes the same at every node. A command never contains key material in the clear.
+A command is self-contained: it has all ids, random bytes and sealed secrets, and its stamp has the time. `apply`
+therefore computes the same result at every node. A command never contains plaintext key material.
 
-Key references (`key`) are carried as the caller wrote them. `apply` resolves them, so that refusals too follow the
-order of the log.
+Key references (`key`) are stored as the caller wrote them. `apply` resolves them, so that errors, too, follow the order
+of the log.
 
-A caller's command has a date, `asked`. `apply` refuses one that was under way for too long (requests.py).
+A caller's command has a timestamp, `asked`. `apply` rejects a command that was in flight for too long (requests.py).
+*Internal* commands are those that a node proposes on the region's own behalf (`Caller.is_region`).
 """
 
 import struct
@@ -23,7 +24,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, SYMMETRIC_DEFAULT
-from keycluster.cluster.schema import (  # `CommandBody` has these.
+from keycluster.cluster.schema import (  # Imported so that `CommandBody` includes their commands.
     audit_spools,  # noqa: F401
     grant_commands,  # noqa: F401
     identity_commands,  # noqa: F401
@@ -45,13 +46,13 @@ from keycluster.cluster.wire.shape import without_secrets
 STAMP_VERSION = 1
 COMMAND_VERSION = 1
 REQUEST_ID_BYTES = 16
-TOKEN_ID_BYTES = 16  # Of join tokens.
+TOKEN_ID_BYTES = 16  # The length of a join token's id.
 PARAMS_HASH_BYTES = 32
-NO_REQUEST_ID = bytes(REQUEST_ID_BYTES)  # For the region's own commands: no client repeats them, none is remembered.
+NO_REQUEST_ID = bytes(REQUEST_ID_BYTES)  # For internal commands, whose outcomes are not stored for retries.
 NO_PARAMS_HASH = bytes(PARAMS_HASH_BYTES)
-UNDATED = RunningTime(0)  # For the region's own commands, whose age is not checked.
+UNDATED = RunningTime(0)  # For internal commands, whose age is not checked.
 COMMAND_BYTES_MAX = 262_144  # The largest is a CreateKey: policy, description and 50 tags can take 140 KiB.
-TLS_SINCE = 2  # The region's version in which commands say whether their requests came by TLS.
+TLS_SINCE = 2  # From this region version on, commands record whether their request arrived over TLS.
 TIME_MAX = ClusterTime(2**62)  # In the year 2116. Any time scheduled from it still fits a u64.
 
 _STAMP = struct.Struct(">BQQ")
@@ -59,55 +60,58 @@ STAMP_BYTES = _STAMP.size
 
 
 class CommandMalformed(Exception):
-    """The bytes are not a log payload of a version known here. The text says what is wrong, never what they contain."""
+    """The bytes are not a log payload of a known version. The message names the fault, but never quotes the bytes."""
 
 
 class Caller(Part, frozen=True):
-    """On whose behalf a command is made. The server checks it, and `apply` checks it again (security.md, 7)."""
+    """The identity that a command is executed for. The server checks it, and `apply` checks it again (security.md, 7)."""
 
     account: AccountId
     principal: str  # An ARN, from the access key's record.
     access_key_id: str
     credential_version: int
-    source: str  # Where the request came from: an address, or a node's id for the region's own commands.
-    # Unique id of the user or role, from the same record. For an identity token its issuer, audience and subject, one a
-    # line: each may have colons.
+    source: str  # The request's source address, or the proposing node's id for an internal command.
+    # The unique id of the user or role, from the access key's record. For an identity token: its issuer, audience and
+    # subject, separated by newlines because each may contain colons.
     identity: Annotated[str, Since(2)] = ""
-    secure: Annotated[bool, Since(TLS_SINCE)] = False  # Whether the request came by TLS. Policies may ask.
+    secure: Annotated[bool, Since(TLS_SINCE)] = False  # Whether the request arrived over TLS, for policy conditions.
     scope: Annotated[str, Since(3)] = ""  # The access key's limited scope, if it has one.
 
     @property
     def is_region(self) -> bool:
-        """Whether the command is the region's own (maintenance, membership). No access key has an empty id."""
+        """Whether the command is internal (maintenance, membership). No access key has an empty id."""
         return not self.access_key_id and not self.identity
 
     @property
     def is_web_identity(self) -> bool:
-        """Whether it has an identity token instead of an access key. It may take a role and nothing else."""
+        """Whether the caller presented an identity token instead of an access key. It can only assume a role."""
         return not self.access_key_id and bool(self.identity)
 
     @property
     def is_root(self) -> bool:
-        """Whether it is its account's root. Who isn't may do only what policies allow."""
+        """Whether the caller is its account's root. Any other caller needs a policy that allows the request."""
         return not self.identity and self.principal.endswith(":root")
 
     def known_in(self, version: int) -> "Caller":
-        """As commands of a region in this version name it: those of version 1 can't say how the request came."""
+        """Returns the caller as a region of this version encodes it: version 1 can't record the use of TLS."""
         return replace(self, secure=self.secure and version >= TLS_SINCE)
 
     @property
     def requester(self) -> str:
-        """Under which its requests are remembered. A user made anew under an old name repeats none of the old one's."""
+        """The name under which the caller's outcomes are stored for retries.
+
+        It includes the unique id, so a user recreated under the same name never gets the old user's outcomes.
+        """
         return f"{self.principal} {self.identity}" if self.identity else self.principal
 
 
 def region_caller(source: str) -> Caller:
-    """The caller of commands that no client asked for; `source` is the id of the node that proposes them."""
+    """Returns the caller of internal commands. `source` is the id of the node that proposes them."""
     return Caller(account=AccountId(""), principal="region", access_key_id="", credential_version=0, source=source)
 
 
 def web_identity_caller(account: AccountId, web_identity: WebIdentity, source: str) -> Caller:
-    """Whoever showed a good identity token. `account` has the role that it asks for."""
+    """Returns the caller for a verified identity token. `account` is the account of the requested role."""
     named = [value for claim in ("aud", "sub") for value in web_identity.values(claim)[:1]]
     who = (issuer_name(web_identity.issuer), *named)
     principal, identity = ":".join(who), "\n".join(who)
@@ -122,8 +126,9 @@ class CreateKey(Body, frozen=True, tag=1):
     description: str
     policy: str | None
     tags: tuple[tuple[str, str], ...]
-    custom_key_store_id: Annotated[str | None, Since(2)] = None  # The backing key is in its HSMs, and has no token.
-    bypasses_lockout_check: Annotated[bool, Since(2)] = False  # The policy may lock its author out.
+    # If set, the backing key is in this store's HSMs and has no key token.
+    custom_key_store_id: Annotated[str | None, Since(2)] = None
+    bypasses_lockout_check: Annotated[bool, Since(2)] = False  # If true, the policy may lock the caller out.
     key_spec: Annotated[str, Since(2)] = SYMMETRIC_DEFAULT
     key_usage: Annotated[str, Since(2)] = ENCRYPT_DECRYPT
     public_key: Annotated[bytes, Since(2)] = b""
@@ -193,7 +198,7 @@ class PutKeyPolicy(Body, frozen=True, tag=12):
 
     key: str
     policy: str
-    bypasses_lockout_check: Annotated[bool, Since(2)] = False  # As in CreateKey.
+    bypasses_lockout_check: Annotated[bool, Since(2)] = False  # If true, the policy may lock the caller out.
 
 
 class EnableKeyRotation(Body, frozen=True, tag=13):
@@ -209,18 +214,18 @@ class RotateKeyOnDemand(Body, frozen=True, tag=15):
     grows: ClassVar[bool] = True
 
     key: str
-    backing: NewBackingKey | None  # None if the proposer could not find the key. `apply` then gives the refusal.
+    backing: NewBackingKey | None  # None if the proposer could not find the key. `apply` then returns the error.
 
 
 class CompleteKeyDeletion(Body, frozen=True, tag=32):
-    """The region's own: the waiting period is over. `deletion_at` is the deletion date that the proposer saw."""
+    """Internal: destroys a key after its waiting period. `deletion_at` is the deletion date that the proposer saw."""
 
     key_id: KeyId
     deletion_at: ClusterTime
 
 
 class RotateKeyAutomatically(Body, frozen=True, tag=33):
-    """The region's own. `replaces` is the id of the backing key that was current when the proposer looked."""
+    """Internal: rotates a key that is due. `replaces` is the id of the current backing key, as the proposer saw it."""
 
     key_id: KeyId
     replaces: bytes
@@ -228,17 +233,17 @@ class RotateKeyAutomatically(Body, frozen=True, tag=33):
 
 
 class Tick(Body, frozen=True, tag=34):
-    """The region's own, without content. Its stamp advances the time, and applying it forgets a few old requests."""
+    """Internal, without fields: advances the time by its stamp, and cleans up a batch of expired rows."""
 
 
 class CountKeys(Body, frozen=True, tag=35):
-    """The region's own, without content: counts the next few keys that nobody has counted yet (quotas.py)."""
+    """Internal, without fields: counts the next batch of rows that predate quotas (quotas.py, row_charges.py)."""
 
     since: ClassVar[int] = 2
 
 
 class ForgetChanges(Body, frozen=True, tag=36):
-    """The region's own: the audit records of these changes are on a node's disk."""
+    """Internal: deletes these writes from the journal, because their audit records are on a node's disk."""
 
     since: ClassVar[int] = 2
 
@@ -255,7 +260,8 @@ class NewMember(Part, frozen=True):
     peer_address: str
     native_address: str
     aws_address: str
-    wraps: tuple[tuple[int, bytes], ...]  # Release 0.1.0 put (generation, HPKE wrap to wrap_key) here. Now empty.
+    # Release 0.1.0 put (generation, HPKE wrap to wrap_key) here. Later releases leave it empty.
+    wraps: tuple[tuple[int, bytes], ...]
 
 
 class NewAccessKey(Part, frozen=True):
@@ -298,11 +304,11 @@ class RevokeJoinToken(Body, frozen=True, tag=74):
 
 
 class AdmitMember(Body, frozen=True, tag=66):
-    """Uses up the join token and pins the node's keys. The leader then adds the node to Raft's membership."""
+    """Consumes the join token and pins the node's keys. The leader then adds the node to Raft's membership."""
 
     token_id: bytes
     member: NewMember
-    reads: Annotated[int, Since(2)] = FIRST  # The newest version that the node's release reads.
+    reads: Annotated[int, Since(2)] = FIRST  # The newest region version that the node's release can read.
 
 
 class BeginRemoveMember(Body, frozen=True, tag=67):
@@ -319,11 +325,11 @@ class DeactivateAccessKey(Body, frozen=True, tag=69):
 
 
 class ConfirmTime(Body, frozen=True, tag=70):
-    """An operator confirms that the clocks are right. Destruction that was held because time had leapt goes on."""
+    """An operator confirms that the clocks are right, which lifts the hold on destruction after a clock jump."""
 
 
 class SetAccountQuota(Body, frozen=True, tag=72):
-    """Changes an account's quota. None leaves that part as it is."""
+    """Updates an account's quota. A field that is None leaves that limit unchanged."""
 
     since: ClassVar[int] = 2
 
@@ -334,7 +340,7 @@ class SetAccountQuota(Body, frozen=True, tag=72):
 
 
 class UpdateMemberAddresses(Body, frozen=True, tag=71):
-    """The region's own: a member that restarted at other addresses announces them."""
+    """Internal: announces the new addresses of a member that restarted with different ones."""
 
     node: NodeId
     peer_address: str
@@ -343,17 +349,18 @@ class UpdateMemberAddresses(Body, frozen=True, tag=71):
 
 
 class RegisterHybridKey(Body, frozen=True, tag=73):
-    """The region's own: a member announces the public key that domain keys made later are wrapped to."""
+    """Internal: announces the public key to which future domain keys are wrapped for a member."""
 
     since: ClassVar[int] = 2
 
     node: NodeId
     public_key: bytes
-    generation: Annotated[int, Since(2)] = FIRST_GENERATION  # Its sealed file has all that are in use, up to this one.
+    # The member's sealed file has every generation in use, up to this one.
+    generation: Annotated[int, Since(2)] = FIRST_GENERATION
 
 
 class RecoverRegion(Body, frozen=True, tag=170):
-    """The region's own: an operator has told this member to go on alone, because most voters are lost for good."""
+    """Internal: an operator has told this member to continue alone, because a majority of voters is permanently lost."""
 
     since: ClassVar[int] = 2
 
@@ -361,7 +368,7 @@ class RecoverRegion(Body, frozen=True, tag=170):
 
 
 class RecoverAccessKey(Body, frozen=True, tag=171):
-    """The region's own: somebody with a member's disk and seal makes an operator's access key."""
+    """Internal: creates an operator's access key for someone who has a member's disk and seal."""
 
     since: ClassVar[int] = 2
 
@@ -369,18 +376,18 @@ class RecoverAccessKey(Body, frozen=True, tag=171):
 
 
 class AnnouncedFile(Part, frozen=True):
-    """A file of the audit trail that is in the store. The hash is from the node that made the file."""
+    """An audit trail file that has been delivered. The node that wrote the file computed its hash."""
 
     account: AccountId
     bucket: str
     name: str
-    sha256: bytes  # Of the uncompressed file.
+    sha256: bytes  # The hash of the uncompressed file.
     oldest: ClusterTime
     newest: ClusterTime
 
 
 class AnnounceFiles(Body, frozen=True, tag=80):
-    """The region's own: the next digests shall name these files."""
+    """Internal: queues delivered audit files for inclusion in the next digests."""
 
     since: ClassVar[int] = 2
     grows: ClassVar[bool] = True
@@ -389,7 +396,7 @@ class AnnounceFiles(Body, frozen=True, tag=80):
 
 
 class CreateDigestKey(Body, frozen=True, tag=81):
-    """The region's own. Only the first one counts."""
+    """Internal: stores the key pair that signs audit digests. Only the first such command has any effect."""
 
     since: ClassVar[int] = 2
 
@@ -401,9 +408,9 @@ class CreateDigestKey(Body, frozen=True, tag=81):
 
 
 class BeginDigest(Body, frozen=True, tag=82):
-    """The region's own: fixes the content of an account's next digest, so that every leader would make the same.
+    """Internal: fixes the content of an account's next digest, so that any leader would build the same one.
 
-    `instead_of` is the end of the digest begun before that can't be stored, and 0 if the proposer saw none.
+    To replace a begun digest that can't be uploaded, `instead_of` is that digest's end time. Otherwise it is 0.
     """
 
     since: ClassVar[int] = 2
@@ -415,7 +422,7 @@ class BeginDigest(Body, frozen=True, tag=82):
 
 
 class EndDigest(Body, frozen=True, tag=83):
-    """The region's own: the digest that was begun with this end is stored."""
+    """Internal: reports that the begun digest with this end time has been uploaded."""
 
     since: ClassVar[int] = 2
 
@@ -426,7 +433,7 @@ class EndDigest(Body, frozen=True, tag=83):
 
 
 class NoteKeyUses(Body, frozen=True, tag=84):
-    """The region's own: when a node last used these keys."""
+    """Internal: reports when a node last used these keys."""
 
     since: ClassVar[int] = 2
     grows: ClassVar[bool] = True
@@ -435,38 +442,38 @@ class NoteKeyUses(Body, frozen=True, tag=84):
 
 
 class SetRecoveryKey(Body, frozen=True, tag=160):
-    """Backups are encrypted to this key from now on."""
+    """Sets the recovery key, to which all later backups are encrypted."""
 
     since: ClassVar[int] = 2
 
     public_key: bytes
     authentication_sealed: bytes
     wraps: tuple[tuple[int, bytes], ...]  # Each domain key generation, wrapped to the public key.
-    replaces: bytes  # The public key that the region has. Empty: it has none.
+    replaces: bytes  # The current recovery public key, or empty if there is none.
 
     def __repr__(self) -> str:
         return f"SetRecoveryKey(public key of {len(self.public_key)} bytes)"
 
 
 class RestoreRegion(Body, frozen=True, tag=161):
-    """The region's own, and the first command after the state of a backup: a new region begins with that state."""
+    """Internal: starts a new region from a backup's state. It must be the first command after that state."""
 
     since: ClassVar[int] = 2
 
-    after: LogIndex  # The backup's.
+    after: LogIndex  # The last log index in the backup.
     member: NewMember
     access_key: NewAccessKey
     backup_time: Annotated[ClusterTime, Since(3)] = ClusterTime(0)  # The stamp of the backup's last command.
 
 
 class ConfirmRestore(Body, frozen=True, tag=162):
-    """An operator has withdrawn what was withdrawn since the backup. Older access keys work again."""
+    """An operator confirms that revocations made since the backup have been repeated. Older access keys work again."""
 
     since: ClassVar[int] = 2
 
 
 class RecordBackup(Body, frozen=True, tag=163):
-    """A client has stored and verified a backup. The fields are from the backup's head."""
+    """A client has stored and verified a backup. The fields are from the backup's header."""
 
     since: ClassVar[int] = 3
 
@@ -486,25 +493,25 @@ class CreateScopedAccessKey(Body, frozen=True, tag=164):
 if TYPE_CHECKING:
     CommandBody = Body
 else:
-    CommandBody = Union[tuple(Body.__subclasses__())]  # noqa: UP007  # There is no other way to join a tuple.
-    """Any of the bodies above and in the modules imported for it: a decoder tells them apart by their tags."""
+    CommandBody = Union[tuple(Body.__subclasses__())]  # noqa: UP007  # The only way to build a union from a tuple.
+    """The union of all command bodies, here and in the imported modules. A decoder tells them apart by their tags."""
 
 
 class Command(Part, frozen=True):
-    """A whole command: the body and what applies to every body."""
+    """A complete command: its body, and the fields that all commands share."""
 
     version: int
-    request_id: bytes  # 16 bytes, unique per principal. With NO_REQUEST_ID the outcome is not remembered.
+    request_id: bytes  # 16 bytes, unique per principal. With NO_REQUEST_ID the outcome is not stored for retries.
     caller: Caller
     params_hash: bytes  # 32 bytes: `hash_parameters`.
-    # The date of a caller's command: the running time in the newest stamp applied by the node that took it, at that
-    # moment. UNDATED for the region's own.
+    # The running time of the newest entry that the node had applied when it received the request. UNDATED for internal
+    # commands.
     asked: RunningTime
     body: CommandBody
 
 
 class _Beginning(Part, frozen=True):
-    """The first members of a command, for `account_of`."""
+    """The leading fields of a command, which `caller_of` decodes without the body."""
 
     version: int
     request_id: bytes
@@ -520,11 +527,11 @@ class Payload(Struct, frozen=True):
 
 
 class Receipt(Part, frozen=True):
-    """Identifies a write that was carried out, for its audit record. A repeated request gets the first one's."""
+    """Identifies an executed write, for its audit record. A retry gets the receipt of the first attempt."""
 
     event: bytes  # The key of its row in the journal.
     time: ClusterTime
-    access_key_id: str  # Of the caller whose command was carried out. So is the next.
+    access_key_id: str  # This and `source` are from the attempt that was executed.
     source: str
     resources: tuple[str, ...] = ()  # ARNs of the keys and roles that it was authorised for or created.
 
@@ -538,7 +545,7 @@ class Outcome(Part, frozen=True):
     receipt: Annotated[Receipt | None, Since(3)] = None  # Set if the command is in the journal.
 
     def error(self) -> KmsError | None:
-        """The refusal as an exception to raise, or None on success."""
+        """Returns the rejection as an exception to raise, or None on success."""
         return None if self.error_code is None else error_of(self.error_code, self.error_message)
 
 
@@ -549,9 +556,9 @@ _OUTCOME_DECODER = msgspec.msgpack.Decoder(Outcome)
 
 
 def hash_parameters(operation: str, request: Any) -> bytes:
-    """Hashes operation and parameters. The hash is remembered with the request id, and a repeat must have the same.
+    """Hashes an operation and its parameters. The hash is stored with the request id, and a retry must match it.
 
-    Secrets are left out: whoever has a disk could find a password by its hash.
+    Secrets are left out, because anyone with a copy of the disk could otherwise guess a password from its hash.
     """
     name = operation.encode()
     return sha256(bytes((len(name),)) + name + _ENCODER.encode(without_secrets(request))).digest()
@@ -575,7 +582,7 @@ def encode_command(
 
 
 def check_version(body: CommandBody, version: int) -> None:
-    """Raises UnsupportedOperationException if a region in this version doesn't know the command or a part of it."""
+    """Raises UnsupportedOperationException if the command, or one of its fields, needs a later region version."""
     if version_of(body) > version:
         raise UnsupportedOperationException(
             "The region can't do this before all of its nodes run a release that can: see `keycluster status`"
@@ -583,11 +590,11 @@ def check_version(body: CommandBody, version: int) -> None:
 
 
 def decode_command(command: bytes, version: int = KNOWN.newest) -> Command:
-    """Decodes a command as a region in this version knows it. Raises `CommandMalformed`.
+    """Decodes a command by the rules of the given region version. Raises `CommandMalformed`.
 
-    Each command has one valid encoding: the decoded command is encoded again and compared. Otherwise msgspec would skip
-    extra members at an array's end, which a newer version may send, and nodes of different versions could apply one
-    command differently. For the same reason a command of a later version than the region's is none.
+    Each command has exactly one valid encoding, which is checked by encoding it again. Otherwise msgspec would skip
+    extra fields that a newer version appended to an array, and nodes of different versions could apply the same command
+    differently. For the same reason, a command of a later version than the region's counts as malformed.
     """
     if len(command) > COMMAND_BYTES_MAX:
         raise CommandMalformed(f"a command of {len(command)} bytes")
@@ -622,7 +629,7 @@ def stamp(command: bytes, time: ClusterTime, running_ns: int) -> bytes:
 
 
 def decode_payload(payload: bytes, version: int = KNOWN.newest) -> Payload:
-    """Decodes a log payload as a region in this version knows it. Raises `CommandMalformed`."""
+    """Decodes a log payload by the rules of the given region version. Raises `CommandMalformed`."""
     if len(payload) < STAMP_BYTES:
         raise CommandMalformed(f"a payload of {len(payload)} bytes")
     stamp_version, time, running_ns = _STAMP.unpack_from(payload)

@@ -1,4 +1,4 @@
-"""The commands on grants (`grants.py`), with tags from 140 on. Their members have the names that requests have."""
+"""The grant commands (`grants.py`), with tags from 140 on. Their fields are named after those of the requests."""
 
 from typing import Any, ClassVar
 
@@ -16,18 +16,18 @@ class CreateGrant(Body, frozen=True, tag=140):
     grantee_principal: str | None
     retiring_principal: str | None
     operations: tuple[str, ...]
-    encryption_context_subset: Pairs | None  # Sorted, as is the next.
+    encryption_context_subset: Pairs | None  # The pairs of both constraints are sorted.
     encryption_context_equals: Pairs | None
     source_arn: str | None
     name: str | None
     grantee_service_principal: str | None
     retiring_service_principal: str | None
-    drawn: bytes  # 32 random bytes: the grant's id, if it has no name. The token has some of them.
+    drawn: bytes  # 32 random bytes: the id of an unnamed grant. The grant token includes some of them.
     dry_run: bool = False
 
     @property
     def constraints(self) -> dict[str, Any] | None:
-        """As the request had them, for the audit record."""
+        """The constraints in the request's format, for the audit record."""
         members = {
             "EncryptionContextSubset": _mapping(self.encryption_context_subset),
             "EncryptionContextEquals": _mapping(self.encryption_context_equals),
@@ -43,7 +43,7 @@ def _mapping(pairs: Pairs | None) -> dict[str, str] | None:
 class RetireGrant(Body, frozen=True, tag=141):
     since: ClassVar[int] = SINCE
 
-    key: str  # Its ARN.
+    key: str  # The key's ARN.
     grant_id: str
     dry_run: bool = False
 

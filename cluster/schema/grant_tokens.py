@@ -1,11 +1,11 @@
-"""Grant tokens, which CreateGrant answers. At AWS one makes a new grant count at once.
+"""Grant tokens, which CreateGrant returns. In AWS, a token lets a new grant be used before it has propagated.
 
-Here every grant counts everywhere once CreateGrant has answered, so a token gives nobody anything: it only names its
-grant, for RetireGrant. Requests that use a key may bring tokens along, and nobody looks at them. Each answer has
-another one, and all of them stay good as long as the grant.
+Here a grant is in effect at every node once CreateGrant returns, so a token confers nothing: it only identifies its
+grant, for RetireGrant. Tokens in requests that use a key are accepted and ignored. Each response has a different token,
+and all of them stay valid as long as the grant exists.
 
     Base64 (URL alphabet, no padding) of: version 1 byte (1) ‖ account 12 ‖ key id 36 ‖ grant id 32 ‖ random 8 ‖ check 8
-    check = the first 8 bytes of SHA-256 over all before: a token that was cut or mistyped is seen to be none
+    check = the first 8 bytes of SHA-256 over the preceding bytes, which detects a truncated or mistyped token
 """
 
 import binascii
@@ -24,7 +24,7 @@ CHECK_BYTES: Final = 8
 class NamedGrant(NamedTuple):
     """The grant that a token names."""
 
-    account: AccountId  # The key's.
+    account: AccountId  # The key's account.
     key_id: KeyId
     grant_id: bytes
 
@@ -35,7 +35,7 @@ def make_grant_token(grant: NamedGrant, random: bytes) -> str:
 
 
 def parse_grant_token(token: str) -> NamedGrant:
-    """Whether there is such a grant, nobody has looked. Raises InvalidGrantTokenException."""
+    """Decodes a token, without checking that its grant exists. Raises InvalidGrantTokenException."""
     try:
         content = urlsafe_b64decode(token.encode("ascii") + b"=" * (-len(token) % 4))
         named = NamedGrant(AccountId(content[1:13].decode()), KeyId(content[13:49].decode()), content[49:81])

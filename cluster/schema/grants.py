@@ -1,13 +1,14 @@
-"""Grants: what single principals may do with a key, beside its policy. From version 2 on.
+"""Grants: permissions of individual principals on a key, in addition to its policy. From version 2 on.
 
-A key may have 50,000 of them, and one principal may have them all: programs make one for each thing that they encrypt,
-and these differ in the encryption context alone. So grants are in rows of their own, and nobody ever looks through
-them. One row says which *forms* the grants of a principal on a key have: their operations, and the names in their
-constraints. Where a form fits, the request's own values under these names lead to the grant, if there is one.
+A key may have 50,000 grants, all for one principal: applications create one per encrypted resource, and these differ
+only in their encryption context. Grants therefore have rows of their own, and are never scanned to authorise a request.
+One row lists the *forms* of a principal's grants on a key, where a form is a set of operations and the names in the
+constraint. For each form that fits a request, the request's values for those names are the index key of the grant, if
+there is one.
 
-Principals are known by their unique ids. Whoever is made anew under an old name gets none of the old one's grants.
+Principals are identified by unique id, so one that is recreated under the same name inherits no grants.
 
-Source of operations, members and limits: AWS KMS API Reference, CreateGrant and GrantConstraints; AWS KMS developer
+Source of operations, fields and limits: AWS KMS API Reference, CreateGrant and GrantConstraints; AWS KMS developer
 guide, "Grants in AWS KMS", "Quotas".
 """
 
@@ -34,10 +35,10 @@ from keycluster.cluster.types import AccountId, ClusterTime, KeyId
 
 SINCE: Final = 2
 
-GRANTS_MAX: Final = 50_000  # Of a key.
+GRANTS_MAX: Final = 50_000  # Per key.
 FORMS_MAX: Final = 100
-"""Of one principal's grants on one key. Ours: a program's grants have one or two. It bounds the work for a request."""
-CONTEXT_PAIRS_MAX: Final = 8  # In a constraint. So is the next.
+"""Per principal and key. AWS has no such limit; it bounds the work per request. Applications use one or two forms."""
+CONTEXT_PAIRS_MAX: Final = 8  # This limit and the next are per constraint.
 CONTEXT_CHARACTERS_MAX: Final = 384
 GRANTS_PAGE_DEFAULT, GRANTS_PAGE_MAX = 50, 100
 GRANT_ID_BYTES: Final = 32
@@ -64,11 +65,11 @@ OPERATIONS: Final = (
     "Encapsulate",
     "Decapsulate",
 )
-"""What a grant can allow, in the order of AWS's model and answers. In rows each is the bit of its place."""
+"""The operations that a grant can allow, in the order of AWS's model and responses. Rows store them as a bit set."""
 
 
 def operation_set(names: Iterable[str]) -> int:
-    """Operations as rows have them. Raises ValueError for one that no grant can allow."""
+    """Converts operation names to the bit set that rows store. Raises ValueError for one that no grant can allow."""
     found = 0
     for name in names:
         found |= 1 << OPERATIONS.index(name)
@@ -89,7 +90,7 @@ _DATA_KEYS: Final = (
 _ENCRYPTION: Final = ("Decrypt", "Encrypt", "ReEncryptFrom", "ReEncryptTo")
 
 IN_CONTEXT: Final = operation_set((*_ENCRYPTION, *_DATA_KEYS))
-"""The operations that have an encryption context, if the key is symmetric. Its constraint is for these alone."""
+"""The operations that take an encryption context with a symmetric key. Context constraints apply only to these."""
 CREATE_GRANT: Final = operation_set(["CreateGrant"])
 RETIRE_GRANT: Final = operation_set(["RetireGrant"])
 _OF_USAGE: Final = {
@@ -102,19 +103,21 @@ _OF_USAGE: Final = {
 
 
 def operations_of(spec: str, usage: str) -> int:
-    """All that a grant on a key of this kind can allow."""
+    """Returns the bit set of all operations that a grant can allow on a key of this spec and usage."""
     if spec == SYMMETRIC_DEFAULT:
         return operation_set(_MANAGEMENT) | IN_CONTEXT
     return _OF_USAGE[usage]
 
 
 class GrantPrincipal(Record, frozen=True):
-    """Who gets a grant, or may retire it."""
+    """A grant's grantee or retiring principal."""
 
-    name: str  # An ARN as it was given, or the name of an AWS service.
+    name: str  # An ARN as the caller gave it, or the name of an AWS service.
     identity: str
-    """As in `Principal.itself`: the account, a unique id, or `AROA…:SESSION`. For a service that acts for an account
-    `service_identity`, and empty for any other."""
+    """An identity in the form of `Principal.itself`: an account id, a unique id, or `AROA…:SESSION`.
+
+    For a service that acts for an account it is `service_identity`, and for any other service it is empty.
+    """
 
     @property
     def is_service(self) -> bool:
@@ -122,40 +125,40 @@ class GrantPrincipal(Record, frozen=True):
 
 
 class GrantConstraints(Record, frozen=True):
-    """What a request has to have so that the grant counts."""
+    """The conditions that a request must meet for the grant to apply."""
 
     context: tuple[tuple[str, str], ...] = ()  # Sorted pairs of the encryption context.
-    exact: bool = False  # Whether the encryption context may have no other pairs: EncryptionContextEquals.
+    exact: bool = False  # True for EncryptionContextEquals: the encryption context may have no other pairs.
     source_arn: str = ""
-    """For which resource a service calls. Here that is its role in the account, so a grant with another one never
-    counts."""
+    """The resource on whose behalf a service calls. Here that is always its service-linked role in the account, so a
+    grant with any other ARN never applies."""
 
 
 class GrantRecord(Record, frozen=True):
     key_id: KeyId
-    account: AccountId  # The key's.
+    account: AccountId  # The key's account.
     grant_id: bytes
     grantee: GrantPrincipal
     operations: int
     created: ClusterTime
-    issuer: AccountId  # Whoever created it was of this account.
+    issuer: AccountId  # The account of the principal that created the grant.
     name: str = ""
     constraints: GrantConstraints = GrantConstraints()
     retiring: GrantPrincipal | None = None
 
     @property
     def counts(self) -> bool:
-        """Whether there can be a request that it allows something."""
+        """Whether the grant can apply to any request at all."""
         return bool(self.grantee.identity) and (self.grantee.is_service or not self.constraints.source_arn)
 
 
 class GrantForm(Record, frozen=True):
-    """What many grants have in common."""
+    """The shape that many grants share: their operations, and the names in their constraint without the values."""
 
     operations: int
     exact: bool
-    names: tuple[str, ...]  # Of the pairs in the constraint: folded and sorted.
-    grants: int = 0  # How many have it.
+    names: tuple[str, ...]  # The names in the constraint, case-folded and sorted.
+    grants: int = 0  # The number of grants with this form.
 
     @property
     def digest(self) -> bytes:
@@ -165,30 +168,32 @@ class GrantForm(Record, frozen=True):
 class GranteeRecord(Record, frozen=True):
     """The forms of the grants that one principal has on one key, oldest first. Never empty."""
 
-    account: AccountId  # The key's.
+    account: AccountId  # The key's account.
     forms: tuple[GrantForm, ...]
 
 
 class KeyGrantsRecord(Record, frozen=True):
-    """How many grants a key has. The row outlives the key until they are deleted."""
+    """The number and size of a key's grants. After the key is deleted, the row stays until its grants are too."""
 
     grants: int
-    bytes_used: int  # As they count towards the quota of the key's account.
+    bytes_used: int  # The bytes charged to the quota of the key's account.
 
 
 def service_identity(account: str, service: str) -> str:
-    """How a grant knows a service that acts for an account. For any other account it is somebody else."""
+    """Returns the grantee identity of a service that acts for an account. It differs for each account."""
     return f"{account}:{service}"
 
 
 def named_grant_id(grant: GrantRecord) -> bytes:
-    """Follows from the grant's name and all its other members, so a repeated CreateGrant finds the grant that it made.
-    With any other member it makes another one."""
+    """Derives a named grant's id from its name and all its other fields.
+
+    A repeated CreateGrant therefore finds the same grant, while one with any different field creates a new one.
+    """
     return sha256(_NAMED_LABEL + encode_record(replace(grant, grant_id=b"", created=ClusterTime(0)))).digest()
 
 
 Folded = tuple[tuple[str, str], ...]
-"""Pairs of an encryption context, sorted, their names folded: in constraints, names ignore case and values don't."""
+"""The sorted pairs of an encryption context, with case-folded names. In constraints, only values are case-sensitive."""
 
 
 def folded(context: Iterable[tuple[str, str]]) -> Folded:
@@ -201,7 +206,7 @@ def form_of(grant: GrantRecord) -> GrantForm:
 
 
 def values_digest(values: tuple[str, ...]) -> bytes:
-    """By which a grant is found among those of its form: the values in its constraint, in the order of its names."""
+    """Hashes a constraint's values, in the order of their names, to look up a grant among those of its form."""
     return _digest(values)
 
 
@@ -216,13 +221,13 @@ def grant_row(key_id: KeyId, grant_id: bytes = b"") -> bytes:
     return key_id.encode() + grant_id
 
 
-@lru_cache(maxsize=4_096)  # Asked for each request.
+@lru_cache(maxsize=4_096)  # Called for every request.
 def grantee_row(key_id: KeyId, identity: str) -> bytes:
     return key_id.encode() + principal_row(identity)
 
 
 def grantee_grant_row(grant: GrantRecord) -> bytes:
-    """Where a request that the grant allows finds it. One that counts for no request is listed there all the same."""
+    """Returns the index key under which requests find the grant. A grant that can never apply is indexed too."""
     values = values_digest(tuple(value for _, value in folded(grant.constraints.context)))
     found_by = form_of(grant).digest + values if grant.counts else bytes(32)
     return grantee_row(grant.key_id, grant.grantee.identity) + found_by + grant.grant_id
@@ -263,14 +268,14 @@ def load_key_grants(state: StateReader, key_id: KeyId, *, is_gone: bool = False)
 
 
 def grants_of(state: StateReader, key_id: KeyId, *, after: bytes | None = None, limit: int) -> list[GrantRecord]:
-    """The key's grants in the order of their ids, from behind the id `after` on."""
+    """Returns the key's grants in order of id, starting after the id `after`."""
     begin = None if after is None else grant_row(key_id, after)
     rows = state.scan(Table.GRANTS, prefix=grant_row(key_id), after=begin, limit=limit)
     return [decode_record(row, GrantRecord) for _, row in rows]
 
 
 def with_form(forms: tuple[GrantForm, ...], form: GrantForm, change: int) -> tuple[GrantForm, ...]:
-    """The forms with one grant more or less of this one. Forms without grants are left out."""
+    """Returns `forms` with `change` added to the grant count of `form`. Forms without grants are left out."""
     had = next((known for known in forms if replace(known, grants=0) == form), None)
     if had is None:
         return (*forms, replace(form, grants=change))

@@ -1,16 +1,16 @@
-"""Users, roles, their sessions, and the issuers of identity tokens, as the region knows them. From version 2 on.
+"""Stored users, roles, role sessions and issuers of identity tokens. From version 2 on.
 
-Everything that rests on a user or role names it by its *unique id*: access keys, sessions, and the principals of stored
-policies. A name may be given anew, a unique id never is. So whoever is deleted has no rights any more from that moment
-on, and another one under the same name gets none of them.
+Access keys, sessions and the principals of stored policies all refer to a user or role by its *unique id*. A name may
+be reused, but a unique id never is. A deleted user or role therefore loses all permissions immediately, and a new one
+with the same name inherits none of them.
 
-A session is an access key with an end (`AccessKeyRecord`). Its row is there a little longer than it is good for.
+A session is an access key that expires (`AccessKeyRecord`). Its row is deleted a little after it has expired.
 
-Issuers are the region's: operators vouch for their keys. Which of an issuer's tokens may take a role is up to the
-role's trust policy, in whatever account.
+Issuers belong to the region, and operators vouch for their keys. In every account, a role's trust policy decides which
+of an issuer's tokens may assume the role.
 
-Source of names, lengths and patterns: the IAM and STS API References. Of limits: "IAM and AWS STS quotas" in the IAM
-User Guide, where ours aren't said to be others.
+Source of names, lengths and patterns: the IAM and STS API References. Source of limits, unless marked as our own: "IAM
+and AWS STS quotas" in the IAM User Guide.
 """
 
 import re
@@ -32,13 +32,13 @@ from keycluster.cluster.wire.errors import ExpiredTokenException, InvalidIdentit
 
 SINCE: Final = 2
 
-USERS_MAX: Final = 5_000  # Of an account.
-ROLES_MAX: Final = 5_000  # AWS has 1,000, and up to this on request.
-SESSIONS_MAX: Final = 50_000  # Ours, of an account: one begun each second and twelve hours long comes to 43,200.
+USERS_MAX: Final = 5_000  # Per account.
+ROLES_MAX: Final = 5_000  # AWS allows 1,000 by default, and this many on request.
+SESSIONS_MAX: Final = 50_000  # Our own limit, per account. One twelve-hour session per second comes to 43,200.
 USER_ACCESS_KEYS_MAX: Final = 2
 POLICIES_BYTES_MAX: Final = 32_768
-"""Of a user's or role's policies together. AWS has 2,048 and 10,240 characters, and managed policies besides."""
-ISSUERS_MAX: Final = 1_000  # Ours, of the region. AWS has 100 an account.
+"""The total size of a user's or role's policies. AWS allows 2,048 and 10,240 characters, plus managed policies."""
+ISSUERS_MAX: Final = 1_000  # Our own limit, per region. AWS allows 100 per account.
 ISSUER_KEYS_MAX: Final = 32
 ISSUER_AUDIENCES_MAX: Final = 100
 
@@ -46,16 +46,16 @@ HOUR_S: Final = 3_600
 SESSION_SECONDS_MIN: Final = 900
 SESSION_SECONDS_MAX: Final = 12 * HOUR_S
 TOKEN_SKEW_S: Final = 300
-"""How far an issuer's clock may be off. AWS, too, takes identity tokens until five minutes after their end."""
+"""The clock skew allowed for an issuer. AWS, too, accepts identity tokens until five minutes after they expire."""
 
 NAME_PATTERN: Final = re.compile(r"[a-zA-Z0-9_+=,.@-]+", re.ASCII)
-NAME_CHARACTERS_MAX: Final = 64  # Of users, roles and sessions.
+NAME_CHARACTERS_MAX: Final = 64  # For the names of users, roles and sessions.
 POLICY_NAME_CHARACTERS_MAX: Final = 128
 PATH_PATTERN: Final = re.compile(r"/|/[\x21-\x7e]+/", re.ASCII)
 PATH_CHARACTERS_MAX: Final = 512
 USER_KEY_PREFIX: Final = "AKIA"
 SESSION_KEY_PREFIX: Final = "ASIA"
-"""With which the ids of their access keys begin, as at AWS. SDKs send a session token along with the second kind."""
+"""Prefixes of long-term and temporary access key ids, as in AWS. SDKs send a session token with temporary ones."""
 ACCESS_KEY_ID_PATTERN: Final = re.compile(r"(AKIA|ASIA)[A-Z2-7]{16}", re.ASCII)
 UNIQUE_ID_PATTERN: Final = re.compile(r"(AIDA|AROA)[A-Z2-7]{17}", re.ASCII)
 ISSUER_PATTERN: Final = re.compile(r"https://[a-z0-9.-]+(:[0-9]{1,5})?(/[A-Za-z0-9._~%!$&'()*+,;=:@/-]*)?", re.ASCII)
@@ -63,14 +63,14 @@ ISSUER_CHARACTERS_MAX: Final = 255
 
 
 class IdentityKind(Enum):
-    """What a unique id stands for, by its first letters, which are AWS's."""
+    """The kind of identity that a unique id belongs to. The values are AWS's id prefixes."""
 
     USER = "AIDA"
     ROLE = "AROA"
 
 
 class PolicyRecord(Record, frozen=True):
-    """A policy that is written into a user or role."""
+    """An inline policy of a user or role."""
 
     name: str
     document: str
@@ -78,21 +78,21 @@ class PolicyRecord(Record, frozen=True):
 
 class UserRecord(Record, frozen=True):
     account: AccountId
-    name: str  # As it was written: another one that differs in letters' case alone is the same user.
+    name: str  # In its original case. Names that differ only in case are the same user.
     path: str
     unique_id: str
     created: ClusterTime
-    access_keys: tuple[str, ...] = ()  # Their ids, the older one first.
+    access_keys: tuple[str, ...] = ()  # Access key ids, oldest first.
     policies: tuple[PolicyRecord, ...] = ()  # Sorted by name.
 
 
 class RoleRecord(Record, frozen=True):
     account: AccountId
-    name: str  # As a user's.
+    name: str  # In its original case. Names that differ only in case are the same role.
     path: str
     unique_id: str
     created: ClusterTime
-    trust_policy: str  # Who may take the role.
+    trust_policy: str  # Decides who may assume the role.
     trusted: tuple[tuple[str, str], ...]  # ARN and unique id of each user and role that the trust policy names.
     session_seconds_max: int
     description: str = ""
@@ -100,39 +100,39 @@ class RoleRecord(Record, frozen=True):
 
 
 class IdentityRecord(Record, frozen=True):
-    """Whose a unique id is. There is such a row exactly as long as there is the user or role."""
+    """Maps a unique id to its user or role. The row exists exactly as long as the user or role does."""
 
     account: AccountId
     name: str
 
 
 class IdentityCountsRecord(Record, frozen=True):
-    """How much an account has of what is limited."""
+    """The number of users, roles and sessions in an account, for enforcing their limits."""
 
     users: int = 0
     roles: int = 0
-    sessions: int = 0  # Those whose rows are still there.
+    sessions: int = 0  # Includes expired and revoked sessions until their rows are deleted.
 
 
 class IssuerKey(Record, frozen=True):
     """One of the public keys by which an issuer's tokens are verified."""
 
-    key_id: str  # `kid` in a token's header. Empty: the key has none, and is tried for every token.
+    key_id: str  # The `kid` in a token's header. If empty, the key is tried for every token.
     public_key: bytes  # SubjectPublicKeyInfo, DER.
-    algorithm: str = ""  # The only one that the key is for. Empty: every one that fits its kind.
+    algorithm: str = ""  # The only algorithm allowed with the key. If empty, any that fits the key type.
 
 
 class IssuerRecord(Record, frozen=True):
-    """Whoever issues identity tokens: a Kubernetes cluster, or any other OpenID Connect provider."""
+    """An issuer of identity tokens: a Kubernetes cluster, or any other OpenID Connect provider."""
 
-    url: str  # As in tokens: https://…
-    audiences: tuple[str, ...]  # A token is meant for at least one of them. AWS calls them client ids.
+    url: str  # The `iss` claim of its tokens: https://…
+    audiences: tuple[str, ...]  # A token must be addressed to at least one of these. AWS calls them client ids.
     keys: tuple[IssuerKey, ...]
     registered: ClusterTime
 
     @property
     def name(self) -> str:
-        """As in the ARN of its provider and in condition keys."""
+        """The URL without its scheme, as used in the provider's ARN and in condition keys."""
         return issuer_name(self.url)
 
 
@@ -140,7 +140,7 @@ def user_row(account: AccountId, name: str) -> bytes:
     return account.encode() + name.lower().encode()
 
 
-role_row = user_row  # In a table of their own.
+role_row = user_row  # Roles have the same row keys, in a table of their own.
 
 
 def session_end_row(expires: ClusterTime, access_key_id: str) -> bytes:
@@ -182,7 +182,7 @@ def session_arn(partition: str, role: RoleRecord, session: str) -> str:
 
 
 def issuer_arn(partition: str, account: AccountId, url: str) -> str:
-    """The issuer as an account's trust policies name it."""
+    """Returns the ARN by which an account's trust policies name the issuer."""
     return f"arn:{partition}:iam::{account}:oidc-provider/{issuer_name(url)}"
 
 
@@ -207,13 +207,13 @@ def load_issuer(state: StateReader, url: str) -> IssuerRecord | None:
 
 
 def users_of(state: StateReader, account: AccountId, *, after: str = "", limit: int) -> Iterator[UserRecord]:
-    """The account's users in the order of their lower-case names, from behind `after` on."""
+    """Yields the account's users in order of lower-case name, starting after `after`."""
     for row in _page(state, Table.USERS, account, after, limit):
         yield decode_record(row, UserRecord)
 
 
 def roles_of(state: StateReader, account: AccountId, *, after: str = "", limit: int) -> Iterator[RoleRecord]:
-    """The same for roles."""
+    """Yields the account's roles in order of lower-case name, starting after `after`."""
     for row in _page(state, Table.ROLES, account, after, limit):
         yield decode_record(row, RoleRecord)
 
@@ -230,8 +230,10 @@ def issuers(state: StateReader, *, after: str = "", limit: int = ISSUERS_MAX) ->
 
 
 def owner_of(state: StateReader, access_key: AccessKeyRecord) -> UserRecord | RoleRecord | None:
-    """The user or role that the access key acts for, with its policies. None for its account's root, and if the user
-    or role is gone: `still_stands` tells these apart."""
+    """Returns the user or role that owns the access key, with its policies.
+
+    Returns None both for an account's root and for a deleted user or role; `still_stands` tells these apart.
+    """
     identity = load_identity(state, access_key.identity) if access_key.identity else None
     if identity is None:
         return None
@@ -248,9 +250,9 @@ def still_stands(state: StateReader, access_key: AccessKeyRecord) -> bool:
 
 
 def unique_id_of(state: StateReader, account: AccountId, name: str, path: str | None, kind: IdentityKind) -> str | None:
-    """The unique id of the user or role that an ARN names, to the letter. None if there is none.
+    """Returns the unique id of the user or role with exactly this name and path, or None if there is none.
 
-    `path` is None where the ARN is that of a role's session, which has no path.
+    `path` is None for the ARN of a role session, which has no path.
     """
     load = load_user if kind is IdentityKind.USER else load_role
     found = load(state, account, name)

@@ -1,8 +1,7 @@
-"""The commands on users, roles, their sessions and the issuers of identity tokens (`identities.py`), with tags from 110
-on.
+"""The commands on users, roles, sessions and issuers of identity tokens (`identities.py`), with tags from 110 on.
 
-`operation` is the command's name at the native API and in policies. Some of AWS's services have operations with one
-name: IAM's CreateAccessKey isn't that of the region's operators.
+`operation` is the command's name in the native API and in policies. It includes the service, because names collide:
+IAM's CreateAccessKey is not the operators' CreateAccessKey.
 """
 
 from typing import ClassVar
@@ -50,10 +49,10 @@ class DeleteUserPolicy(Body, frozen=True, tag=113):
 
 
 class NewCredential(Part, frozen=True):
-    """The id and sealed secret of an access key that the proposer made."""
+    """The id and sealed secret of an access key that the proposer generated."""
 
     access_key_id: str
-    secret_sealed: bytes  # As in `AccessKeyRecord`.
+    secret_sealed: bytes  # Sealed like `AccessKeyRecord.secret_sealed`.
 
     def __repr__(self) -> str:
         return f"NewCredential({self.access_key_id})"
@@ -145,7 +144,7 @@ class AssumeRole(Body, frozen=True, tag=122):
 
 
 class AssumeRoleWithWebIdentity(Body, frozen=True, tag=123):
-    """The node that was asked has verified the token. Its caller has no access key (`web_identity_caller`)."""
+    """Starts a session for a token that the proposer has verified. The caller has no access key."""
 
     since: ClassVar[int] = SINCE
     grows: ClassVar[bool] = True
@@ -160,7 +159,7 @@ class AssumeRoleWithWebIdentity(Body, frozen=True, tag=123):
 
 
 class RegisterIssuer(Body, frozen=True, tag=124):
-    """An operator's. Replaces the keys and audiences of an issuer that is registered."""
+    """An operator registers an issuer, or replaces the keys and audiences of a registered one."""
 
     since: ClassVar[int] = SINCE
     grows: ClassVar[bool] = True
@@ -171,7 +170,7 @@ class RegisterIssuer(Body, frozen=True, tag=124):
 
 
 class DeregisterIssuer(Body, frozen=True, tag=125):
-    """An operator's. From version 3 on it revokes the sessions that the issuer's tokens started."""
+    """An operator removes an issuer. From version 3 on, this revokes the sessions that its tokens started."""
 
     since: ClassVar[int] = SINCE
 
@@ -179,7 +178,7 @@ class DeregisterIssuer(Body, frozen=True, tag=125):
 
 
 class RevokeRoleSessions(Body, frozen=True, tag=126):
-    """Revokes one session, or all current sessions of a role. Exactly one of the fields isn't empty."""
+    """Revokes one session, or all current sessions of a role. Exactly one of the fields is set."""
 
     since: ClassVar[int] = sessions.SINCE
 

@@ -1,7 +1,8 @@
-"""The catalogue's operations on users, roles and temporary credentials: those of AWS IAM and AWS STS that are offered.
+"""The catalogue's entries for the supported operations of AWS IAM and AWS STS: users, roles and temporary credentials.
 
-`refused` has what Keycluster leaves out on purpose: session policies, permission boundaries, managed policies, tags of
-users, roles and sessions, MFA, source identities, and providers that speak OAuth 2.0 alone.
+`refused` lists the fields of features that Keycluster deliberately omits: session policies, permissions boundaries,
+managed policies, tags on users, roles and sessions, MFA, source identities, and providers that support only OAuth 2.0.
+
 Source: the API references of AWS IAM (2010-05-08) and AWS STS (2011-06-15).
 """
 
@@ -58,13 +59,13 @@ def _sts(
 
 
 def _own(name: str, plane: Plane, summary: str, recorded: tuple[str, ...]) -> Operation:
-    """An operation that AWS lacks. Its action is among IAM's, so that `iam:*` allows and denies it."""
+    """Defines an operation that AWS lacks. Its action has the prefix `iam:`, so that `iam:*` allows and denies it."""
     action, own = f"iam:{name}", Service.KEYCLUSTER
     return Operation(name, plane, None, KMSInternalException, summary, action, recorded=recorded, service=own)
 
 
 IDENTITY_OPERATIONS: Final = (
-    # Whoever has an access key may ask whose it is, whatever policies say.
+    # Any valid access key may ask for its own identity, regardless of policies.
     _sts("GetCallerIdentity", _READ, "Says whose access key the caller uses.", clearances=0),
     _sts(
         "AssumeRole",

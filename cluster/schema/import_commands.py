@@ -18,7 +18,7 @@ def expiration_model(valid_to: ClusterTime | None) -> str:
 
 
 class GetParametersForImport(Body, frozen=True, tag=190):
-    """The last four members stay empty if the proposer expects a refusal."""
+    """Stores a new import token's secret. The last four fields are empty if the proposer expects a rejection."""
 
     since: ClassVar[int] = SINCE
     grows: ClassVar[bool] = True
@@ -40,16 +40,16 @@ class Material(Part, frozen=True):
 
     fingerprint: bytes
     token: bytes
-    public_key: bytes  # Of a key pair.
+    public_key: bytes  # Empty unless the key is a key pair.
 
     def __repr__(self) -> str:
         return f"Material(token of {len(self.token)} bytes)"
 
 
 class Flaw(IntEnum):
-    """Why the proposer has no material. `apply` tells it only to a caller who may import."""
+    """The reason why the proposer has no material. `apply` reveals it only to a caller who may import."""
 
-    NOT_TRIED = 0  # By the proposer's state the command is refused anyway.
+    NOT_TRIED = 0  # According to the proposer's state, the command will be rejected anyway.
     TOKEN = 1
     WRAPPING = 2
     MATERIAL = 3
@@ -60,7 +60,7 @@ class ImportKeyMaterial(Body, frozen=True, tag=191):
     grows: ClassVar[bool] = True
 
     key: str
-    secret_id: bytes  # What the import token claims. So is the next.
+    secret_id: bytes  # This and `token_valid_to` are the import token's unverified claims.
     token_valid_to: ClusterTime
     material: Material | Flaw
     expires: ClusterTime | None
@@ -74,7 +74,7 @@ class ImportKeyMaterial(Body, frozen=True, tag=191):
 
     @property
     def valid_to(self) -> float | None:
-        """In seconds, as the request had it: for an audit record that is made from the command."""
+        """The expiry in Unix seconds, as in the request, for an audit record that is built from the command."""
         return None if self.expires is None else self.expires / SECOND
 
 
@@ -86,7 +86,7 @@ class DeleteImportedKeyMaterial(Body, frozen=True, tag=192):
 
 
 class DeleteExpiredKeyMaterial(Body, frozen=True, tag=193):
-    """The region's own."""
+    """Internal: erases a key's imported material after it has expired."""
 
     since: ClassVar[int] = SINCE
 
@@ -94,7 +94,7 @@ class DeleteExpiredKeyMaterial(Body, frozen=True, tag=193):
 
 
 class ForgetImportTokens(Body, frozen=True, tag=194):
-    """The region's own: deletes the secrets of the key's import tokens that have ended."""
+    """Internal: deletes the secrets of a key's expired import tokens."""
 
     since: ClassVar[int] = SINCE
 

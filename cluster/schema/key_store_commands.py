@@ -8,9 +8,10 @@ from keycluster.cluster.types import NodeId
 
 
 class RegisterHsmCluster(Body, frozen=True, tag=90):
-    """Registers a cluster, or replaces the members of one that is registered.
+    """Registers an HSM cluster, or replaces the members of a registered one.
 
-    The key pair counts for a new cluster only: another one keeps its own. `certificate` is empty, or for `public_key`.
+    The key pair is used only for a new cluster; a registered one keeps its own. `certificate` is empty, or certifies
+    `public_key`.
     """
 
     since: ClassVar[int] = SINCE
@@ -48,7 +49,7 @@ class CreateCustomKeyStore(Body, frozen=True, tag=92):
 
 
 class UpdateCustomKeyStore(Body, frozen=True, tag=93):
-    """None leaves that part as it is."""
+    """Updates a custom key store. A field that is None is left unchanged."""
 
     since: ClassVar[int] = SINCE
 
@@ -80,7 +81,7 @@ class DisconnectCustomKeyStore(Body, frozen=True, tag=96):
 
 
 class ChooseKeyStorePassword(Body, frozen=True, tag=97):
-    """The region's own: the password that `kmsuser` shall get next. No HSM has heard of it yet."""
+    """Internal: stores the next password of `kmsuser`, before it is sent to any HSM."""
 
     since: ClassVar[int] = SINCE
 
@@ -93,7 +94,7 @@ class ChooseKeyStorePassword(Body, frozen=True, tag=97):
 
 
 class EndConnecting(Body, frozen=True, tag=98):
-    """The region's own: how an attempt to connect ended. Without an error `kmsuser` has the next password."""
+    """Internal: reports the result of a connection attempt. On success, `kmsuser` has the next password."""
 
     since: ClassVar[int] = SINCE
 
@@ -103,7 +104,7 @@ class EndConnecting(Body, frozen=True, tag=98):
 
 
 class ForgetHsmKeys(Body, frozen=True, tag=99):
-    """The region's own: all HSMs have deleted these keys, or nobody can ask them any more."""
+    """Internal: drops pending deletions, because all HSMs have deleted these keys or their store no longer exists."""
 
     since: ClassVar[int] = SINCE
 
@@ -112,9 +113,9 @@ class ForgetHsmKeys(Body, frozen=True, tag=99):
 
 
 class UpdateHsmMembers(Body, frozen=True, tag=100):
-    """Sent by the leader: members of a store's cluster that joined, moved or were removed, by the officer's records.
+    """Internal: reports the HSMs that joined, moved or left a store's cluster, according to the officer's records.
 
-    The leader has verified their signatures against the cluster's trust anchor.
+    The leader has verified the records' signatures against the cluster's trust anchor.
     """
 
     since: ClassVar[int] = 3
@@ -125,7 +126,7 @@ class UpdateHsmMembers(Body, frozen=True, tag=100):
 
 
 class NoteKeyStoreOutage(Body, frozen=True, tag=101):
-    """Sent by the leader: why it can use no HSM of a connected store, or None once it can again."""
+    """Internal: reports why the leader can't use any HSM of a connected store. None means that the outage is over."""
 
     since: ClassVar[int] = 3
 

@@ -1,11 +1,11 @@
-"""Custom key stores and their HSM clusters, as the region knows them. From version 2 on.
+"""Stored custom key stores and their HSM clusters. From version 2 on.
 
-A tenant registers an HSM cluster for their account, and makes a custom key store that uses it. The keys in a store are
-KMS keys like all others, whose backing keys are in the HSMs alone. Each has the HSM key's name in the place of a random
-id: the 16 bytes of its key id.
+A tenant registers an HSM cluster for their account, and creates a custom key store that uses it. The keys in a store
+are ordinary KMS keys, except that their backing keys exist only in the HSMs. The id of such a backing key isn't random:
+it is the HSM key's name, the 16 bytes of the key id.
 
-A node may use a store exactly as long as its state is CONNECTED. So when Disconnect has returned, no node uses it: by
-then all of them have applied that (rules L5 and L10).
+A node may use a store only while its state is CONNECTED. When Disconnect has returned, every node has applied it, so
+none uses the store any more (rules L5 and L10).
 """
 
 import re
@@ -31,26 +31,26 @@ SINCE: Final = 2
 AWS_CLOUDHSM: Final = "AWS_CLOUDHSM"
 """The origin of keys in a custom key store, and the type of such a store."""
 KEY_STORES_MAX: Final = 10
-"""Of an account, as in AWS. So many HSM clusters it may register, too."""
-HSMS_MAX: Final = 28  # Of a cluster, as in CloudHSM.
+"""The limit on custom key stores per account, as in AWS. It also applies to registered HSM clusters."""
+HSMS_MAX: Final = 28  # Per cluster, as in CloudHSM.
 REMOVED_HSMS_MAX: Final = 32  # Names of removed members that the region remembers, per cluster.
-AZS_MIN: Final = 2  # In which a key must be before it counts.
+AZS_MIN: Final = 2  # The number of AZs that must hold a key before it counts as created.
 
-CLUSTER_ID_PATTERN: Final = re.compile(r"cluster-[2-7a-zA-Z]{11,16}", re.ASCII)  # CloudHSM's.
+CLUSTER_ID_PATTERN: Final = re.compile(r"cluster-[2-7a-zA-Z]{11,16}", re.ASCII)  # CloudHSM's format.
 KEY_STORE_ID_PATTERN: Final = re.compile(r"cks-[0-9a-f]{17}", re.ASCII)
 
 
 class ConnectionState(StrEnum):
-    """AWS's names. Its DISCONNECTING doesn't occur: a store is disconnected when Disconnect returns."""
+    """AWS's connection states. DISCONNECTING never occurs, because a store is disconnected when Disconnect returns."""
 
     DISCONNECTED = "DISCONNECTED"
-    CONNECTING = "CONNECTING"  # The leader logs in (`node/key_stores/connector.py`).
+    CONNECTING = "CONNECTING"  # The leader is logging in (`node/key_stores/connector.py`).
     CONNECTED = "CONNECTED"
     FAILED = "FAILED"
 
 
 class ConnectionErrorCode(StrEnum):
-    """Why a store is FAILED: those of AWS's codes that have a cause here."""
+    """The reason why a store is FAILED. These are the codes of AWS that can occur here."""
 
     INVALID_CREDENTIALS = "INVALID_CREDENTIALS"
     USER_NOT_FOUND = "USER_NOT_FOUND"
@@ -68,8 +68,8 @@ class HsmRecord(Record, frozen=True):
     node: NodeId
     az: str
     address: str  # host:port
-    identity_key: bytes  # By which KMS nodes know it: SubjectPublicKeyInfo, DER.
-    version: Annotated[int, Since(3)] = 1  # Of the officer's record. A registered member counts as the first.
+    identity_key: bytes  # The public key by which KMS nodes authenticate it: SubjectPublicKeyInfo, DER.
+    version: Annotated[int, Since(3)] = 1  # The version of the officer's record; 1 at registration.
 
 
 class HsmClusterRecord(Record, frozen=True):
@@ -82,8 +82,8 @@ class HsmClusterRecord(Record, frozen=True):
     members: tuple[HsmRecord, ...]
     public_key: bytes  # SubjectPublicKeyInfo, DER.
     private_key_sealed: bytes  # Purpose HSM_CLIENT, owner = the row's key.
-    certificate: bytes = b""  # Of `public_key`, by the tenant's CA. DER. Empty until the tenant gives it.
-    removed: Annotated[tuple[NodeId, ...], Since(3)] = ()  # So that an HSM that lags can't bring one back.
+    certificate: bytes = b""  # The tenant CA's certificate for `public_key`, DER. Empty until the tenant supplies it.
+    removed: Annotated[tuple[NodeId, ...], Since(3)] = ()  # Keeps an HSM that lags from re-adding a removed member.
 
     @property
     def azs(self) -> frozenset[str]:
@@ -96,8 +96,8 @@ class HsmClusterRecord(Record, frozen=True):
 class KeyStoreRecord(Record, frozen=True):
     """A custom key store.
 
-    `password_sealed` is what `kmsuser` had when the region last knew for sure. While `next_password_sealed` is set, it
-    may be that one instead: it is here before any HSM hears of it, so whatever crashes, one of the two opens.
+    `password_sealed` is the last password that `kmsuser` is known to have had. While `next_password_sealed` is set, the
+    HSMs may have that one instead. It is stored before any HSM receives it, so after any crash one of the two works.
     """
 
     store_id: str
@@ -105,16 +105,17 @@ class KeyStoreRecord(Record, frozen=True):
     name: str
     cluster_id: str
     created: ClusterTime
-    password_sealed: bytes  # Purpose HSM_PASSWORD, owner = the store's id. So is the next.
+    password_sealed: bytes  # Both passwords are sealed with purpose HSM_PASSWORD, owner = the store's id.
     next_password_sealed: bytes = b""
     state: ConnectionState = ConnectionState.DISCONNECTED
-    attempt: int = 0  # Counts Connects. What a leader found out counts for the attempt that it made alone.
-    error: ConnectionErrorCode | None = None  # Set exactly in FAILED.
-    outage: Annotated[ConnectionErrorCode | None, Since(3)] = None  # In CONNECTED: why the leader can use no HSM.
+    attempt: int = 0  # Counts connection attempts. A leader's report applies only to the attempt that it names.
+    error: ConnectionErrorCode | None = None  # Set if and only if the state is FAILED.
+    # While CONNECTED: the reason why the leader can't use any HSM.
+    outage: Annotated[ConnectionErrorCode | None, Since(3)] = None
 
     @property
     def shown_state(self) -> ConnectionState:
-        """The state that DescribeCustomKeyStores reports. During an outage nodes keep trying, so it ends by itself."""
+        """The state that DescribeCustomKeyStores reports. An outage shows as FAILED until the nodes' retries succeed."""
         return self.state if self.shown_error is None else ConnectionState.FAILED
 
     @property
@@ -151,7 +152,7 @@ def parse_hsm_deletion_row(row: bytes) -> tuple[str, bytes]:
 
 
 def hsm_key_name(key_id: KeyId) -> bytes:
-    """The name of a KMS key's material in the HSMs: two KMS keys never share any."""
+    """Returns the name of a KMS key's material in the HSMs. Two KMS keys never share material."""
     return UUID(key_id).bytes
 
 
@@ -166,12 +167,12 @@ def hsm_clusters_of(state: StateReader, account: AccountId) -> Iterator[HsmClust
 
 
 def load_key_store(state: StateReader, store_id: str) -> KeyStoreRecord | None:
-    """The store of any account."""
+    """Returns a store, regardless of which account owns it."""
     return load(state, Table.KEY_STORES, key_store_row(store_id), KeyStoreRecord)
 
 
 def load_own_key_store(state: StateReader, account: AccountId, store_id: str) -> KeyStoreRecord | None:
-    """The account's store. Another account's is as unknown as one that doesn't exist, and takes the same work."""
+    """Returns a store of this account. Another account's store gives None, with the same work as a missing one."""
     if state.get(Table.ACCOUNT_KEY_STORES, account_key_store_row(account, store_id)) is None:
         return None
     return load_key_store(state, store_id)
@@ -187,7 +188,7 @@ def key_stores_of(state: StateReader, account: AccountId) -> Iterator[KeyStoreRe
 
 
 def state_of(state: StateReader, key: KeyRecord, now: ClusterTime | None = None) -> KeyState:
-    """The key's state as callers see it: at `now`, or as of the newest command."""
+    """Returns the key state that callers see, at `now` or else as of the newest command."""
     if key.imported is not None:
         return key.state_at(now or applied_time(state))
     if not key.custom_key_store_id:
@@ -196,10 +197,10 @@ def state_of(state: StateReader, key: KeyRecord, now: ClusterTime | None = None)
 
 
 def state_in_store(key: KeyRecord, store: KeyStoreRecord | None) -> KeyState:
-    """The same for a key in a custom key store.
+    """Returns the key state that callers see for a key in a custom key store.
 
-    While the store isn't connected its keys are unavailable, whatever their own state. Only one pending deletion stays
-    so, because that can be cancelled at any time.
+    While the store isn't connected, its keys are Unavailable regardless of their stored state. The exception is
+    PendingDeletion, because a deletion can be cancelled at any time.
     """
     if key.state is KeyState.PENDING_DELETION or (store is not None and store.state is ConnectionState.CONNECTED):
         return key.state

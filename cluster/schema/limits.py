@@ -1,10 +1,10 @@
 """Limits on keys, aliases, tags and policies, and the checks that need no state.
 
-The server makes these checks first, and `apply` repeats those that rows and schedules rely on. The constraints of the
-wire types (lengths, patterns) are checked by `cluster/wire/`.
+The request server runs these checks first, and `apply` repeats those that rows and schedules rely on. The constraints
+of the wire types (lengths, patterns) are checked by `cluster/wire/`.
 
 Sources: the AWS KMS API Reference (each operation's parameters) and the developer guide ("Quotas"). Where AWS's model
-allows more than its service does, the service's limit counts here.
+allows more than its service does, the service's limit applies here.
 """
 
 from collections.abc import Iterable
@@ -29,8 +29,8 @@ ROTATION_PERIOD_DAYS_MAX = 2560
 ROTATION_PERIOD_DAYS_DEFAULT = 365
 ON_DEMAND_ROTATIONS_MAX = 25  # Per key, over its whole life.
 IMPORT_TOKEN_NS = DAY
-IMPORT_TOKENS_MAX = 256  # Of one key, valid at a time.
-MATERIAL_DAYS_MAX = 365  # Until imported material expires, if it does.
+IMPORT_TOKENS_MAX = 256  # Valid tokens per key.
+MATERIAL_DAYS_MAX = 365  # The latest expiry that imported material can be given.
 VALID_TO_TEXT = f"ValidTo must be in the future, by at most {MATERIAL_DAYS_MAX} days"
 MATERIAL_DESCRIPTION_CHARACTERS_MAX = 256
 ALIASES_PER_KEY_MAX = 50
@@ -54,7 +54,7 @@ RESERVED_TAG_PREFIX = "aws:"
 
 
 def constraint_broken(value: object, member: str, constraint: str) -> ValidationException:
-    """The error for a member that breaks one of its constraints, in AWS's words."""
+    """Returns the error for a request field that violates a constraint, with AWS's message."""
     return ValidationException(
         f"1 validation error detected: Value '{value}' at '{member}' failed to satisfy constraint: {constraint}"
     )
@@ -79,7 +79,7 @@ def check_offered(member: str, name: str) -> None:
 
 
 def check_kind(spec: str, usage: str, *, is_imported: bool) -> KeySpec:
-    """Raises unless there can be such a key."""
+    """Returns the key spec. Raises KmsError unless this combination of spec, usage and origin is supported."""
     check_offered("KeySpec", spec)
     if spec not in KEY_SPECS or usage not in KEY_SPECS[spec].algorithms:
         raise ValidationException(f"KeyUsage {usage} is not compatible with KeySpec {spec}")
@@ -149,7 +149,7 @@ def check_tag_key(tag_key: str) -> None:
 
 
 def check_tag_keys(tag_keys: tuple[str, ...]) -> None:
-    """Checks the keys of tags to be removed. More than `TAGS_PER_KEY_MAX` are refused: no key has so many."""
+    """Checks the keys of tags to be removed. More than `TAGS_PER_KEY_MAX` are rejected, since no key has that many."""
     if len(tag_keys) > TAGS_PER_KEY_MAX:
         text = f"Member must have length less than or equal to {TAGS_PER_KEY_MAX}"
         raise constraint_broken("[…]", "tagKeys", text)

@@ -1,4 +1,4 @@
-"""One row of the catalogue of operations (`operations.py`), and the words that it is written in."""
+"""`Operation`, one entry in the catalogue of operations (`operations.py`), and the enumerations that it uses."""
 
 import re
 from dataclasses import dataclass
@@ -8,7 +8,7 @@ from keycluster.cluster.wire.errors import KmsError
 
 
 class Service(StrEnum):
-    """Whose operation it is: one of AWS's services, or Keycluster itself."""
+    """The service that an operation belongs to: one of AWS's, or Keycluster itself."""
 
     KMS = "kms"
     IAM = "iam"
@@ -17,20 +17,20 @@ class Service(StrEnum):
 
 
 class Plane(Enum):
-    """Which way a request goes through a node."""
+    """The path that a request takes through a node."""
 
     DATA = "data"
-    """Uses a key. Answered at once from applied state, under the lease (rule L3)."""
+    """Uses a key. Served immediately from applied state, under the lease (rule L3)."""
     READ = "read"
-    """Describes or lists. The answer waits until what it saw is applied everywhere (rule L10)."""
+    """Describes or lists. The response waits until the state that it read is applied everywhere (rule L10)."""
     WRITE = "write"
-    """Changes the region's state: a command goes through the log, and the answer is what applying it gave."""
+    """Changes the region's state. A command goes through the log, and the response is the outcome of applying it."""
     OPERATOR = "operator"
-    """Acts on the region itself: at the native API only, with an operator's access key only."""
+    """Acts on the region itself. Available only in the native API, and only with an operator's access key."""
 
 
 class KeyStates(Enum):
-    """The rows that AWS's table of key states comes down to."""
+    """The sets of key states in which operations are allowed: the distinct rows of AWS's table of key states."""
 
     ANY = "any"
     NOT_PENDING = "not pending deletion"
@@ -42,40 +42,39 @@ class KeyStates(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One row of the catalogue."""
+    """One entry in the catalogue of operations."""
 
     name: str
-    """By which everything here knows it, native requests too. Operations of IAM and STS have their service before it,
-    like `iam:CreateUser`: IAM and operators both have a CreateAccessKey."""
+    """The operation's unique name, which native requests also use. IAM and STS operations have a prefix, as in
+    `iam:CreateUser`, because IAM and operators both have a CreateAccessKey."""
     plane: Plane
     key_states: KeyStates | None
-    """The states in which a key allows the operation. None: it acts on no key in particular."""
+    """The key states that allow the operation. None if it doesn't act on a particular key."""
     unavailable: type[KmsError]
-    """What a node answers that can't know whether it is current: HTTP 500, to be retried at another node."""
+    """The error returned by a node that can't be sure that its state is current: HTTP 500, to be retried elsewhere."""
     summary: str
     action: str
-    """What a policy must allow."""
+    """The action that a policy must allow."""
     destination_action: str | None = None
-    """ReEncrypt: the same for the key that it encrypts under."""
+    """The action that a policy must allow on the destination key of ReEncrypt."""
     clearances: int = 1
-    """How many times a handler must have checked the caller's rights: once for each key that the operation acts on."""
+    """The number of permission checks that a handler must make: one for each key that the operation acts on."""
     aliases: bool = False
     """Whether the key may be named by an alias."""
     recorded: tuple[str, ...] = ()
-    """The members of a request that its audit record shows. No other ever gets there."""
+    """The request fields that the audit record includes. No other field is ever recorded."""
     service: Service = Service.KMS
     refused: tuple[str, ...] = ()
-    """The members of a request that stand for what isn't offered here. A request that uses one is refused: it asks for
-    fewer rights, or for a check, that it wouldn't get."""
+    """The request fields of unsupported features. A request that sets one is rejected, because it asks for a
+    restriction or a check that wouldn't be enforced."""
     is_signed: bool = True
-    """False: anybody may call it, without an access key. What the request says has to prove who asks."""
+    """If false, the operation needs no access key, and the request's content must authenticate the caller."""
     hides_its_time: bool = False
-    """Whether all its answers come the same time after their requests: how long it took would tell whether another
-    account has a key."""
+    """Whether responses are padded to a constant latency, which would otherwise reveal if another account has a key."""
 
     @property
     def is_aws(self) -> bool:
-        """Whether it is AWS's. Our own are served at the native API only."""
+        """Whether AWS has this operation. Keycluster's own operations are served only by the native API."""
         return self.service is not Service.KEYCLUSTER
 
     @property

@@ -1,13 +1,14 @@
-"""The catalogue of operations: which way each goes through a node, and what it asks of its key.
+"""The catalogue of operations: the path that each takes through a node, and the key states that it requires.
 
-Every layer reads the same row. A node's dispatch and `apply` enforce it; client methods, wire types and the table in
-docs/api.md are generated from it (`make api`). What follows from the name is not repeated here: `CreateKey` has
-the types `CreateKeyRequest` and `CreateKeyResponse`, its handlers and the client's method are called `create_key`, and
-a policy allows it as `kms:CreateKey`.
+Every layer reads the same entry. A node's dispatcher and `apply` enforce it; client methods, wire types and the table
+in docs/api.md are generated from it (`make api`). Anything that follows from the name is left out: `CreateKey` has the
+types `CreateKeyRequest` and `CreateKeyResponse`, its handlers and the client's method are called `create_key`, and its
+policy action is `kms:CreateKey`.
 
-Source of key states: AWS KMS developer guide, "Key states of AWS KMS keys". Where that table leaves a choice
-(DisabledException or KMSInvalidStateException for the use of a key pending deletion) ours is KMSInvalidStateException,
-as for every other operation in that state.
+Source of key states: AWS KMS developer guide, "Key states of AWS KMS keys". That table allows either DisabledException
+or KMSInvalidStateException for the use of a key pending deletion. We raise KMSInvalidStateException, as for every other
+operation in that state.
+
 Source of errors: the AWS KMS API Reference, operation by operation.
 """
 
@@ -152,7 +153,7 @@ _RECORDED: Final = {
     "RegisterService": ("name", "account"),
     "ListServices": ("limit", "marker"),
 }
-"""`Operation.recorded` of each operation. One without a row shows nothing of its requests."""
+"""`Operation.recorded` of each operation. For one that isn't listed, no request field is recorded."""
 
 
 def _kms(
@@ -191,7 +192,7 @@ def _operators(name: str, summary: str) -> Operation:
 
 
 def _hsm(name: str, plane: Plane, summary: str) -> Operation:
-    """What a tenant asks about their HSM clusters. At AWS that is another service, CloudHSM."""
+    """Defines an operation on a tenant's HSM clusters. In AWS these belong to a separate service, CloudHSM."""
     action, recorded = f"keycluster:{name}", _RECORDED.get(name, ())
     own = Service.KEYCLUSTER
     return Operation(name, plane, None, KMSInternalException, summary, action, recorded=recorded, service=own)
@@ -203,7 +204,7 @@ _SIMULATE_ACCESS: Final = Operation(
     None,
     KMSInternalException,
     "Says whether a user, role or account may do something, and which statement or grant decides.",
-    "iam:SimulatePrincipalPolicy",  # AWS's name for the right to ask such things.
+    "iam:SimulatePrincipalPolicy",  # AWS's action for policy simulation.
     recorded=("principal", "action_name", "resource", "encryption_context"),
     service=Service.KEYCLUSTER,
     hides_its_time=True,
@@ -216,7 +217,7 @@ _LIST_NODES: Final = Operation(
     KMSInternalException,
     "Lists the region's nodes with their addresses. `KeyClient` asks by itself.",
     "keycluster:ListNodes",
-    clearances=0,  # Whoever has an access key has to find a node to use it at.
+    clearances=0,  # Every client needs to discover the nodes.
     service=Service.KEYCLUSTER,
 )
 
@@ -320,7 +321,7 @@ _CATALOGUE: Final = (
     _kms("TagResource", _WRITE, _NOT_PENDING, _INTERNAL, "Sets tags. A tag whose key is there already is replaced."),
     _kms("UntagResource", _WRITE, _NOT_PENDING, _INTERNAL, "Removes tags, named by their keys."),
     _kms("CreateAlias", _WRITE, _NOT_PENDING, _TIMEOUT, "Gives a key a name, `alias/…`, unique in account and region."),
-    # The states are those of the key that the alias shall name. The key that it named may be in any state.
+    # The key states apply to the alias's new target. The old target may be in any state.
     _kms("UpdateAlias", _WRITE, _NOT_PENDING, _TIMEOUT, "Makes an alias name another key.", clearances=2),
     _kms("DeleteAlias", _WRITE, _ANY, _TIMEOUT, "Deletes an alias. Its key stays."),
     _kms(
@@ -353,7 +354,7 @@ _CATALOGUE: Final = (
         _TIMEOUT,
         "Deletes imported material at once. On return, no node of the region uses it.",
     ),
-    # These two can change nothing here, so they go the way of reads.
+    # These two never change anything here, so they are handled as reads.
     _kms("ReplicateKey", _READ, _ENABLED, _INTERNAL, "Is refused: there are no multi-Region keys."),
     _kms("UpdatePrimaryRegion", _READ, _ENABLED, _INTERNAL, "Is refused: there are no multi-Region keys."),
     _kms(
@@ -436,7 +437,7 @@ _CATALOGUE: Final = (
 OPERATIONS: Final = {operation.name: operation for operation in (*_CATALOGUE, *IDENTITY_OPERATIONS)}
 """Every operation that is served, by name."""
 
-_ENABLED_KEY: Final = KeyState.ENABLED  # An enumeration's member takes ten times as long to look up as a global name.
+_ENABLED_KEY: Final = KeyState.ENABLED  # Looking up an enum member takes ten times as long as a global name.
 
 _REFUSALS: Final[dict[tuple[KeyStates, KeyState], tuple[type[KmsError], str]]] = {
     (KeyStates.NOT_PENDING, KeyState.PENDING_DELETION): (KMSInvalidStateException, "is pending deletion."),
@@ -461,7 +462,7 @@ _ORIGINS: Final[dict[str, tuple[str, ...]]] = {
     "ListKeyRotations": (AWS_KMS, EXTERNAL),
     **dict.fromkeys(("GetParametersForImport", "ImportKeyMaterial", "DeleteImportedKeyMaterial"), (EXTERNAL,)),
 }
-"""The operations that only keys of these origins allow, in whatever state."""
+"""The operations that are restricted to keys of certain origins, regardless of key state."""
 
 
 def check_key(operation: Operation, key: KeyRecord, arn: str, state: StateReader) -> None:

@@ -1,10 +1,10 @@
 """The rows of the applied key state: their tables, keys and records.
 
-Every row is a msgpack array of its record's fields, in order. New fields are only ever added at the end, with a
-default and the version that brings them (`cluster/versions.py`). No field is removed or changes its meaning.
+Every row is a msgpack array of its record's fields, in order. New fields are only ever added at the end, with a default
+and the version that introduces them (`cluster/versions.py`). No field is removed or changes its meaning.
 
-One row per CMK holds everything that a request on it needs: backing keys, tags, alias names, policy. Index rows exist
-only where a list or a schedule needs an order (`Table`). No code scans all keys.
+One row per CMK holds everything that a request on it needs: backing keys, tags, alias names and policy. Index rows
+exist only where a list or a schedule needs an order (`Table`). No request scans all keys.
 
 Times are cluster time in nanoseconds, unless their type is `RunningTime`. Secrets are stored sealed (`token.py`), and
 the reprs of records leave them out.
@@ -35,7 +35,7 @@ class Table(IntEnum):
     ALIASES = 5  # account 12 ‖ alias name. The order of ListAliases.
     DUE = 6  # DueKind u8 ‖ time u64 ‖ key id; the row is empty. The schedule of maintenance, soonest first.
     REQUESTS = 7  # principal hash 16 ‖ request id 16
-    REQUEST_ORDER = 8  # principal hash 16 ‖ sequence u64. The order in which a principal's requests are forgotten.
+    REQUEST_ORDER = 8  # principal hash 16 ‖ sequence u64. The order in which a principal's stored outcomes expire.
     PRINCIPALS = 9  # principal hash 16
     ACCESS_KEYS = 10  # access key id
     MEMBERS = 11  # node id
@@ -43,43 +43,43 @@ class Table(IntEnum):
     GENERATIONS = 13  # generation u32
     WRAPS = 14  # generation u32 ‖ node id
     JOIN_TOKENS = 15  # join token id 16
-    ACCOUNTS = 16  # account 12. From version 2 on. So are all further ones.
+    ACCOUNTS = 16  # account 12. This table and all later ones exist from version 2 on.
     CHANGES = 17  # event id 16
-    AUDIT_FILES = 20  # account 12 ‖ log index u64 ‖ place u16. Files of the audit trail that are in no digest yet.
+    AUDIT_FILES = 20  # account 12 ‖ log index u64 ‖ position u16. Audit files that no digest lists yet.
     AUDIT_CHAINS = 21  # account 12
     DIGEST_KEY = 22  # empty: there is only one row.
     KEY_USES = 23  # key id
-    HSM_CLUSTERS = 24  # account 12 ‖ cluster id. This and the next are in `key_stores.py`.
+    HSM_CLUSTERS = 24  # account 12 ‖ cluster id. Tables 24 to 28 are defined in `key_stores.py`.
     KEY_STORES = 25  # custom key store id
     ACCOUNT_KEY_STORES = 26  # account 12 ‖ custom key store id; the row is empty.
-    STORE_KEYS = 27  # custom key store id ‖ key id; the row is empty. Which keys keep a store from being deleted.
-    HSM_DELETIONS = 28  # custom key store id ‖ HSM key's name 16; the row is empty. What HSMs are still to delete.
-    USERS = 30  # account 12 ‖ name in lower case. This and the next are in `identities.py`.
+    STORE_KEYS = 27  # custom key store id ‖ key id; the row is empty. The keys that block a store's deletion.
+    HSM_DELETIONS = 28  # custom key store id ‖ HSM key's name 16; the row is empty. Pending deletions in HSMs.
+    USERS = 30  # account 12 ‖ name in lower case. Tables 30 to 35 are defined in `identities.py`.
     ROLES = 31  # account 12 ‖ name in lower case
     IDENTITIES = 32  # unique id of a user or role
     IDENTITY_COUNTS = 33  # account 12
-    SESSION_ENDS = 34  # end u64 ‖ access key id; the row is empty. Sessions, the one that ends first at the front.
+    SESSION_ENDS = 34  # expiry u64 ‖ access key id; the row is empty. Sessions in order of expiry.
     ISSUERS = 35  # URL
     SOURCE_SESSIONS = 36  # source hash 16 ‖ log index u64 ‖ access key id; the row is empty. See `sessions.py`.
     REVOCATIONS = 37  # source hash 16
     SESSION_COUNTS = 38  # account 12 ‖ hash 16 of a role's unique id or of a caller
     ACCOUNT_SESSIONS = 39  # account 12 ‖ role's unique id ‖ access key id; the row is empty.
-    GRANTS = 40  # key id ‖ grant id 32. This and the next are in `grants.py`.
-    KEY_GRANTS = 41  # 1 u8, or 0 if the key is gone ‖ key id
-    GRANTEES = 42  # key id ‖ principal hash 16. What a request looks at to know whether a grant may be for it.
+    GRANTS = 40  # key id ‖ grant id 32. Tables 40 to 44 are defined in `grants.py`.
+    KEY_GRANTS = 41  # 1 u8, or 0 if the key is deleted ‖ key id
+    GRANTEES = 42  # key id ‖ principal hash 16. Tells a request whether any grant may apply to it.
     GRANTEE_GRANTS = 43  # key id ‖ principal hash 16 ‖ form 16 ‖ values 16 ‖ grant id; the row is empty.
     RETIRABLE_GRANTS = 44  # principal hash 16 ‖ grant id ‖ key id; the row is empty. Order of ListRetirableGrants.
-    SHARED_KEYS = 45  # account 12 or `*` ‖ key id; the row is empty. Whom other accounts' key policies may allow.
-    SERVICES = 46  # name. This and the next are in `services.py`.
+    SHARED_KEYS = 45  # account 12 or `*` ‖ key id; the row is empty. Keys whose policy may allow that account.
+    SERVICES = 46  # name. Tables 46 and 47 are defined in `services.py`.
     SERVICE_ACCOUNTS = 47  # account 12
     SESSION_MIGRATION = 48  # empty: there is at most one row. It is in `sessions.py`.
     RECOVERY_KEY = 50  # empty: there is only one row.
     LAST_BACKUP = 51  # empty: there is only one row. It is in `backups.py`. From version 3 on.
     FORGOTTEN = 55  # node id
     ROTATION = 56  # empty: there is only one row. It is in `rotation.py`.
-    AUDIT_SPOOLS = 65  # node id. From version 3 on. This and the next are in `audit_spools.py`.
+    AUDIT_SPOOLS = 65  # node id. Tables 65 and 66 are defined in `audit_spools.py`, from version 3 on.
     AUDIT_INCIDENTS = 66  # time u64 ‖ node id
-    SURVEY = 60  # empty: there is only one row. This and the next are in `row_charges.py`, from version 3 on.
+    SURVEY = 60  # empty: there is only one row. Tables 60 and 61 are defined in `row_charges.py`, from version 3 on.
     COSTLY_POLICIES = 61  # table u8 ‖ key of the row of a key, user or role
 
 
@@ -90,13 +90,13 @@ class KeyState(StrEnum):
     DISABLED = "Disabled"
     PENDING_DELETION = "PendingDeletion"
     UNAVAILABLE = "Unavailable"
-    """Never stored: it follows from the state of the key's custom key store (`key_stores.py`)."""
+    """Never stored: derived from the state of the key's custom key store (`key_stores.py`)."""
     PENDING_IMPORT = "PendingImport"
-    """Never stored either: it follows from the key's material and the time (`KeyRecord.state_at`)."""
+    """Never stored: derived from the key's material and the time (`KeyRecord.state_at`)."""
 
 
 class RotationType(IntEnum):
-    """Why a backing key was made."""
+    """The reason why a backing key was created."""
 
     INITIAL = 0
     AUTOMATIC = 1
@@ -106,8 +106,8 @@ class RotationType(IntEnum):
 class DueKind(IntEnum):
     DELETION = 1
     ROTATION = 2
-    EXPIRY = 3  # Of imported material.
-    IMPORT_TOKEN = 4  # The first of the key's tokens ends.
+    EXPIRY = 3  # Imported material expires.
+    IMPORT_TOKEN = 4  # The key's oldest import token expires.
 
 
 class MemberRole(StrEnum):
@@ -116,31 +116,31 @@ class MemberRole(StrEnum):
 
 
 class MemberState(StrEnum):
-    """JOINING → ACTIVE → REMOVING → REMOVED.
+    """A member's lifecycle: JOINING → ACTIVE → REMOVING → REMOVED.
 
-    A membership entry of Raft makes a member ACTIVE or REMOVED. There are two exceptions: the node that founds the
-    region is ACTIVE from the start, and one that is in no membership entry yet is REMOVED as soon as an operator asks.
+    A Raft membership entry makes a member ACTIVE or REMOVED, with two exceptions. The region's first node is ACTIVE
+    from the start, and a node that is in no membership entry yet is REMOVED as soon as an operator removes it.
     """
 
     JOINING = "joining"  # Admitted by a join token, not yet in a membership entry.
     ACTIVE = "active"
-    REMOVING = "removing"  # An operator asked for it. The leader takes the member out when rule L9 allows.
-    REMOVED = "removed"  # Final: its keys are erased, and its id is never given again.
+    REMOVING = "removing"  # An operator requested removal. The leader removes the member when rule L9 allows.
+    REMOVED = "removed"  # Final: its keys are erased, and its id is never reused.
 
 
 class GenerationState(StrEnum):
     ACTIVE = "active"  # New tokens are sealed under it. Exactly one generation is active.
-    RETIRING = "retiring"  # Only opens what was sealed under it. Its row is deleted when it is retired.
+    RETIRING = "retiring"  # Only used to unseal existing secrets. Its row is deleted when it is retired.
 
 
 class Record(Struct, frozen=True, array_like=True, gc=False):
-    """The base class of all rows, and of their parts. They are values, and never part of a cycle."""
+    """The base class of all rows and their parts. They are immutable values, and never part of a reference cycle."""
 
 
 AWS_KMS: Final = "AWS_KMS"
-"""The origin of keys whose material is made in the region."""
+"""The origin of keys whose material is generated in the region."""
 EXTERNAL: Final = "EXTERNAL"
-"""That of keys whose material is imported."""
+"""The origin of keys whose material is imported."""
 
 
 class BackingKey(Record, frozen=True):
@@ -150,7 +150,7 @@ class BackingKey(Record, frozen=True):
     token: bytes  # The key itself, sealed as a key token (`token.py`). Empty if it is in HSMs, or was deleted.
     created: ClusterTime
     rotation: RotationType
-    index: LogIndex  # The log entry that made it. A rotation's key encrypts only once that entry is settled (L10).
+    index: LogIndex  # The log entry that created it. A rotated key encrypts only once that entry is settled (L10).
 
     def __repr__(self) -> str:
         return f"BackingKey(id={self.id.hex()}, created={self.created}, rotation={self.rotation.name})"
@@ -168,9 +168,9 @@ class ImportSecret(Record, frozen=True):
 
 
 class Imported(Record, frozen=True):
-    """What a key of origin EXTERNAL knows about its material."""
+    """The import state of a key with origin EXTERNAL."""
 
-    fingerprint: bytes = b""  # Of the first material. It outlasts it: no other is ever taken.
+    fingerprint: bytes = b""  # Identifies the first material, even after its deletion. No other is ever accepted.
     description: str | None = None
     valid_to: ClusterTime | None = None  # Set while there is material that expires.
     secrets: tuple[ImportSecret, ...] = ()
@@ -195,25 +195,25 @@ class KeyRecord(Record, frozen=True):
     tags: tuple[tuple[str, str], ...] = ()  # Sorted by tag key, each tag key once.
     aliases: tuple[str, ...] = ()  # Sorted alias names, each with its row in ALIASES.
     rotation_period_days: int | None = None  # None: automatic rotation is off.
-    rotation_next: ClusterTime | None = None  # Set exactly when automatic rotation is on.
-    deletion_at: ClusterTime | None = None  # Set exactly in PENDING_DELETION.
-    custom_key_store_id: Annotated[str, Since(2)] = ""  # Where its HSMs are. Set exactly with origin AWS_CLOUDHSM.
+    rotation_next: ClusterTime | None = None  # Set if and only if automatic rotation is on.
+    deletion_at: ClusterTime | None = None  # Set if and only if the state is PENDING_DELETION.
+    custom_key_store_id: Annotated[str, Since(2)] = ""  # Set if and only if the origin is AWS_CLOUDHSM.
     policy_names: Annotated[tuple[tuple[str, str], ...], Since(2)] = ()
     """ARN and unique id of each user and role that the policy names as a principal."""
     shared_with: Annotated[tuple[str, ...], Since(2)] = ()
-    """The other accounts that the policy may allow something, or `*`. Sorted, each with its row in SHARED_KEYS."""
-    public_key: Annotated[bytes, Since(2)] = b""  # Of a key pair: SubjectPublicKeyInfo, DER.
-    imported: Annotated[Imported | None, Since(2)] = None  # Set exactly with origin EXTERNAL.
+    """The other accounts that the policy may give access, or `*`. Sorted; each has a row in SHARED_KEYS."""
+    public_key: Annotated[bytes, Since(2)] = b""  # For a key pair: SubjectPublicKeyInfo, DER.
+    imported: Annotated[Imported | None, Since(2)] = None  # Set if and only if the origin is EXTERNAL.
 
     def lacks_material(self, now: ClusterTime) -> bool:
-        """Whether it was never imported, is deleted, or has expired. What has expired is erased only later."""
+        """Whether imported material is missing, deleted or expired. Expired material is erased only later."""
         if self.imported is None:
             return False
         valid_to = self.imported.valid_to
         return not self.backing_keys or not self.current.token or (valid_to is not None and valid_to <= now)
 
     def state_at(self, now: ClusterTime) -> KeyState:
-        """As callers see it, for a key outside custom key stores."""
+        """Returns the key state that callers see, for a key outside custom key stores."""
         is_pending = self.state is not KeyState.PENDING_DELETION and self.lacks_material(now)
         return KeyState.PENDING_IMPORT if is_pending else self.state
 
@@ -241,12 +241,12 @@ class AliasRecord(Record, frozen=True):
 
 
 class RequestRecord(Record, frozen=True):
-    """A request that was carried out or refused. Its repeat gets the same outcome (requests.py)."""
+    """The stored outcome of a request that was executed or rejected, which its retries get (requests.py)."""
 
     params_hash: bytes  # 32 bytes: SHA-256 of operation and parameters.
     outcome: bytes  # The Outcome, encoded.
     expires: RunningTime
-    sequence: int  # Its place in REQUEST_ORDER.
+    sequence: int  # Its sequence number in REQUEST_ORDER.
 
 
 class RequestOrderRecord(Record, frozen=True):
@@ -255,57 +255,57 @@ class RequestOrderRecord(Record, frozen=True):
 
 
 class PrincipalRecord(Record, frozen=True):
-    """The range of a principal's remembered requests. Their number is `next - first`."""
+    """The range of sequence numbers of a principal's stored outcomes. There are `next - first` of them."""
 
-    first: int  # Sequence number of the oldest one that is remembered.
-    next: int  # Sequence number that the next one gets.
+    first: int  # The sequence number of the oldest stored outcome.
+    next: int  # The sequence number for the next outcome.
 
 
 class ClockRecord(Record, frozen=True):
-    """Cluster time and running time as of the newest stamped entry, and the guard against leaps (timekeeping.py)."""
+    """Cluster time and running time at the newest stamped entry, and the guard against clock jumps (timekeeping.py)."""
 
     time: ClusterTime
     running_ns: RunningTime
-    excess_ns: int = 0  # How far cluster time has run ahead of running time. It is forgiven slowly.
+    excess_ns: int = 0  # The lead of cluster time over running time, which decays slowly.
     held_until_running_ns: int = 0  # Nothing is destroyed before running_ns reaches this.
-    forgot_until: bytes = b""  # The PRINCIPALS row after which the next Tick goes on forgetting requests.
+    forgot_until: bytes = b""  # The PRINCIPALS row after which the next Tick resumes dropping old outcomes.
 
 
 class RegionRecord(Record, frozen=True):
-    region: str  # As in ARNs: us-east-1.
+    region: str  # The region's name in ARNs, such as us-east-1.
     founded: ClusterTime
     generation: int  # The active domain key generation. `apply` accepts new backing keys only under this one.
     partition: str = "aws"
-    operators: int = 0  # Number of operators' active access keys. The last one stays: without it none could be made.
-    version: Annotated[int, Since(2)] = FIRST  # The region's version (`cluster/versions.py`). Never falls.
+    operators: int = 0  # Active operator access keys. The last one can't be deactivated: nobody could create another.
+    version: Annotated[int, Since(2)] = FIRST  # The region's version (`cluster/versions.py`). Never decreases.
     counted: Annotated[str, Since(2)] = ""  # Keys with ids up to this count towards their account's quota (quotas.py).
-    uses_since: Annotated[ClusterTime, Since(2)] = ClusterTime(0)  # From then on the region knows when keys were used.
+    uses_since: Annotated[ClusterTime, Since(2)] = ClusterTime(0)  # The time at which tracking of key usage began.
     held_before: Annotated[ClusterTime, Since(2)] = ClusterTime(0)
-    """Set from a restore until an operator has confirmed it: access keys made before this time don't work."""
+    """The time of a restore, until an operator confirms it. Access keys created before this time are rejected."""
     backup_time: Annotated[ClusterTime, Since(3)] = ClusterTime(0)
-    """The time of the last write in the backup that the region was last restored from. 0 if there is none, or if it was
-    in version 2."""
-    region_id: Annotated[str, Since(3)] = ""  # 32 hexadecimal digits. Regions with the same name differ in it.
+    """The time of the last write in the backup that the region was last restored from. 0 if it was never restored, or
+    was restored in version 2."""
+    region_id: Annotated[str, Since(3)] = ""  # 32 hexadecimal digits that tell regions of the same name apart.
 
 
 class AccountRecord(Record, frozen=True):
-    """What an account's keys take, and its quota. An account without such a row has no keys and the default quota."""
+    """An account's usage and quota. An account without this row has no keys and the default quota."""
 
     keys: int = 0
-    bytes_used: int = 0  # Of its rows (`quotas.py`, `row_charges.py`).
-    keys_max: int | None = None  # None: the default. So are the next two.
-    aliases_max: int | None = None  # Of each key.
+    bytes_used: int = 0  # The bytes charged for its rows (`quotas.py`, `row_charges.py`).
+    keys_max: int | None = None  # For all three limits, None means the default.
+    aliases_max: int | None = None  # Per key.
     bytes_max: int | None = None
 
 
 class WebIdentity(Record, frozen=True):
-    """Whom an identity token speaks of. Only what policies may ask for is kept of it."""
+    """The identity asserted by an identity token. Only the claims that policy conditions can test are kept."""
 
-    issuer: str  # Its URL.
+    issuer: str  # The issuer's URL.
     claims: tuple[tuple[str, tuple[str, ...]], ...]  # Sorted by name, with all their values.
 
     def values(self, claim: str) -> tuple[str, ...]:
-        """The claim's values, none if the token doesn't have it."""
+        """Returns the claim's values, or an empty tuple if the token doesn't have it."""
         return dict(self.claims).get(claim, ())
 
 
@@ -325,16 +325,16 @@ class AccessKeyRecord(Record, frozen=True):
 
     access_key_id: str
     account: AccountId
-    principal: str  # An ARN, in version 1 always that of the account's root.
+    principal: str  # An ARN. In version 1 it is always that of the account's root.
     secret_sealed: bytes  # Purpose ACCESS_KEY, owner = the access key id.
     version: int
-    operator: bool  # Whether it may carry out operations on the region itself.
+    operator: bool  # Whether it may perform operations on the region itself.
     active: bool
     created: ClusterTime
     identity: Annotated[str, Since(2)] = ""  # Unique id of the user or role. Empty: the account's root.
-    expires: Annotated[ClusterTime, Since(2)] = ClusterTime(0)  # Set exactly for a session.
+    expires: Annotated[ClusterTime, Since(2)] = ClusterTime(0)  # Set only for a session.
     web_identity: Annotated[WebIdentity | None, Since(2)] = (
-        None  # Who took the role, if by an identity token. For audit records.
+        None  # The token's identity, if a token assumed the role. For audit records.
     )
     scope: Annotated[str, Since(3)] = ""  # An operator's limited scope (`scopes.py`). `operator` is false with one.
     origin: Annotated[SessionOrigin | None, Since(3)] = None  # Set only for a session.
@@ -348,7 +348,7 @@ class MemberRecord(Record, frozen=True):
 
     node: NodeId
     az: str
-    wanted: MemberRole  # The role it was admitted for. A future voter starts as a learner.
+    wanted: MemberRole  # The role that it was admitted for. A future voter starts as a learner.
     identity_key: bytes  # SubjectPublicKeyInfo, DER; empty once removed.
     wrap_key: bytes  # Receives domain keys by HPKE; empty once removed.
     certificates: tuple[bytes, ...]  # DER: for peers and for clients, as the node last reported. Empty once removed.
@@ -358,35 +358,36 @@ class MemberRecord(Record, frozen=True):
     state: MemberState
     role: MemberRole | None  # Its role in Raft's newest applied membership; None if it isn't in it.
     admitted: ClusterTime
-    hybrid_key: Annotated[bytes, Since(2)] = b""  # Receives domain keys made later. Empty until the node registers it.
-    is_stolen: Annotated[bool, Since(2)] = False  # Once it is out, the authorities are replaced.
+    # Future domain keys are wrapped to this. Empty until the node registers it.
+    hybrid_key: Annotated[bytes, Since(2)] = b""
+    is_stolen: Annotated[bool, Since(2)] = False  # If true, the CAs are replaced once it is removed.
 
 
 class ForgottenRecord(Record, frozen=True):
-    """A member that the region was told to go on without. It may still run, and not know that."""
+    """A member that was dropped when the region recovered from losing its majority. It may still be running, unaware."""
 
     node: NodeId
-    identity_key: bytes  # As in its member's row, where it is erased.
+    identity_key: bytes  # Copied from the member's row, where it is erased.
     peer_address: str
-    survivor: NodeId  # The member that was told to go on alone.
+    survivor: NodeId  # The member that was told to continue alone.
     since: ClusterTime
 
 
 class FormerAuthority(Record, frozen=True):
-    """An authority whose key was replaced."""
+    """A CA whose key has been replaced."""
 
-    certificate: bytes  # X.509, DER. So is the next.
-    link: bytes  # Certifies its successor's key, for whoever still trusts this one alone.
+    certificate: bytes  # Both certificates are X.509, DER.
+    link: bytes  # Cross-certifies the successor's key, for nodes and clients that trust only this CA.
     replaced: ClusterTime
 
 
 class AuthorityRecord(Record, frozen=True):
-    """A certificate authority of the region: `peer` for connections between nodes, `client` for those of clients."""
+    """One of the region's CAs: `peer` for connections between nodes, `client` for connections from clients."""
 
     name: str
     certificate: bytes  # DER.
     private_key_sealed: bytes  # Purpose AUTHORITY, owner = the name.
-    former: Annotated[tuple[FormerAuthority, ...], Since(2)] = ()  # Those that it has replaced, the newest first.
+    former: Annotated[tuple[FormerAuthority, ...], Since(2)] = ()  # The CAs that it has replaced, newest first.
 
     def __repr__(self) -> str:
         return f"AuthorityRecord({self.name})"
@@ -399,17 +400,17 @@ class GenerationRecord(Record, frozen=True):
 
 
 class ChangeRecord(Record, frozen=True):
-    """A change that was made. Its row stays until the audit record is on a node's disk."""
+    """A committed write in the journal. The row stays until the write's audit record is on a node's disk."""
 
     time: ClusterTime
     key: str
-    """The ARN of the key that was changed. Empty if it was none."""
+    """The ARN of the affected key, or empty if the write didn't affect a key."""
     command: bytes
-    """As in the log."""
+    """The encoded command, as stored in the log."""
     resources: Annotated[tuple[str, ...], Since(3)] = ()
-    """As in `Receipt`."""
+    """A copy of `Receipt.resources`."""
     response: Annotated[bytes, Since(3)] = b""
-    """As in `Outcome.ok`."""
+    """A copy of `Outcome.ok`."""
 
 
 class WrapRecord(Record, frozen=True):
@@ -424,7 +425,7 @@ class WrapRecord(Record, frozen=True):
 
 
 class JoinTokenRecord(Record, frozen=True):
-    """The right to admit one node, once, within an hour."""
+    """A token that admits one node, once, within an hour."""
 
     token_id: bytes  # 16 bytes.
     secret_sealed: bytes  # Purpose JOIN_TOKEN, owner = the token id.
@@ -438,33 +439,33 @@ class JoinTokenRecord(Record, frozen=True):
 
 
 class AuditFileRecord(Record, frozen=True):
-    """A file of the audit trail, as the node announced it that made it."""
+    """An audit trail file, as announced by the node that wrote it."""
 
     bucket: str
-    name: str  # In the bucket.
-    sha256: bytes  # Of the uncompressed file.
-    oldest: ClusterTime  # Of its records. So is the next.
+    name: str  # The object's key in the bucket.
+    sha256: bytes  # The hash of the uncompressed file.
+    oldest: ClusterTime  # `oldest` and `newest` are the time range of its records.
     newest: ClusterTime
     announced: ClusterTime
 
 
 class DigestRecord(Record, frozen=True):
-    """A digest of an account's trail. With the files that it names, this fixes every byte of it."""
+    """A digest of an account's audit trail. This record and the files that it lists determine every byte of it."""
 
     bucket: str
-    prefix: str  # Of all names in the bucket.
-    start: ClusterTime  # A whole second. So is the next.
-    end: ClusterTime  # Each digest of an account has another one: it is part of the digest's name.
-    before: LogIndex  # The digest names files that were announced before this entry of the log.
-    sha256: bytes = b""  # Of the uncompressed digest. Empty until it is stored. So is the next.
+    prefix: str  # The prefix of all object keys in the bucket.
+    start: ClusterTime  # `start` and `end` are whole seconds.
+    end: ClusterTime  # Unique among an account's digests, because it is part of the digest's name.
+    before: LogIndex  # The digest lists files that were announced before this log entry.
+    sha256: bytes = b""  # The hash of the uncompressed digest. This and `signature` are empty until it is uploaded.
     signature: bytes = b""
 
 
 class AuditChainRecord(Record, frozen=True):
-    """An account's digests. Each has the hash and the signature of the one before."""
+    """An account's chain of digests. Each contains the hash and the signature of its predecessor."""
 
-    newest: DigestRecord | None = None  # The last one that is stored: the chain's head.
-    begun: DigestRecord | None = None  # The one that the leader is making.
+    newest: DigestRecord | None = None  # The head of the chain: the last digest that was uploaded.
+    begun: DigestRecord | None = None  # The digest that the leader is building.
 
 
 class DigestKeyRecord(Record, frozen=True):
@@ -479,11 +480,13 @@ class DigestKeyRecord(Record, frozen=True):
 
 
 class RecoveryKeyRecord(Record, frozen=True):
-    """The key that backups are encrypted to, and that opens a node's disk whose seal is lost. Its private half exists
-    only as shares of people."""
+    """The key that backups are encrypted to, which also unlocks the disk of a node whose seal is lost.
 
-    public_key: bytes  # As a member's `hybrid_key`.
-    authentication_sealed: bytes  # Purpose RECOVERY, owner = SHA-256 of `public_key`. Proves whose a backup is.
+    Its private half exists only as shares held by people.
+    """
+
+    public_key: bytes  # The same kind of key as a member's `hybrid_key`.
+    authentication_sealed: bytes  # Purpose RECOVERY, owner = SHA-256 of `public_key`. Authenticates backups.
     created: ClusterTime
     wraps: tuple[tuple[int, bytes], ...]  # Each domain key generation, wrapped to `public_key`.
 
@@ -492,12 +495,12 @@ class RecoveryKeyRecord(Record, frozen=True):
 
 
 class KeyUseRecord(Record, frozen=True):
-    """The last successful cryptographic operation with a key, as far as the region was told. Goes with its key."""
+    """The last successful cryptographic operation with a key that any node has reported. Deleted with the key."""
 
     time: ClusterTime
     operation: str
     event: bytes  # 16 bytes: the id of its audit record.
-    request: bytes = b""  # 16 bytes: the id by which the caller knows the answer. Empty if there was none.
+    request: bytes = b""  # 16 bytes: the request id that the caller received. Empty if there was none.
 
 
 class StateReader(Protocol):
@@ -513,7 +516,7 @@ class StateReader(Protocol):
 class StateWriter(StateReader, Protocol):
     """Reads and writes rows in `apply`. Implemented by `StateTx`.
 
-    `savepoint` undoes all changes made inside it when an exception leaves it.
+    If an exception leaves a `savepoint` block, all writes made inside the block are rolled back.
     """
 
     def put(self, table: int, key: bytes, value: bytes, /) -> None: ...
@@ -643,7 +646,7 @@ def load_region(state: StateReader) -> RegionRecord | None:
 
 
 def region_version(state: StateReader) -> int:
-    """The version by which `apply` writes this state."""
+    """Returns the region's version, which determines the formats that `apply` writes."""
     region = load_region(state)
     return FIRST if region is None else region.version
 
@@ -659,7 +662,7 @@ def applied_time(state: StateReader) -> ClusterTime:
 
 
 def is_confirmed(region: RegionRecord, access_key: AccessKeyRecord) -> bool:
-    """Whether the access key may work: after a restore, older ones may have been withdrawn since the backup."""
+    """Whether the access key is usable. Until a restore is confirmed, older keys aren't: they may have been revoked."""
     return access_key.created >= region.held_before
 
 
@@ -680,7 +683,7 @@ def load_member(state: StateReader, node: NodeId) -> MemberRecord | None:
 
 
 def load_forgotten(state: StateReader) -> list[ForgottenRecord]:
-    """In order of node id."""
+    """Returns the members dropped by a recovery from majority loss, in order of node id."""
     return [decode_record(row, ForgottenRecord) for _, row in state.scan(Table.FORGOTTEN, limit=SCAN_ROWS)]
 
 

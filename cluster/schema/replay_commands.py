@@ -23,11 +23,11 @@ class Revocation(StrEnum):
     NARROW_USER_POLICY = "NarrowUserPolicy"  # user, policy name, policy or None
     NARROW_ROLE_POLICY = "NarrowRolePolicy"  # role, policy name, policy or None
     NARROW_TRUST_POLICY = "NarrowTrustPolicy"  # role, -, policy
-    DELETE_USER = "DeleteUser"  # user, -, the unique id of a later user of that name, who is kept
-    DELETE_ROLE = "DeleteRole"  # role, -, the same for a role
+    DELETE_USER = "DeleteUser"  # user, -, the unique id of a later user with that name, which is kept
+    DELETE_ROLE = "DeleteRole"  # role, -, the unique id of a later role with that name, which is kept
     SUSPEND_ACCESS_KEY = "SuspendAccessKey"  # a user's access key id
     DEACTIVATE_ACCESS_KEY = "DeactivateAccessKey"  # any access key id
-    NARROW_ISSUER = "NarrowIssuer"  # URL, the SHA-256 of its keys, its audiences; both one a line
+    NARROW_ISSUER = "NarrowIssuer"  # URL, the SHA-256 of its keys, its audiences; both newline-separated
     DEREGISTER_ISSUER = "DeregisterIssuer"  # URL
     REPLACE_AUTHORITIES = "ReplaceAuthorities"
 
@@ -38,11 +38,11 @@ class ReplayRevocation(Body, frozen=True, tag=210):
     since: ClassVar[int] = SINCE
 
     kind: Revocation
-    account: str  # Of an alias, a user or a role.
+    account: str  # The account of the alias, user or role.
     target: str
     name: str
     value: str | None
     time: int  # Unix seconds.
-    event_id: str  # Of the audit record that is replayed.
+    event_id: str  # The event id of the audit record that is replayed.
     narrowed: str = ""  # The policy to store, as the proposer computed it from `value`. Empty deletes it.
     replaces: bytes = b""  # SHA-256 of the policy that the proposer narrowed.

@@ -1,4 +1,4 @@
-"""What the state says about the rotation of the region's own keys: domain key generations and authorities."""
+"""The stored rotation state of the region's own keys: domain key generations and CAs."""
 
 from enum import IntEnum
 from typing import Any, Final
@@ -24,20 +24,20 @@ from keycluster.cluster.schema.records import (
 from keycluster.cluster.types import LogIndex, NodeId
 
 SINCE: Final = 2
-"""The region's version that brings rotation."""
+"""The region version that introduces rotation."""
 GENERATIONS_MAX: Final = 4
-"""In use at a time. All of them have to fit into the answer to a joining node."""
+"""The most generations in use at one time. All of them must fit into the response to a joining node."""
 FORMER_AUTHORITIES_MAX: Final = 8
-"""A node or client that has missed more replacements than this trusts no node any more."""
+"""The number of replaced CAs that are kept. A node or client that has missed more replacements trusts no node."""
 WRAPPED_BYTES: Final = 1_168
-"""A domain key by HPKE with MLKEM768-X25519: the encapsulated key 1,120 ‖ ciphertext 32 ‖ tag 16."""
+"""The size of a domain key wrapped by HPKE with MLKEM768-X25519: encapsulated key 1,120 ‖ ciphertext 32 ‖ tag 16."""
 
 Place = tuple[int, bytes]
-"""Behind the row with this table and key."""
+"""A position in a scan of the state: just after the row with this table and key."""
 
 
 class Renewal(IntEnum):
-    """What is to become of both authorities. Each includes the ones before."""
+    """The kind of renewal that is due for both CAs. Each value includes the lower ones."""
 
     NONE = 0
     EXTEND = 1  # New certificates for the same keys.
@@ -45,7 +45,7 @@ class Renewal(IntEnum):
 
 
 class RotationRecord(Record, frozen=True):
-    """The work that is left. The leader takes it from here, so any leader can go on with it."""
+    """The pending rotation work. It is replicated, so that any leader can continue it."""
 
     generation_due: bool = False
     renewal_due: Renewal = Renewal.NONE
@@ -58,21 +58,21 @@ def load_rotation(state: StateReader) -> RotationRecord:
 
 
 def change_rotation(state: StateWriter, **fields: Any) -> None:
-    """Does nothing in a region whose version has no rotation."""
+    """Updates fields of the rotation record. Does nothing if the region's version predates rotation."""
     if region_version(state) >= SINCE:
         store(state, Table.ROTATION, ONLY_ROW, replace(load_rotation(state), **fields))
 
 
 def load_generations(state: StateReader) -> list[GenerationRecord]:
-    """Those in use, ascending. The last is the active one."""
+    """Returns the generations in use, oldest first. The last is the active one."""
     return [decode_record(row, GenerationRecord) for _, row in state.scan(Table.GENERATIONS, limit=SCAN_ROWS)]
 
 
 def recipients(state: StateReader) -> list[MemberRecord]:
-    """The members that a new generation is wrapped to. Removed ones have no key for that."""
+    """Returns the members that a new generation is wrapped to: those with a hybrid key, which removed ones lack."""
     return [member for member in load_members(state) if member.hybrid_key]
 
 
 def voters_without_key(state: StateReader) -> list[NodeId]:
-    """A new generation waits for these: it must outlive every loss that the log outlives."""
+    """Returns the voters without a hybrid key. Rotation waits for them: the new key must be as durable as the log."""
     return [one.node for one in load_members(state) if one.role is MemberRole.VOTER and not one.hybrid_key]

@@ -1,4 +1,4 @@
-"""The commands that rotate domain keys and authorities. Operators say what is due, and the region does it."""
+"""The commands that rotate domain keys and CAs. An operator requests a rotation, and the leader carries it out."""
 
 from typing import ClassVar
 
@@ -18,14 +18,14 @@ class RenewAuthorities(Body, frozen=True, tag=181):
 
 
 class ActivateDomainKey(Body, frozen=True, tag=182):
-    """The region's own: from this entry on, everything is sealed under the new generation."""
+    """Internal: activates a new generation. From this entry on, all new secrets are sealed under it."""
 
     since: ClassVar[int] = SINCE
 
     generation: int
-    replaces: int  # The active one, as the proposer saw it.
-    wraps: tuple[tuple[NodeId, bytes], ...]  # To each member's hybrid key, in the order of node ids.
-    recovery_key: bytes  # The public key that the next is wrapped to. Both are empty in a region without one.
+    replaces: int  # The active generation, as the proposer saw it.
+    wraps: tuple[tuple[NodeId, bytes], ...]  # The new key, wrapped to each member's hybrid key, in order of node id.
+    recovery_key: bytes  # The public key that `recovery_wrap` is wrapped to. Both are empty if the region has none.
     recovery_wrap: bytes
 
     def __repr__(self) -> str:
@@ -33,18 +33,18 @@ class ActivateDomainKey(Body, frozen=True, tag=182):
 
 
 class ResealSecrets(Body, frozen=True, tag=183):
-    """The region's own: the secrets of the next few rows, under the active generation."""
+    """Internal: replaces the secrets of the next few rows with copies sealed under the active generation."""
 
     since: ClassVar[int] = SINCE
 
-    secrets: tuple[tuple[bytes, bytes], ...]  # The tag of the sealed secret in a row, and what takes its place.
+    secrets: tuple[tuple[bytes, bytes], ...]  # Pairs of an old sealed secret's tag and its replacement.
 
     def __repr__(self) -> str:
         return f"ResealSecrets({len(self.secrets)} secrets)"
 
 
 class RetireDomainKey(Body, frozen=True, tag=184):
-    """The region's own: nodes shall erase the oldest generation."""
+    """Internal: retires the oldest generation, which nodes then erase."""
 
     since: ClassVar[int] = SINCE
 
@@ -56,14 +56,14 @@ class NewAuthority(Part, frozen=True):
     replaces: bytes  # The certificate that the proposer saw.
     certificate: bytes
     private_key_sealed: bytes
-    link: bytes  # As in `FormerAuthority`. Empty if the key stays.
+    link: bytes  # See `FormerAuthority.link`. Empty if the key is unchanged.
 
     def __repr__(self) -> str:
         return f"NewAuthority({self.name})"
 
 
 class ActivateAuthorities(Body, frozen=True, tag=185):
-    """The region's own: nodes shall have their certificates from these."""
+    """Internal: installs renewed CAs, from which nodes then get new certificates."""
 
     since: ClassVar[int] = SINCE
 
@@ -71,7 +71,7 @@ class ActivateAuthorities(Body, frozen=True, tag=185):
 
 
 class NoteCertificates(Body, frozen=True, tag=186):
-    """The region's own: a member shows these certificates now, and has them in its sealed file."""
+    """Internal: reports the certificates that a member now presents, and has stored in its sealed file."""
 
     since: ClassVar[int] = SINCE
 

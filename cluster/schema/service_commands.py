@@ -8,7 +8,7 @@ from keycluster.cluster.types import AccountId, KeyId
 
 
 class RegisterService(Body, frozen=True, tag=150):
-    """An operator's."""
+    """An operator registers a service, together with the account that it owns."""
 
     since: ClassVar[int] = SINCE
     grows: ClassVar[bool] = True
@@ -18,13 +18,13 @@ class RegisterService(Body, frozen=True, tag=150):
 
 
 class CreateServiceLinkedRole(Body, frozen=True, tag=151):
-    """Lets a service in. The key is for the account's first time: one that is there already stays."""
+    """Grants a service access to an account. The key is used only if the account has no managed key for it yet."""
 
     since: ClassVar[int] = SINCE
     grows: ClassVar[bool] = True
     operation: ClassVar[str] = "iam:CreateServiceLinkedRole"
 
-    service: str  # Its principal.
+    service: str  # The service principal.
     description: str
     unique_id: str
     key_id: KeyId
@@ -32,7 +32,7 @@ class CreateServiceLinkedRole(Body, frozen=True, tag=151):
 
 
 class DeleteServiceLinkedRole(Body, frozen=True, tag=152):
-    """Throws a service out: all its sessions for the account end."""
+    """Revokes a service's access to an account, and all of its sessions there."""
 
     since: ClassVar[int] = SINCE
     operation: ClassVar[str] = "iam:DeleteServiceLinkedRole"

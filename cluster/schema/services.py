@@ -1,14 +1,15 @@
-"""Services: programs that use keys for accounts, as AWS's own services do. From version 2 on.
+"""Services: applications that use keys on behalf of accounts, as AWS's own services do. From version 2 on.
 
-An operator registers a service with an account of its own. An account lets it in by a *service-linked role*: nobody but
-the service can take that role, and a session of it is how the service acts for the account. With the role comes the
-account's *AWS managed key* for this service, `alias/aws/SERVICE`. By its policy it is used through the service alone.
+An operator registers a service with an account of its own. Another account grants it access by creating a
+*service-linked role*. Only the service can assume that role, and it acts for the account through the role's sessions.
+The role comes with the account's *AWS managed key* for this service, `alias/aws/SERVICE`, whose policy allows use only
+through the service.
 
-The id of an AWS managed key is a UUID of version 8, and all others are of version 4. So every record that names a key
-also says who manages it.
+The id of an AWS managed key is a version 8 UUID, and all other key ids are version 4. Every record that names a key
+therefore also shows who manages it.
 
-Source: IAM User Guide, "Service-linked roles"; AWS KMS developer guide, "AWS managed keys". The key's policy is that of
-AWS's own (recorded).
+Source: IAM User Guide, "Service-linked roles"; AWS KMS developer guide, "AWS managed keys". The key's policy follows
+one recorded from AWS.
 """
 
 import json
@@ -22,10 +23,10 @@ from keycluster.cluster.types import AccountId, ClusterTime
 
 SINCE: Final = 2
 NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9]{1,31}", re.ASCII)
-"""Without signs between letters: the names of the linked role and of the service's principal follow from it."""
+"""Service names have no punctuation, because the linked role's name and the service principal are derived from them."""
 SERVICES_MAX: Final = 1_000
 DOMAIN: Final = ".amazonaws.com"
-"""Ends the principals of services, as at AWS: its SDKs, tools and policies take no others."""
+"""The suffix of service principals. It is AWS's, because AWS's SDKs, tools and policies accept no other."""
 ROLE_PREFIX: Final = "AWSServiceRoleFor"
 ROTATION_DAYS: Final = 365
 MANAGED_VERSION: Final = 8
@@ -34,7 +35,7 @@ _VERSION_PLACE: Final = 14
 
 class ServiceRecord(Record, frozen=True):
     name: str
-    account: AccountId  # Its own: where its access keys are, and the keys that it doesn't hold for one account alone.
+    account: AccountId  # The service's own account, with its access keys and any keys that aren't tied to one tenant.
     registered: ClusterTime
 
     @property
@@ -43,18 +44,18 @@ class ServiceRecord(Record, frozen=True):
 
 
 class ServiceAccountRecord(Record, frozen=True):
-    """Which service an account is that of."""
+    """Maps a service's own account to the service."""
 
     name: str
 
 
 def principal_of(name: str) -> str:
-    """As policies name a service: `objects.amazonaws.com`."""
+    """Returns the service principal that policies use, such as `objects.amazonaws.com`."""
     return name + DOMAIN
 
 
 def name_in(principal: str) -> str:
-    """The name of the service with this principal. Empty if no service can have it."""
+    """Returns the service name in a service principal, or "" if the principal is malformed."""
     name = principal.removesuffix(DOMAIN)
     return name if name != principal and NAME_PATTERN.fullmatch(name) is not None else ""
 
@@ -64,7 +65,7 @@ def linked_path(name: str) -> str:
 
 
 def linked_role(name: str) -> str:
-    """The name of the role that the service has in each account that lets it in."""
+    """Returns the name of the service-linked role, which is the same in every account."""
     return ROLE_PREFIX + name.capitalize()
 
 
@@ -77,17 +78,20 @@ def managed_alias(name: str) -> str:
 
 
 def is_managed(key_id: str) -> bool:
-    """Whether a key with this id is an AWS managed one."""
+    """Whether this is the id of an AWS managed key."""
     return key_id[_VERSION_PLACE : _VERSION_PLACE + 1] == str(MANAGED_VERSION)
 
 
 def trust_policy(name: str) -> str:
-    """A linked role's."""
+    """Returns the trust policy of a service-linked role."""
     return _document({"Effect": "Allow", "Principal": {"Service": principal_of(name)}, "Action": "sts:AssumeRole"})
 
 
 def managed_key_policy(partition: str, region: str, account: AccountId, name: str) -> str:
-    """An AWS managed key's: everybody in the account may use it through the service, and its root may look at it."""
+    """Returns the policy of an AWS managed key.
+
+    Every principal in the account may use the key through the service, and the account's root may read its metadata.
+    """
     return _document(
         {
             "Sid": f"Allow use through {name} by everybody in the account who may use {name}",
@@ -123,6 +127,6 @@ def load_service(state: StateReader, name: str) -> ServiceRecord | None:
 
 
 def service_of(state: StateReader, account: AccountId) -> str:
-    """The principal of the service whose own account this is. Empty for all other accounts."""
+    """Returns the principal of the service that owns this account, or "" for any other account."""
     found = load(state, Table.SERVICE_ACCOUNTS, account.encode(), ServiceAccountRecord)
     return "" if found is None else principal_of(found.name)

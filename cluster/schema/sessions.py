@@ -14,11 +14,11 @@ from keycluster.cluster.types import AccountId, LogIndex
 SINCE: Final = 3
 
 ROLE_SESSIONS_MAX: Final = 25_000
-"""Half of an account's sessions."""
+"""The limit on sessions per role: half of the account's limit."""
 CALLER_SESSIONS_MAX: Final = 12_500
-"""A quarter of an account's sessions, in all its roles together. So one caller can't use up a role's either."""
+"""The limit per caller, across all roles of an account: a quarter of the account's limit, and half of a role's."""
 SOURCES_MAX: Final = 32
-"""Enough for a chain of 16 different roles, or for a session that renews itself every two minutes."""
+"""The limit on a session's sources: enough for a chain of 16 roles, or a session that renews every two minutes."""
 
 SOURCE_BYTES: Final = 16
 
@@ -55,12 +55,12 @@ def parse_source_session_row(row: bytes) -> tuple[LogIndex, str]:
 
 
 def account_session_row(account: AccountId, role_id: str = "", access_key_id: str = "") -> bytes:
-    """Without the later arguments, the prefix of an account's or a role's rows."""
+    """Returns a row key in ACCOUNT_SESSIONS or, without the later arguments, the prefix for an account or a role."""
     return f"{account}{role_id}{access_key_id}".encode()
 
 
 def session_count_row(account: AccountId, holder: str) -> bytes:
-    """`holder` is a role's unique id, or `SessionOrigin.holder`."""
+    """Returns a row key in SESSION_COUNTS. `holder` is a role's unique id, or `SessionOrigin.holder`."""
     return account.encode() + source_row(holder)
 
 
