@@ -64,7 +64,7 @@ class CommandMalformed(Exception):
 
 
 class Caller(Part, frozen=True):
-    """The identity that a command is executed for. The server checks it, and `apply` checks it again (security.md, 7)."""
+    """The identity that a command runs as. The server checks it, and `apply` checks it again (security.md, 7)."""
 
     account: AccountId
     principal: str  # An ARN, from the access key's record.
@@ -360,7 +360,7 @@ class RegisterHybridKey(Body, frozen=True, tag=73):
 
 
 class RecoverRegion(Body, frozen=True, tag=170):
-    """Internal: an operator has told this member to continue alone, because a majority of voters is permanently lost."""
+    """Internal: an operator has told this member to continue alone, because most voters are permanently lost."""
 
     since: ClassVar[int] = 2
 

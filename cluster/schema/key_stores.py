@@ -115,7 +115,7 @@ class KeyStoreRecord(Record, frozen=True):
 
     @property
     def shown_state(self) -> ConnectionState:
-        """The state that DescribeCustomKeyStores reports. An outage shows as FAILED until the nodes' retries succeed."""
+        """The state that DescribeCustomKeyStores reports. An outage shows as FAILED until a retry succeeds."""
         return self.state if self.shown_error is None else ConnectionState.FAILED
 
     @property

@@ -364,7 +364,7 @@ class MemberRecord(Record, frozen=True):
 
 
 class ForgottenRecord(Record, frozen=True):
-    """A member that was dropped when the region recovered from losing its majority. It may still be running, unaware."""
+    """A member dropped when the region recovered from losing its majority. It may still be running, unaware of that."""
 
     node: NodeId
     identity_key: bytes  # Copied from the member's row, where it is erased.

@@ -321,7 +321,7 @@ class _Replay:
         )
 
     def deactivate_access_key(self) -> Change | None:
-        """Deactivates an access key. A user's key is deleted even if it is inactive, because IAM could reactivate it."""
+        """Deactivates an access key. A user's key is deleted even if inactive, because IAM could reactivate it."""
         access_key = load_access_key(self.state, self.body.target)
         if access_key is None or not (access_key.active or access_key.identity):
             return None

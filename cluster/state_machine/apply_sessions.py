@@ -253,7 +253,7 @@ def _origin(transition: Transition, role: RoleRecord, shown: WebIdentity | None)
 
 
 def _check_quotas(state: StateReader, role: RoleRecord, origin: SessionOrigin | None) -> None:
-    """Raises ThrottlingException if a session quota is used up. SDKs retry that error, which helps as sessions expire."""
+    """Raises ThrottlingException if a session quota is used up. SDKs retry it, and sessions expire meanwhile."""
     if load_identity_counts(state, role.account).sessions >= SESSIONS_MAX:
         raise ThrottlingException(f"The account has {SESSIONS_MAX:,} sessions, as many as it may have at a time")
     if origin is None:

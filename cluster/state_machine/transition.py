@@ -69,7 +69,7 @@ PROPOSER_BEHIND: Final = "The node that was asked had not heard of the latest ch
 
 @dataclass(slots=True)
 class Transition:
-    """The context for applying one command. Handlers write rows through it, and raise KmsError to reject the command."""
+    """The context for applying one command. Handlers write rows through it, and raise KmsError to reject it."""
 
     state: StateWriter
     region: RegionRecord
@@ -95,7 +95,7 @@ class Transition:
 
     @property
     def version(self) -> int:
-        """The region's version, which determines the format of rows and errors even if this release knows a newer one."""
+        """The region's version. It determines the format of rows and errors, even if this release knows newer ones."""
         return self.region.version
 
     @property
@@ -122,7 +122,7 @@ class Transition:
         return context_of(lambda: sender, of_request=values_of_command(self.body), of_key=of_key)
 
     def authorise(self, key: KeyRecord | None) -> None:
-        """Raises AccessDeniedException unless the caller may perform the operation on `key`, or on `*` if it is None."""
+        """Raises AccessDeniedException unless the caller may perform the operation on `key` (on `*` if None)."""
         action = self._asked.action
         if key is None:
             self.authorise_on("*", action)
@@ -140,7 +140,7 @@ class Transition:
         self.clearances += 1
 
     def authorise_on(self, resource: str, action: str) -> None:
-        """Raises AccessDeniedException unless the caller may perform `action` on a user, role or alias of its account."""
+        """Raises AccessDeniedException unless the caller may perform `action` on its account's user, role or alias."""
         self.authorised.append(resource)
         authorise_on(self.subject, action, resource, self.context())
         self.clearances += 1
