@@ -1,1 +1,1 @@
-"""Authorisation: decided by the node that answers a request, and again by `apply`."""
+"""Authorisation of requests, first by the node that receives them and, for writes, again by `apply`."""

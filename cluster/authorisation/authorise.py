@@ -1,11 +1,11 @@
-"""Decides whether a caller may carry out an action. The server asks first, and `apply` asks again (security.md, 7).
+"""Decides whether a caller may perform an action. The request server checks first, and `apply` again (security.md, 7).
 
-Key policy, identity policies and grants decide (`cluster/policies/deciding.py`): `authorise_on_key` for a key,
-`authorise_on` for everything else. Both sides ask these two, so they decide alike. An account's root under the default
-key policy is asked for so often that `is_root_by_default` answers without them.
+The decision follows from the key policy, identity policies and grants (`cluster/policies/deciding.py`). Both sides call
+`authorise_on_key` for a key and `authorise_on` for any other resource, so they reach the same decision.
+`is_root_by_default` is a fast path for the most common case: an account's root under the default key policy.
 
-A region in version 1 needs no rules of its own. There every caller is its account's root and every key has the default
-policy, or one that says the same.
+A version 1 region needs no special rules, because every caller there is its account's root, and every key has the
+default policy or an equivalent one.
 
 Actions on the region itself need an operator's access key (`authorise_operator`).
 """
@@ -35,11 +35,11 @@ TAGGING_SINCE: Final = 3
 
 
 class HiddenKeyDenied(AccessDeniedException):
-    """The refusal that doesn't say whether there is such a key. Not even the time that it takes may say so."""
+    """A denial that doesn't reveal whether the key exists. Its latency must not reveal that either."""
 
 
 def is_root_by_default(caller: Caller, key: KeyRecord) -> bool:
-    """Whether the caller is the root of the key's account, and the key has the default policy, which allows it all."""
+    """Whether the caller is the root of the key's account and the key has the default policy, so all is allowed."""
     return key.policy is None and key.account == caller.account and caller.is_root
 
 
@@ -53,9 +53,9 @@ def judge_on_key(
     context: Context,
     grant: Callable[[], str],
 ) -> tuple[AccessRequest, Decision]:
-    """Whether policies or a grant allow `action` on `key`, whose policy is `policy`.
+    """Evaluates `action` on `key` against its key policy `policy`, the identity policies and grants.
 
-    `grant` finds a grant that allows it (`grants.py`).
+    `grant` looks up a grant that allows the action (`grants.py`).
     """
     question = AccessRequest(subject.principal, action, arn, key.account, context, subject.steps_max)
     return question, decide(question, resource_policy=policy, identity_policies=subject.policies, grant=grant)
@@ -71,9 +71,9 @@ def authorise_on_key(
     context: Context,
     grant: Callable[[], str],
 ) -> Decision:
-    """Returns the verdict of `judge_on_key` if it allows the action.
+    """Returns the decision of `judge_on_key` if it allows the action.
 
-    Raises AccessDeniedException if it doesn't: for another account's key `HiddenKeyDenied`.
+    Otherwise raises AccessDeniedException, or its subclass `HiddenKeyDenied` if the key belongs to another account.
     """
     question, verdict = judge_on_key(subject, action, key, arn=arn, policy=policy, context=context, grant=grant)
     if verdict.allowed:
@@ -84,31 +84,30 @@ def authorise_on_key(
 
 
 def judge_on(subject: Subject, action: str, resource: str, context: Context) -> tuple[AccessRequest, Decision]:
-    """Whether `action` is allowed on what the ARN `resource` names in the caller's own account. `*` stands for nothing
-    in particular."""
+    """Evaluates `action` on a resource without a policy in the caller's account. `resource` is an ARN or `*`."""
     question = AccessRequest(subject.principal, action, resource, subject.principal.account, context, subject.steps_max)
     return question, decide(question, resource_policy=None, identity_policies=subject.policies)
 
 
 def authorise_on(subject: Subject, action: str, resource: str, context: Context) -> None:
-    """Raises AccessDeniedException unless `judge_on` allows it."""
+    """Raises AccessDeniedException unless the caller may perform `action` on a resource that has no policy."""
     question, verdict = judge_on(subject, action, resource, context)
     if not verdict.allowed:
         raise AccessDeniedException(refusal(question, verdict))
 
 
 def further_actions(body: Body | None, version: int) -> tuple[str, ...]:
-    """The actions that a command on no key needs in identity policies, besides its own.
+    """Returns the additional actions that identity policies must allow for a command that targets no key.
 
-    Source: AWS KMS API Reference, "Required permissions". The other operations that name a second permission ask for
-    it on a second key or an alias.
+    Source: AWS KMS API Reference, "Required permissions". The other operations that need a second permission need it on
+    a second key or on an alias.
     """
     needs_tagging = isinstance(body, CreateKey) and body.tags and version >= TAGGING_SINCE
     return ("kms:TagResource",) if needs_tagging else ()
 
 
 def unseen(principal: str, action: str) -> HiddenKeyDenied:
-    """The refusal for another account's key, with AWS's text. It is the same whether the key exists or not."""
+    """Returns AWS's denial for another account's key. It is the same whether or not the key exists."""
     return HiddenKeyDenied(
         f"User: {principal} is not authorized to perform: {action} on this resource because the resource does "
         "not exist in this Region, no resource-based policies allow access, or a resource-based policy explicitly "
@@ -119,8 +118,8 @@ def unseen(principal: str, action: str) -> HiddenKeyDenied:
 def check_credential(state: StateReader, caller: Caller, now: ClusterTime) -> AccessKeyRecord:
     """Looks up the caller's access key again and returns its record.
 
-    Raises UnrecognizedClientException if it is gone or inactive, or has changed since the caller was authenticated, or
-    if its user or role is gone. Raises ExpiredTokenException after a session's end.
+    Raises UnrecognizedClientException if the key is deleted, inactive or revoked, if it has changed since the caller
+    was authenticated, or if its user or role is deleted. Raises ExpiredTokenException for an expired session.
     """
     access_key = load_access_key(state, caller.access_key_id)
     if (
@@ -138,16 +137,16 @@ def check_credential(state: StateReader, caller: Caller, now: ClusterTime) -> Ac
 
 
 def check_confirmed(region: RegionRecord, access_key: AccessKeyRecord | None) -> None:
-    """Raises UnrecognizedClientException while the caller has to wait for an operator to confirm the region's restore.
+    """Raises UnrecognizedClientException if the caller is blocked until an operator confirms the region's restore.
 
-    None: the caller has an identity token instead of an access key.
+    `access_key` is None if the caller presented an identity token.
     """
     if region.held_before if access_key is None else not is_confirmed(region, access_key):
         raise UnrecognizedClientException("The security token included in the request is invalid.")
 
 
 def check_end(access_key: AccessKeyRecord, now: ClusterTime) -> None:
-    """Raises ExpiredTokenException if the access key is that of a session whose time is over."""
+    """Raises ExpiredTokenException if the access key belongs to an expired session."""
     if access_key.expires and access_key.expires <= now:
         raise ExpiredTokenException("The security token included in the request is expired")
 

@@ -1,15 +1,15 @@
-"""Whether a grant allows a request: asked by the node that answers, and again by `apply`.
+"""Finds a grant that allows a request. Used by the node that receives the request, and again by `apply`.
 
     wanted = use("kms:Decrypt", encryption_context)
     grant = partial(allowing_grant, partial(grantee_in, state), key_id, principal, wanted)
     verdict = decide(question, resource_policy=key_policy, identity_policies=policies, grant=grant)
 
-A node asks `GrantCache` instead, which remembers.
+Request servers use the cache `GrantCache` instead of `grantee_in`.
 
-For CreateGrant `given_by` takes the place of `use`: whoever may create grants by a grant alone may give on only what
-that grant allows, under a constraint that is at least as strict.
+For CreateGrant, `given_by` replaces `use`: a principal whose permission to create grants comes only from a grant may
+delegate only that grant's operations, under a constraint that is at least as strict.
 
-A request looks at one row for each name that its principal goes by, and at no other grantee's (`schema/grants.py`).
+A request reads one row for each of its principal's identities, and no other grantee's rows (`schema/grants.py`).
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -43,22 +43,24 @@ _ACTIONS: Final = {f"kms:{name}": 1 << place for place, name in enumerate(OPERAT
 
 
 class GrantQuery:
-    """What a grant would have to allow."""
+    """The operations and encryption context that a grant would have to allow for a request."""
 
     __slots__ = ("_by_name", "context", "exact", "operations")
 
     def __init__(self, operations: int, context: Iterable[tuple[str, str]] | None, *, exact: bool) -> None:
-        """`context`: pairs of the encryption context; None if constraints on it don't matter. `exact` is false if there
-        may come others."""
+        """`context` has the pairs of the encryption context, or is None if context constraints don't apply.
+
+        `exact` is false if further pairs are possible, as for a new grant with a subset constraint.
+        """
         self.operations = operations
         self.exact = exact
         self.context = context
         self._by_name: dict[str, list[str]] | None = None  # Few grants have a constraint, so it is built on demand.
 
     def values_for(self, form: GrantForm) -> tuple[str, ...] | None:
-        """The values that a grant of this form needs in its constraint. None if none can be right.
+        """Returns the constraint values that a matching grant of this form would have, or None if none can match.
 
-        Two names that differ in case alone are two pairs. A constraint on one of them doesn't fit both.
+        Two names that differ only in case are separate pairs. A constraint on one of them doesn't match both.
         """
         if self._by_name is None:
             self._by_name = {}
@@ -77,42 +79,43 @@ class GrantQuery:
 
 
 def use(action: str, encryption_context: Mapping[str, str] | None = None) -> GrantQuery:
-    """What a request needs that uses or describes a key: `kms:Encrypt`.
+    """Returns the grant requirements of a request that uses or describes a key, such as `kms:Encrypt`.
 
-    No grant allows an action like `kms:DisableKey`, nor `kms:CreateGrant` by this: see `give`.
+    For actions that no grant allows, such as `kms:DisableKey`, nothing matches. For `kms:CreateGrant`, use `give`.
     """
     operation = _ACTIONS.get(action, 0)
     return GrantQuery(operation, (encryption_context or {}).items() if operation & IN_CONTEXT else None, exact=True)
 
 
 def give(operations: int, context: Iterable[tuple[str, str]], *, exact: bool) -> GrantQuery:
-    """What a CreateGrant needs: the right to do so, and all that the new grant allows. The other arguments are the new
-    grant's constraint (`GrantConstraints`)."""
+    """Returns the grant requirements of a CreateGrant: that operation, and all operations of the new grant.
+
+    `context` and `exact` are the new grant's constraint (`GrantConstraints`).
+    """
     return GrantQuery(operations | CREATE_GRANT, context, exact=exact)
 
 
 def given_by(body: CreateGrant) -> GrantQuery:
-    """The same for a command whose members were checked (`check_new_grant`)."""
+    """Returns the grant requirements of a CreateGrant command that has passed `check_new_grant`."""
     context = body.encryption_context_equals or body.encryption_context_subset or ()
     return give(operation_set(body.operations), context, exact=body.encryption_context_equals is not None)
 
 
 class Grantee:
-    """The grants that one principal has on one key. Good as long as the grantee's row is the same: each of its grants
-    is counted there."""
+    """The grants that one principal has on one key. Valid until the grantee's row, which counts them, changes."""
 
     __slots__ = ("_forms", "_row", "_state", "has_constraints")
 
     def __init__(self, state: StateReader, row: bytes, record: GranteeRecord) -> None:
         self._state = state
         self._row = row
-        # Those without a constraint first: they cost least.
+        # Forms without a constraint come first, because they are the cheapest to check.
         self._forms = sorted(((_is_limited(form), form, form.digest) for form in record.forms), key=itemgetter(0))
         self.has_constraints = any(map(_is_limited, record.forms))
-        """Whether it can matter which encryption context a request has."""
+        """Whether the result can depend on a request's encryption context."""
 
     def find(self, wanted: GrantQuery) -> str:
-        """The id of a grant that allows this, or an empty text."""
+        """Returns the id of a grant that allows `wanted`, or "" if there is none."""
         for is_limited, form, digest in self._forms:
             if not wanted.operations or wanted.operations & ~form.operations:
                 continue
@@ -134,7 +137,7 @@ def _is_limited(form: GrantForm) -> bool:
 
 
 Grantees = Callable[[KeyId, str], Grantee | None]
-"""Finds the grants on a key by `GrantPrincipal.identity`, for example `grantee_in` with a state."""
+"""Looks up a principal's grants on a key by `GrantPrincipal.identity`; for example `grantee_in` bound to a state."""
 
 
 def grantee_in(state: StateReader, key_id: KeyId, identity: str) -> Grantee | None:
@@ -143,15 +146,15 @@ def grantee_in(state: StateReader, key_id: KeyId, identity: str) -> Grantee | No
 
 
 def grantee_names(principal: Principal) -> tuple[str, ...]:
-    """Under which names a grant may be the principal's (`GrantPrincipal.identity`)."""
+    """Returns the values of `GrantPrincipal.identity` under which grants can apply to the principal."""
     names = principal.itself[1:]
     return (*names, service_identity(principal.account, principal.service)) if principal.service else names
 
 
 def allowing_grant(grantees: Grantees, key_id: KeyId, principal: Principal, wanted: GrantQuery) -> str:
-    """The id of a grant by which the principal may do this with the key. Empty if there is none.
+    """Returns the id of a grant that allows the principal `wanted` on the key, or "" if there is none.
 
-    A role's grants are good for all its sessions. An account's are for its root.
+    A role's grants apply to all its sessions. An account's grants apply to its root.
     """
     for identity in grantee_names(principal):
         grantee = grantees(key_id, identity)
@@ -161,7 +164,7 @@ def allowing_grant(grantees: Grantees, key_id: KeyId, principal: Principal, want
 
 
 def principal_named(state: StateReader, arn: str, partition: str) -> GrantPrincipal:
-    """Whom the ARN names now: an account, a user, a role, or a role's session. Raises InvalidArnException."""
+    """Resolves an ARN to an existing account, user, role or role session. Raises InvalidArnException."""
     try:
         named = read_named({"AWS": (arn,)}, trust=False)
     except InvalidPrincipal:

@@ -1,13 +1,13 @@
-"""Key policies: the default one, those that are stored, and which ones a region in version 1 takes.
+"""Key policies: the default policy, loading a key's policy, and the restrictions of version 1 regions.
 
-From version 2 on a key takes every policy that the evaluator reads (`cluster/policies/`). Version 1 evaluates none, and
-a policy that is stored but not enforced would be a false promise. So there `check_policy` refuses all but the default
-policy and equivalent documents. A document is equivalent if it allows the account's root, and nobody else, all of KMS
-on the key it is attached to. `Id` and `Sid` may have any text. Where IAM's grammar allows a value or a list of one
-value, both forms are accepted.
+From version 2 on, a key accepts any policy that the evaluator can read (`cluster/policies/`). Version 1 evaluates no
+policies, and storing one without enforcing it would mislead its author. In version 1, `check_policy` therefore rejects
+all but the default policy and equivalent documents. A document is equivalent if it allows the account's root, and
+nobody else, all KMS actions on the key it is attached to. `Id` and `Sid` may be any string. Where IAM's grammar allows
+a value or a list of one value, both forms are accepted.
 
-`apply` must judge a document alike at every node. So its nesting is limited before `json` parses it, and the result
-never depends on how much stack is left.
+`apply` must reach the same result for a document at every node. Its nesting is therefore limited before `json` parses
+it, so that the result never depends on how much stack is left.
 
 Source: AWS KMS developer guide, "Default key policy"; IAM User Guide, "Grammar of the IAM JSON policy language".
 """
@@ -26,7 +26,7 @@ POLICY_NAME = "default"  # The only name a key policy can have.
 DEPTH_MAX = 16  # IAM's grammar needs seven levels.
 VERSIONS = ("2012-10-17", "2008-10-17")
 POLICIES_SINCE: Final = 2
-"""The region's version in which policies count."""
+"""The region version from which key policies are enforced."""
 
 
 def default_policy(account: AccountId, partition: str) -> str:
@@ -49,9 +49,9 @@ def default_policy(account: AccountId, partition: str) -> str:
 
 
 def policy_of(key: KeyRecord, partition: str) -> Policy:
-    """The key's policy, compiled.
+    """Returns the key's compiled policy.
 
-    What version 1 has stored says the same as the default policy, also where its reader was less strict than today's.
+    A policy stored by version 1 is equivalent to the default policy, even if the current, stricter parser rejects it.
     """
     if key.policy is not None:
         try:
@@ -113,7 +113,7 @@ def _depth(text: str) -> int:
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Refuses two members with one name: some readers would take the first of them, others the last."""
+    """Rejects duplicate names in a JSON object: some parsers would use the first value, others the last."""
     members = dict(pairs)
     if len(members) != len(pairs):
         raise ValueError
@@ -121,7 +121,7 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _no_constant(_: str) -> Any:
-    """Refuses NaN and Infinity, which Python's `json` accepts though JSON has neither."""
+    """Rejects NaN and Infinity, which Python's `json` accepts although JSON has neither."""
     raise ValueError
 
 

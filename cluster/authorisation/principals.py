@@ -1,6 +1,6 @@
-"""Who a caller is to policies: its principal and its own policies.
+"""Resolves a caller to the principal and identity policies that policy evaluation needs.
 
-Everything here follows from applied rows, so all members come to the same.
+Everything here is derived from applied rows, so all nodes get the same result.
 """
 
 from collections.abc import Mapping
@@ -33,19 +33,19 @@ _session: Final = lru_cache(maxsize=PRINCIPALS_MAX)(session)
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """Who asks, as policies see it."""
+    """A caller's principal, together with its identity policies."""
 
     principal: Principal
     policies: tuple[Policy, ...] = ()
-    """Those that are written into the user, or into the session's role."""
+    """The inline policies of the user, or of the session's role."""
     steps_max: int = DECISION_STEPS_MAX
-    """The budget of each decision."""
+    """The step budget of each decision."""
 
 
 def subject_of(
     state: StateReader, partition: str, access_key: AccessKeyRecord, steps_max: int = DECISION_STEPS_MAX
 ) -> Subject | None:
-    """Whoever the access key acts for. None if its user or role is gone."""
+    """Returns the subject that the access key acts for, or None if its user or role is deleted."""
     if not access_key.identity:
         return Subject(root(access_key.account, partition), (), steps_max)
     owner = owner_of(state, access_key)
@@ -55,14 +55,14 @@ def subject_of(
 
 
 def principal_for(owner: UserRecord | RoleRecord, partition: str, arn: str) -> Principal:
-    """The user, or the session of the role that has this ARN."""
+    """Returns the principal of a user or, for a role, of its session with the ARN `arn`."""
     if isinstance(owner, UserRecord):
         return _user(user_arn(partition, owner), owner.unique_id)
     return _session(role_arn(partition, owner), owner.unique_id, arn.rpartition("/")[2])
 
 
 def principal_of(state: StateReader, partition: str, access_key: AccessKeyRecord) -> Principal | None:
-    """The principal that the access key acts for. None if its user or role is gone."""
+    """Returns the principal that the access key acts for, or None if its user or role is deleted."""
     if not access_key.identity:
         return root(access_key.account, partition)
     owner = owner_of(state, access_key)
@@ -70,7 +70,7 @@ def principal_of(state: StateReader, partition: str, access_key: AccessKeyRecord
 
 
 def policies_of(owner: UserRecord | RoleRecord | None) -> tuple[Policy, ...]:
-    """The policies that are written into a user or role, compiled."""
+    """Returns the compiled inline policies of a user or role."""
     return () if owner is None else identity_policies(owner.policies)
 
 
@@ -81,14 +81,14 @@ def request_context(
     access_key: AccessKeyRecord | None,
     also: Mapping[str, tuple[str, ...]],
 ) -> Context:
-    """What conditions may ask of a request for a role. `also` has the condition keys of the operation itself."""
+    """Returns the condition values of a request to assume a role. `also` has the operation's own condition keys."""
     of_request = {(name, ""): values for name, values in also.items()}
     sender = Sender(region.region, now, caller, session_begin(access_key))
     return context_of(lambda: sender, of_request=of_request)
 
 
 def token_context(shown: WebIdentity, otherwise: Context) -> Context:
-    """The same with what an identity token claims."""
+    """Extends the context `otherwise` with the claims of an identity token."""
     issuer = fold(issuer_name(shown.issuer))
 
     def context(key: str, part: str) -> tuple[str, ...]:

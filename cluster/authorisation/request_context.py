@@ -1,6 +1,6 @@
-"""What conditions may ask of a request: what it says, which key it is about, who sent it, and when.
+"""Computes the values of condition keys for a request: from its parameters, its key, its sender and the time.
 
-Everything here follows from applied rows and from the request or command, so all members come to the same.
+Everything here is derived from applied rows and from the request or command, so all nodes get the same result.
 
 Source: AWS KMS developer guide, "AWS KMS condition keys"; IAM User Guide, "AWS global condition context keys".
 """
@@ -22,27 +22,30 @@ from keycluster.cluster.schema.records import AccessKeyRecord, KeyRecord
 from keycluster.cluster.types import SECOND, ClusterTime
 
 Values = Mapping[tuple[str, str], tuple[str, ...]]
-"""By a condition key's name and the part of it that a policy's author chose, folded: `("aws:RequestTag", "team")`."""
+"""Condition values, keyed by the condition key's name and its case-folded suffix: `("aws:RequestTag", "team")`."""
 
 NO_VALUES: Final[Values] = {}
 
 _PREFIXES: Final = {"kms:ReEncryptFrom": "source_", "kms:ReEncryptTo": "destination_"}
-"""ReEncrypt's request is about two keys. Its members for each begin alike."""
+"""The prefix of the ReEncrypt request fields that belong to each of its two keys."""
 _MISSING: Final = object()
 
 
 class Sender(NamedTuple):
-    """Who sent a request, and when."""
+    """The sender of a request, and the region and time at which it was received."""
 
     region: str
     now: ClusterTime
     caller: Caller
     session_begin: ClusterTime | None
-    """None for credentials that last."""
+    """The time when the session started, or None for long-term credentials."""
 
 
 def context_of(sender: Callable[[], Sender], *, of_request: Values = NO_VALUES, of_key: Values = NO_VALUES) -> Context:
-    """One request, as a question's context. This is on the hot path, and few policies ask for the sender."""
+    """Combines a request's condition values into a `Context`.
+
+    `sender` is called lazily, because this is on the hot path and few policies need it.
+    """
     find_of_request, find_of_key = of_request.get, of_key.get
 
     def context(name: str, part: str) -> tuple[str, ...]:
@@ -58,7 +61,7 @@ def context_of(sender: Callable[[], Sender], *, of_request: Values = NO_VALUES, 
     return context
 
 
-@lru_cache(maxsize=4)  # Every condition on a time asks again.
+@lru_cache(maxsize=4)  # Called again for every condition on a time.
 def _iso(time: ClusterTime) -> str:
     return datetime.fromtimestamp(time // SECOND, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
@@ -96,21 +99,23 @@ _MEMBERS: Final = {
 }
 FACTS_OF_REQUEST: Final = {**_MEMBERS, "kms:EncryptionAlgorithm": "encryption_algorithm", "kms:RequestAlias": "key_id"}
 FACTS_OF_TIME: Final = frozenset({"aws:CurrentTime", "aws:EpochTime"})
-"""Condition keys whose values follow from one member of the caller or of a request to use or describe a key, and those
-that change with each second. All others follow from the key or the region, but for the encryption context's and
-`SAME_KEY`."""
+"""The condition keys that change every second.
+
+Those in `FACTS_OF_CALLER` and `FACTS_OF_REQUEST` each derive from one field of the caller, or of a request to use or
+describe a key. All others derive from the key or the region, except `SAME_KEY` and those of the encryption context.
+"""
 
 SAME_KEY: Final = "kms:ReEncryptOnSameKey"
-"""Its value follows from the state: an alias may name another key by now."""
+"""This condition key depends on the state, because an alias can be moved to another key."""
 
 
 def session_begin(access_key: AccessKeyRecord | None) -> ClusterTime | None:
-    """None for credentials that last."""
+    """Returns the time when a session started, or None for long-term credentials."""
     return access_key.created if access_key is not None and access_key.expires else None
 
 
 def values_of_key(key: KeyRecord) -> Values:
-    """What conditions may ask of a key."""
+    """Returns the condition values that derive from a key: its type, tags and aliases."""
     return {
         **_kind(key.spec, key.usage, key.origin),
         **_named("aws:ResourceTag", key.tags),
@@ -125,12 +130,12 @@ def encryption_context_of(action: str, request: Any) -> Mapping[str, str] | None
 
 
 def member_for(action: str, name: str) -> str:
-    """What the request's member is called that is about the key of this action."""
+    """Returns the name of a request field for this action. ReEncrypt's have `source_` or `destination_` prefixes."""
     return _PREFIXES[action] + name if action in _PREFIXES else name
 
 
 def values_of_request(action: str, request: Any) -> dict[tuple[str, str], tuple[str, ...]]:
-    """What a request to use or describe a key says. `request` is one of KMS's wire types, or None."""
+    """Returns the condition values of a request to use or describe a key. `request` is a KMS wire type, or None."""
     prefix = _PREFIXES.get(action, "")
     reference = getattr(request, prefix + "key_id", None)
     encryption_context: Any = getattr(request, prefix + "encryption_context", _MISSING)
@@ -138,7 +143,7 @@ def values_of_request(action: str, request: Any) -> dict[tuple[str, str], tuple[
     if reference and ALIAS_PREFIX in reference:
         values["kms:RequestAlias", ""] = (reference[reference.index(ALIAS_PREFIX) :],)
     if action in ("kms:Sign", "kms:Verify"):
-        values["kms:MessageType", ""] = (RAW,)  # A Deny of the default must hold for whoever leaves the member out.
+        values["kms:MessageType", ""] = (RAW,)  # A Deny of the default must also apply if the field is omitted.
     for condition, member in _MEMBERS.items():
         if said := getattr(request, member, None):
             values[condition, ""] = (said,)
@@ -151,14 +156,14 @@ def values_of_request(action: str, request: Any) -> dict[tuple[str, str], tuple[
         values["kms:EncryptionContextKeys", ""] = tuple(encryption_context)
         for name, value in encryption_context.items():
             at = ("kms:EncryptionContext", fold(name))
-            if at in values:  # One name in several spellings.
+            if at in values:  # Two names differ only in case.
                 return values | _named("kms:EncryptionContext", encryption_context.items())
             values[at] = (value,)
     return values
 
 
 def values_of_command(body: Body | None) -> Values:
-    """What a command says."""
+    """Returns the condition values that derive from a command's parameters."""
     values: Values = NO_VALUES
     match body:
         case commands.CreateKey():
@@ -203,7 +208,7 @@ def _values_of_grant(body: CreateGrant) -> Values:
 
 
 def values_of_constraint(equals: Pairs | None, subset: Pairs | None) -> Values:
-    """To policies, a grant's constraint is the encryption context of the requests that make and retire the grant."""
+    """Returns a grant constraint's condition values: it is the encryption context of CreateGrant and RetireGrant."""
     kinds = {"EncryptionContextEquals": equals, "EncryptionContextSubset": subset}
     pairs = equals or subset or ()
     return {
@@ -214,7 +219,7 @@ def values_of_constraint(equals: Pairs | None, subset: Pairs | None) -> Values:
 
 
 def _kind(spec: str, usage: str, origin: str) -> Values:
-    """KMS has two names for some of these. There are no multi-Region keys."""
+    """Returns the condition values of a key's type. Spec and usage each have two names. No key is multi-Region."""
     return {
         ("kms:KeySpec", ""): (spec,),
         ("kms:CustomerMasterKeySpec", ""): (spec,),
@@ -234,7 +239,7 @@ def _bypass(bypasses: bool) -> Values:
 
 
 def _named(key: str, pairs: Iterable[tuple[str, str]]) -> dict[tuple[str, str], tuple[str, ...]]:
-    """Values by their names, in which conditions ignore case: so one may have several."""
+    """Groups values by case-folded name. Conditions ignore the case of names, so one name may have several values."""
     found: dict[tuple[str, str], list[str]] = {}
     for name, value in pairs:
         found.setdefault((key, fold(name)), []).append(value)

@@ -1,12 +1,11 @@
-"""Finds the key that a key id, key ARN, alias name or alias ARN names.
+"""Finds the key that a key id, key ARN, alias name or alias ARN refers to.
 
-A bare key id or alias name is looked up in the caller's own account, so a key of another account is as unknown as one
-that doesn't exist. An ARN may name another account. Its keys are found only if their policies may allow the caller's
-account something: if not, the answer and the work are the same whether there is such a key or not (security.md, 10).
+A bare key id or alias name is looked up in the caller's own account, so another account's key is indistinguishable from
+a missing one. An ARN may name another account. That account's key is found only if its policy or a grant may give the
+caller access. Otherwise the response and the work done are the same whether or not the key exists (security.md, 10).
 
-Each account's keys are listed in small index rows, and so are those that others share with it (`sharing.py`). They are
-read first, so the row of a key that the caller's account has nothing to do with is never read. Texts and codes are
-AWS's.
+Small index rows list each account's keys, and the keys that others share with it (`sharing.py`). They are read first,
+so the row of a key that is unrelated to the caller's account is never read. Error messages and codes are AWS's.
 """
 
 import re
@@ -104,12 +103,12 @@ def resolve(
     aliases: bool,
     own_key: Callable[[KeyId], KeyRecord | None] | None = None,
 ) -> KeyRecord:
-    """Finds the key that `text` names. Whether `caller` may carry out `action` on it is still to be decided.
+    """Returns the key that `text` refers to. It doesn't check that `caller` may perform `action` on it.
 
-    `own_key` gets a key of the caller's account by way of a cache, so that its row isn't read twice.
+    `own_key` loads a key of the caller's account through a cache, so that its row isn't read twice.
 
-    Raises NotFoundException or InvalidArnException. For another account's key that isn't there, or that nobody can have
-    allowed the caller, raises `HiddenKeyDenied`.
+    Raises NotFoundException or InvalidArnException. Raises `HiddenKeyDenied` for another account's key that doesn't exist or
+    isn't shared with the caller.
     """
     reference = parse_reference(text, caller, region, aliases=aliases)
     if reference.account != caller.account:
@@ -140,9 +139,9 @@ def _shared_key(state: StateReader, reference: Reference, caller: Caller, action
 
 
 def _foreign_alias(state: StateReader, reference: Reference) -> KeyId:
-    """The id of the key that another account's alias names, or `NO_KEY`.
+    """Returns the id of the key that another account's alias refers to, or `NO_KEY`.
 
-    One row that is there and one that isn't are read and decoded in either case, since the two take different times.
+    To keep the time constant, both cases read one row that exists and one that doesn't.
     """
     alias = load(state, Table.ALIASES, alias_row(reference.account, reference.name), AliasRecord)
     if alias is None:

@@ -13,15 +13,15 @@ _RESOURCE: Final = re.compile(rf"arn:[a-z-]{{1,32}}:(?:{_KEY}|{_ROLE})", re.ASCI
 
 
 def is_resource(text: str) -> bool:
-    """Whether the text is the well-formed ARN of a key or role."""
+    """Whether the string is a well-formed ARN of a key or role."""
     return _RESOURCE.fullmatch(text) is not None
 
 
 def is_role(text: str) -> bool:
-    """Whether the text is the well-formed ARN of a role."""
+    """Whether the string is a well-formed ARN of a role."""
     return ":iam:" in text and is_resource(text) and text.split(":", 3)[2] == "iam"
 
 
 def owner_of(arn: str) -> str:
-    """The account in an ARN. Empty if the text has none."""
+    """Returns the account id in an ARN, or "" if the string has none."""
     return "".join(arn.split(":", 5)[4:5])

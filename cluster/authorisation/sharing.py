@@ -1,11 +1,11 @@
-"""Which accounts may know that there is a key.
+"""Determines which accounts may learn that a key exists.
 
-A key policy can allow another account. Whoever asks for a key that nobody shares with them must not learn whether there
-is such a key, not even by the time that it takes (security.md, 10). So small index rows say which accounts a key's
-policy may allow something (`Table.SHARED_KEYS`), and no other account's request reads the key's own row, whatever its
-size and whether or not it is cached. The same rows are looked for whether there is such a key or not.
+A key policy can give another account access. A caller with whom a key isn't shared must not learn whether it exists,
+even from the response time (security.md, 10). Small index rows therefore list the accounts that a key's policy may give
+access (`Table.SHARED_KEYS`). A request from any other account never reads the key's own row, so its size and whether it
+is cached don't matter. The same index rows are looked up whether or not the key exists.
 
-The index says who may have rights, not who has them: that is up to the policy.
+The index lists the accounts that might have permissions. Only the policy decides whether they do.
 """
 
 from typing import Final
@@ -19,12 +19,12 @@ from keycluster.cluster.types import AccountId, KeyId
 
 EVERYBODY: Final = "*"
 ACCOUNTS_MAX: Final = 64
-"""Accounts that get rows of their own. A policy with more of them is treated as one for everybody: it has room for
-2,000, and no single entry of the log may be slow to apply."""
+"""The most accounts that get index rows of their own. A policy that names more is indexed as shared with everybody,
+because it could name 2,000, and no log entry may be slow to apply."""
 
 
 def accounts_allowed(document: Document, owner: AccountId) -> tuple[str, ...]:
-    """What `KeyRecord.shared_with` is for a key of `owner` with this policy."""
+    """Returns the value of `KeyRecord.shared_with` for a key of `owner` with this policy."""
     accounts: set[str] = set()
     for statement in document.statements:
         if statement.is_deny:
@@ -40,18 +40,17 @@ def accounts_allowed(document: Document, owner: AccountId) -> tuple[str, ...]:
 
 
 def names_account(key: KeyRecord, account: AccountId) -> bool:
-    """Whether the account has the key, or its policy may allow the account something."""
+    """Whether the account owns the key, or the key's policy may give it access."""
     return account == key.account or account in key.shared_with or EVERYBODY in key.shared_with
 
 
 def owns_key(state: StateReader, account: AccountId, key_id: KeyId) -> bool:
-    """Whether the account has this key. Reads one index row, so the work is the same for a key that doesn't exist and
-    for one of another account."""
+    """Whether the account owns this key. Reads one index row, so missing and foreign keys take the same work."""
     return state.get(Table.ACCOUNT_KEYS, account_key_row(account, key_id)) is not None
 
 
 def is_shared(state: StateReader, caller: Caller, key_id: KeyId) -> bool:
-    """Whether another account's key may be allowed to the caller, by its policy or a grant. Always looks everywhere."""
+    """Whether a key's policy or a grant may give a caller from another account access. Always reads the same rows."""
     for_account = state.get(Table.SHARED_KEYS, shared_key_row(caller.account, key_id))
     for_everybody = state.get(Table.SHARED_KEYS, shared_key_row(EVERYBODY, key_id))
     grants = [state.get(Table.GRANTEES, grantee_row(key_id, name)) for name in _grantee_names(caller)]
@@ -59,7 +58,7 @@ def is_shared(state: StateReader, caller: Caller, key_id: KeyId) -> bool:
 
 
 def _grantee_names(caller: Caller) -> tuple[str, ...]:
-    """Under which names a grant may be the caller's (`GrantPrincipal.identity`). A session has its role's too."""
+    """Returns the values of `GrantPrincipal.identity` that can refer to the caller, including a session's role."""
     if not caller.identity:
         return (caller.account,)
     if caller.identity.startswith(IdentityKind.ROLE.value):

@@ -1,7 +1,7 @@
-"""What an asker says of a request that nobody has sent: values of condition keys.
+"""Validates the condition values that a caller supplies for a simulated request.
 
-A key is refused that no such request could have, or whose values follow from something else. Otherwise the answer would
-be about a request that can't be.
+A condition key is rejected if a real request of that kind couldn't have it, or if its value is derived from something
+else. Otherwise the simulation would describe an impossible request.
 """
 
 from collections.abc import Callable, Iterable
@@ -37,19 +37,19 @@ _READERS: Final[dict[ValueType, Callable[[str], Any]]] = {
     ValueType.SECONDS: parse_date,
     ValueType.ADDRESS: ip_address,
 }
-"""Each raises ValueError for what is no value of the type."""
+"""Parsers by value type. Each raises ValueError for an invalid value."""
 
 
 @dataclass(frozen=True, slots=True)
 class Conditions:
-    """Values by condition keys. Make one with `read`."""
+    """The condition values supplied for a simulation. Create an instance with `read`."""
 
     given: Values
     keys: tuple[ConditionKey, ...]
 
     @classmethod
     def read(cls, said: Iterable[tuple[str, tuple[str, ...]]]) -> "Conditions":
-        """Takes names as policies write them. Raises ValidationException."""
+        """Parses condition keys, spelled as in policies, and their values. Raises ValidationException."""
         given: dict[tuple[str, str], tuple[str, ...]] = {}
         keys = []
         for name, values in said:
@@ -66,7 +66,7 @@ class Conditions:
 
     @property
     def time(self) -> ClusterTime | None:
-        """When the request is sent, if that is said."""
+        """The simulated time of the request, or None if none was supplied."""
         moment = next((self.given[at][0] for at in _TIMES if at in self.given), None)
         return None if moment is None else ClusterTime(parse_date(moment) * SECOND)
 
@@ -74,7 +74,10 @@ class Conditions:
         return next(iter(self.given.get((name, ""), ())), None)
 
     def values_for(self, action: str, of_key: Values) -> Values:
-        """Raises ValidationException for what no request for `action` has, on a key with the values `of_key`."""
+        """Returns the supplied values, except times, for `action` on a key with the condition values `of_key`.
+
+        Raises ValidationException for a condition key that derives from the key, or that `action` never has.
+        """
         names_of_key = {name for name, _ in of_key} | (_OF_KEYS if of_key else frozenset())
         for key in self.keys:
             if key.name in names_of_key:

@@ -1,10 +1,10 @@
-"""A request that nobody has sent: whether somebody may do something, and why.
+"""Simulates a request, to report whether a principal may perform an action, and why.
 
-The functions that decide about real requests decide here too. What policies may ask of the request follows from who
-sends it, from its action and its resource. The asker may say more (`SimulatedAction`). All else is as in the plainest
-request of its kind, sent now, from the asker's own address and connection.
+The decision is made by the same functions as for real requests. Condition values are derived from the principal, the
+action and the resource, and the caller may supply more (`SimulatedAction`). Everything else is as in the simplest request of its
+kind, sent now, from the caller's own address and connection.
 
-Whether the asker may know the answer is the caller's to check (`node/operations/handlers/simulated_access.py`).
+This module doesn't check that the caller may see the result: `node/operations/simulated_access.py` does.
 """
 
 from collections.abc import Mapping
@@ -57,7 +57,7 @@ from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import NoSuchEntityException, ValidationException
 
 SESSION: Final = "simulated"
-"""The name of a role's session, if the asker names only the role."""
+"""The session name that is used if the caller names only a role."""
 
 _ACTIONS: Final[dict[str, Operation]] = {
     action: operation
@@ -68,26 +68,26 @@ _ACTIONS: Final[dict[str, Operation]] = {
 _ASSUME_ROLE: Final = "sts:AssumeRole"
 _ASSUME_AS_BEARER: Final = "sts:AssumeRoleWithWebIdentity"
 _NO_KEY_POLICY: Final = frozenset({"kms:ListAliases"})
-"""Actions of which only identity policies have a say, though a request may name a key."""
+"""Actions that only identity policies decide, although their requests may name a key."""
 _LISTS: Final = {"iam:ListUsers": "user/", "iam:ListRoles": "role/"}
-"""What the ARN that these are about ends with."""
+"""The end of the resource ARN on which each list action is authorised."""
 _PLAIN: Final[dict[str, Body]] = {
     "kms:CreateKey": commands.CreateKey(NO_KEY, NewBackingKey(b"", b""), "", None, ()),
     "kms:PutKeyPolicy": commands.PutKeyPolicy("", ""),
     "kms:ScheduleKeyDeletion": commands.ScheduleKeyDeletion("", 30),
     "kms:EnableKeyRotation": commands.EnableKeyRotation("", 365),
 }
-"""The plainest commands of those about which conditions may ask something."""
+"""The simplest command for each action that has condition keys of its own."""
 
 
 @dataclass(frozen=True, slots=True)
 class SimulatedCaller:
-    """Somebody who might send a request."""
+    """The principal whose request is simulated."""
 
     caller: Caller
     subject: Subject
     token: WebIdentity | None = None
-    """What an identity token says, if the request has one instead of a signature."""
+    """The identity token's claims, if the request has a token instead of a signature."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,18 +100,18 @@ class SimulatedAction:
 
 @dataclass(frozen=True, slots=True)
 class SimulationResult:
-    """What came of it."""
+    """The result of a simulation."""
 
     question: AccessRequest
     verdict: Decision
     policies: tuple[Policy, ...]
-    """All that had a say."""
+    """All policies that were evaluated."""
     key: str = ""
-    """The ARN of the key that it is about."""
+    """The ARN of the key, for an action on a key."""
     role: str = ""
-    """The same for a role that is to be taken."""
+    """The ARN of the role, for a request to assume a role."""
     is_hidden: bool = False
-    """Whether it is refused for another account's key. The refusal mustn't say why, nor whether there is the key."""
+    """Whether another account's key was denied. The response must not reveal why, or whether the key exists."""
 
     @property
     def near_misses(self) -> tuple[Decision, ...]:
@@ -122,10 +122,10 @@ class SimulationResult:
 def find_principal(
     state: StateReader, region: RegionRecord, asker: Caller, text: str
 ) -> tuple[str, SimulatedCaller | None]:
-    """Whoever `text` names: by an ARN, or by its end in the asker's account, like `user/alice`.
+    """Resolves a principal from its ARN, or from the ARN's last part in the caller's account, like `user/alice`.
 
-    Returns the ARN by which identity policies name it, a session's role for a session. There is nobody with it if the
-    account is another one, or has no such user or role. Raises ValidationException.
+    Returns the ARN by which identity policies refer to it (the role's, for a session) and the principal. The principal
+    is None if it is in another account or doesn't exist. Raises ValidationException.
     """
     partition, is_whole = region.partition, text.startswith("arn:")
     service = "sts" if text.startswith("assumed-role/") else "iam"
@@ -144,7 +144,7 @@ def find_principal(
     (identity,) = named.identities
     if identity.account != asker.account:
         return arn, None
-    paths = (None,) if is_whole else (None, "/")  # Whoever writes `user/alice` needn't know her path.
+    paths = (None,) if is_whole else (None, "/")  # The short form `user/alice` may omit the user's path.
     if not identity.is_role:
         user = load_user(state, asker.account, identity.name)
         if user is None or identity.path not in (*paths, user.path):
@@ -163,7 +163,7 @@ def find_principal(
 
 
 def bearer(region: RegionRecord, asker: Caller, token: WebIdentity) -> SimulatedCaller:
-    """Whoever has an identity token that says this, and asks for a role of the asker's account."""
+    """Returns the principal that presents this identity token to assume a role in the caller's account."""
     caller = replace(web_identity_caller(asker.account, token, asker.source), secure=asker.secure)
     return SimulatedCaller(
         caller, Subject(web_identity(issuer_arn(region.partition, asker.account, token.issuer))), token
@@ -172,7 +172,7 @@ def bearer(region: RegionRecord, asker: Caller, token: WebIdentity) -> Simulated
 
 @dataclass(frozen=True, slots=True)
 class SimulatedRequest:
-    """The request, and the state that it would meet."""
+    """A simulated request, together with the state that it is evaluated against."""
 
     state: StateReader
     region: RegionRecord
@@ -181,8 +181,7 @@ class SimulatedRequest:
     asked: SimulatedAction
 
     def simulate(self) -> SimulationResult:
-        """Raises KmsError if there can be no such request: for an unknown action or key, or a condition key that it
-        can't have."""
+        """Raises KmsError if the request is impossible: an unknown action or key, or an inapplicable condition key."""
         action, resource = self.asked.action, self.asked.resource
         if (action == _ASSUME_AS_BEARER) is not (self.who.token is not None):
             raise ValidationException(f"An identity token is for {_ASSUME_AS_BEARER}, and nothing else is")
@@ -196,13 +195,13 @@ class SimulatedRequest:
             return self._on(self._resource())
         if resource is None:
             raise ValidationException(f"{action} is about a key: name one")
-        if action.endswith("Alias") and ALIAS_PREFIX in resource:  # Such a call needs the right on alias and key.
+        if action.endswith("Alias") and ALIAS_PREFIX in resource:  # These need permissions on both alias and key.
             alias = resource[resource.index(ALIAS_PREFIX) :]
             return self._on(alias_arn(self.region, self.who.caller.account, alias))
         return self._on_key(resource)
 
     def _resource(self) -> str:
-        """The ARN of what an action is about that no key policy has a say in."""
+        """Returns the resource ARN for an action that no key policy applies to."""
         action, resource = self.asked.action, self.asked.resource
         if action in _LISTS:
             return f"arn:{self.region.partition}:iam::{self.who.caller.account}:{_LISTS[action]}"
@@ -213,14 +212,14 @@ class SimulatedRequest:
         return find_principal(self.state, self.region, self.who.caller, resource)[0]
 
     def _on(self, resource: str) -> SimulationResult:
-        """About something without a policy of its own."""
+        """Simulates an action on a resource that has no policy of its own."""
         subject, action = self.who.subject, self.asked.action
         of_request = {**values_of_command(_PLAIN.get(action)), **self.asked.conditions.values_for(action, NO_VALUES)}
         question, verdict = judge_on(subject, action, resource, self._context(of_request, NO_VALUES))
         return SimulationResult(question, verdict, subject.policies)
 
     def _on_role(self, reference: str) -> SimulationResult:
-        """A role's trust policy has a say, and a user's or session's own policies."""
+        """Simulates assuming a role, which depends on its trust policy and on the principal's identity policies."""
         subject, account = self.who.subject, self.who.caller.account
         arn, _ = find_principal(self.state, self.region, self.who.caller, reference)
         role = load_role(self.state, account, arn.rpartition("/")[2])
@@ -266,7 +265,7 @@ class SimulatedRequest:
         return SimulationResult(question, verdict, (policy, *subject.policies), arn)
 
     def _hidden(self, reference: str) -> SimulationResult:
-        """The same whether there is the key or not."""
+        """Returns the denial for another account's key, which is the same whether or not the key exists."""
         question = AccessRequest(self.who.subject.principal, self.asked.action, reference, "", _nothing)
         return SimulationResult(question, Decision(False, Reason.NO_RESOURCE_POLICY), (), is_hidden=True)
 
@@ -278,9 +277,9 @@ class SimulatedRequest:
 
 
 def _values_of_use(asked: SimulatedAction, reference: str) -> Values:
-    """What a request to use or describe a key says."""
+    """Returns the condition values of a simulated request to use or describe a key."""
     request = SimpleNamespace()
-    for prefix in ("", "source_", "destination_"):  # ReEncrypt's members for its two keys.
+    for prefix in ("", "source_", "destination_"):  # ReEncrypt has prefixed fields for its two keys.
         if asked.action in KEYS["kms:requestalias"].actions:
             setattr(request, f"{prefix}key_id", reference)
         if asked.action in KEYS["kms:encryptionalgorithm"].actions:
@@ -292,7 +291,7 @@ def _values_of_use(asked: SimulatedAction, reference: str) -> Values:
 
 
 def _new_grant(asked: SimulatedAction) -> CreateGrant:
-    """The command as far as policies may ask for it."""
+    """Builds a CreateGrant command with just the fields that conditions can test."""
     pairs, said = tuple(sorted(asked.encryption_context.items())) or None, asked.conditions.first
     is_subset = said("kms:GrantConstraintType") == "EncryptionContextSubset"
     return CreateGrant(

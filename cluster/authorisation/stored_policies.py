@@ -20,10 +20,10 @@ _Source = tuple[str, PolicyKind, UniqueIds, str]
 
 
 class PolicyCache:
-    """Keeps the policies that were used lately, within `bytes_max`.
+    """A cache of recently used compiled policies, limited to `bytes_max`.
 
     There are two generations, and the older one is dropped when the newer one is full. That needs no lock: if two
-    threads interleave, the worst outcome is a policy that is compiled again.
+    threads interleave, the worst outcome is that a policy is compiled again.
     """
 
     def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:
@@ -33,7 +33,7 @@ class PolicyCache:
         self._newer_bytes = 0
 
     def compiled(self, text: str, kind: PolicyKind, unique_ids: UniqueIds = (), *, name: str = "default") -> Policy:
-        """A stored policy, compiled. `unique_ids` are those that are stored with it."""
+        """Returns a stored policy, compiled. `unique_ids` are the principals' ids that are stored with it."""
         source = (text, kind, unique_ids, name)
         policy = self._newer.get(source)
         if policy is None:
@@ -63,7 +63,7 @@ def identity_policies(records: Iterable[PolicyRecord]) -> tuple[Policy, ...]:
 
 
 def is_over_budget(*policies: Policy) -> bool:
-    """Whether these policies, as one side of a decision, exceed what may be stored."""
+    """Whether these policies, as one side of a decision, exceed the step budget for stored policies."""
     steps, read_steps = _totals(policies)
     return steps > budget.POLICY_STEPS_MAX or read_steps > budget.READ_STEPS_MAX
 
