@@ -1,23 +1,23 @@
-"""Policies: read strictly, compiled once, decided as AWS decides.
+"""The IAM policy engine: parses policies strictly, compiles them once, and evaluates them by AWS's rules.
 
-    document = read_policy(text, PolicyKind.KEY)          # Raises MalformedPolicyDocumentException with AWS's texts.
+    document = read_policy(text, PolicyKind.KEY)          # Raises MalformedPolicyDocumentException, as AWS does.
     policy = compile_policy(document, unique_ids)         # `unique_ids` of the users and roles in `document.names`.
     question = Question(principal, "kms:Encrypt", key_arn, key_account, context)
     verdict = decide(question, resource_policy=policy, identity_policies=policies, grant=find_grant)
     verdict.allowed, refusal(question, verdict)
 
-There is no I/O, clock or state here. What a policy means belongs to the log's format: the request server and `apply`
-ask the same functions, and members of two releases must get the same verdict. So nothing depends on the order of a set,
-on Unicode's tables, on the stack that is left, or on anything else of the machine.
+There is no I/O, clock or state here. The meaning of a policy is part of the log's format: the request server and
+`apply` call the same functions, and nodes of two releases must reach the same decision. Nothing may therefore depend on
+the order of a set, on Unicode's tables, on the remaining stack, or on any other property of the machine.
 
-| module | what is in it |
+| module | contents |
 | --- | --- |
-| `principals.py`, `access_request.py`, `decision.py` | who asks, what is asked, what is answered |
-| `document.py` | the strict reader, with `strict_json.py`, `elements.py`, `principal_element.py`, `conditions.py` |
-| `condition_keys.py`, `operators.py` | the catalogues: what conditions can ask of a request, and how |
+| `principals.py`, `question.py`, `verdict.py` | the caller, the request, and the decision |
+| `document.py` | the strict parser, with `strict_json.py`, `elements.py`, `principal_element.py`, `conditions.py` |
+| `condition_keys.py`, `operators.py` | the catalogues of condition keys and operators |
 | `patterns.py`, `arns.py` | wildcards and variables, matched in bounded time |
 | `budget.py` | the limits on the steps of a decision, and of a policy that is stored |
-| `compiling.py`, `deciding.py`, `explaining.py` | `Policy`, `decide`, and a refusal in AWS's words |
+| `compiling.py`, `deciding.py`, `explaining.py` | `Policy`, `decide`, and AWS's messages for denials |
 """
 
 from keycluster.cluster.policies.access_request import AccessRequest, Context

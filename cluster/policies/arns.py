@@ -1,6 +1,6 @@
-"""Patterns of ARNs. Each of an ARN's six parts is matched for itself, so a `*` never runs over a colon.
+"""ARN patterns. Each of an ARN's six parts is matched separately, so a `*` never spans the colon between two parts.
 
-Only the last part may have colons of its own.
+Only the last part may contain colons.
 
 Source: IAM User Guide, "Amazon Resource Name (ARN) condition operators", "IAM JSON policy elements: Resource".
 """
@@ -33,7 +33,7 @@ from keycluster.cluster.policies.patterns import (
 PARTS: Final = 6  # arn:PARTITION:SERVICE:REGION:ACCOUNT:RESOURCE
 SPLIT_STEPS: Final = 700
 PARTS_STEPS: Final = 500
-"""For one pattern with a wildcard before its last part: comparing the parts without wildcards."""
+"""The cost of comparing the literal parts of one pattern that has a wildcard before its last part."""
 RESOLVE_STEPS: Final = 12_000
 
 _TOO_FEW: Final = "an ARN has six parts"
@@ -43,7 +43,7 @@ _Parts = tuple[list[tuple[int, str]], list[tuple[int, Pattern]]]
 
 
 def split(template: Template) -> list[Template]:
-    """The six parts of an ARN's pattern. Raises ValueError if there are fewer."""
+    """Splits an ARN pattern into its six parts. Raises ValueError if it has fewer."""
     parts: list[list[Token]] = [[]]
     for token in template:
         if isinstance(token, Variable):
@@ -69,13 +69,13 @@ def check_arn(template: Template) -> None:
 
 
 def _as_written(template: Template) -> str | None:
-    """The string of a template that has one token and no variable."""
+    """Returns the string of a template that is a single token without a variable, and None for any other."""
     token = template[0] if len(template) == 1 else None
     return token.text if isinstance(token, Glob) else token if isinstance(token, str) else None
 
 
 def resolve_arn(template: Template, value_of: ValueOf, meter: Meter) -> Template | None:
-    """Substitutes values for an ARN's variables, part by part: a colon in a value begins no new part."""
+    """Substitutes values for an ARN's variables. A colon in a value never starts a new part."""
     meter.spend(RESOLVE_STEPS)
     resolved = resolve(template, value_of, meter)
     if resolved is None:
@@ -115,7 +115,7 @@ def matches_arn(templates: Sequence[Template]) -> Matcher:
 
 
 def _parts_of(template: Template) -> _Parts | None:
-    """None if all wildcards are in the last part: then the ARN can be matched as one string."""
+    """Splits a pattern for matching by parts. Returns None if only its last part has wildcards: no split is needed."""
     text = _as_written(template)
     if text is not None and "?" not in text:  # The usual case, which needs no tokens.
         written = text.split(":", PARTS - 1)

@@ -11,19 +11,19 @@ SINCE: Final = 3
 """The region version from which `apply` enforces the limits."""
 
 DECISION_STEPS_MAX: Final = 3_000_000
-"""A decision that needs more is a denial."""
+"""The step budget of one decision. A request that needs more is denied."""
 POLICY_STEPS_MAX: Final = DECISION_STEPS_MAX // 2
-"""The most that a policy may need for an ordinary request. A decision has two sides: the resource's policy, and all
-identity policies of the caller together."""
+"""The most steps that one side of a decision may need for an ordinary request. The two sides are the resource's policy,
+and all of the caller's identity policies together."""
 READ_STEPS_MAX: Final = 5_000_000
-"""The most that reading and compiling one side may take. A request pays this when the policy is not cached."""
+"""The most steps that parsing and compiling one side may take. A request pays this when the policy is not cached."""
 UNLIMITED: Final = 1 << 62
 
 ORDINARY_CHARACTERS: Final = 256
-"""In an ordinary request the resource's ARN, and each condition key with one value, has at most this many."""
+"""The maximum length of the resource's ARN, and of each single-valued condition key, in an ordinary request."""
 ORDINARY_LIST_VALUES: Final = 20
 ORDINARY_LIST_CHARACTERS: Final = 64
-"""In an ordinary request a condition key with several values has at most 20, of at most 64 characters each."""
+"""The most values that a multi-valued condition key has in an ordinary request, and the maximum length of each."""
 
 
 class OverBudget(Exception):

@@ -1,7 +1,7 @@
-"""Makes of a checked document what `decide` needs.
+"""Compiles a validated policy document into the form that `decide` evaluates.
 
-A policy has hundreds of statements at most, and few are about one action. So it sorts them by action when one is asked
-for the first time, and remembers that. What it answers never changes.
+A policy has at most hundreds of statements, and few of them apply to any one action. The statements for an action are
+selected when it is first requested, and then cached. The cache never affects a decision.
 """
 
 from collections.abc import Mapping
@@ -18,25 +18,25 @@ from keycluster.cluster.policies.document import Document, Statement
 from keycluster.cluster.policies.principal_element import known_as
 
 ACTIONS_MAX: Final = 128
-"""How many actions a policy remembers. KMS, IAM and STS have fewer."""
+"""The most actions that a policy caches statements for. KMS, IAM and STS together have fewer."""
 
 
 class Rule(Struct, frozen=True, gc=False):
-    """A statement with unique ids in the place of names."""
+    """A compiled statement, whose principals are unique ids instead of names."""
 
     names: frozenset[str]
-    """Whom it is about, as `Principal` has it. Nobody in an identity policy, which is about its owner."""
+    """The principals that it applies to, in the form of `Principal.itself`. Empty in an identity policy."""
     is_exception: bool
-    """Whether it is about everybody else instead."""
+    """True for NotPrincipal: the rule applies to everybody except `names`."""
     tests: tuple[Test, ...]
-    """What must hold: the resource first."""
+    """The tests that must all pass: the resource first, then the conditions."""
     verdict: Decision
-    """What it gives where it decides."""
+    """The decision that results if this rule decides the request."""
     steps: int
-    """The most that the tests take for an ordinary request."""
+    """The most steps that the tests take for an ordinary request."""
 
     def holds(self, question: AccessRequest, meter: Meter) -> bool:
-        """Raises OverBudget."""
+        """Whether the resource and all conditions match. Raises OverBudget."""
         for test in self.tests:  # noqa: SIM110  # A generator costs more than most tests.
             if not test.holds(question, meter):
                 return False
@@ -44,25 +44,25 @@ class Rule(Struct, frozen=True, gc=False):
 
 
 Rules = tuple[tuple[Rule, ...], tuple[Rule, ...]]
-"""What denies and what allows an action, in the policy's order."""
+"""The Deny rules and the Allow rules for an action, each in the policy's order."""
 
 
 class _ByAction(dict[str, Rules]):
-    """Finds the statements about an action when it is first asked for."""
+    """Maps an action to its rules, which are selected on the first lookup."""
 
     def __init__(self, statements: list[tuple[Statement, Rule]]) -> None:
         super().__init__()
         self._lists = list(dict.fromkeys(statement.actions.matches for statement, _ in statements))
-        """Each list of actions once, however many statements have it."""
+        """The distinct action lists, however many statements share each."""
         self._statements = [
             (statement.actions.matches, statement.are_actions_excluded, rule) for statement, rule in statements
         ]
         self._by_outcomes: dict[bytes, Rules] = {}
-        """Actions that are on the same lists share their rules."""
+        """Actions that match the same action lists share their rules."""
 
     @property
     def memory_bytes_max(self) -> int:
-        """The most that the remembered actions can come to."""
+        """An upper bound on the memory that the cached actions use."""
         kinds = min(ACTIONS_MAX, 1 << len(self._lists))
         return 32 * ACTIONS_MAX + kinds * (250 + len(self._lists) + 8 * len(self._statements))
 
@@ -81,7 +81,7 @@ class _ByAction(dict[str, Rules]):
 
 
 class Policy:
-    """A compiled policy. It never changes, and may be shared and kept."""
+    """A compiled policy. It is immutable, so it can be shared and cached."""
 
     __slots__ = ("is_static", "kind", "memory_bytes", "name", "read_steps", "rules", "steps")
 
@@ -91,13 +91,13 @@ class Policy:
         self.steps: Final = document.steps
         self.read_steps: Final = document.read_steps
         self.is_static: Final = all(statement.is_static for statement, _ in statements)
-        """Whether no statement has a condition or variable. If all policies that count are static, a verdict depends on
-        nothing but principal, action and resource, so it may be kept as long as they are."""
+        """Whether no statement has a condition or variable. If all relevant policies are static, a decision depends
+        only on principal, action and resource, so it can be cached until the policies change."""
         by_action = _ByAction(statements)
         self.rules: Final[Mapping[str, Rules]] = by_action
-        """By action, for example `kms:Encrypt`."""
+        """The rules for each action, such as `kms:Encrypt`."""
         self.memory_bytes: Final = 8 * document.characters + document.read_steps // 5 + by_action.memory_bytes_max
-        """An upper bound, including the policy's text."""
+        """An upper bound on the policy's memory use, including its text."""
 
     def __repr__(self) -> str:
         return f"Policy({self.kind.value} {self.name})"
@@ -106,8 +106,8 @@ class Policy:
 def compile_policy(document: Document, unique_ids: Mapping[str, str], *, name: str = "default") -> Policy:
     """Compiles a policy.
 
-    `unique_ids` has the unique id for each ARN in `document.names`. A user or role without one is gone: it matches
-    nobody. `name` is the policy's, for explanations.
+    `unique_ids` has the unique id for each ARN in `document.names`. A user or role without one has been deleted, and
+    matches nobody. `name` is the policy's name, for explanations.
     """
     statements = []
     for place, statement in enumerate(document.statements, 1):

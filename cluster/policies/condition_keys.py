@@ -1,11 +1,12 @@
-"""The catalogue of condition keys: what policies can ask of a request.
+"""The catalogue of condition keys: the properties of a request that policies can test.
 
-A key that no node can ever know is in no request. A Deny that asks for it would never match, and an Allow with
-`…IfExists`, `Null`, `ForAllValues` or a negated operator always would: both promise what nobody keeps. So a policy with
-such a key is refused when it is stored, whatever the operator. It is another thing to know that there is nothing: no
-service calls for a resource of its own, so `aws:SourceArn` is in no request, and that is the truth.
+Some of AWS's keys have values that no node can know, so they would be missing from every request. A Deny that tests
+such a key would never match, and an Allow with `…IfExists`, `Null`, `ForAllValues` or a negated operator would always
+match. Either would mislead the author, so a policy with such a key is rejected when it is stored, whatever the
+operator. Keys that are known to be absent are accepted: no service calls on behalf of its own resources, so
+`aws:SourceArn` is correctly missing from every request.
 
-The catalogue belongs to the log's format: a key can be added only with a new version of the region.
+The catalogue is part of the log's format: a key can be added only with a new region version.
 
 Sources: AWS KMS developer guide, "AWS KMS condition keys"; Service Authorization Reference, "Actions, resources, and
 condition keys for AWS KMS"; IAM User Guide, "AWS global condition context keys", "IAM and AWS STS condition context
@@ -27,12 +28,12 @@ class ValueType(Enum):
     NUMBER = "Numeric"
     DATE = "Date"
     SECONDS = "Epoch"
-    """Seconds since 1970. For operators on dates and on numbers."""
+    """Seconds since 1970, which both date and numeric operators accept."""
     ADDRESS = "IPAddress"
 
 
 class Source(Enum):
-    """Who knows the key's values."""
+    """The origin of a condition key's values."""
 
     REQUEST = "the request's context has them, if there are any"
     QUESTION = "they follow from the principal or the resource"
@@ -43,12 +44,12 @@ class Source(Enum):
 @dataclass(frozen=True, slots=True)
 class ConditionKey:
     name: str
-    """As AWS spells it, without the part that a policy's author chooses."""
+    """AWS's spelling, without any suffix that a policy's author chooses, such as a tag key."""
     type: ValueType = ValueType.STRING
     actions: tuple[str, ...] = ()
-    """The actions whose requests can have it. Empty: all that act on a key, or all there are if `is_global`."""
+    """The actions whose requests can have this key. If empty: all actions on a key, or all actions if `is_global`."""
     separator: str = ""
-    """Before the part that a policy's author chooses. Empty for keys without one."""
+    """The character before the suffix that a policy's author chooses. Empty for keys without a suffix."""
     is_multi_valued: bool = False
     """Whether a request can have several values. A condition then needs `ForAllValues` or `ForAnyValue`."""
     source: Source = Source.REQUEST
@@ -60,7 +61,7 @@ class ConditionKey:
         return self.name.startswith("aws:")
 
     def values(self, question: AccessRequest, part: str) -> tuple[str, ...]:
-        """What this request has. Empty if the key isn't in it."""
+        """Returns the key's values in a request, or an empty tuple if the key is absent."""
         if self.answer is not None:
             value = self.answer(question)
             return (value,) if value else ()
@@ -95,7 +96,7 @@ def _service(question: AccessRequest) -> str:
 
 
 def _via_service(question: AccessRequest) -> str:
-    """As in `objects.us-east-1.amazonaws.com`."""
+    """Returns the value of `kms:ViaService`, such as `objects.us-east-1.amazonaws.com`."""
     service, _, domain = question.principal.service.partition(".")
     if not service:
         return ""
@@ -104,7 +105,7 @@ def _via_service(question: AccessRequest) -> str:
 
 
 _KEYS: Final = (
-    # KMS's own. Those of a key's properties are in CreateKey's requests too.
+    # KMS's own keys. Those that describe a key's properties also apply to CreateKey.
     ConditionKey("kms:BypassPolicyLockoutSafetyCheck", ValueType.BOOL, ("kms:CreateKey", "kms:PutKeyPolicy")),
     ConditionKey("kms:CallerAccount", source=Source.QUESTION, answer=lambda question: question.principal.account),
     ConditionKey("kms:CustomerMasterKeySpec"),
@@ -150,14 +151,14 @@ _KEYS: Final = (
     ConditionKey("kms:ViaService", source=Source.QUESTION, answer=_via_service),
     ConditionKey("kms:WrappingAlgorithm", actions=_WRAPPING),
     ConditionKey("kms:WrappingKeySpec", actions=_WRAPPING),
-    # Of every request.
+    # Properties of every request.
     ConditionKey("aws:CurrentTime", ValueType.DATE),
     ConditionKey("aws:EpochTime", ValueType.SECONDS),
     ConditionKey("aws:RequestedRegion"),
     ConditionKey("aws:SecureTransport", ValueType.BOOL),
     ConditionKey("aws:SourceIp", ValueType.ADDRESS),
     ConditionKey("aws:TokenIssueTime", ValueType.DATE),
-    # Of the principal.
+    # Properties of the principal.
     ConditionKey("aws:PrincipalAccount", source=Source.QUESTION, answer=lambda question: question.principal.account),
     ConditionKey(
         "aws:PrincipalArn",
@@ -168,12 +169,12 @@ _KEYS: Final = (
     ConditionKey("aws:PrincipalType", source=Source.QUESTION, answer=lambda question: question.principal.type),
     ConditionKey("aws:userid", source=Source.QUESTION, answer=lambda question: question.principal.user_id),
     ConditionKey("aws:username", source=Source.QUESTION, answer=lambda question: question.principal.user_name),
-    # Of the resource.
+    # Properties of the resource.
     ConditionKey("aws:RequestTag", actions=_TAGGING, separator="/"),
     ConditionKey("aws:ResourceAccount", source=Source.QUESTION, answer=lambda question: question.account),
     ConditionKey("aws:ResourceTag", separator="/"),
     ConditionKey("aws:TagKeys", actions=(*_TAGGING, "kms:UntagResource"), is_multi_valued=True),
-    # Of calls that a service makes for an account.
+    # Calls that a service makes on behalf of an account.
     ConditionKey("aws:CalledVia", is_multi_valued=True, source=Source.QUESTION, answer=_service),
     ConditionKey("aws:CalledViaFirst", source=Source.QUESTION, answer=_service),
     ConditionKey("aws:CalledViaLast", source=Source.QUESTION, answer=_service),
@@ -183,13 +184,13 @@ _KEYS: Final = (
         source=Source.QUESTION,
         answer=lambda question: "true" if question.principal.service else "false",
     ),
-    # Of calls that a service makes for a resource of its own: there are none.
+    # Calls that a service makes for its own resources, which never occur here.
     ConditionKey("aws:PrincipalIsAWSService", ValueType.BOOL, source=Source.FIXED, fixed=("false",)),
     ConditionKey("aws:PrincipalServiceName", source=Source.FIXED),
     ConditionKey("aws:PrincipalServiceNamesList", is_multi_valued=True, source=Source.FIXED),
     ConditionKey("aws:SourceAccount", source=Source.FIXED),
     ConditionKey("aws:SourceArn", ValueType.ARN, source=Source.FIXED),
-    # Organisations, VPCs, second factors, tags of principals and what a client says of itself: nobody knows them here.
+    # Organisations, VPCs, MFA, principal tags and a client's claims about itself: no node knows these.
     *(
         ConditionKey(name, source=Source.NOBODY)
         for name in (
@@ -213,35 +214,35 @@ _KEYS: Final = (
         )
     ),
     ConditionKey("aws:PrincipalTag", separator="/", source=Source.NOBODY),
-    # Of requests for a role.
+    # Requests to assume a role.
     ConditionKey("sts:ExternalId", actions=_IN_ROLE[:1]),
     ConditionKey("sts:RoleSessionName", actions=_IN_ROLE),
 )
 
 KEYS: Final = {key.name.lower(): key for key in _KEYS}
-"""All condition keys but the claims, by lower-case name."""
+"""All condition keys except token claims, by lower-case name."""
 
 CLAIMS: Final = {
     claim: ConditionKey(f"oidc:{claim}", actions=_IN_ROLE[1:], is_multi_valued=claim == "amr")
     for claim in ("sub", "aud", "amr")
 }
-"""What a trust policy can ask of an identity token. The policy has the issuer's address where we have `oidc`."""
+"""The claims of an identity token that a trust policy can test. Policies write the issuer's address for `oidc`."""
 
 _LOWER: Final = {letter: letter + 32 for letter in (*range(0x41, 0x5B), *range(0xC0, 0xDF)) if letter != 0xD7}
 
 
 def fold(text: str) -> str:
-    """Lower case for comparisons that ignore it, in the letters that a policy may have: those of Latin-1.
+    """Converts to lower case for case-insensitive comparison. Only Latin-1, the letters allowed in policies, is folded.
 
-    Python's own `lower` changes with Unicode's tables, and so from one release of Python to the next.
+    Python's own `lower` depends on Unicode's tables, which change between releases of Python.
     """
     return text.lower() if text.isascii() else text.translate(_LOWER)
 
 
 def find_key(written: str, issuers: Iterable[str] = ()) -> tuple[ConditionKey, str]:
-    """The key that a policy means, and the part that its author chose, folded.
+    """Returns the condition key for a name in a policy, and the case-folded suffix that its author chose.
 
-    `issuers` are those that a trust policy names as principals, folded. Raises UnknownKey.
+    `issuers` are the case-folded issuers that a trust policy names as principals. Raises UnknownKey.
     """
     name = fold(written)
     key = KEYS.get(name)
@@ -255,7 +256,7 @@ def find_key(written: str, issuers: Iterable[str] = ()) -> tuple[ConditionKey, s
 
 def _with_part(name: str, issuers: Iterable[str]) -> tuple[ConditionKey | None, str]:
     for separator in "/:":
-        # The first separator behind the service's: an encryption context's names have colons themselves.
+        # Split at the first separator after the service prefix: encryption context names can contain colons.
         service, _, rest = name.partition(":")
         beginning, found, part = rest.partition(separator)
         key = KEYS.get(f"{service}:{beginning}")

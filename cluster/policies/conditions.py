@@ -1,10 +1,10 @@
-"""The `Condition` element: what else must hold for a statement to count.
+"""The `Condition` element, which restricts the requests that a statement applies to.
 
-All operators and all keys of a block must hold, and of the values of one key any. A negated operator holds if none of
-the values matches. A key that isn't in the request is unequal to everything; `…IfExists` then holds.
+All operators and all keys in a block must match, and for each key, any one of its values. A negated operator matches if
+none of the values does. A key that is absent from the request equals nothing, and satisfies `…IfExists`.
 
-`ForAllValues` and `ForAnyValue` are for keys with several values. They take nothing but empty strings for nothing at
-all, as `Null` does. Where a key of one value has two (names in an encryption context that differ in case alone), the
+`ForAllValues` and `ForAnyValue` are for multi-valued keys. Like `Null`, they treat a key whose values are all empty
+strings as absent. If a single-valued key has two values (encryption context names that differ only in case), the
 condition looks for one that matches.
 
 Source: IAM User Guide, "Condition operators", "Creating a condition with multiple keys or values".
@@ -37,7 +37,7 @@ from keycluster.cluster.policies.patterns import (
 
 TEST_STEPS: Final = 1_500
 VALUE_STEPS: Final = 100
-"""For each of a request's values, in addition to its comparison."""
+"""The cost of each of a request's values, in addition to its comparison."""
 COMPILE_STEPS: Final = 3_000
 READ_CONDITION_STEPS: Final = 7_000
 
@@ -46,22 +46,22 @@ ANY: Final = "ForAnyValue:"
 IF_EXISTS: Final = "IfExists"
 
 SEARCHES_MAX: Final = 100
-"""How often a policy may look through the values of keys that have several: once for each pattern, and for each
-condition without patterns. A request can have 1,600 names in its encryption context."""
+"""The most scans of multi-valued keys that a policy may cause: one per pattern, and one per condition without patterns.
+The limit matters because an encryption context can have 1,600 names."""
 
 _LOOSE: Final = {"kms:EncryptionContext": "encryption context", "aws:RequestTag": "tag"}
-"""Keys for which AWS KMS refuses `ForAllValues`, and what its text calls them."""
+"""The keys for which AWS KMS rejects `ForAllValues`, and the words that its error message uses for them."""
 
 
 class IneffectiveCondition(ValueError):
-    """A condition that is written rightly and would never do what it says. The text is for the caller."""
+    """A syntactically valid condition that would never have its intended effect. The message is shown to the caller."""
 
 
 class Test(Protocol):
-    """One condition of a statement, or its resources."""
+    """One condition of a statement, or its Resource element."""
 
     def holds(self, question: AccessRequest, meter: Meter) -> bool:
-        """Raises OverBudget."""
+        """Whether the request passes the test. Raises OverBudget."""
         ...
 
 
@@ -87,7 +87,7 @@ class Operands(Struct, frozen=True, gc=False):
         return self._substituted(lambda variable: variable.value(question), meter)
 
     def ordinary_steps(self, values: int, characters: int, reading: Meter) -> int:
-        """The steps of a test of this many values, if no variable is longer than an ordinary request has it."""
+        """Returns the steps of testing this many values, assuming variables no longer than in an ordinary request."""
         before = reading.used
         matcher = self._substituted(_ordinary_value, reading) if self.variable else self.fixed
         return TEST_STEPS + reading.used - before + matcher.cost(values, characters)
@@ -162,18 +162,18 @@ class ConditionReader:
     def __init__(
         self, *, on_key: bool, has_variables: bool, reading: Meter, issuers: frozenset[str] = frozenset()
     ) -> None:
-        """`on_key` says that it is a key policy. `issuers` are those that a trust policy names, folded."""
+        """`on_key` is true for a key policy. `issuers` are the case-folded issuers that a trust policy names."""
         self._on_key = on_key
         self._reading = reading
         self._find_key = partial(find_key, issuers=issuers)
         self.find_variable = self._find_key if has_variables else None
-        """What `parse` needs. None: the policy's version has no variables."""
+        """The argument for `parse`. None if the policy's language version has no variables."""
         self._searches = 0
 
     def read(self, block: Mapping[str, Mapping[str, Sequence[str]]]) -> tuple[list[Test], int]:
-        """Returns the tests, and their steps for an ordinary request.
+        """Returns the tests of a Condition block, and their steps for an ordinary request.
 
-        Raises ValueError for what isn't in the grammar, and UnknownKey, Unkeepable or OverBudget.
+        Raises ValueError for a syntax error, or UnknownKey, Unkeepable or OverBudget.
         """
         tests, steps = [], 0
         for operator, keys in block.items():
@@ -220,7 +220,7 @@ class ConditionReader:
         return Operands.compile(operator, templates, with_variables=find_variable is not None)
 
     def _check(self, key: ConditionKey, operator: Operator, quantifier: str, *, values: int) -> None:
-        """Raises Unkeepable if the operator would never match this key, or match too much or for too long."""
+        """Raises Unkeepable if the operator would never match this key, would match too much, or would be too slow."""
         if key.type not in operator.types:
             raise IneffectiveCondition(f"{key.name} has the type {key.type.value}, and its operator is for another one")
         if key.is_multi_valued:

@@ -1,19 +1,19 @@
-"""One question, one verdict: AWS's evaluation logic.
+"""Decides a request by AWS's policy evaluation logic.
 
-1. A Deny that holds, in whatever policy, decides.
-2. The resource's policy allows a principal that it names. An account that it names may pass the right on: whoever is in
-   it needs an identity policy that allows the same, and its root needs nothing more. For a key this is how identity
-   policies come to count, in its own account too.
-3. A principal of another account needs both sides: the resource's policy, and an identity policy.
-4. A grant allows its grantee, from whatever account.
-5. Everything else is refused. So is a role to an account's root, whatever policies say.
+1. A matching Deny in any policy denies the request.
+2. The resource's policy allows the principals that it names. If it names an account, it delegates to that account: the
+root is allowed, and any other principal needs an identity policy that allows the same. This is the only way in which
+identity policies give access to a key, even within its own account.
+3. A principal of another account needs both the resource's policy and an identity policy.
+4. A grant allows its grantee, from any account.
+5. Everything else is denied. An account's root can never assume a role, regardless of policies.
 
-A resource without a policy of its own is its account's alone: there the root may do everything, and others what their
+A resource without a policy is accessible only within its account: to the root, and to other principals as their
 identity policies allow.
 
-A decision that would exceed its budget (`budget.py`) is a denial, because a Deny may be among the statements that were
-not reached. An older release may have stored a key policy that is too costly to let anybody replace it: then the root
-of the key's account may.
+A request whose evaluation would exceed the step budget (`budget.py`) is denied, because a Deny may be among the
+statements that were not reached. An older release may have stored a key policy that is so costly that nobody could
+replace it. In that case the root of the key's account may.
 
 Sources: IAM User Guide, "Policy evaluation logic", "Cross-account policy evaluation logic"; AWS STS API reference,
 "AssumeRole"; AWS KMS developer guide, "Default key policy", "Allowing users in other accounts to use a KMS key",
@@ -58,10 +58,10 @@ BETWEEN_ACCOUNTS: Final = frozenset(
         "sts:AssumeRoleWithWebIdentity",
     }
 )
-"""What an account can allow another one. For everything else a permission has no effect."""
+"""The actions that can be allowed across accounts. A cross-account permission for any other action has no effect."""
 
 LOCKED_OUT: Final = "The new key policy will not allow you to update the key policy in the future."
-"""AWS's text, of a MalformedPolicyDocumentException, where `keeps_access` is false."""
+"""AWS's message for the MalformedPolicyDocumentException that is raised if `keeps_access` is false."""
 
 _REPAIRS: Final = frozenset({"kms:GetKeyPolicy", "kms:PutKeyPolicy"})
 
@@ -81,12 +81,12 @@ def decide(
     grant: Callable[[], str] | None = None,
     meter: Meter | None = None,
 ) -> Decision:
-    """Decides as AWS does.
+    """Decides a request by AWS's rules.
 
-    `resource_policy` is the key policy, or the role's trust policy. None: the resource has none (an alias, a user), or
-    there is no resource. `identity_policies` are those of the user, or of the session's role. `grant` finds a grant
-    that allows what is asked, and returns its id, or "" if there is none. It is called only if it could matter.
-    `meter` replaces the question's budget, for a caller that wants to know the steps.
+    `resource_policy` is the key policy or the role's trust policy. It is None if the resource has no policy (an alias,
+    a user), or if there is no resource. `identity_policies` are those of the user, or of the session's role. `grant`
+    returns the id of a grant that allows the request, or "" if there is none, and is called only if it could matter.
+    `meter` replaces the request's budget, for a caller that wants to count the steps.
     """
     if question.action in _REPAIRS and resource_policy is not None and _needs_repair(question, resource_policy):
         return _OWNER_REPAIRS
@@ -108,7 +108,7 @@ def decide(
 
 
 def _needs_repair(question: AccessRequest, policy: Policy) -> bool:
-    """Whether the key's root asks, and the budget could keep everybody from replacing the policy."""
+    """Whether the caller is the root of the key's account, and the policy may be too costly for anybody to replace."""
     principal = question.principal
     if not principal.is_root or principal.account != question.account or question.steps_max == UNLIMITED:
         return False
@@ -118,11 +118,11 @@ def _needs_repair(question: AccessRequest, policy: Policy) -> bool:
 def _denial(
     question: AccessRequest, resource_policy: Policy | None, identity_policies: Sequence[Policy], meter: Meter
 ) -> Decision | None:
-    """The verdict of the first Deny that holds. One for an account is for everybody in it."""
+    """Returns the decision of the first matching Deny. One that names an account applies to all its principals."""
     if resource_policy is not None:
         chain = question.principal.chain
         for rule in resource_policy.rules[question.action][0]:
-            # NotPrincipal: AWS looks at the account, the role and the session one after the other. All must be named.
+            # NotPrincipal: AWS checks the account, the role and the session in turn, so all must be named.
             is_meant = not rule.names.issuperset(chain[1:]) if rule.is_exception else not rule.names.isdisjoint(chain)
             if is_meant and rule.holds(question, meter):
                 return rule.verdict
@@ -168,7 +168,7 @@ def _identity_permission(question: AccessRequest, identity_policies: Sequence[Po
 def keeps_access(question: AccessRequest, policy: Policy, identity_policies: Sequence[Policy] = ()) -> bool:
     """Whether the principal could call `kms:PutKeyPolicy` again if the key had this policy.
 
-    AWS's check against locking oneself out. `question` is any about the key: its action doesn't matter.
+    This is AWS's policy lockout safety check. `question` is any request on the key; its action is ignored.
     """
     again = replace(question, action="kms:PutKeyPolicy")
     return decide(again, resource_policy=policy, identity_policies=identity_policies).allowed

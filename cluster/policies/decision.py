@@ -1,4 +1,4 @@
-"""What `decide` answers."""
+"""The result of `decide`."""
 
 from enum import Enum
 
@@ -8,7 +8,7 @@ from keycluster.cluster.policies.document import PolicyKind
 
 
 class Reason(Enum):
-    """Why a verdict is what it is."""
+    """The reason for a decision."""
 
     ALLOWED = "a statement allows it"
     GRANTED = "a grant allows it"
@@ -22,16 +22,16 @@ class Reason(Enum):
 
 
 class Decision(Struct, frozen=True, gc=False):
-    """The answer, with the statement that decided, or what is missing."""
+    """An authorisation decision, with the statement or grant that decided it, or the permission that is missing."""
 
     allowed: bool
     reason: Reason
     kind: PolicyKind | None = None
-    """Of the policy whose statement decided. The other fields up to `sid` are about that statement too."""
+    """The kind of policy that contains the deciding statement. The next three fields also describe that statement."""
     policy: str = ""
     """The policy's name."""
     statement: int = 0
-    """Its place in the policy, from 1."""
+    """The statement's position in the policy, counted from 1."""
     sid: str = ""
     grant: str = ""
-    """The grant's id."""
+    """The id of the grant that allows the request, if one does."""

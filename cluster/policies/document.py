@@ -1,8 +1,8 @@
-"""The strict reader of policy documents: each element of IAM's grammar, and nothing else.
+"""A strict parser for policy documents, which accepts the elements of IAM's grammar and nothing else.
 
-What isn't refused when it is stored means what it says. The texts for identity and trust policies are IAM's. AWS KMS
-has few of its own: for principals, and for authors who would lock themselves out. The others are ours, and say where
-the fault is.
+A policy that is accepted is enforced exactly as written. The error messages for identity and trust policies are IAM's.
+AWS KMS has few of its own: for invalid principals, and for authors who would lock themselves out. The other messages
+are ours, and give the location of the error.
 
 Sources: IAM User Guide, "Grammar of the IAM JSON policy language"; AWS KMS developer guide, "Creating a key policy".
 """
@@ -41,17 +41,17 @@ from keycluster.cluster.wire.errors import LimitExceededException, MalformedPoli
 
 MESSAGE_CHARACTERS_MAX: Final = 1_000
 SYNTAX: Final = "Syntax errors in policy."
-"""All that IAM says of most faults."""
+"""IAM's entire message for most errors."""
 
 CURRENT: Final = "2012-10-17"
-"""The version of the language that has variables."""
+"""The version of the policy language that supports variables."""
 OLD: Final = "2008-10-17"
-"""Also that of a policy that names none."""
+"""The older version of the policy language, and the default if a policy names none."""
 
 READ_DOCUMENT_STEPS: Final = 20_000
 READ_CHARACTER_STEPS: Final = 15
 READ_ITEM_STEPS: Final = 400
-"""For each comma and opening bracket: parsing the JSON."""
+"""The cost of parsing the JSON, per comma and opening bracket."""
 READ_STATEMENT_STEPS: Final = 5_000
 READ_PRINCIPAL_STEPS: Final = 1_500
 READ_LIST_STEPS: Final = 3_000
@@ -77,7 +77,7 @@ _ROLE_ACTIONS: Final = frozenset(
 
 
 class PolicyKind(Enum):
-    """What a policy is attached to. Each has its own elements."""
+    """The kind of a policy, which determines the elements that it may have."""
 
     KEY = "key policy"
     IDENTITY = "identity policy"
@@ -85,8 +85,9 @@ class PolicyKind(Enum):
 
 
 BYTES_MAX: Final = {PolicyKind.KEY: 32_768, PolicyKind.IDENTITY: 32_768, PolicyKind.TRUST: 8_192}
-"""How long a document may be. A key policy's is AWS's limit. Trust policies have 2,048 there, and up to ours on
-request. All identity policies of a user or role together may have no more than one (`schema/identities.py`)."""
+"""The maximum size of a document. For key policies it is AWS's limit. For trust policies AWS allows 2,048, and our
+limit on request. The limit for one identity policy also applies to all of a user's or role's together
+(`schema/identities.py`)."""
 _TOO_LONG: Final = {
     PolicyKind.KEY: "A key policy has at most {} bytes",
     PolicyKind.IDENTITY: "An identity policy has at most {} bytes",
@@ -95,45 +96,46 @@ _TOO_LONG: Final = {
 
 
 class Statement(Struct, frozen=True, gc=False):
-    """One statement, ready to be asked as soon as the unique ids of those it names are known."""
+    """A parsed statement. It can be evaluated once its principals are resolved to unique ids."""
 
     sid: str
     is_deny: bool
     named: NamedPrincipals
-    """Nobody in an identity policy."""
+    """The statement's principals. Empty in an identity policy."""
     is_exception: bool
-    """Whether `named` are those that the statement isn't about."""
+    """True for NotPrincipal: the statement applies to everybody except `named`."""
     actions: Matcher
-    """Takes an action in lower case."""
+    """Matches a lower-case action name."""
     are_actions_excluded: bool
     tests: tuple[Test, ...]
-    """All must hold: the resources first, then the conditions."""
+    """The tests that must all pass: the resources first, then the conditions."""
     steps: int
-    """The most that the tests take for an ordinary request."""
+    """The most steps that the tests take for an ordinary request."""
     is_static: bool
     """Whether it has neither conditions nor variables."""
 
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """A policy document that was found right."""
+    """A parsed and validated policy document."""
 
     kind: PolicyKind
     statements: tuple[Statement, ...]
     names: tuple[NamedIdentity, ...]
-    """The users and roles named as principals, each ARN once, sorted. The caller finds their unique ids, and raises
-    `unknown_principal` where there is none."""
+    """The users and roles named as principals, sorted by ARN and without duplicates. The caller looks up their unique
+    ids, and raises `unknown_principal` for any that doesn't exist."""
     steps: int
-    """The most that all statements together take for an ordinary request."""
+    """The most steps that all statements together take for an ordinary request."""
     read_steps: int
     characters: int
 
 
 def read_policy(text: str, kind: PolicyKind, *, within_budget: bool = False) -> Document:
-    """Reads and checks a policy document. `within_budget` is for one that is about to be stored.
+    """Parses and validates a policy document. Set `within_budget` for one that is about to be stored.
 
-    Raises LimitExceededException if it is too long (`BYTES_MAX`) or over the budget, and
-    MalformedPolicyDocumentException for everything else: also for a condition that could never do what it says.
+    Raises LimitExceededException if it is too long (`BYTES_MAX`) or over the budget. Raises
+    MalformedPolicyDocumentException for any other error, including a condition that could never have its intended
+    effect.
     """
     try:
         document = _read(text, kind, Meter(READ_STEPS_MAX if within_budget else UNLIMITED))
@@ -190,7 +192,7 @@ def _invalid_principal(kind: PolicyKind, error: InvalidPrincipal, reason: str) -
 
 
 def _malformed(message: str, reason: str, *, detail: object = "") -> MalformedPolicyDocumentException:
-    """The refusal. It is stored with the request, so what it quotes of the policy is cut."""
+    """Builds the error. It is stored with the request's outcome, so quotations from the policy are truncated."""
     return MalformedPolicyDocumentException(
         message[:MESSAGE_CHARACTERS_MAX],
         detail=str(detail)[:MESSAGE_CHARACTERS_MAX],
@@ -199,7 +201,7 @@ def _malformed(message: str, reason: str, *, detail: object = "") -> MalformedPo
 
 
 class _Reader:
-    """Reads one document. `place` says where it is, for messages."""
+    """Parses one document. `place` tracks the current position, for error messages."""
 
     def __init__(self, kind: PolicyKind, reading: Meter) -> None:
         self._kind = kind
@@ -216,7 +218,7 @@ class _Reader:
 
     @property
     def location(self) -> str:
-        """The place with the element that is being read. Unlike `place`, it is never replicated."""
+        """The current statement and element. Unlike `place`, this never appears in a replicated message."""
         return f"{self.place}, element {self._element!r}" if self._element else self.place
 
     def read(self, policy: Any, characters: int) -> Document:
@@ -260,7 +262,7 @@ class _Reader:
         )
 
     def _named(self, number: int, statement: Any) -> NamedPrincipals:
-        """Checks a statement's shape, and reads whom it names."""
+        """Validates a statement's structure, and returns its principals."""
         self._number = number
         if not isinstance(statement, dict) or not statement.keys() <= _STATEMENT:
             self._element = _unknown(statement, _STATEMENT)
@@ -301,7 +303,7 @@ class _Reader:
         return read_named(principals, trust=self._kind is PolicyKind.TRUST)
 
     def _check_sids(self, statements: list[dict[str, Any]]) -> None:
-        """IAM's rules. In key policies a Sid is any text, and may be there twice."""
+        """Enforces IAM's rules for Sids. In key policies, a Sid may be any string and need not be unique."""
         if self._kind is PolicyKind.KEY:
             return
         sids = [statement["Sid"] for statement in statements if statement.get("Sid")]
@@ -349,7 +351,7 @@ class _Reader:
         return matcher
 
     def _read_resources(self, written: tuple[str, ...], reader: ConditionReader) -> tuple[Operands | None, int]:
-        """The resources, or None if they include `*`; and the steps of their test for an ordinary request."""
+        """Returns the compiled resources (None if they include `*`), and their test's steps for an ordinary request."""
         self._reading.spend(READ_LIST_STEPS + READ_RESOURCE_STEPS * len(written) + pattern_read_steps(written))
         templates = read_resources(written, reader.find_variable)
         resources = None
@@ -371,7 +373,7 @@ class _Reader:
 
 
 def _unknown(value: Any, known: Set[str]) -> str:
-    """The first element of an object that the grammar doesn't have. Empty if `value` is no object."""
+    """Returns the first name in a JSON object that the grammar doesn't have, or "" if there is none."""
     return next((name[:100] for name in value if name not in known), "") if isinstance(value, dict) else ""
 
 

@@ -1,6 +1,6 @@
-"""The elements of a statement that say what it is about: actions and resources.
+"""Parses the Action and Resource elements of a statement.
 
-The texts are IAM's, as public recordings of it have them.
+Error messages are IAM's, taken from public recordings of its responses.
 
 Sources: IAM User Guide, "IAM JSON policy elements: Action", "Resource", "Variables and tags".
 """
@@ -31,7 +31,7 @@ _USUAL_ARN: Final = re.compile(
     rf"arn:(?:{_PARTITION.pattern}):(?!iam:){_VENDOR.pattern}:{_REGION.pattern}:(?:{_ACCOUNT.pattern}):[^$]*"
     rf"|arn:(?:{_PARTITION.pattern}):iam::(?:{_ACCOUNT.pattern}):(?:user|role)/[^$]*"
 )
-"""Passes all checks of `_resource`, in a third of their time."""
+"""A fast path: an ARN that matches this passes all checks of `_resource`, in a third of the time."""
 _USUAL_ACTION: Final = re.compile(rf"{_VENDOR.pattern}:[^:]*|\*")
 _IAM_PATHS: Final = (
     "user/",
@@ -51,11 +51,11 @@ _IAM_PATHS: Final = (
 
 
 class ElementMalformed(ValueError):
-    """A fault for which AWS has its own text, or for which ours says more than that the syntax is wrong."""
+    """A policy error with a specific message, AWS's or ours, instead of the generic one for syntax errors."""
 
 
 def strings(value: Any) -> tuple[str, ...]:
-    """A string, or a list of them. Raises ValueError."""
+    """Converts a string or a list of strings to a tuple. Raises ValueError for anything else."""
     if type(value) is str:
         return (value,)
     if isinstance(value, list) and set(map(type, value)) <= {str}:
@@ -64,7 +64,7 @@ def strings(value: Any) -> tuple[str, ...]:
 
 
 def condition_values(value: Any) -> tuple[str, ...]:
-    """Like `strings`, with numbers and booleans as their text. Raises ValueError."""
+    """Like `strings`, but also accepts numbers and booleans, and converts them to strings. Raises ValueError."""
     if type(value) is str:
         return (value,)
     values = value if isinstance(value, list) else [value]
@@ -77,7 +77,7 @@ def condition_values(value: Any) -> tuple[str, ...]:
 
 
 def read_actions(actions: Sequence[str]) -> Matcher:
-    """Matches an action, in lower case, that is among these. Raises Malformed."""
+    """Returns a matcher that tests whether a lower-case action is among `actions`. Raises Malformed."""
     if not actions:
         raise ElementMalformed("Policy statement must contain actions.")
     for action in filterfalse(_USUAL_ACTION.fullmatch, actions):
@@ -91,7 +91,7 @@ def read_actions(actions: Sequence[str]) -> Matcher:
 
 
 def read_resources(resources: Sequence[str], find_variable: FindKey | None) -> list[Template]:
-    """The patterns of a Resource element. Raises Malformed, or what `parse` raises."""
+    """Parses the patterns of a Resource element. Raises Malformed, or any exception of `parse`."""
     if not resources:
         raise ElementMalformed("Policy statement must contain resources.")
     return [_resource(resource, find_variable) for resource in resources]

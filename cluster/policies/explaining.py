@@ -1,4 +1,4 @@
-"""Refusals in AWS's words, and which statements came close.
+"""Builds AWS's messages for denied requests, and finds the statements that nearly allowed a request.
 
 Source: IAM User Guide, "Troubleshooting access denied error messages", and recordings of AWS KMS.
 """
@@ -22,10 +22,10 @@ _DENIES: Final = {
 
 
 def refusal(question: AccessRequest, verdict: Decision, *, resource: str | None = None) -> str:
-    """The text of the AccessDeniedException for a verdict that refuses.
+    """Returns the message of the AccessDeniedException for a denial.
 
-    `resource` is for a caller that must not learn the key's ARN, for example `the resource associated with this
-    ciphertext`.
+    `resource` replaces the key's ARN for a caller that must not learn it, for example with `the resource associated
+    with this ciphertext`.
     """
     if question.principal.is_web_identity:
         return f"Not authorized to perform {question.action}"
@@ -47,16 +47,16 @@ def refusal(question: AccessRequest, verdict: Decision, *, resource: str | None 
 
 
 def near_misses(question: AccessRequest, policies: Sequence[Policy]) -> tuple[Decision, ...]:
-    """The statements that allow this principal the action, but on another resource or under a condition that isn't met.
+    """Finds the statements that allow the principal this action, but on another resource or under an unmet condition.
 
-    Each is told by the verdict that it would have given. The search ends after `POLICY_STEPS_MAX` steps.
+    Each is returned as the decision that it would have given. The search stops after `POLICY_STEPS_MAX` steps.
     """
     meter, found = Meter(POLICY_STEPS_MAX), []
     with suppress(OverBudget):
         for policy in policies:
             for rule in policy.rules[question.action][1]:
                 if _is_about(rule, policy, question) and not rule.holds(question, meter):
-                    found.append(rule.verdict)  # What was found before the exception is kept.
+                    found.append(rule.verdict)  # Appended one by one, so that results survive OverBudget.
     return tuple(found)
 
 

@@ -1,11 +1,11 @@
-"""Condition operators: how the values of a policy are compared with one of a request.
+"""Condition operators, which compare the values in a policy with a value from a request.
 
-A comparison reads the policy's values once, and returns a function of one value from a request. A negated operator is
-the same comparison with the opposite outcome, so it has none of its own. A value from a request that isn't of the
-operator's type (a word where a number should be) is equal to nothing.
+A comparison parses the policy's values once, and returns a function of one value from a request. A negated operator
+reuses the same comparison and inverts its result. A request value that doesn't have the operator's type (a word where a
+number should be) equals nothing.
 
-What a date or a number is, is written here: Python's own readers accept more from release to release. What was read is
-kept for a while, because the next statement asks the same of the same request.
+The syntax of dates and numbers is defined here, because Python's own parsers accept more from release to release.
+Parsed values are cached briefly, because the next statement often tests the same value of the same request.
 
 Source: IAM User Guide, "Condition operators".
 """
@@ -27,12 +27,12 @@ from keycluster.cluster.policies.condition_keys import ValueType, fold
 from keycluster.cluster.policies.patterns import LOOKUP_STEPS, Matcher, Template, ValueOf, literal, matches_any, resolve
 
 Comparison = Callable[[Sequence[Template]], Matcher]
-"""Raises ValueError for a value that isn't of the operator's type."""
+"""Compiles a policy's values into a matcher. Raises ValueError for a value that doesn't have the operator's type."""
 
 BOUND_STEPS: Final = 150
-"""Comparing with one number, date or address range."""
+"""The cost of comparing with one number, date or address range."""
 FOLD_STEPS: Final = 70
-"""Folding the case of one character."""
+"""The cost of case-folding one character."""
 
 _NUMBER: Final = re.compile(r"-?[0-9]{1,19}(\.[0-9]{1,9})?")
 _DATE: Final = re.compile(
@@ -48,7 +48,7 @@ _MAPPED: Final = IPv6Network("::ffff:0:0/96")
 
 @lru_cache(maxsize=64)
 def parse_number(text: str) -> Decimal:
-    """Raises ValueError."""
+    """Parses a decimal number. Raises ValueError."""
     if _NUMBER.fullmatch(text) is None:
         raise ValueError(f"{text} is not a number")
     return Decimal(text)
@@ -56,9 +56,9 @@ def parse_number(text: str) -> Decimal:
 
 @lru_cache(maxsize=64)
 def parse_date(text: str) -> int:
-    """Seconds since 1970 for a date of ISO 8601, as the W3C's note on it has them, or for just these seconds.
+    """Parses an ISO 8601 date, in the W3C's profile, or a number of seconds, and returns seconds since 1970.
 
-    Parts of a second don't count. Raises ValueError.
+    Fractions of a second are ignored. Raises ValueError.
     """
     if _SECONDS.fullmatch(text):
         return int(text)
@@ -78,7 +78,7 @@ def parse_date(text: str) -> int:
 
 
 def _texts(values: Sequence[Template]) -> list[str]:
-    """Values without wildcards."""
+    """Returns the strings of values that have no wildcards."""
     return [literal(value) or "" for value in values]
 
 
@@ -91,7 +91,7 @@ def _ordered(parse: Callable[[str], Any], holds: Callable[[Any, Any], bool]) -> 
                 found = parse(value)
             except ValueError:
                 return False
-            for bound in bounds:  # noqa: SIM110  # There is mostly one, and a generator costs more than that.
+            for bound in bounds:  # noqa: SIM110  # There is usually only one, and a generator would cost more.
                 if holds(found, bound):
                     return True
             return False
@@ -128,7 +128,7 @@ def _binary(values: Sequence[Template]) -> Matcher:
 
 
 def _network(text: str) -> tuple[int, int, int]:
-    """An address range: its version, how many bits of an address may be any, and the other bits."""
+    """Parses an address range into its IP version, its number of host bits, and its network bits."""
     if found := _IPV4_NETWORK.fullmatch(text):  # Policies list these by the thousand, and `ip_network` is slow.
         a, b, c, d, length = map(int, found.groups("32"))
         return 4, 32 - length, (a << 24 | b << 16 | c << 8 | d) >> 32 - length
@@ -143,10 +143,10 @@ def _network(text: str) -> tuple[int, int, int]:
 
 @lru_cache(maxsize=64)
 def _host(text: str) -> tuple[int, int]:
-    """An address: its version, and its bits. Raises ValueError."""
+    """Parses an address into its IP version and its value as an integer. Raises ValueError."""
     address = ip_address(text)
     if isinstance(address, IPv6Address):
-        address = address.ipv4_mapped or address  # What a socket for both versions shows of an IPv4 caller.
+        address = address.ipv4_mapped or address  # A dual-stack socket reports IPv4 callers in this form.
     return address.version, int(address)
 
 
@@ -158,7 +158,7 @@ def _address(values: Sequence[Template]) -> Matcher:
             version, bits = _host(value)
         except ValueError:
             return False
-        for of, free, fixed in networks:  # noqa: SIM110  # As above.
+        for of, free, fixed in networks:  # noqa: SIM110  # A generator would cost more.
             if version == of and bits >> free == fixed:
                 return True
         return False
@@ -168,27 +168,27 @@ def _address(values: Sequence[Template]) -> Matcher:
 
 @dataclass(frozen=True, slots=True)
 class Operator:
-    """One row of the table of operators."""
+    """One entry in the table of condition operators."""
 
     compare: Comparison
     types: frozenset[ValueType]
-    """The keys that it is for. On others it would never match. Strings may hold anything: an encryption context's are
-    the caller's."""
+    """The types of condition key that it applies to; on others it would never match. STRING is always included, because
+    a caller can put any kind of value into an encryption context."""
     is_negated: bool = False
     has_wildcards: bool = False
     has_variables: bool = False
     check: Callable[[Template], object] | None = None
-    """Raises ValueError for a value that can't be right, whatever its variables stand for."""
+    """Raises ValueError for a value that is invalid regardless of its variables' values."""
     resolve: Callable[[Template, ValueOf, Meter], Template | None] = resolve
-    """Puts values in the place of variables."""
+    """Substitutes values for variables."""
     is_search: bool = False
-    """Whether a request's value is compared with one value of the policy after the other."""
+    """Whether a request's value is compared with each of the policy's values in turn, rather than looked up."""
     read_steps: int = 400
-    """Reading one value of the policy."""
+    """The cost of parsing one value in the policy."""
     read_colon_steps: int = 0
     """Added to `read_steps` for each colon in the value."""
     parse_steps: int = 0
-    """Parsing one value of a key whose type is String. Other keys have one value in a request, which is cached."""
+    """The cost of parsing one request value of a String key. Other keys have one value per request, which is cached."""
 
     @property
     def opposite(self) -> "Operator":
@@ -260,4 +260,4 @@ OPERATORS: Final[dict[str, Operator]] = {
     "ArnNotEquals": _ARN.opposite,
     "ArnNotLike": _ARN.opposite,
 }
-"""All but `Null`, which compares nothing."""
+"""All condition operators except `Null`, which compares nothing."""

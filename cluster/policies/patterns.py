@@ -1,10 +1,10 @@
-"""Strings in policies: wildcards, policy variables, and matching at a cost that is known beforehand.
+"""Strings in policies: wildcards, policy variables, and matching at a cost that is known in advance.
 
-`*` stands for any characters, `?` for one. A tenant writes the patterns and chooses the values, so matching never
+`*` matches any characters, and `?` matches one. A tenant writes the patterns and chooses the values, so matching never
 backtracks: the pieces between two `*` are searched from left to right, and the first position of a piece is as good as
 any later one. A `Matcher` states its worst case in steps (`budget.py`).
 
-A value that replaces a variable is taken literally: a `*` in it is no wildcard.
+A value that replaces a variable is taken literally: a `*` in it is not a wildcard.
 
 Source: IAM User Guide, "Condition operators" (wildcards), "Variables and tags".
 """
@@ -22,7 +22,7 @@ from keycluster.cluster.policies.condition_keys import ConditionKey
 
 Match = Callable[[str], bool]
 FindKey = Callable[[str], tuple[ConditionKey, str]]
-"""`condition_keys.find_key`, or the same with a policy's issuers."""
+"""`condition_keys.find_key`, possibly bound to a policy's issuers."""
 
 LOOKUP_STEPS: Final = 200
 PREFIX_STEPS: Final = 20
@@ -30,10 +30,11 @@ PATTERN_STEPS: Final = 600
 PIECE_STEPS: Final = 250
 LETTER_STEPS: Final = 700
 POSITION_STEPS: Final = 100
-"""The last two are for a piece with `?` between two `*`: for each of its letters, and each character of the value."""
+"""LETTER_STEPS and POSITION_STEPS apply to a piece with `?` between two `*`: per letter of the piece, and per character
+of the value."""
 TOKEN_STEPS: Final = 1_500
 SUBSTITUTED_CHARACTER_STEPS: Final = 2
-"""The last two are for a string with variables, which is compiled again for each request."""
+"""TOKEN_STEPS and this apply to a string with variables, which is recompiled for each request."""
 READ_STAR_STEPS: Final = 1_000
 READ_MARK_STEPS: Final = 5_000
 READ_VARIABLE_STEPS: Final = 3_000
@@ -50,14 +51,14 @@ class Glob(Struct, frozen=True, gc=False):
 
 
 class Variable(NamedTuple):
-    """`${aws:username}` or `${aws:username, 'default'}`."""
+    """A policy variable: `${aws:username}` or `${aws:username, 'default'}`."""
 
     key: ConditionKey
     part: str
     default: str | None
 
     def value(self, question: AccessRequest) -> str | None:
-        """Its value in this request. None if it has none."""
+        """Returns the variable's value in this request, or else its default, which may be None."""
         values = self.key.values(question, self.part)
         return values[0] if values else self.default
 
@@ -70,11 +71,11 @@ EVERYTHING: Final[Template] = (Glob("*"),)
 
 
 class BadVariable(ValueError):
-    """A variable that is written wrongly, or that can never have one value."""
+    """A policy variable that is malformed, or that refers to a multi-valued key."""
 
 
 class Matcher(Struct, frozen=True, gc=False):
-    """A test of one value, and the most that it costs."""
+    """A predicate on one value, together with its worst-case cost."""
 
     matches: Match
     steps: int
@@ -84,12 +85,12 @@ class Matcher(Struct, frozen=True, gc=False):
         return self.matches(value)
 
     def cost(self, values: int, characters: int) -> int:
-        """The steps for a number of values with a total length."""
+        """Returns the steps needed to match `values` values with a total length of `characters`."""
         return values * self.steps + characters * self.steps_per_character
 
 
 def parse(text: str, *, wildcards: bool, find_variable: FindKey | None) -> Template:
-    """Splits a policy's string. Without `find_variable`, `${…}` is text like any other.
+    """Splits a policy's string into tokens. Without `find_variable`, `${…}` is treated as literal text.
 
     Raises BadVariable, or UnknownKey for a variable that no node knows.
     """
@@ -147,7 +148,7 @@ def has_variables(template: Template) -> bool:
 
 
 def resolve(template: Template, value_of: ValueOf, meter: Meter) -> Template | None:
-    """Substitutes values for variables. None if one has no value: then the template matches nothing."""
+    """Substitutes values for variables. Returns None if one has no value: the template then matches nothing."""
     meter.spend(TOKEN_STEPS * (1 + len(template)))
     tokens: list[Token] = []
     characters = 0
@@ -165,7 +166,7 @@ def resolve(template: Template, value_of: ValueOf, meter: Meter) -> Template | N
 
 
 def literal(template: Template) -> str | None:
-    """The string that alone matches the template. None if it has wildcards or variables."""
+    """Returns the only string that the template matches, or None if it has wildcards or variables."""
     if not template:
         return ""
     return template[0] if len(template) == 1 and isinstance(template[0], str) else None
@@ -178,14 +179,14 @@ class _Gapped:
 
     def __init__(self, texts: list[str]) -> None:
         self.texts = texts
-        """The strings before, between and behind the `?`."""
+        """The strings before, between and after the `?` wildcards."""
         self._length = sum(map(len, texts)) + len(texts) - 1
 
     def __len__(self) -> int:
         return self._length
 
     def is_at(self, value: str, position: int) -> bool:
-        """The caller has checked that the value is long enough."""
+        """Whether the piece matches at `position`. The caller must ensure that the value is long enough."""
         for text in self.texts:
             if not value.startswith(text, position):
                 return False
@@ -193,7 +194,7 @@ class _Gapped:
         return True
 
     def find(self, value: str, start: int, end: int) -> int:
-        """The first position between `start` and `end`, or -1. All positions are tried together, as bits."""
+        """Returns the first match between `start` and `end`, or -1. All positions are tried in parallel, as bits."""
         if end - self._length < start:
             return -1
         candidates = (1 << (end - self._length + 1)) - (1 << start)
@@ -211,16 +212,16 @@ class _Gapped:
 
 
 def _positions(value: str, letter: str) -> int:
-    """The positions of a letter in the value: bit n for position n."""
+    """Returns the positions of a letter in the value as a bit set: bit n for position n."""
     return int("1".join(["0" * len(between) for between in value.split(letter)])[::-1] or "0", 2)
 
 
 Pattern = Sequence[str | _Gapped]
-"""The pieces before, between and behind the `*` of a template."""
+"""The pieces before, between and after the `*` wildcards of a template."""
 
 
 def pattern_of(template: Template) -> Pattern:
-    """The template must have no variables."""
+    """Splits a template, which must have no variables, at its `*` wildcards."""
     if len(template) == 1 and isinstance(template[0], Glob) and "?" not in template[0].text:
         return template[0].text.split("*")
     pieces = [[""]]

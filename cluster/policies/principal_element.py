@@ -1,7 +1,7 @@
-"""The `Principal` and `NotPrincipal` elements: whom a statement is about.
+"""Parses the `Principal` and `NotPrincipal` elements.
 
-An account's ARN stands for the account: its root, and whoever its identity policies allow. A user's, a role's or a
-session's stands for just that. A wildcard stands for everybody and for no part of a name.
+An account's ARN stands for the account: its root, and any principal that its identity policies allow. The ARN of a
+user, role or session stands for only that. A wildcard can stand for everybody, but not for part of a name.
 
 Source: IAM User Guide, "AWS JSON policy elements: Principal", "NotPrincipal".
 """
@@ -27,14 +27,14 @@ _SERVICE: Final = re.compile(r"[a-z0-9.-]{1,100}\.amazonaws\.com(\.cn)?")
 
 
 class InvalidPrincipal(ValueError):
-    """A principal that is written wrongly, or that a policy of this kind can't name."""
+    """A principal that is malformed, or that a policy of this kind can't name."""
 
     def __init__(self, kind: str, name: str) -> None:
         super().__init__(f'"{kind}":"{name}"')
 
 
 class NamedPrincipals(Struct, frozen=True, gc=False):
-    """Whom one element names, before names are known by their unique ids."""
+    """The principals that one element names, before they are resolved to unique ids."""
 
     everybody: bool = False
     accounts: frozenset[str] = frozenset()
@@ -42,11 +42,11 @@ class NamedPrincipals(Struct, frozen=True, gc=False):
     providers: tuple[str, ...] = ()
     """ARNs of OIDC providers."""
     services: tuple[str, ...] = ()
-    """Their principals, as in `objects.amazonaws.com`. Those of AWS never call a region."""
+    """Service principals, such as `objects.amazonaws.com`. AWS's own services never call a region."""
 
 
 def read_named(element: str | Mapping[str, Iterable[str]], *, trust: bool) -> NamedPrincipals:
-    """Reads the element. `trust` says that it is a trust policy's, which can name OIDC providers.
+    """Parses a Principal element. `trust` is true in a trust policy, which may name OIDC providers.
 
     Raises InvalidPrincipal.
     """
@@ -83,14 +83,14 @@ def _identity(arn: str) -> NamedIdentity | None:
 
 
 def issuer(provider_arn: str) -> str:
-    """The issuer's address, without `https://`, as condition keys have it."""
+    """Returns the issuer's address without `https://`, as it appears in condition keys."""
     return provider_arn.partition(":oidc-provider/")[2]
 
 
 def known_as(named: NamedPrincipals, unique_ids: Mapping[str, str]) -> frozenset[str]:
-    """Those named, as `Principal.itself` and `Principal.chain` have them: by account, by unique id, or `*`.
+    """Returns the named principals in the form of `Principal.itself` and `Principal.chain`: account, unique id or `*`.
 
-    A user or role without a unique id is gone, and is left out.
+    A user or role without a unique id has been deleted, and is left out.
     """
     if not (named.identities or named.providers or named.services or named.everybody):
         return named.accounts

@@ -1,8 +1,8 @@
-"""Who asks, and whom a policy names.
+"""Principals: the caller of a request, and the users and roles that a policy names.
 
-A user or role is known by its unique id, never by its name: a policy that named a user who was deleted gives nothing to
-a new one of the same name. So a stored policy keeps the unique id behind each ARN in `Document.names`, and is compiled
-with them.
+A user or role is identified by its unique id, never by its name, so a policy that named a deleted user gives nothing to
+a new user of the same name. A stored policy therefore keeps the unique id of each ARN in `Document.names`, and is
+compiled with them.
 """
 
 from dataclasses import dataclass, replace
@@ -13,33 +13,33 @@ from msgspec import Struct
 
 EVERYBODY = "*"
 LINKED_PATH: Final = "/aws-service-role/"
-"""Begins the paths of roles that belong to a service: behind it comes the service's principal. Accounts can't make such
-roles themselves (`schema/services.py`)."""
+"""The path prefix of service-linked roles, which is followed by the service principal. CreateRole rejects it
+(`schema/services.py`)."""
 SERVICE: Final = "AWSService"
 
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """Who asks. Make one with `root`, `user`, `session` or `web_identity`."""
+    """The caller of a request, as policies see it. Create one with `root`, `user`, `session` or `web_identity`."""
 
     account: str
-    """Empty for a web identity, which has none yet."""
+    """The principal's account. Empty for a web identity, which doesn't belong to one."""
     arn: str
-    """As AWS shows it: for a role's session `arn:aws:sts::ACCOUNT:assumed-role/ROLE/SESSION`."""
+    """The ARN that AWS displays; for a role session, `arn:aws:sts::ACCOUNT:assumed-role/ROLE/SESSION`."""
     identity_arn: str
-    """What `aws:PrincipalArn` is: the role's ARN for a session, else `arn`."""
+    """The value of `aws:PrincipalArn`: the role's ARN for a session, otherwise `arn`."""
     user_id: str
-    """What `aws:userid` is: the account, `AIDA…`, or `AROA…:SESSION`."""
+    """The value of `aws:userid`: the account id, `AIDA…`, or `AROA…:SESSION`."""
     user_name: str
-    """What `aws:username` is. Only users have one."""
+    """The value of `aws:username`. Empty except for users."""
     type: str
-    """What `aws:PrincipalType` is: `Account`, `User`, `AssumedRole`, `FederatedUser` or `AWSService`."""
+    """The value of `aws:PrincipalType`: `Account`, `User`, `AssumedRole`, `FederatedUser` or `AWSService`."""
     itself: tuple[str, ...]
-    """Who has to be named so that an Allow is for the principal itself, not only for its account."""
+    """The names by which an Allow applies directly to this principal, rather than by delegation to its account."""
     chain: tuple[str, ...]
-    """Who has to be named so that a Deny is for it: the account, the user or role, and the session."""
+    """The names by which a Deny applies to this principal: its account, its user or role, and its session."""
     service: str = ""
-    """The service that acts for the account, as in `objects.amazonaws.com`. Empty: nobody acts for it."""
+    """The service that is acting for the account, such as `objects.amazonaws.com`. Empty if there is none."""
 
     @property
     def is_root(self) -> bool:
@@ -52,13 +52,13 @@ class Principal:
 
 @lru_cache(maxsize=1_024)
 def root(account: str, partition: str = "aws") -> Principal:
-    """The account itself."""
+    """Returns the principal of an account's root."""
     arn = f"arn:{partition}:iam::{account}:root"
     return Principal(account, arn, arn, account, "", "Account", (EVERYBODY, account), (EVERYBODY, account))
 
 
 def user(arn: str, unique_id: str) -> Principal:
-    """A user, by `arn:aws:iam::ACCOUNT:user/PATH/NAME` and `AIDA…`."""
+    """Returns the principal of a user, from `arn:aws:iam::ACCOUNT:user/PATH/NAME` and its unique id (`AIDA…`)."""
     account = arn.split(":", 5)[4]
     name = arn.rpartition("/")[2]
     itself = (EVERYBODY, unique_id)
@@ -66,7 +66,7 @@ def user(arn: str, unique_id: str) -> Principal:
 
 
 def session(role_arn: str, unique_id: str, name: str) -> Principal:
-    """A session of a role, by the role's ARN and unique id (`AROA…`) and the session's name."""
+    """Returns the principal of a role session, from the role's ARN and unique id (`AROA…`) and the session's name."""
     _, partition, _, _, account, path = role_arn.split(":", 5)
     role = path.rpartition("/")[2]
     arn = f"arn:{partition}:sts::{account}:assumed-role/{role}/{name}"
@@ -79,32 +79,35 @@ def session(role_arn: str, unique_id: str, name: str) -> Principal:
 
 
 def as_service(principal: Principal, service: str) -> Principal:
-    """Somebody of a service's own account who asks for a role. The account's root is the service itself, and needs no
-    policy of its own. It gets only what names the service."""
+    """Adds the service's name to a principal from a service's own account, for a request to assume a role.
+
+    That account's root is the service itself. It needs no identity policy, and only statements that name the service
+    allow it.
+    """
     if principal.is_root:
         return replace(principal, type=SERVICE, itself=(service,), chain=(*principal.chain, service))
     return replace(principal, itself=(*principal.itself, service), chain=(*principal.chain, service))
 
 
 def web_identity(provider_arn: str) -> Principal:
-    """Who shows a token of an OIDC provider, `arn:aws:iam::ACCOUNT:oidc-provider/ISSUER`, and asks for a role.
+    """Returns the principal that presents a token of an OIDC provider, `arn:aws:iam::ACCOUNT:oidc-provider/ISSUER`.
 
-    Only a trust policy that names the provider allows anything: `*` is everybody who has credentials.
+    Only a trust policy that names the provider can allow it: `*` covers only callers that have credentials.
     """
     arn = provider_arn
     return Principal("", arn, arn, "", "", "FederatedUser", (arn,), (EVERYBODY, arn))
 
 
 class NamedIdentity(Struct, frozen=True, gc=False):
-    """A user or role that a policy names as a principal: its unique id is stored beside the policy."""
+    """A user or role that a policy names as a principal. Its unique id is stored with the policy."""
 
     arn: str
-    """As the policy has it. `compile_policy` wants the unique id under this name."""
+    """The ARN as written in the policy, which is also its key in the `unique_ids` of `compile_policy`."""
     account: str
     is_role: bool
-    """Else a user."""
+    """True for a role or role session, false for a user."""
     name: str
     path: str | None
-    """From `/` to `/`. None where the policy names a role's session, whose ARN has no path."""
+    """The path, which begins and ends with `/`. None for a role session, whose ARN has no path."""
     session: str = ""
-    """The session's name, where the policy names one."""
+    """The session's name, if the policy names one."""

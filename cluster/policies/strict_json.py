@@ -1,7 +1,7 @@
-"""Reads JSON as strictly as its standard, with bounded nesting.
+"""A JSON parser that follows the standard strictly, and limits nesting.
 
-All members of a region must find the same documents right. So nothing depends on how much stack is left or on how
-Python is set up: nesting is limited before `json` sees the text, and numbers stay text.
+All nodes of a region must accept the same documents, so nothing may depend on the remaining stack or on Python's
+configuration. Nesting is limited before `json` sees the text, and numbers are kept as strings.
 
 Source: RFC 8259.
 """
@@ -13,21 +13,21 @@ from typing import Any, Final
 DEPTH_MAX: Final = 16  # IAM's grammar needs seven levels.
 
 _STRING: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
-"""One without an end goes to the end of the text: else each quote in it would be tried as a beginning."""
+"""Matches a JSON string. An unterminated one runs to the end of the text, so that its quotes aren't each retried."""
 
 _NO_BRACKETS: Final = {letter: None for letter in range(128) if chr(letter) not in "[]{}"}
 
 
 class Number(str):
-    """A number as it was written."""
+    """A JSON number, kept as the string that it was written as."""
 
     __slots__ = ()
 
 
 def read(text: str) -> Any:
-    """Returns dicts, lists, strings, `Number`, booleans and None.
+    """Parses JSON into dicts, lists, strings, `Number`, booleans and None.
 
-    Raises ValueError if the text isn't JSON, has a member twice or half a surrogate pair, or is nested too deeply.
+    Raises ValueError if the text isn't JSON, has a duplicate name or an unpaired surrogate, or is nested too deeply.
     """
     if _depth(text) > DEPTH_MAX:
         raise ValueError(f"nested more than {DEPTH_MAX} deep")
@@ -54,7 +54,7 @@ def _depth(text: str) -> int:
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Refuses two members with one name: some readers would take the first of them, others the last."""
+    """Rejects duplicate names in an object: some parsers would use the first value, others the last."""
     members = dict(pairs)
     if len(members) != len(pairs):
         raise ValueError("a member twice")
@@ -62,5 +62,5 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _no_constant(_: str) -> Any:
-    """Refuses NaN and Infinity, which Python's `json` accepts though JSON has neither."""
+    """Rejects NaN and Infinity, which Python's `json` accepts although JSON has neither."""
     raise ValueError("not a number")
