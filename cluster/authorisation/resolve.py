@@ -107,8 +107,8 @@ def resolve(
 
     `own_key` loads a key of the caller's account through a cache, so that its row isn't read twice.
 
-    Raises NotFoundException or InvalidArnException. Raises `HiddenKeyDenied` for another account's key that doesn't exist or
-    isn't shared with the caller.
+    Raises NotFoundException or InvalidArnException. Raises `HiddenKeyDenied` for another account's key that doesn't
+    exist or isn't shared with the caller.
     """
     reference = parse_reference(text, caller, region, aliases=aliases)
     if reference.account != caller.account:

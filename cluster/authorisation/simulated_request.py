@@ -1,10 +1,10 @@
 """Simulates a request, to report whether a principal may perform an action, and why.
 
 The decision is made by the same functions as for real requests. Condition values are derived from the principal, the
-action and the resource, and the caller may supply more (`SimulatedAction`). Everything else is as in the simplest request of its
-kind, sent now, from the caller's own address and connection.
+action and the resource, and the caller may supply more (`SimulatedAction`). Everything else is as in the simplest
+request of its kind, sent now, from the caller's own address and connection.
 
-This module doesn't check that the caller may see the result: `node/operations/simulated_access.py` does.
+This module doesn't check that the caller may see the result: `node/operations/handlers/simulated_access.py` does.
 """
 
 from collections.abc import Mapping

@@ -2,9 +2,9 @@
 
     document = read_policy(text, PolicyKind.KEY)          # Raises MalformedPolicyDocumentException, as AWS does.
     policy = compile_policy(document, unique_ids)         # `unique_ids` of the users and roles in `document.names`.
-    question = Question(principal, "kms:Encrypt", key_arn, key_account, context)
-    verdict = decide(question, resource_policy=policy, identity_policies=policies, grant=find_grant)
-    verdict.allowed, refusal(question, verdict)
+    request = AccessRequest(principal, "kms:Encrypt", key_arn, key_account, context)
+    decision = decide(request, resource_policy=policy, identity_policies=policies, grant=find_grant)
+    decision.allowed, refusal(request, decision)
 
 There is no I/O, clock or state here. The meaning of a policy is part of the log's format: the request server and
 `apply` call the same functions, and nodes of two releases must reach the same decision. Nothing may therefore depend on
@@ -12,7 +12,7 @@ the order of a set, on Unicode's tables, on the remaining stack, or on any other
 
 | module | contents |
 | --- | --- |
-| `principals.py`, `question.py`, `verdict.py` | the caller, the request, and the decision |
+| `principals.py`, `access_request.py`, `decision.py` | the caller, the request, and the decision |
 | `document.py` | the strict parser, with `strict_json.py`, `elements.py`, `principal_element.py`, `conditions.py` |
 | `condition_keys.py`, `operators.py` | the catalogues of condition keys and operators |
 | `patterns.py`, `arns.py` | wildcards and variables, matched in bounded time |

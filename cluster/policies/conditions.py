@@ -173,7 +173,7 @@ class ConditionReader:
     def read(self, block: Mapping[str, Mapping[str, Sequence[str]]]) -> tuple[list[Test], int]:
         """Returns the tests of a Condition block, and their steps for an ordinary request.
 
-        Raises ValueError for a syntax error, or UnknownKey, Unkeepable or OverBudget.
+        Raises ValueError for a syntax error, or UnknownKey, IneffectiveCondition or OverBudget.
         """
         tests, steps = [], 0
         for operator, keys in block.items():
@@ -220,7 +220,7 @@ class ConditionReader:
         return Operands.compile(operator, templates, with_variables=find_variable is not None)
 
     def _check(self, key: ConditionKey, operator: Operator, quantifier: str, *, values: int) -> None:
-        """Raises Unkeepable if the operator would never match this key, would match too much, or would be too slow."""
+        """Raises IneffectiveCondition if the operator would never match this key, match too much, or be too slow."""
         if key.type not in operator.types:
             raise IneffectiveCondition(f"{key.name} has the type {key.type.value}, and its operator is for another one")
         if key.is_multi_valued:

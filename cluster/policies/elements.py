@@ -77,7 +77,7 @@ def condition_values(value: Any) -> tuple[str, ...]:
 
 
 def read_actions(actions: Sequence[str]) -> Matcher:
-    """Returns a matcher that tests whether a lower-case action is among `actions`. Raises Malformed."""
+    """Returns a matcher that tests whether a lower-case action is among `actions`. Raises ElementMalformed."""
     if not actions:
         raise ElementMalformed("Policy statement must contain actions.")
     for action in filterfalse(_USUAL_ACTION.fullmatch, actions):
@@ -91,7 +91,7 @@ def read_actions(actions: Sequence[str]) -> Matcher:
 
 
 def read_resources(resources: Sequence[str], find_variable: FindKey | None) -> list[Template]:
-    """Parses the patterns of a Resource element. Raises Malformed, or any exception of `parse`."""
+    """Parses the patterns of a Resource element. Raises ElementMalformed, or any exception of `parse`."""
     if not resources:
         raise ElementMalformed("Policy statement must contain resources.")
     return [_resource(resource, find_variable) for resource in resources]

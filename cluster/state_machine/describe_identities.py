@@ -61,7 +61,7 @@ def session_description(session: AccessKeyRecord) -> access.RoleSession:
 
 
 # The responses below contain a secret. Here it is sealed and Base64-encoded; the node that received the request unseals
-# it (`identity_writes.py`).
+# it (`node/operations/handlers/identity_writes.py`).
 
 
 def new_access_key(user: UserRecord, access_key: AccessKeyRecord) -> iam.CreateAccessKeyResponse:
