@@ -1,1 +1,2 @@
-"""What must hold inside simulated nodes, whatever their clients see. `state_checks.py` calls the others."""
+"""Invariants inside simulated nodes, regardless of the responses that clients see. `state_checks.py` calls the other
+modules."""

@@ -1,4 +1,4 @@
-"""What accounts have at the end of a run: what they are charged with, and no more than they may have."""
+"""Checks at the end of a run that each account's recorded usage matches its resources and is within its quota."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -22,7 +22,7 @@ CHECKER: Final = "accounts"
 
 
 def look_at_accounts(state: StateReader, found: Callable[[str, str], None]) -> None:
-    """Compares each account's row with the rows that it owns. Rows that nobody has counted yet are left out."""
+    """Compares each account's usage row with the rows that it owns. Skips rows that the region hasn't counted yet."""
     region = load_region(state)
     if region is None or region.version < SINCE:
         return
@@ -46,7 +46,7 @@ def look_at_accounts(state: StateReader, found: Callable[[str, str], None]) -> N
                 f"{account} has {keys[account]} keys of {size[account]} bytes and is charged with {record.keys} of "
                 f"{record.bytes_used}",
             )
-        if record.keys_max is not None and keys[account] > record.keys_max:  # Set before it had any key.
+        if record.keys_max is not None and keys[account] > record.keys_max:  # The quota was set before any key existed.
             found(CHECKER, f"{account} may have {record.keys_max} keys and has {keys[account]}")
 
 

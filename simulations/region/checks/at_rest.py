@@ -1,4 +1,4 @@
-"""What a node still holds for callers who are all gone: there must be nothing, or it would run out of it one day."""
+"""Checks for resource leaks: once all clients are gone, a node must hold nothing on their behalf."""
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -15,25 +15,27 @@ from keycluster.simulations.region.node import SimNode
 CHECKER: Final = "at-rest"
 
 REST_S_MAX: Final = 10.0
-"""Connections may have to be found dead first."""
+"""The time limit for cleanup. Dead connections may have to be detected first."""
 LOOK_AGAIN_S: Final = 0.25
 
 ONE_A_PEER: Final = ("Peers._keep_dialling", "Peers._watch_for_end", "SimNetwork._connection")
-"""Tasks of which an idle node has one for each other member."""
+"""Tasks that an idle node runs once per other member."""
 ONE_AN_HSM: Final = ("MemberLink.run", "HsmLink.read", "PeerConnections._keep")
-"""Tasks of which a node has one for each HSM, if a custom key store is connected."""
+"""Tasks that a node runs once per HSM while a custom key store is connected."""
 ONE_A_SERVER: Final = ("ServerPool._keep", "link.Link.run", "SimChildren._live", "Process._kill_when_cancelled")
-"""Tasks of which a node has one for each request server in another process."""
+"""Tasks that a node runs once per request server in another process."""
 ONE_AN_ACTOR: Final = "Supervisor._supervise"
 DELIVERING: Final = (".<locals>.store_some", ".<locals>.deliver_chains", ".<locals>.give_up_when_behind")
-"""Tasks that pack and store audit files side by side. A store that hangs holds them for longer than `REST_S_MAX`."""
+"""Tasks that pack and store audit files concurrently. A hanging object store keeps them alive for longer than
+`REST_S_MAX`."""
 
 
 async def demand_rest(nodes: Collection[SimNode], found: Callable[[str, str], None], *, hsms: int = 0) -> None:
-    """Called when all clients have ended. `found` gets findings. `hsms`: how many HSM nodes run."""
+    """Waits until the nodes are idle after all clients have exited, and reports leaks to `found`. `hsms` is the number
+    of running HSM nodes."""
     left: dict[str, dict[str, int]] = {}
     with trio.move_on_after(REST_S_MAX):
-        while left := _left(nodes, hsms):  # noqa: ASYNC110  # Nobody tells when the last one has gone.
+        while left := _left(nodes, hsms):  # noqa: ASYNC110  # No event signals this, so poll.
             await trio.sleep(LOOK_AGAIN_S)
     for where, what in left.items():
         found(CHECKER, f"all clients are gone, and {where} still has {', '.join(f'{n} {w}' for w, n in what.items())}")
@@ -45,7 +47,7 @@ def _left(nodes: Collection[SimNode], hsms: int) -> dict[str, dict[str, int]]:
 
 
 def held(node: SimNode) -> dict[str, int]:
-    """What the node holds, without what is zero."""
+    """Returns the non-zero counts of the resources that the node holds."""
     running = node.running
     if running is None:
         return {}
@@ -67,7 +69,7 @@ def held(node: SimNode) -> dict[str, int]:
 
 
 def tasks_left(processes: int, hsms: int) -> dict[str, dict[str, int]]:
-    """By process: tasks that an idle node wouldn't have. `processes`: of all KMS nodes."""
+    """Returns the tasks that an idle node wouldn't have, by process. `processes` is the total over all KMS nodes."""
     found: dict[str, Counter[str]] = {}
     for task in _all_tasks():
         process = process_of(task)

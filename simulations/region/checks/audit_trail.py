@@ -1,7 +1,7 @@
-"""Contract 6 from the inside: what left a node is on record, and so is every change that was made.
+"""A white-box check of contract 6: every response that left a node is audited, and so is every applied write.
 
-Each node counts its records by account. So it is enough to know up to which number answers have left: all records up to
-that one must be on the node's disk at the end, in its spool or in delivered files.
+Each node numbers its records per account, so it is enough to track the highest number whose response was sent. At the
+end, all records up to that number must exist in the node's spool or in delivered files.
 """
 
 import gzip
@@ -29,28 +29,28 @@ CHECKER: Final = "audit"
 
 
 class AuditWatch:
-    """One run's."""
+    """Tracks the responses and writes of one run, and checks at the end that each has an audit record."""
 
     def __init__(self, found: Callable[[str, str], None]) -> None:
         self._found = found
         self._left: dict[tuple[str, str, str], int] = {}
-        """By node, incarnation and account: the newest record whose answer has left."""
+        """The highest record number whose response was sent, by node, incarnation and account."""
         self._changes: dict[str, str] = {}
-        """Event ids of all changes, and what they were."""
+        """The command name of each applied write, by event id."""
         self._lossy: set[str] = set()
-        """Nodes whose disks have lost what was on them."""
+        """Nodes whose disks have lost data."""
         self._before: set[str] = set()
-        """Event ids of changes that were made before the region kept a journal."""
+        """Event ids of writes that were applied before the region kept a journal."""
 
     def started(self, node: SimNode, server: RequestServer) -> None:
-        """Watches what leaves a request server that has just started."""
+        """Instruments a newly started request server to observe its responses."""
         if node.rotten or ExpectedExit.OLD_DISK in node.excuses:
             self._lossy.add(node.name)
         gate, trail = server.gate, server.trail
         pass_out, record, note, when_kept = gate.pass_out, gate.record, trail.note, trail.when_kept
         place = node.name, server.spool.incarnation
         noted: list[tuple[str, int]] = []
-        refusals = [""]  # The last is what the spool says of the answers that leave now.
+        refusals = [""]  # A stack whose top is the spool's error for the responses being sent, or "".
 
         def watched_when_kept(then: Judged) -> None:
             def judged(refusal: str) -> None:
@@ -69,10 +69,10 @@ class AuditWatch:
             answers: Sequence[CallResult], origin: RequestOrigin, then: Leave, request_ids: Sequence[str] = ()
         ) -> None:
             nonlocal noted
-            mine = noted = []  # The gate notes all answers before any leaves.
+            mine = noted = []  # The gate records all responses before it sends any.
 
             def leave(released: Released) -> None:
-                if not refusals[-1]:  # Refusals leave all the same, and are on record if the node lives on.
+                if not refusals[-1]:  # Errors are sent anyway, and are audited if the node survives.
                     self._leave(place, mine)
                 then(released)
 
@@ -88,12 +88,13 @@ class AuditWatch:
         gate.pass_out, gate.record = watched_pass_out, watched_record  # type: ignore[method-assign]
 
     def _leave(self, place: tuple[str, str], noted: Iterable[tuple[str, int]]) -> None:
-        """Answers with these records leave the node."""
+        """Records that the responses with these audit records are being sent."""
         for account, number in noted:
             self._left[(*place, account)] = max(number, self._left.get((*place, account), 0))
 
     def applied(self, entries: Sequence[Entry], outcomes: Sequence[Outcome | None], *, version: int) -> None:
-        """A node has applied these entries, and is in this version of the region now."""
+        """Records the writes among entries that a node has applied. `version` is the node's region version
+        afterwards."""
         rises = [entry.index for entry in entries if entry.kind is EntryKind.VERSION]
         since = inf if version < SINCE else max(rises, default=0)
         for entry, outcome in zip(entries, outcomes, strict=True):
@@ -120,7 +121,8 @@ class AuditWatch:
         return {node.name for node in nodes if not _is_lossy(node)} - self._lossy
 
     def look(self, nodes: Iterable[SimNode], objects: Mapping[str, StoredObject], state: StateReader) -> None:
-        """Called at the end, when all is quiet."""
+        """Checks that all tracked responses and writes have a record. Called at the end, when the region is
+        quiescent."""
         events = {_text(event) for event, _ in state.scan(Table.CHANGES, limit=1_000_000)}
         numbers = dict[tuple[str, str], set[int]]()
         self._lossy.update(node.name for node in nodes if _is_lossy(node))

@@ -1,7 +1,7 @@
-"""Checks that a process never trusts a disk again that failed to write or to sync.
+"""Checks that a process never trusts a disk again after a failed write or sync.
 
-The content of the disk is unknown then, and the next sync succeeds whatever it is (cluster/store/errors.py). So from
-that moment the node must take nothing for stored, and it must end.
+The disk's content is then unknown, yet the next sync succeeds regardless (cluster/store/errors.py). From that moment
+the node must treat nothing more as stored, and it must exit.
 """
 
 from collections.abc import Callable
@@ -15,7 +15,7 @@ from keycluster.cluster.types import SECOND, NodeId
 from keycluster.simulations.region.node import NodeIncarnation, SimNode
 
 ENDS_NS_MAX = 3 * SECOND
-"""The node must have ended within this time, unless it was stopped meanwhile: its actors first finish their current
+"""The node must exit within this time, unless it is paused or its disk stalls. Its actors first finish their current
 work."""
 
 
@@ -27,17 +27,18 @@ class _Failed:
 
 
 class FailedDisks:
-    """The failed disks of a region."""
+    """Tracks the nodes whose log or state database has had a disk error."""
 
     def __init__(self, found: Callable[[str, str], None]) -> None:
         self.after: Callable[[int, Callable[[], None]], object] = _never
-        """Calls a function after that many nanoseconds."""
+        """Schedules a function to be called after a delay in nanoseconds."""
         self._found = found
         self._log: dict[NodeId, _Failed] = {}
         self._state: dict[NodeId, _Failed] = {}
 
     def failed(self, node: SimNode, path: Path | None) -> None:
-        """Called from within the operation. Files other than the databases may be written again."""
+        """Records a disk error, from within the failing operation. Only databases count, since other files may be
+        rewritten."""
         running, life = node.running, node.life
         if path is None or running is None or life is None:
             return

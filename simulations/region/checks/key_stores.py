@@ -1,4 +1,5 @@
-"""Keys in custom key stores: two copies before anybody hears of a key, and no use once a store is disconnected."""
+"""Checks custom key stores: a key has two copies before its creation is acknowledged, and a disconnected store is never
+used."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
@@ -20,20 +21,20 @@ CHECKER: Final = "key-stores"
 
 
 class KeyStoreWatch:
-    """Whether answers of a store's HSMs leave after it was disconnected.
+    """Checks that no response that used a store's HSMs is sent after the store was disconnected.
 
-    Disconnect returns once its entry is settled. From then on only a node that has applied a later connection may let
-    such answers out.
+    Disconnect returns once its entry is settled. From then on, only a node that has applied a later Connect may send
+    such responses.
     """
 
     def __init__(self, found: Callable[[str, str], None]) -> None:
         self._found = found
         self._disconnected: dict[str, LogIndex] = {}
-        """By store: the entry of the newest Disconnect."""
+        """The log index of the latest Disconnect, by store."""
         self.settled = LogIndex(0)
 
     def applied(self, entries: Sequence[Entry], outcomes: Sequence[Outcome | None]) -> None:
-        """A node has applied these entries."""
+        """Records the Disconnects among entries that a node has applied."""
         for entry, outcome in zip(entries, outcomes, strict=True):
             if entry.kind is not EntryKind.COMMAND or outcome is None or outcome.error_code is not None:
                 continue
@@ -46,7 +47,7 @@ class KeyStoreWatch:
                 self._disconnected[store] = max(entry.index, self._disconnected.get(store, entry.index))
 
     def started(self, node: SimNode, server: RequestServer) -> None:
-        """Watches what leaves a request server that has just started."""
+        """Instruments a newly started request server to observe its responses."""
         gate = server.gate
         pass_out = gate.pass_out
 
@@ -78,7 +79,10 @@ class KeyStoreWatch:
 def look_at_copies(
     history: History, kept: Iterable[tuple[str, Mapping[bytes, int]]], found: Callable[[str, str], None]
 ) -> None:
-    """Called at the end. `kept`: for each HSM that there ever was its AZ, and when each key first was on its disk."""
+    """Checks at the end that each key was on disk in enough AZs before its CreateKey returned.
+
+    `kept` has, for each HSM that ever existed, its AZ and the time at which each key first reached its disk.
+    """
     copies = list(kept)
     for call in history.calls:
         if call.operation != "CreateKey" or not call.is_ok or "CustomKeyStoreId" not in call.value["KeyMetadata"]:

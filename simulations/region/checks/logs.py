@@ -1,5 +1,5 @@
-"""Captures the product's log lines in a run, with node and virtual time, and decides which ones mean that something is
-wrong."""
+"""Captures the product's log lines during a run, with node and virtual time, and identifies those that indicate a
+bug."""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -15,7 +15,7 @@ from keycluster.simulations.region.environment.process import process_of
 INFO: Final = 20
 
 TakeLine = Callable[[str, str, str, Mapping[str, Any]], None]
-"""Takes the node, the level, the event, and the rest of the line."""
+"""A callback that takes the node, the level, the event and the line's other fields."""
 
 _FAULTS_OF_OURS: Final = (
     ("actor failed and is restarted", ""),
@@ -23,7 +23,7 @@ _FAULTS_OF_OURS: Final = (
     ("refused", "Error at "),  # `dispatch.py` logs an unexpected exception like this.
     ("refused", "Exception at "),
 )
-"""An event, and a text that the line must contain."""
+"""Log lines that indicate a bug, as pairs of an event and a substring of the line's fields."""
 
 
 @contextmanager
@@ -47,11 +47,11 @@ def captured_logs(take: TakeLine) -> Iterator[None]:
 
 
 def is_fault_of_ours(level: str, event: str, rest: Mapping[str, Any]) -> bool:
-    """Whether a line means a mistake in the product, whatever faults the node has had."""
+    """Whether a log line indicates a bug in the product, regardless of the faults that were injected."""
     if level in ("error", "critical", "exception"):
         return True
     text = _text(rest)
-    if DiskGone.__name__ in text:  # The machine has crashed, and this was its last word.
+    if DiskGone.__name__ in text:  # The line was logged as the machine crashed.
         return False
     return any(event == suspicious and part in text for suspicious, part in _FAULTS_OF_OURS)
 
@@ -65,9 +65,9 @@ def _text(rest: Mapping[str, Any]) -> str:
 
 
 def _lane() -> str:
-    """The node whose process logs."""
+    """Returns the name of the node whose process is logging."""
     try:
         process = process_of(trio.lowlevel.current_task())
-    except RuntimeError:  # Between tasks: a callback of the wire.
+    except RuntimeError:  # No task is running, so this is a callback of the wire.
         return "wire"
     return process.name.partition("/")[0] if process is not None else "region"

@@ -1,10 +1,11 @@
-"""Checks nodes that run on an old copy of their disk: once told what they had acknowledged, they must neither vote nor
-serve.
+"""Checks that a node on an old copy of its disk neither votes nor serves once a peer has reported its lost
+acknowledgements.
 
-Only peers know it, and they tell it first on each link (`cluster/witness.py`). So when such a node starts, it is noted
-which running nodes know of more than its disk has. If it then serves by leases of one of those, votes for it, or leads,
-the protection has failed. By leases of other nodes it may serve, since it hasn't been told. That is why a disk is
-rolled back only if nothing committed is lost with it (`loss_faults.py`).
+Only peers know of those, and they report them first on each connection (`cluster/witness.py`). When such a node starts,
+this checker notes which running nodes know of more than its disk has. The protection has failed if the node then serves
+under a lease from one of them, votes for one of them, or becomes leader. It may serve under other nodes' leases, since
+they can't have warned it. For that reason a disk is rolled back only if no committed entry is lost with it
+(`loss_faults.py`).
 """
 
 from collections.abc import Callable, Mapping
@@ -17,24 +18,24 @@ from keycluster.simulations.region.node import ExpectedExit, SimNode
 
 @dataclass(frozen=True, slots=True)
 class _Old:
-    """A node as it started."""
+    """The situation of a node when it started on an old disk."""
 
     life: int
     has: Acknowledged
     knowers: Mapping[NodeId, Acknowledged]
     unheard: bool
-    """Whether a node is down that may know of more. It will tell when it is back."""
+    """Whether a node that may know of more is down. It will report that when it is back."""
 
 
 class OldDisks:
-    """The old disks of a region."""
+    """Tracks the nodes that run on an old copy of their disk."""
 
     def __init__(self, found: Callable[[str, str], None]) -> None:
         self._found = found
         self._old: dict[NodeId, _Old] = {}
 
     def started(self, node: SimNode, nodes: Mapping[NodeId, SimNode]) -> None:
-        """The node's process has opened its disk and hasn't heard from any peer yet."""
+        """Records a node's start, after it has opened its disk and before it has heard from any peer."""
         self._old.pop(node.name, None)
         running = node.running
         if running is None or ExpectedExit.OLD_DISK not in node.excuses:
@@ -51,7 +52,7 @@ class OldDisks:
         self._old[node.name] = _Old(node.lives, has, knowers, unheard)
 
     def may_be_told(self, node: SimNode) -> bool:
-        """Whether a peer knows, or may know, of more than its disk had."""
+        """Whether a peer knows, or may know, of more than the node's disk had."""
         old = self._old.get(node.name)
         return old is not None and (old.unheard or bool(old.knowers))
 

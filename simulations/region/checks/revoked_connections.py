@@ -1,4 +1,4 @@
-"""Connections of withdrawn access keys: once a node has applied the withdrawal, they hold nothing there."""
+"""Checks that the connections of a revoked access key hold no resources once a node has applied the revocation."""
 
 from collections.abc import Callable
 from typing import Final
@@ -11,7 +11,7 @@ CHECKER: Final = "withdrawals"
 
 
 def look_at_connections(server: RequestServer, state: StateReader, found: Callable[[str, str], None]) -> None:
-    """Called when a node has applied a change of access keys, in the same step."""
+    """Runs the check, in the same step in which a node applied a change to access keys."""
     for api in (server.native, server.aws):
         for access_key_id in api.connections.access_keys:
             record = load_access_key(state, access_key_id)

@@ -1,8 +1,8 @@
-"""Checks what bit rot must lead to. It is checked as the bit is flipped, because the node may be replaced before it
-reads the file.
+"""Checks that bit rot is detectable. This runs as the bit is flipped, because the node may be replaced before it reads
+the file.
 
-A write-ahead log with a flipped bit must be found damaged, unless the bit lies in its last commit, which looks like one
-that a crash tore (cluster/store/wal.py). Otherwise commits that were synced and acknowledged would be lost silently.
+A write-ahead log with a flipped bit must be reported as damaged, unless the bit is in its last commit, which then looks
+torn by a crash (cluster/store/wal.py). Otherwise synced and acknowledged commits would be lost silently.
 """
 
 from pathlib import Path
@@ -16,7 +16,7 @@ _PATH = Path("rotten-wal")
 
 
 class _Image:
-    """As much of the `Disk` interface as reading one file takes."""
+    """An in-memory file with just enough of the `Disk` interface to be read."""
 
     def __init__(self, content: bytes) -> None:
         self._content = content
@@ -31,7 +31,8 @@ class _Image:
 
 
 def commits_lost(before: bytes, after: bytes) -> int:
-    """How many commits of a write-ahead log a node would drop silently. Damage that is found loses none."""
+    """Returns the number of commits in a write-ahead log that a node would silently drop. Detected damage counts as
+    none."""
     try:
         left = scan_wal(cast(Disk, _Image(after)), _PATH).commits
     except StoreDamaged:

@@ -29,7 +29,8 @@ def check_schedule(state: StateReader, found: Callable[[str, str], None]) -> Non
 
 
 def _due(key: KeyRecord) -> Iterator[tuple[DueKind, ClusterTime, KeyId]]:
-    """Deliberately independent of the code in `apply` that writes the rows."""
+    """Yields a key's expected schedule rows. This is deliberately independent of the code in `apply` that writes
+    them."""
     if key.deletion_at is not None:
         yield DueKind.DELETION, key.deletion_at, key.key_id
     if key.rotation_next is not None and key.state is KeyState.ENABLED:

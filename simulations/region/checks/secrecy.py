@@ -1,9 +1,8 @@
-"""Secrets that must never appear on the wire or on a disk in a run. They are collected as they are made, and searched
-for.
+"""Collects secrets as they are generated, and checks that none ever appears on the wire or on a disk.
 
-These are domain keys, nodes' private keys, their seals, and every backing key, those in HSMs too. The search covers
-everything that is sent, inside TLS too, since none of these may leave a node in the clear, whoever receives it. At the
-end it also covers the disks, except for the seals' own files, which an operator keeps elsewhere.
+The secrets are domain keys, nodes' private keys and seals, and all backing keys, including those in HSMs. The search
+covers everything that is sent, even inside TLS, since none of these may leave a node unwrapped. At the end it also
+covers the disks, except for the seal files, which an operator keeps elsewhere.
 """
 
 from collections.abc import Callable, Collection
@@ -19,10 +18,10 @@ from keycluster.simulations.region.node import SimNode
 
 
 class SecrecyWatch:
-    """The secrets of one run."""
+    """Tracks the secrets of one run and searches for them."""
 
     def __init__(self, *, found: Callable[[str, str], None]) -> None:
-        """`found`: called with checker and message."""
+        """`found` is called with the checker's name and a message for each leak."""
         self._found = found
         self._search = SecretSearch()
         self._known: set[str] = set()
@@ -30,11 +29,11 @@ class SecrecyWatch:
         """The domain keys that each node has had."""
 
     def tap(self, sender: str, receiver: str, content: bytes) -> None:
-        """Takes everything that is sent."""
+        """Searches bytes that are being sent."""
         self._tell(self._search.feed(f"{sender} to {receiver}", content))
 
     def learn_node(self, node: SimNode, secrets: NodeSecrets) -> None:
-        """A node has opened its folder."""
+        """Adds the secrets of a node that has opened its data directory."""
         self._learn_domain_keys(node, secrets.generations)
         self.add(f"wrap key of {node.name}", secrets.wrap_private)
         self.add(f"peer key of {node.name}", scalar_of(secrets.peer_key))
@@ -45,7 +44,7 @@ class SecrecyWatch:
             self.add(f"seal of {node.name}", seal)
 
     def learn_rows(self, node: SimNode, touched: Collection[tuple[int, bytes]]) -> None:
-        """Rows were written. Those of keys have new backing keys."""
+        """Adds the new domain keys, and the backing keys in the key rows that were just written."""
         running = node.running
         if running is None:
             return
@@ -75,7 +74,7 @@ class SecrecyWatch:
                 self._tell(self._search.look_in(f"{path}", content))
 
     def add(self, name: str, secret: bytes) -> None:
-        """A secret has been made."""
+        """Adds a newly generated secret to the search."""
         if name not in self._known:
             self._known.add(name)
             self._search.add(name, secret)

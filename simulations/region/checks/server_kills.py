@@ -1,6 +1,6 @@
-"""A member kills a request server only if a fault has paused it.
+"""Checks that a member kills a request server only if a fault has paused it.
 
-The member starts another process and clients retry, so no other check would notice a server that hangs by itself.
+The member starts a replacement and clients retry, so no other check would notice a server that hangs by itself.
 """
 
 from collections.abc import Callable
@@ -15,7 +15,7 @@ CHECKER: Final = "server-kills"
 KILLED: Final = "a request server hangs, and is killed"
 """The member's log line, which comes just before the kill."""
 CATCH_UP_S: Final = 1.0
-"""After a pause, a server may need this long to answer its member."""
+"""The time that a server may need to respond to its member after a pause."""
 
 
 def check_kill(node: SimNode, number: int, found: Callable[[str, str], None]) -> None:

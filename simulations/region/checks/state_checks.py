@@ -1,18 +1,18 @@
-"""What must hold inside a region at each step of a node, whatever its clients see.
+"""Invariants that are checked inside a region at each step of a node, regardless of the responses that clients see.
 
-- At most one leader in a term (Raft, figure 3: election safety).
-- Nodes apply the same entries at the same index, in all of their lives, and have the same digest there (state machine
-  safety; security.md, 5).
-- Contract 2 from the inside: every node that may serve has applied all that is settled (rules L3 to L6). It can only
-  break when the settled index rises, or in a step of a node that serves too early, so it is checked then. The
-  same holds for each request server in a process of its own, which also may serve only while its member may.
-- A node on an old copy of its disk doesn't go on once it was told (`old_disks.py`).
-- A leader changes voters only if the new ones can carry on (`voter_steps.py`).
-- No answer leaves without its audit record, and no change is without one (`audit_trail.py`).
-- No answer leaves that a disconnected key store's HSMs gave (`key_stores.py`).
-- Withdrawn access keys hold nothing at a node (`revoked_connections.py`).
+- Each term has at most one leader (Raft, figure 3: election safety).
+- Nodes apply the same entry at each index, across restarts, and have the same digest there (state machine safety;
+  security.md, 5).
+- Contract 2 from the inside: every node that may serve has applied all settled entries (rules L3 to L6). This can break
+  only when the settled index rises or a node starts to serve too early, so it is checked at those steps. The same
+  applies to each request server in a separate process, which also may serve only while its member may.
+- A node on an old copy of its disk stops once a peer reports that (`old_disks.py`).
+- A leader changes the voters only if the new ones can make progress (`voter_steps.py`).
+- Every response and every write has an audit record (`audit_trail.py`).
+- No response that used a disconnected key store's HSMs is sent (`key_stores.py`).
+- Revoked access keys hold no resources at a node (`revoked_connections.py`).
 - No request server is killed unless a fault paused it (`server_kills.py`).
-- No node ends by itself without an excuse, no actor is restarted, nothing is logged as an error.
+- No node exits unless a fault explains it, no actor is restarted, and no error is logged.
 """
 
 import hashlib
@@ -48,9 +48,9 @@ from keycluster.simulations.region.node import NodeExit, NodeState, SimNode
 from keycluster.simulations.runs import Failure
 from keycluster.simulations.trace import EventKind, Trace
 
-FAILURES_MAX = 20  # A run that goes wrong would report the same failures again and again.
+FAILURES_MAX = 20  # A failing run would otherwise report the same failures again and again.
 HASH_BYTES = 8
-LOG_BYTES_MAX = 1 << 30  # All of it.
+LOG_BYTES_MAX = 1 << 30  # Large enough for the whole log.
 
 _LEADERS, _ENTRIES, _DIGESTS = "leaders", "entries", "digests"
 _SETTLED, _ENDINGS, _LOG = "settled", "endings", "log"
@@ -59,14 +59,14 @@ _MALFORMED = "SerializationException"
 
 
 class Machine(Protocol):
-    """What has a lane in the trace."""
+    """Anything with a lane in the trace."""
 
     @property
     def name(self) -> NodeId: ...
 
 
 class StateChecks:
-    """A region's `NodeWatch`: makes the checks, and notes in the trace."""
+    """A region's `NodeWatch`, which runs the checks and writes trace records."""
 
     def __init__(self, *, now_ns: Callable[[], int], trace: Trace) -> None:
         self.nodes: Mapping[NodeId, SimNode] = {}
@@ -77,7 +77,7 @@ class StateChecks:
         self.on_move: Callable[[], None] = _nothing
         """Called after each step of any node."""
         self.on_end: Callable[[SimNode], None] = _no_matter
-        """Called when a node has ended, by itself or because it was told to."""
+        """Called when a node has exited, by itself or on request."""
         self.on_applied: Callable[[Sequence[Entry], Sequence[Outcome | None]], None] = _not_looked_at
         """Called when a node has applied entries."""
         self.on_settled: Callable[[LogIndex], None] = _not_noted
@@ -97,22 +97,22 @@ class StateChecks:
 
     @property
     def applied(self) -> LogIndex:
-        """The newest entry that any node has applied."""
+        """The highest index that any node has applied."""
         return max(self._entries, default=LogIndex(0))
 
     def found(self, checker: str, message: str) -> None:
-        """Something is wrong."""
+        """Records a finding."""
         self._trace.note(self._now_ns(), "checks", EventKind.OFFENCE, checker, message)
         if len(self.failures) < FAILURES_MAX:
             self.failures.append(Failure(checker, message, self._now_ns()))
 
     def look_on_disks(self) -> None:
-        """Called at the end."""
+        """Searches all disks for secrets. Called at the end."""
         for node in self.nodes.values():
             self.secrecy.look_on_disk(node)
 
     def look_at_logs(self) -> None:
-        """Called at the end: committed entries in a log are those that were applied there (log matching, leader
+        """Checks at the end that the committed entries in each log are the ones that were applied (log matching, leader
         completeness)."""
         for node in self.nodes.values():
             running = node.running
@@ -127,15 +127,15 @@ class StateChecks:
                     )
 
     def look_at_servers(self) -> None:
-        """Called at the end: no server may have refused a request as malformed, since our clients send only correct
-        ones and the network changes no byte."""
+        """Checks at the end that no server rejected a request as malformed. The clients send only valid ones, and the
+        network doesn't corrupt bytes."""
         for node in self.nodes.values():
             malformed = sum(server.gate.refusals[_MALFORMED] for server in node.servers)
             if malformed:
                 self.found(_PROTOCOL, f"{node.name} refused {malformed} times what its clients sent as malformed")
 
     def look_at_rows(self, objects: Mapping[str, StoredObject]) -> None:
-        """Called at the end, when all nodes have the same. `objects`: what they have delivered."""
+        """Checks the final state, once all nodes have converged. `objects` holds the files that they delivered."""
         views = [node.running.member.stores.state.view for node in self.nodes.values() if node.running is not None]
         if not views:
             return
@@ -147,7 +147,7 @@ class StateChecks:
         if region_version(state) >= WITHOUT_WRAPS and wraps:
             self.found(_WRAPS, f"all nodes are upgraded, and the state still has {wraps} wrapped domain keys")
 
-    # As a `NodeWatch`
+    # The `NodeWatch` interface
 
     def started(self, node: SimNode) -> None:
         self.note(node, EventKind.STARTS, node.lives)
@@ -252,7 +252,7 @@ class StateChecks:
         self.on_move()
 
     def take_line(self, lane: str, level: str, event: str, rest: Mapping[str, Any]) -> None:
-        """Takes the log lines of nodes."""
+        """Traces and checks a node's log line."""
         line = line_of(event, rest)
         self._trace.note(self._now_ns(), lane, level, line)
         if is_fault_of_ours(level, event, rest):
@@ -261,7 +261,7 @@ class StateChecks:
             check_kill(self.nodes[NodeId(lane)], rest["server"], self.found)
 
     def _look_at_failure(self, failed: SimNode) -> None:
-        """Called when a node has failed: whether it is the second voter to do so while members change."""
+        """Hits a coverage mark if the failed node is the second voter to fail during a membership change."""
         running = [node.running for node in self.nodes.values() if node.running is not None and not node.is_paused]
         newest = max((one.member for one in running), key=lambda m: m.replica.core.last_index, default=None)
         if newest is None:
@@ -274,7 +274,7 @@ class StateChecks:
             if any(node.running is None or node.is_paused for node in others):
                 moments.SECOND_VOTER_FAILS.hit()
 
-    # The single checks
+    # Individual checks
 
     def _look_at_leader(self, node: SimNode, term: Term) -> None:
         self._leads[node.name] = term
@@ -326,12 +326,13 @@ class StateChecks:
         self._serves.discard(node.name)
 
     def note(self, node: Machine, what: str, *detail: int | str | bytes | None) -> None:
-        """Notes something in the node's lane of the trace."""
+        """Adds a record to the node's lane of the trace."""
         self._trace.note(self._now_ns(), node.name, what, *detail)
 
 
 def _borrowers(node: SimNode) -> list[ConsensusProxy]:
-    """Those that may serve now, by the board. To ask them would keep their node from resting."""
+    """Returns the node's other request servers that may serve now. It reads shared memory, because asking them would
+    keep the node from going idle."""
     lent = [cast(ConsensusProxy, server.context.consensus) for server in node.servers[1:]]
     return [consensus for consensus in lent if node.clock.now() < consensus._words[SERVE_UNTIL]]
 

@@ -1,9 +1,9 @@
-"""Finds out from the nodes what happened to changes whose callers never got an answer.
+"""Determines, from the entries that nodes apply, the real outcome of writes whose clients got no response.
 
-A client that gives up must assume both outcomes for ever, and a checker that knows no more than clients do goes blind:
-after one lost answer to DisableKey, and one to EnableKey, no use of that key can be wrong. So this class watches what
-nodes apply. A change that no node ever applied was never made. One that is settled was made by then, since every node
-that may serve has applied whatever is settled.
+A client that gives up must allow for both outcomes indefinitely, which blinds a checker that knows only as much as the
+clients. After one lost response to DisableKey and one to EnableKey, no use of that key can be wrong. This module
+therefore watches the nodes. A write that no node applied never happened. A write that is settled had taken effect by
+then, since every node that may serve has applied all settled entries.
 """
 
 from collections import defaultdict
@@ -23,29 +23,29 @@ from keycluster.simulations.checkers.partitions import MAY_BE_MADE, is_refused_f
 from keycluster.simulations.workload.aws_api_client import AwsApiClient
 
 OF_NO_KEY = frozenset({"CreateKey", "CreateAccessKey", "iam:CreateAccessKey", "sts:AssumeRole"})
-"""Only the answer names what these have made."""
+"""Operations whose created resource is identified only by the response."""
 
 
 class _Request(NamedTuple):
-    """Two accounts may use the same id, and mean two requests."""
+    """Identifies a request. Request ids are scoped to an account."""
 
     account: str
     request_id: str
 
 
 class UnansweredWrites:
-    """The unanswered changes of one run."""
+    """Tracks applied entries to resolve the writes of unknown outcome in one run."""
 
     def __init__(self, history: History) -> None:
         self._history = history
         self._seen: set[LogIndex] = set()
-        self._made: dict[_Request, LogIndex] = {}  # The entry that made the change.
-        self._refused: set[_Request] = set()  # Those whose entry was applied, but changed nothing.
+        self._made: dict[_Request, LogIndex] = {}  # The index of the entry that applied each write.
+        self._refused: set[_Request] = set()  # Requests whose entry was applied with an error.
         self._unsettled: dict[LogIndex, _Request] = {}
-        self._settled: dict[_Request, int] = {}  # The event in the history at which the change was settled.
+        self._settled: dict[_Request, int] = {}  # The history event at which each write was settled.
 
     def moved(self, entries: Sequence[Entry], outcomes: Iterable[Outcome | None]) -> None:
-        """A node has applied these entries."""
+        """Records entries that a node has applied."""
         for entry, outcome in zip(entries, outcomes, strict=True):
             if entry.index in self._seen:
                 continue
@@ -65,13 +65,13 @@ class UnansweredWrites:
             self._unsettled[entry.index] = request
 
     def settled(self, index: LogIndex) -> None:
-        """Every node that may serve has applied all entries up to here."""
+        """Records that every node that may serve has applied all entries up to `index`."""
         for made in [made for made in self._unsettled if made <= index]:
             self._settled.setdefault(self._unsettled.pop(made), self._history.events)
 
     def resolve(self) -> None:
-        """Called at the end, when nothing is under way any more. Writes into the history what is known by now."""
-        # A node may have applied an entry and crashed in the same instant, unseen. Then nothing is known of any change.
+        """Writes the known outcomes into the history. Called at the end, when no call is in flight."""
+        # A node may have applied an entry and crashed before it was observed. Then no write can be ruled out.
         all_seen = not self._seen or len(self._seen) == max(self._seen) - min(self._seen) + 1
         asked: defaultdict[_Request, list[Call]] = defaultdict(list)
         for call in self._history.calls:
@@ -87,14 +87,14 @@ class UnansweredWrites:
     def _resolve(self, call: Call, request: _Request, repeats: Sequence[Call], *, all_seen: bool) -> None:
         others = [other for other in repeats if not _is_same(other, call)]
         if any(other.is_ok for other in others):
-            call.made = NOT_MADE  # The id belongs to another change, whose caller got an answer.
+            call.made = NOT_MADE  # The id belongs to another write, which succeeded.
         elif others:
             return  # It isn't known which request the entry belongs to.
         elif request in self._made:
             if call.operation not in OF_NO_KEY and request in self._settled:
                 call.made = self._settled[request]
         elif all_seen and not (request in self._refused and len(repeats) > 1):
-            # A refusal is remembered: a repeat gets the answer that fitted when the first attempt was applied.
+            # Errors are remembered: a retry gets the response from when the first attempt was applied.
             call.made = NOT_MADE
 
 
@@ -103,7 +103,8 @@ def _is_same(call: Call, other: Call) -> bool:
 
 
 def _id_in_region(name: str, call: Call) -> str:
-    """The AWS API derives its request ids from the request and the SDK's id."""
+    """Returns the request id as the region sees it. The AWS API derives it from the request and the SDK's invocation
+    id."""
     api, _, request_id = name.partition("/")
     if api != AwsApiClient.kind:
         return request_id

@@ -1,7 +1,7 @@
-"""Checks that leaders change voters only if the new ones can carry on (node/membership/actor.py).
+"""Checks that a leader changes the voters only if the new ones can make progress (node/membership/actor.py).
 
-A change of voters counts from when it is in the log. If most of the new voters are silent or far behind, nothing is
-committed any more until they are back, or for ever if they never are.
+A new configuration takes effect as soon as it is in the log. If most of its voters are unresponsive or far behind,
+nothing can commit until they are back, which may be never.
 """
 
 from collections.abc import Callable
@@ -11,7 +11,8 @@ from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.types import Instant, NodeId, Term
 
 BEHIND_ENTRIES_MAX: Final = 128
-"""More entries than are committed in the second by which the product lets a voter lag, and since it last looked."""
+"""The most entries that a voter may lag. It exceeds those committed in the one second of lag that the product allows,
+plus its polling interval."""
 
 _Led = tuple[Term, tuple[NodeId, ...]]
 
@@ -22,7 +23,7 @@ class VoterSteps:
         self._led: dict[NodeId, _Led] = {}
 
     def stepped(self, core: RaftCore, now: Instant) -> None:
-        """A node has taken a step, at `now` by its clock."""
+        """Checks a node after a step. `now` is on the node's clock."""
         if not core.is_leader:
             self._led.pop(core.node, None)
             return
