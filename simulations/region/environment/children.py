@@ -1,4 +1,5 @@
-"""The `Children` interface: a node's request servers as simulated processes, which are paused and killed one by one."""
+"""The `Children` interface: a node's request servers as simulated processes, which can be paused and killed
+individually."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -16,18 +17,18 @@ from keycluster.simulations.region.environment.process import Process
 from keycluster.simulations.region.environment.wire import Wire
 
 START_S: Final = (0.01, 0.5)
-"""The range of how long a process takes to load its modules."""
+"""The range of the time that a process takes to load its modules."""
 
 
 class SimChild:
-    """The `Child` interface."""
+    """A simulated child process, implementing the `Child` interface."""
 
     def __init__(self, name: str, pid: int, streams: tuple[LocalStream, LocalStream]) -> None:
         self.pid = pid
         self.process = Process(name)
         self.stream, self.own_end = streams
         self.server: RequestServer | None = None
-        """None until it is wired, and once it has ended."""
+        """The process's request server. None before it is wired up and after the process has exited."""
         self.gone = trio.Event()
 
     def kill(self) -> None:
@@ -43,19 +44,19 @@ class SimChild:
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """What children have of their node's machine."""
+    """The parts of a node's machine that its child processes use."""
 
     wire: Wire
     nursery: trio.Nursery
     environment: Callable[[str], Environment]
-    """For a purpose, as `SimNode.environment`."""
+    """Returns an environment for a named purpose, like `SimNode.environment`."""
     wired: Callable[[RequestServer], None]
     failed: Callable[[Exception], None]
-    """Gets what has ended a process that wasn't killed."""
+    """Called with the exception that terminated a process that wasn't killed."""
 
 
 class SimChildren:
-    """Of one life of a node."""
+    """The child processes of one incarnation of a node."""
 
     own_pid = 1
 
@@ -85,7 +86,7 @@ class SimChildren:
         return child
 
     def kill(self) -> None:
-        """What the kernel does when their parent ends."""
+        """Kills all children, as the kernel does when their parent exits."""
         for child in self.living:
             child.kill()
 
@@ -104,7 +105,7 @@ class SimChildren:
 
         try:
             await child.process.run(main)
-        except Exception as error:  # noqa: BLE001  # What a process ends by is what is looked at.
+        except Exception as error:  # noqa: BLE001  # Any exception that ends a process goes to the checks.
             self._machine.failed(error)
         finally:
             child.server = None

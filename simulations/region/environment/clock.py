@@ -1,7 +1,7 @@
-"""A machine's clocks as one node reads them: they have a rate of their own, and the wall clock may be wrong.
+"""A machine's clocks as its node reads them. They run at their own rate, and the wall clock may be wrong.
 
-Only these readings drift. Tasks wait (`trio.sleep`, deadlines) by the run's one virtual time: within the bound on drift
-(0.1 %) a timer that is slightly late or early shows nothing that its own jitter doesn't.
+Only these readings drift. Tasks wait (`trio.sleep`, deadlines) on the run's single virtual time, because within the
+drift bound (0.1 %) an early or late timer is indistinguishable from its own jitter.
 """
 
 from keycluster.cluster.invariant import require
@@ -12,17 +12,17 @@ from keycluster.simulations.region.environment.wire import Wire
 PPM = 1_000_000
 
 DRIFT_PPM_MAX = RaftConfig().drift_ppm
-"""The product's bound for each clock's rate error, against true time."""
+"""The product's bound on each clock's rate error relative to true time."""
 
 WALL_EPOCH_NS = 1_800_000_000 * SECOND
-"""What a correct wall clock shows when the run begins: a day in January 2027."""
+"""The time on a correct wall clock when a run begins: a day in January 2027."""
 
 
 class SimClock:
-    """The `Clock` interface. Belongs to a machine, so it goes on when the process on it ends.
+    """The `Clock` interface. It belongs to a machine, so it keeps running when the process exits.
 
-    `ppm`: how much faster than true time it runs, within the product's bound either way. `base_ns`: what `now` shows at
-    the beginning, since machines have been up for different times.
+    `ppm` is the clock's rate error relative to true time, within the product's bound in either direction. `base_ns` is
+    the initial value of `now`, since machines have different uptimes.
     """
 
     def __init__(self, wire: Wire, *, base_ns: int, ppm: int = 0, wall_offset_ns: int = 0) -> None:
@@ -32,7 +32,7 @@ class SimClock:
         self._ppm = 0
         self.usual_ppm = ppm
         """The rate of the clock without faults."""
-        self._wall_minus_now_ns = WALL_EPOCH_NS + wire.now_ns + wall_offset_ns - base_ns  # Without leaps.
+        self._wall_minus_now_ns = WALL_EPOCH_NS + wire.now_ns + wall_offset_ns - base_ns  # Excludes global jumps.
         self.set_rate(ppm)
 
     @property
@@ -41,7 +41,7 @@ class SimClock:
 
     @property
     def wall_error_ns(self) -> int:
-        """How far the wall clock is ahead of correct ones."""
+        """The amount by which the wall clock is ahead of a correct one."""
         return self.wall() - (WALL_EPOCH_NS + self._wire.now_ns + self._wire.leapt_ns)
 
     def now(self) -> Instant:
@@ -52,7 +52,7 @@ class SimClock:
         return WallTime(self.now() + self._wall_minus_now_ns + self._wire.leapt_ns)
 
     def cpu_seconds(self) -> float:
-        """Work takes no simulated time."""
+        """Returns 0, since computation takes no simulated time."""
         return 0.0
 
     def set_rate(self, ppm: int) -> None:
@@ -63,5 +63,5 @@ class SimClock:
         self._ppm = ppm
 
     def jump_wall(self, by_ns: int) -> None:
-        """Sets the wall clock to another time. `now` isn't changed."""
+        """Moves the wall clock by `by_ns`. `now` is unaffected."""
         self._wall_minus_now_ns += by_ns

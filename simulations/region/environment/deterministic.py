@@ -1,19 +1,19 @@
-"""trio as a function of a seed: the same tasks, woken in the same order at the same virtual instants, in any process.
+"""Makes trio a function of a seed: the same tasks wake in the same order at the same virtual times, in any process.
 
-trio orders what it does by chance, by object addresses and by the machine's clock. Inside `run_deterministically` each
-of these is replaced, for the duration of the run:
+trio's scheduling depends on randomness, object addresses and the machine's clock. `run_deterministically` replaces each
+of these for the duration of the run:
 
-- the run loop sorts each batch of tasks by age and shuffles it with a generator of the seed (trio's own switch);
-- sets of tasks and of cancel scopes are ordered by numbers counted from the run's beginning, not by addresses;
-- deadlines at the same instant are told apart by the order in which they were set;
-- time is virtual: when no task can run, the loop steps to the next deadline or to the next event of the `EventSource`
-  (the wire, whose callbacks run between tasks and cost no task), and never asks the kernel about sockets;
-- garbage is collected at counted points, because finalisers are part of what happens.
+- The run loop sorts each batch of tasks by age and shuffles it with a seeded generator (using trio's own switch).
+- Sets of tasks and cancel scopes are ordered by numbers counted from the start of the run, not by addresses.
+- Equal deadlines fire in the order in which they were set.
+- Time is virtual. When no task can run, the loop advances to the next deadline or the next event of the `EventSource`
+  (the wire, whose callbacks run between tasks without a task of their own). It never polls the kernel for sockets.
+- Garbage is collected at fixed points, because finalisers affect the run.
 
-What the code under test must not do while it runs (threads, sockets, clocks, the system's randomness) raises
-`EnvironmentBypassed` (guards.py). The patches were written for one version of trio's run loop; any other is refused.
+If the code under test uses threads, sockets, real clocks or system randomness, `EnvironmentBypassed` is raised
+(guards.py). The patches were written for one version of trio's run loop, and any other is rejected.
 
-Sources: trio's `_core/_run.py`; its issue 1587 about clocks that jump.
+Sources: trio's `_core/_run.py`, and its issue 1587 about clocks that jump.
 """
 
 import gc
@@ -53,16 +53,18 @@ READ_SOURCES = {
     _io_epoll: "7da665ef738566d4b440b065b487718ceca019422ee6ab35473b98faab51fd59",
     _entry_queue: "4c02ca7ec3e1726d5d79451349e440eff20607a18294f5135141e9c516efe784",
 }
-"""SHA-256 of the files of trio that were read for the patches below."""
+"""The SHA-256 hashes of the trio source files that the patches below were written against."""
 
 PASSES_AT_AN_INSTANT_MAX = 200_000
-"""Passes of the run loop without time going on. More mean that some tasks wake each other for ever."""
+"""The most passes of the run loop without time advancing. More indicate a livelock, in which tasks keep waking each
+other."""
 
 PASSES_PER_COLLECTION = 20_000
-"""Passes of the run loop between two garbage collections: some 50 MB, and less than 1 % of the time."""
+"""Passes of the run loop between two garbage collections. This allows about 50 MB of garbage and costs under 1 % of the
+time."""
 
 EVERY_PATCH = frozenset({"order of batches", "order of tasks", "order of scopes", "order of deadlines", "garbage"})
-"""The names of all patches. A test may leave one out to show what it is for."""
+"""The names of all patches. A test may omit one to show why it is needed."""
 
 
 class UnknownTrio(RuntimeError):
@@ -70,23 +72,23 @@ class UnknownTrio(RuntimeError):
 
 
 class Stuck(RuntimeError):
-    """Nothing will ever happen again, or the same instant never ends."""
+    """The run is deadlocked or livelocked: nothing can happen any more, or time never advances."""
 
 
 class EventSource(Protocol):
-    """What happens at chosen instants without a task."""
+    """A source of timed events that run without a task."""
 
     def next_ns(self) -> int | None:
-        """When the next event is due."""
+        """Returns the time of the next event, or None if there is none."""
         ...
 
     def run_due(self, now_ns: int) -> None:
-        """Runs all events up to that instant."""
+        """Runs all events that are due at `now_ns`."""
         ...
 
 
 class VirtualClock(trio.abc.Clock):
-    """Stands still, until the loop steps."""
+    """A trio clock that advances only when `Loop` moves it."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -99,11 +101,11 @@ class VirtualClock(trio.abc.Clock):
         return self.now_s
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
-        return 0.0 if deadline <= self.now_s else inf  # How long nobody waits: `Loop.step` goes on in time.
+        return 0.0 if deadline <= self.now_s else inf  # Never really sleeps: `Loop.step` advances the time.
 
 
 class Loop:
-    """The run under way: its clock, and what takes place between passes of trio's run loop."""
+    """The current run: its clock, and the work done between passes of trio's run loop."""
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
@@ -116,7 +118,7 @@ class Loop:
         self._at_end = ExitStack()
 
     def attach(self, source: EventSource) -> None:
-        """From now on, until `detach`."""
+        """Uses this event source until `detach`."""
         if self._source is not None:
             raise RuntimeError("there is one source of events to a run")
         self._source = source
@@ -125,7 +127,7 @@ class Loop:
         self._source = None
 
     def before_each_pass(self, call: Callable[[], None]) -> Callable[[], None]:
-        """Runs `call` before each pass of the run loop. Returns a function that ends this."""
+        """Runs `call` before each pass of the run loop. Returns a function that unregisters it."""
         self._each_pass = (*self._each_pass, call)
 
         def end() -> None:
@@ -134,20 +136,20 @@ class Loop:
         return end
 
     def at_end(self, call: Callable[[], object]) -> None:
-        """Runs `call` once the run is over, in reverse order of these calls."""
+        """Registers `call` to run when the run is over. Such calls run in reverse order."""
         self._at_end.callback(call)
 
     def end(self) -> None:
-        """Runs the calls that `at_end` was given."""
+        """Runs the calls registered with `at_end`."""
         self._at_end.close()
 
     def fail(self, failure: BaseException) -> None:
-        """Ends the run with this exception, raised in its main task. For failures outside of any task."""
+        """Ends the run by raising this exception in its main task. Used for failures outside any task."""
         if self._failure is None:
             self._failure = failure
 
     def raise_failure(self) -> None:
-        """Raises the exception given to `fail`, whatever the main task did with it."""
+        """Raises the exception given to `fail`, even if the main task swallowed it."""
         if self._failure is not None:
             raise self._failure
 
@@ -162,7 +164,7 @@ class Loop:
                 names = sorted({task.name for task in runner.runq})[:5]
                 self.fail(Stuck(f"tasks go on for ever at {self.clock.now_s:.6f} s: {', '.join(names)}"))
             elif self._passes_here == 2 * PASSES_AT_AN_INSTANT_MAX:
-                self.raise_failure()  # They don't even end when cancelled.
+                self.raise_failure()  # The tasks don't even stop when cancelled.
         else:
             self._passes_here = 0
             self._go_on(runner)
@@ -185,16 +187,16 @@ class Loop:
             return
         if event_ns is not None and event_ns <= clock.now_ns:
             try:
-                source.run_due(clock.now_ns)  # type: ignore[union-attr]  # It told event_ns.
-            except BaseException as failure:  # noqa: BLE001 (told in the main task)
+                source.run_due(clock.now_ns)  # type: ignore[union-attr]  # `event_ns` came from it, so it isn't None.
+            except BaseException as failure:  # noqa: BLE001  # Reraised in the main task.
                 self.fail(failure)
 
     def _insist(self, runner: _run.Runner) -> None:
-        """The main task was told of the failure, and still something waits for ever."""
+        """Forces the run to end if a task still blocks after the failure was raised in the main task."""
         if self._failure_told and runner.main_task is not None:
             take_off_shields(runner.main_task._cancel_status)
             if not runner.runq:
-                self.raise_failure()  # Tasks are left where they are: better than going on for ever.
+                self.raise_failure()  # Abandoning the tasks is better than hanging.
 
     def _tell_failure(self, runner: _run.Runner) -> None:
         main, failure = runner.main_task, self._failure
@@ -226,7 +228,7 @@ _current: Loop | None = None
 
 
 def current_loop() -> Loop:
-    """The run under way; raises `RuntimeError` outside of one."""
+    """Returns the current run's loop. Raises `RuntimeError` outside a run."""
     if _current is None:
         raise RuntimeError("this works inside run_deterministically only")
     return _current
@@ -235,12 +237,12 @@ def current_loop() -> Loop:
 def run_deterministically(
     main: Callable[[], Awaitable[T]], *, seed: int | str, leave_out: Collection[str] = frozenset()
 ) -> T:
-    """`trio.run(main)` in virtual time, from 0, with the same course of events for the same seed.
+    """Like `trio.run(main)`, but in virtual time starting at 0, and with the same events for the same seed.
 
-    Raises what `main` raises; `Stuck` when nothing can happen any more; `UnknownTrio`. Not to be nested. `leave_out`
-    names patches of `EVERY_PATCH` not to be made: for the tests that show what each is for.
+    Exceptions from `main` propagate. Raises `Stuck` if nothing can happen any more, or `UnknownTrio`. Calls can't be
+    nested. `leave_out` names patches from `EVERY_PATCH` to omit, for the tests that show why each is needed.
     """
-    global _current  # noqa: PLW0603 (one run at a time, as with trio itself)
+    global _current  # noqa: PLW0603  # There is one run at a time, as with trio itself.
     _require_known_trio()
     require(EVERY_PATCH.issuperset(leave_out), f"there are no such patches: {leave_out}")
     if _current is not None:
@@ -254,7 +256,7 @@ def run_deterministically(
             stack.enter_context(patch)
 
         async def guarded_main() -> T:
-            stack.enter_context(guarded(loop.fail))  # Not sooner: trio itself opens two sockets.
+            stack.enter_context(guarded(loop.fail))  # Not earlier, because trio itself opens two sockets.
             return await main()
 
         try:
@@ -268,13 +270,13 @@ def run_deterministically(
 
 
 def _abandon(error: BaseException) -> None:
-    """Lets trio clean up after an exception out of `Loop.step`, which leaves its loop suspended, so that another run
+    """Lets trio clean up after an exception from `Loop.step`, which leaves its run loop suspended, so that another run
     can follow."""
     trace = error.__traceback__
     while trace is not None:
         if trace.tb_frame.f_code is _run.run.__code__:
             with warnings.catch_warnings():
-                warnings.simplefilter("ignore", RuntimeWarning)  # It says that this is no way to end.
+                warnings.simplefilter("ignore", RuntimeWarning)  # trio warns about being closed like this.
                 trace.tb_frame.f_locals["gen"].close()
         trace = trace.tb_next
 
@@ -297,7 +299,7 @@ def _require_known_trio() -> None:
 
 @contextmanager
 def patched(owner: Any, name: str, value: object) -> Iterator[None]:
-    """Sets an attribute of a module or class for a while."""
+    """Temporarily sets an attribute of a module or class."""
     missing = object()
     old = vars(owner).get(name, missing)
     setattr(owner, name, value)
@@ -326,7 +328,7 @@ def _patches(loop: Loop, seed: int | str, leave_out: Collection[str]) -> Iterato
 
 
 class _Scheduler(random.Random):
-    """trio's choice among tasks, without the cost of choosing among one."""
+    """The random generator for trio's scheduling, with a faster `shuffle` that costs nothing for a single task."""
 
     def shuffle(self, x: MutableSequence[Any]) -> None:
         draw = self.random
@@ -336,9 +338,10 @@ class _Scheduler(random.Random):
 
 
 class _DeadlineChange:
-    """`CancelScope._might_change_registered_deadline` without a generator: each scope passes it two or three times.
+    """A version of `CancelScope._might_change_registered_deadline` without a generator. Each scope calls it two or
+    three times.
 
-    With the random choice above it makes a run of a region some 8 % faster.
+    Together with `_Scheduler`, it makes a region run about 8 % faster.
     """
 
     __slots__ = ("_scope",)
@@ -363,7 +366,7 @@ class _DeadlineChange:
 
 
 def _change_deadline(scope: _run.CancelScope) -> _DeadlineChange:
-    return _DeadlineChange(scope)  # A function, as it becomes a method.
+    return _DeadlineChange(scope)  # Wrapped in a function so that it binds as a method.
 
 
 def _get_events(loop: Loop) -> Callable[[Any, float], Any]:
@@ -375,7 +378,7 @@ def _get_events(loop: Loop) -> Callable[[Any, float], Any]:
             return ask_kernel(manager, timeout)  # Another thread's run.
         queue = runner.entry_queue
         if queue.queue or queue.idempotent_queue:
-            return ask_kernel(manager, 0)  # Ctrl-C, or an abandoned generator: trio wakes itself by a socket.
+            return ask_kernel(manager, 0)  # trio wakes itself by a socket on Ctrl-C or an abandoned generator.
         loop.step(runner)
         return ()
 
@@ -383,7 +386,8 @@ def _get_events(loop: Loop) -> Callable[[Any, float], Any]:
 
 
 def _task_hash() -> Callable[[_run.Task], int]:
-    """Tasks are numbered through all runs of a process: counted from this run's first, sets iterate as in any other."""
+    """Returns a hash function for tasks. Task numbers are global to the process, so it counts from this run's first
+    task to make set order reproducible."""
     [counter] = [field for field in _run.Task.__attrs_attrs__ if field.name == "_counter"]
     first: int = counter.default.factory()  # type: ignore[union-attr]  # It has a default: see READ_SOURCES.
 
@@ -421,7 +425,8 @@ def _add_deadline() -> Callable[[_run.Deadlines, float, _run.CancelScope], None]
 
 @contextmanager
 def _counted_collections(loop: Loop) -> Iterator[None]:
-    """What was there before stays out of it: it is much, and none of the run's doing."""
+    """Collects garbage at fixed points. Objects from before the run are excluded, since there are many and they are
+    irrelevant."""
     was_enabled = gc.isenabled()
     gc.disable()
     gc.freeze()

@@ -1,11 +1,11 @@
-"""Randomness from a seed, and stand-ins for HPKE and new RSA keys that need none of their own.
+"""Seeded randomness, with deterministic stand-ins for HPKE and RSA key generation.
 
-`cryptography` draws the ephemeral key of an HPKE wrap by itself, so the real one can't be repeated. The stand-in has
-the same sizes and properties: a wrap opens with the recipient's private key and the same `info` only, any changed byte
-is noticed, and two wraps of the same content differ. It isn't cryptography: the public key alone opens it.
+`cryptography` generates the ephemeral key of an HPKE wrap internally, so the real one isn't reproducible. The stand-in
+has the same sizes and behaviour: unwrapping needs the recipient's key pair and the same `info`, any modified byte is
+detected, and two wraps of the same content differ. It isn't secure: the public key alone can open it.
 
-Key pairs are real. ECDSA draws its nonces by RFC 6979. The library takes no random bytes from outside for PSS, OAEP,
-ML-DSA's signatures and ML-KEM's encapsulation, so a run that asks for one of these fails: it couldn't be repeated.
+Key pairs are real, and ECDSA derives its nonces by RFC 6979. The library accepts no external randomness for PSS, OAEP,
+ML-DSA signatures or ML-KEM encapsulation, so a run that uses one of these fails, because it wouldn't be reproducible.
 """
 
 import hashlib
@@ -36,7 +36,8 @@ PRIMES = (
     "ae8ac0ca964a4865035d72c7389c098376656838fec0e1ca44fcf9ef80e95fdf7b5d6af03a087d2b652e8890e4fcec56"
     "0dd81e83a9320bc9e398391027da6ffd4e6ff1998311c72bac42bb50920a373f0351fbb94cd4d98a16ace49818484c6b",
 )
-"""Of the one RSA key that all simulated regions have. `cryptography` draws real ones by itself."""
+"""The primes of the single RSA key that all simulated regions use, since `cryptography` can't generate one from a seed.
+"""
 RSA_BITS = 3072
 _NONCE = bytes(12)  # May be constant, since each wrap has a key of its own.
 

@@ -1,8 +1,8 @@
-"""Raises in code under test that bypasses the environment (clock, entropy, disk, network) while it is simulated.
+"""Raises an exception if simulated code bypasses the environment and uses real clocks, randomness, sockets or threads.
 
-Clocks, the system's randomness and the global generator refuse callers in the product's modules. Sockets and threads
-refuse all callers, since nothing in a simulated run needs one. Only the thread that runs the simulation is watched.
-Names in modules are replaced, so a function that was imported by `from time import time` escapes.
+Clocks, system randomness and the global generator are denied to callers in the product's modules. Sockets and threads
+are denied to all callers, since nothing in a simulated run needs them. Only the simulation's own thread is guarded. The
+guards replace module attributes, so they miss a function imported with `from time import time`.
 """
 
 import os
@@ -20,7 +20,7 @@ from trio import _threads
 PRODUCT = ("keycluster.node", "keycluster.cluster", "keycluster.client")
 
 PASSED_THROUGH = frozenset({"os", "random", "secrets", "uuid", "tempfile"})
-"""Modules that call these functions for others. Their callers are looked at instead."""
+"""Modules that call these functions on behalf of others. Their callers are checked instead."""
 
 CLOCKS = ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "clock_gettime",
           "clock_gettime_ns", "sleep")  # fmt: skip
@@ -32,13 +32,13 @@ Refuse = Callable[[str], NoReturn]
 
 
 class EnvironmentBypassed(RuntimeError):
-    """Simulated code used a real clock, randomness, disk, socket or thread."""
+    """Simulated code used a real clock, real randomness, a socket or a thread."""
 
 
 @contextmanager
 def guarded(report: Callable[[BaseException], object]) -> Iterator[None]:
-    """Real clocks, randomness, sockets and threads can't be used inside. Attempts are also reported, since their
-    exceptions may be caught."""
+    """Blocks real clocks, randomness, sockets and threads. Attempts are also passed to `report`, since their exceptions
+    may be caught."""
     with ExitStack() as stack:
 
         def refuse(what: str) -> NoReturn:

@@ -1,4 +1,4 @@
-"""Other processes of a node's machine: here they work in this one, after a moment."""
+"""Simulates a node's helper processes and threads by running their work inline after a short delay."""
 
 from collections.abc import Callable
 from hashlib import sha256
@@ -15,7 +15,7 @@ THREAD_S: Final = 0.02
 STAND_INS: Final[dict[str, Callable[[bytes], bytes]]] = {
     "keycluster.node.hsm.passwords": lambda question: sha256(question).digest()
 }
-"""What is slow by design: Argon2id would take a run longer than all else."""
+"""Fast replacements for helpers that are slow by design. Argon2id would dominate the time of a run."""
 
 
 class SimHelpers:

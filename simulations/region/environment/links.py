@@ -1,10 +1,11 @@
-"""What happens between two machines, for each direction: latency, loss, cuts and clogs, as the nemesis sets them.
+"""The simulated links between machines, one per direction, with the latency, loss, cuts and clogs that the nemesis
+sets.
 
-A link carries the segments of all streams from one name to another. Streams behave like TCP's, so loss shows as the
-delay of a retransmission. A *cut* link loses everything, including acknowledgements for the other direction. A
-*clogged* one keeps everything until it is unclogged. Whether a segment gets through is decided when it would arrive.
+A link carries the segments of all streams from one name to another. Streams behave like TCP, so loss appears as a
+retransmission delay. A *cut* link drops everything, including acknowledgements for the other direction. A *clogged*
+link holds everything until it is unclogged. Whether a segment gets through is decided at its arrival time.
 
-Names are those of nodes and clients. Names in one group (an AZ) are near to each other.
+Names identify nodes and clients. Names in the same group (an AZ) have lower latency between them.
 """
 
 import random
@@ -22,30 +23,30 @@ Args = TypeVarTuple("Args")
 MICROSECOND = 1_000
 
 LATENCY_NEAR_NS = (100 * MICROSECOND, 300 * MICROSECOND)
-"""One way within a group, from and to."""
+"""The range of the one-way latency within a group."""
 LATENCY_FAR_NS = (300 * MICROSECOND, 900 * MICROSECOND)
-"""One way between groups: AZs of one region are a millisecond apart, there and back."""
+"""The range of the one-way latency between groups. The round trip between AZs of a region takes about a millisecond."""
 
 LOST_AT_ONCE_MAX = 3
-"""How often one segment is lost by chance at most: 1.4 s in all, below what breaks a stream between nodes."""
+"""The most random losses of one segment. They add up to 1.4 s, less than the timeout of a stream between nodes."""
 
 UNCLOG_NS_MAX = 2 * MILLISECOND
 
 
 @dataclass(frozen=True, slots=True)
 class LinkConditions:
-    """How bad links are. Chances are for each segment."""
+    """The impairments of a link. Probabilities are per segment."""
 
     loss: float = 0.0
-    """Chance that a segment is lost. It is sent again after the retransmission time-out."""
+    """Chance that a segment is lost. It is resent after the retransmission timeout."""
     delay: float = 0.0
-    """Chance that it takes up to `delay_ns_max` longer."""
+    """Chance that a segment is delayed by up to `delay_ns_max`."""
     delay_ns_max: int = 300 * MILLISECOND
     reorder: float = 0.0
-    """Chance that it takes up to `reorder_ns_max` longer, so that segments of other streams overtake it."""
+    """Chance that a segment is delayed by up to `reorder_ns_max`, so that segments of other streams overtake it."""
     reorder_ns_max: int = 5 * MILLISECOND
     pieces: float = 0.002
-    """Chance that it arrives in two pieces: readers must not expect that one read returns one frame."""
+    """Chance that a segment arrives in two pieces. Readers must not assume that one read returns one frame."""
 
 
 FAIR = LinkConditions()
@@ -69,16 +70,16 @@ class Link:
     clogged: bool = False
     target_down: bool = False
     blocked: bool = False
-    """Whether nothing gets through now, for any of the three reasons above."""
+    """Whether nothing gets through, because the link is cut or clogged or its target is down."""
     blocked_ns: int = 0
-    """When that began, if it is blocked."""
+    """The time at which the link became blocked, if it is."""
     held: dict[Pipe, None] = field(default_factory=dict)
     """Pipes that wait for the end of the clog."""
     held_back: bool = False
     """Whether the newest segment was held back, so that others may overtake it."""
 
     def delay_ns(self) -> int:
-        """How long the next segment takes."""
+        """Draws the delay of the next segment."""
         delay = self.latency_ns + int(self.rng.random() * self.spread_ns)
         if self.conditions is FAIR:
             return delay
@@ -102,17 +103,17 @@ class Link:
         return extra
 
     def sent(self, stream: Pipe, at_ns: int) -> None:
-        """A segment was sent that will arrive at this time."""
+        """Records a segment that was sent and will arrive at `at_ns`."""
         if self.conditions is not FAIR:
             self.links.sent(self, stream, at_ns)
 
     @property
     def blocked_by(self) -> Effect:
-        """The reason why it is blocked, if it is."""
+        """The reason why the link is blocked, if it is."""
         return Effect.CLOGGED if self.clogged and not self.cut else Effect.CUT
 
     def update(self, now_ns: int) -> bool:
-        """Sets `blocked` anew; returns whether it has become so."""
+        """Recomputes `blocked`, and returns whether the link has just become blocked."""
         was = self.blocked
         self.blocked = self.cut or self.clogged or self.target_down
         anew = self.blocked and not was
@@ -122,7 +123,7 @@ class Link:
 
 
 class Links:
-    """All links of a simulation. `counts` has the effects."""
+    """All links of a simulation. `counts` counts each kind of effect."""
 
     def __init__(self, wire: Wire, rng: random.Random) -> None:
         self.wire = wire
@@ -135,7 +136,7 @@ class Links:
         self._late: tuple[Pipe | None, int] = (
             None,
             0,
-        )  # Of segments held back, the stream and the arrival of the last.
+        )  # The stream and arrival time of the last segment that was held back.
         self._links: dict[tuple[str, str], Link] = {}
         self._groups: dict[str, str] = {}
         self._conditions = FAIR
@@ -145,7 +146,7 @@ class Links:
     # Called by the nemesis
 
     def place(self, name: str, group: str) -> None:
-        """Puts a name into a group (AZ). A name without one is near to none."""
+        """Puts a name into a group (AZ). A name without a group is far from all others."""
         self._groups[name] = group
         for link in self._links.values():
             self._measure(link)
@@ -157,19 +158,20 @@ class Links:
         self._blocked_anew(link)
 
     def heal(self, source: str, target: str) -> None:
-        """Ends a cut. What was sent meanwhile arrives with its sender's next attempt, if it hasn't given up."""
+        """Ends a cut. Data sent in the meantime arrives with the next retransmission, unless the sender has given
+        up."""
         link = self.link(source, target)
         link.cut = False
         link.update(self.wire.now_ns)
 
     def clog(self, source: str, target: str) -> None:
-        """What is sent from `source` to `target` waits until `unclog`."""
+        """Holds everything sent from `source` to `target` until `unclog`."""
         link = self.link(source, target)
         link.clogged = True
         self._blocked_anew(link)
 
     def unclog(self, source: str, target: str) -> None:
-        """Releases what was held: each stream in order, different streams in any order."""
+        """Releases the held segments: in order within each stream, and in random order across streams."""
         link = self.link(source, target)
         link.clogged = False
         link.update(self.wire.now_ns)
@@ -191,7 +193,7 @@ class Links:
             link.conditions, link.pieces = conditions, conditions.pieces
 
     def reset(self, one: str, other: str) -> int:
-        """Breaks all connections between two names, like a firewall that forgot them. Returns how many."""
+        """Resets all connections between two names, like a firewall that lost its state. Returns their number."""
         connections = list(self._between(one, other))
         for connection in connections:
             self.counts[Effect.RESET] += 1
@@ -199,11 +201,11 @@ class Links:
         return len(connections)
 
     def down(self, name: str, *, machine: bool = False) -> None:
-        """The process of that name has died, or its machine has.
+        """Simulates the death of the named process, or of its whole machine.
 
-        The system closes a dead process's streams: what it sent arrives, then the end, or a reset. A dead machine's
-        streams just fall silent, and nothing reaches it until `up`. Segments for streams that no longer exist then are
-        answered by a reset.
+        The operating system closes a dead process's streams, so its sent data arrives followed by EOF, or there is a
+        reset. A dead machine's streams just fall silent, and nothing reaches it until `up`. After that, segments for
+        streams that no longer exist get a reset.
         """
         if machine:
             self._down[name] = None
@@ -214,7 +216,7 @@ class Links:
                     connection.lose(name, silently=machine)
 
     def up(self, name: str) -> None:
-        """The machine runs again."""
+        """Marks the machine as running again."""
         if name in self._down:
             del self._down[name]
             self._set_down(name)
@@ -225,7 +227,7 @@ class Links:
         self.felt(effect, link)
 
     def sent(self, link: Link, stream: Pipe, at_ns: int) -> None:
-        """Called under bad link conditions for a segment that will arrive at this time."""
+        """Detects reordering. Called under bad link conditions for each segment, with its arrival time."""
         late_stream, late_ns = self._late
         if at_ns < late_ns and stream is not late_stream:
             self.tell(Effect.OVERTAKEN, link)
@@ -235,7 +237,7 @@ class Links:
     # Called by streams
 
     def link(self, source: str, target: str) -> Link:
-        """The link of that direction."""
+        """Returns the link from `source` to `target`, creating it if necessary."""
         link = self._links.get((source, target))
         return link if link is not None else self._new_link(source, target)
 
@@ -247,7 +249,7 @@ class Links:
         retry_ns: int = RETRANSMISSION_NS,
         wanted: Callable[[], bool],
     ) -> None:
-        """Runs `callback(*args)` when a message of a handshake has got through. Repeats it while `wanted` is true."""
+        """Runs `callback(*args)` once a handshake message gets through. Retransmits it while `wanted` returns True."""
 
         def arrive(next_retry_ns: int) -> None:
             if not wanted():
@@ -261,11 +263,11 @@ class Links:
         self.wire.after(link.delay_ns(), arrive, retry_ns)
 
     def add(self, connection: Connection) -> None:
-        """From now on the connection is told what happens to its links."""
+        """Registers a connection to be notified of changes to its links."""
         self._connections.setdefault(connection.names, {})[connection] = None
 
     def forget(self, connection: Connection) -> None:
-        """The connection has no ends any more."""
+        """Unregisters a connection whose ends are both gone."""
         self._connections[connection.names].pop(connection, None)
 
     def _between(self, one: str, other: str) -> dict[Connection, None]:

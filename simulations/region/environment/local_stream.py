@@ -1,4 +1,5 @@
-"""A pair of sockets between two processes of one machine. Nothing is lost or overtaken, and no network sees it."""
+"""A socket pair between two processes on one machine. Nothing is lost or reordered, and it bypasses the simulated
+network."""
 
 from functools import partial
 from random import Random
@@ -10,13 +11,13 @@ from keycluster.cluster.environment import Receiver, SendRest
 from keycluster.simulations.region.environment.wire import Wire
 
 DELAYS_NS: Final = (20_000, 50_000, 200_000, 3_000_000)
-"""Until the other process gets a core. One of these is drawn for each write."""
+"""Delays until the other process is scheduled. One is drawn for each write."""
 UNREAD_BYTES_MAX: Final = 4_096
-"""Far less than a real socket takes, so that senders have to wait in short runs too."""
+"""The buffer size. It is far smaller than a real socket's, so that senders block even in short runs."""
 
 
 class LocalStream:
-    """One end: the `ByteStream` interface."""
+    """One end of a socket pair, implementing `ByteStream`."""
 
     peer_public_key = peer_certificate = None
     peer_address = "local:0"
@@ -28,7 +29,7 @@ class LocalStream:
         self._rng = rng
         self._arrived = bytearray()
         self._unread = 0
-        """Of what this end has sent."""
+        """The number of bytes that this end has sent and the other hasn't read."""
         self._arrives_ns = 0
         self._is_closed = self._is_ended = False
         self._moved = trio.Event()
@@ -81,7 +82,7 @@ class LocalStream:
         await self.send_all(rest)
 
     def _carry(self, content: bytes) -> None:
-        """Empty: the end of the stream."""
+        """Delivers content to the other end after a delay. Empty content means EOF."""
         self._arrives_ns = max(self._arrives_ns, self._wire.now_ns + self._rng.choice(DELAYS_NS))
         self._wire.at(self._arrives_ns, self.other._arrive, content)
 

@@ -1,12 +1,12 @@
-"""The `Network` interface in memory: `SimNetwork.of(name)` is what the node or client of that name gets as its
-`Network`.
+"""An in-memory `Network`. `SimNetwork.of(name)` returns the `Network` for the node or client of that name.
 
-Dialling, serving and their errors are as in node/system/network.py; streams and links are those of sim_stream.py and
-links.py. TLS takes its round trip and checks certificates (trust.py), but encrypts nothing: `tap` sees the plaintext.
+Dialling, serving and their errors match node/system/network.py. Streams and links come from sim_stream.py and links.py.
+TLS costs a round trip and checks certificates (trust.py), but encrypts nothing, so `tap` sees plaintext.
 
-The first name that serves at an address owns it, and its host too: `n1.test:7000` is n1's once n1 has served there,
-even when n1 is down. A plain port without an identity needs a loopback host, as in the real one: `127.0.0.7` or
-`localhost` (such hosts can be dialled from anywhere here: simulated machines share one address space).
+The first name that serves at an address owns that address and its host: once n1 has served at `n1.test:7000`, it
+belongs to n1 even while n1 is down. As in the real network, a port without TLS needs a loopback host such as
+`127.0.0.7` or `localhost`. Here such hosts can be dialled from anywhere, since simulated machines share one address
+space.
 """
 
 import errno
@@ -44,11 +44,11 @@ from keycluster.simulations.region.environment.sim_stream import SimStream
 from keycluster.simulations.region.environment.wire import Wire
 
 SYN_RETRY_NS = 1 * SECOND
-"""RFC 6298, 2: the first retransmission of a packet that opens a connection. The time doubles each time."""
+"""The timeout for the first SYN retransmission (RFC 6298, 2). It doubles each time."""
 
 FIRST_FREE_PORT = 32_768
 DIALLERS_PORTS = (40_000, 20_000)
-"""The first port of diallers, and how many there are. They tell connections apart in logs."""
+"""The first ephemeral source port, and the number of such ports. They distinguish connections in logs."""
 
 
 @dataclass(eq=False, slots=True)
@@ -66,7 +66,7 @@ class _Listener:
     context: Context | None = None
     """The serving task's context, so that connections belong to its process."""
     takes: Callable[[], bool] | None = None
-    """For a child's: whether the process that listens hands it connections now."""
+    """Set for a child's listener. Returns whether the listening process currently hands it connections."""
 
 
 @dataclass(eq=False, slots=True)
@@ -98,13 +98,13 @@ class SimNetwork:
         self.wire = wire
         self.links = Links(wire, rng)
         self._listeners: dict[str, _Listener] = {}
-        self._owners: dict[str, str] = {}  # Of addresses and hosts.
+        self._owners: dict[str, str] = {}  # The owner of each address and host.
         self._hosts: dict[str, HostNetwork] = {}
         self._ports = count(FIRST_FREE_PORT)
         self._diallers = count()
         self._rng = rng
         self.handed: dict[str, list[_Listener]] = {}
-        """By address: the listeners of children, which get some of its connections."""
+        """The listeners of child processes, by address. They get some of that address's connections."""
 
     @property
     def tap(self) -> Callable[[str, str, bytes], object] | None:
@@ -116,7 +116,7 @@ class SimNetwork:
         self.links.tap = tap
 
     def of(self, name: str) -> "HostNetwork":
-        """The network for one process of that node or client; after `down` there is another one.
+        """Returns the `Network` for the current process of a node or client. After `down`, it returns a new one.
 
         The caller's machine must be up.
         """
@@ -126,9 +126,10 @@ class SimNetwork:
         return self._hosts[name]
 
     def down(self, name: str, *, machine: bool = False) -> None:
-        """The process has died, or its machine has. Streams end as `Links.down` says, and all its ports are closed.
+        """Simulates the death of a process or its machine. Its ports close, and its streams end as described in
+        `Links.down`.
 
-        Calls that the dead process still makes on its `Network` wait for ever.
+        Any further calls by the dead process on its `Network` block indefinitely.
         """
         host = self._hosts.pop(name, None)
         if host is not None:
@@ -139,17 +140,17 @@ class SimNetwork:
         self.links.down(name, machine=machine)
 
     def up(self, name: str) -> None:
-        """The machine runs again."""
+        """Marks the machine as running again."""
         self.links.up(name)
 
     def statistics(self) -> dict[str, PortStatistics]:
-        """Per listening address."""
+        """Returns the statistics of each listening address."""
         return {address: listener.statistics for address, listener in self._listeners.items()}
 
-    # For `HostNetwork`.
+    # Called by `HostNetwork`.
 
     def listen(self, address: str, listener: _Listener) -> str:
-        """Takes an address and returns it with its port. Raises `OSError` if it is taken."""
+        """Binds an address and returns it with its port. Raises `OSError` if it is in use."""
         host, port = split_address(address)
         bound = join_address(host, port or next(self._ports))
         if bound in self._listeners:
@@ -159,12 +160,12 @@ class SimNetwork:
         return bound
 
     def stop_listening(self, address: str, listener: _Listener) -> None:
-        """Gives the address back, unless that has happened already."""
+        """Releases the address, if this listener still has it."""
         if self._listeners.get(address) is listener:
             del self._listeners[address]
 
     def begin(self, dial: _Dial) -> None:
-        """Sends the packet that opens a connection. `dial` is settled when there is an outcome."""
+        """Sends the SYN that opens a connection. `dial` is settled once there is an outcome."""
         host, _ = split_address(dial.address)
         owner = self._owners.get(dial.address) or self._owners.get(host)
         if owner is None:
@@ -175,7 +176,7 @@ class SimNetwork:
         )
 
     def _knock(self, dial: _Dial, owner: str) -> None:
-        """The packet that opens a connection has arrived at the machine."""
+        """Handles a SYN that has arrived at the machine."""
         listener = self._listeners.get(dial.address)
         if listener is None:
             self._answer(dial, owner, f"{dial.address} does not answer: {os.strerror(errno.ECONNREFUSED)}")
@@ -187,14 +188,15 @@ class SimNetwork:
         else:
             listener.statistics.accepted += 1
             listener.statistics.connections += 1
-            # A TLS port accepts the connection at once, but its process must run to read the client's hello.
+            # The kernel accepts the connection immediately, but for TLS the process must run to read the client's
+            # hello.
             link = self.links.link(owner, dial.name)
             round_trip_ns = link.delay_ns() + link.back.delay_ns() if dial.tls else 0
             self.wire.after(round_trip_ns, self._hand_over, dial, listener)
 
     def _hand_over(self, dial: _Dial, listener: _Listener) -> None:
-        """A task of the listener's process takes the connection. If the process is stopped, that happens when it goes
-        on."""
+        """Starts a task for the connection in the listener's process. If the process is paused, the task runs when it
+        resumes."""
         if self._listeners.get(dial.address) is not listener or listener.nursery is None or listener.context is None:
             listener.statistics.connections -= 1
             self._answer(dial, listener.owner, _unfinished(dial, "the other side hung up"))
@@ -215,7 +217,7 @@ class SimNetwork:
         )
 
     async def _connection(self, stream: SimStream, dial: _Dial, listener: _Listener, children: list[_Listener]) -> None:
-        """In the process that listens. It may hand the connection to one of `children`."""
+        """Serves a connection in the listening process, or hands it to one of `children`."""
         takers = [
             child for child in children if child.nursery is not None and child.takes is not None and child.takes()
         ]
@@ -255,7 +257,7 @@ class HostNetwork:
         self._handed: dict[str, Callable[[], bool]] = {}
 
     def for_child(self, addresses: Collection[str], takes: Callable[[], bool]) -> "HostNetwork":
-        """For a child of this process, as `Children.start` says."""
+        """Returns the `Network` for a child of this process, as `Children.start` describes."""
         child = HostNetwork(self._network, self.name)
         child._handed = dict.fromkeys(addresses, takes)
         return child
@@ -275,7 +277,8 @@ class HostNetwork:
         return await self._dial(_Dial(self.name, address, None, tls=True), client_ca, host=host)
 
     async def dial_plain(self, address: str, *, tls: bool = False, client_ca: bytes | None = None) -> ByteStream:
-        """Connects to a port of `serve_plain`, as an AWS SDK does. For simulated clients; not part of the interface."""
+        """Connects to a port of `serve_plain`, as an AWS SDK does. Only simulated clients use this; it isn't part of
+        the interface."""
         host, _ = split_address(address)
         return await self._dial(_Dial(self.name, address, None, tls=tls), client_ca, host=host)
 
@@ -332,7 +335,7 @@ class HostNetwork:
             try:
                 task_status.started(bound)
                 await trio.sleep_forever()
-            finally:  # Within: once its tasks have ended a nursery takes no more, and its process may be paused there.
+            finally:  # Inside the nursery: it takes no new tasks once its own have ended, and may be paused there.
                 listener.nursery = None
                 self._network.stop_listening(bound, listener)
 
@@ -364,7 +367,7 @@ class HostNetwork:
 
 
 def _judge_server(dial: _Dial, ca: Trusted | None, host: str | None) -> str | None:
-    """Why the server's certificate is refused, or None. Without a CA any certificate is accepted."""
+    """Returns the reason for rejecting the server's certificate, or None. Without a CA, any certificate is accepted."""
     if dial.server is None or ca is None:
         return None
     refusal = trust.why_refused(dial.server, each_of(ca))
@@ -374,7 +377,7 @@ def _judge_server(dial: _Dial, ca: Trusted | None, host: str | None) -> str | No
 
 
 def _accept_client(stream: SimStream, dial: _Dial, listener: _Listener) -> bool:
-    """Whether the listener accepts the dialler: a peer port wants a certificate."""
+    """Whether the listener accepts the dialler. A peer port requires a client certificate."""
     if listener.client_ca is None:
         return True
     if dial.identity is None:

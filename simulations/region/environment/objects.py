@@ -1,8 +1,8 @@
-"""A bucket that all nodes of a simulated region deliver to, with outages.
+"""A simulated bucket with outages, to which all nodes of a region deliver their audit files.
 
-    environment = Environment(…, open_bucket=store.open)      and `objects = "s3://trail"` in each node's configuration
+Use it with `Environment(…, open_bucket=store.open)` and `objects = "s3://trail"` in each node's configuration.
 
-What is created stays. Nodes that crash, hang or lose their disks have no effect on it.
+Created objects are permanent. Nodes that crash, hang or lose their disks don't affect them.
 """
 
 import random
@@ -19,19 +19,19 @@ REQUEST_S: Final = 0.05
 TRAIL: Final = Bucket("trail")
 WELL_S: Final = (1.0, 20.0)
 OUT_S: Final = (0.5, 15.0)
-"""How long it is well, and how long an outage lasts, from and to."""
+"""The ranges of the time between outages and of their duration."""
 SILENT_S: Final = 30.0
-"""After so long without an answer the product's client gives up."""
+"""The time after which the product's client gives up on a hanging request."""
 
 
 class Outage(StrEnum):
-    """What a store does to a request."""
+    """The effect of an outage on a request."""
 
     REFUSES = "refuses"
     HANGS = "hangs"
-    """It may have created the object all the same."""
+    """The request times out, but the object may have been created anyway."""
     LOSES_ANSWERS = "loses answers"
-    """It creates the object, and the node hears of an error."""
+    """The object is created, but the node gets an error."""
 
 
 class SimObjectStore:
@@ -41,17 +41,17 @@ class SimObjectStore:
 
     def __init__(self, seed: int | str) -> None:
         self.outage: Outage | None = None
-        """Set it at any time. Requests that come meanwhile suffer from it."""
+        """The current outage, which can be set at any time. It affects the requests that arrive while it is set."""
         self.objects: dict[str, StoredObject] = {}
         self.suffered: Counter[Outage] = Counter()
-        """How many requests did, by kind."""
+        """The number of requests affected by each kind of outage."""
         self._random = random.Random(seed)
 
     def __str__(self) -> str:
         return str(TRAIL)
 
     async def have_outages(self) -> None:
-        """One now and then, of any kind, until cancelled."""
+        """Causes outages of random kinds at random intervals, until cancelled."""
         try:
             while True:
                 await trio.sleep(self._random.uniform(*WELL_S))

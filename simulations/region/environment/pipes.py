@@ -1,6 +1,7 @@
-"""Bytes under way between both ends of a stream: segments, retransmissions, time-outs (rules: sim_stream.py).
+"""The bytes in flight between the ends of a stream: segments, retransmissions and timeouts. sim_stream.py has the
+rules.
 
-Without bad link conditions a send costs one entry of the wire's heap and no task.
+Without bad link conditions, a send costs one entry in the wire's heap and no task.
 """
 
 from collections import deque
@@ -15,13 +16,14 @@ if TYPE_CHECKING:
     from keycluster.simulations.region.environment.links import Link, Links
 
 RETRANSMISSION_NS = 200 * MILLISECOND
-"""Linux's least retransmission time-out (TCP_RTO_MIN); it doubles each time (RFC 6298, 5.5)."""
+"""Linux's minimum retransmission timeout (TCP_RTO_MIN). It doubles each time (RFC 6298, 5.5)."""
 RETRANSMISSION_NS_MAX = 120 * SECOND
-"""RFC 6298, 2.5 allows for a bound; it is Linux's."""
+"""Linux's maximum retransmission timeout, as RFC 6298, 2.5 allows."""
 
 UNANSWERED_NS = PEER_UNANSWERED_SECONDS * SECOND
 KEEPALIVE_INTERVAL_NS = 1 * SECOND
-"""As in node/system/streams.py (TCP_KEEPINTVL): an idle stream ends this long after an unanswered probe."""
+"""The time after an unanswered keepalive probe at which an idle stream breaks, as in node/system/streams.py
+(TCP_KEEPINTVL)."""
 
 PIECE_NS_MAX = 2 * MILLISECOND
 
@@ -29,13 +31,13 @@ _END = b""
 
 
 class Effect(StrEnum):
-    """What can happen to segments and connections."""
+    """The effects that links can have on segments and connections."""
 
     LOST = "lost"
     DELAYED = "delayed"
     REORDERED = "reordered"  # Held back, so that others may overtake it.
-    OVERTAKEN = "overtaken"  # That one, by a segment of another stream.
-    CUT = "cut"  # Stopped by a cut, or by the end of a machine.
+    OVERTAKEN = "overtaken"  # A held-back segment was overtaken by one of another stream.
+    CUT = "cut"  # Dropped by a cut, or because the target machine is down.
     CLOGGED = "clogged"
     RESET = "reset"
     TIMED_OUT = "timed out"
@@ -43,7 +45,7 @@ class Effect(StrEnum):
 
 
 class Pipe:
-    """One direction of a connection: what was sent and isn't read yet."""
+    """One direction of a connection, holding the data that was sent and not yet read."""
 
     __slots__ = ("_backoff_ns", "_dropped", "_flight", "_last_at", "_links", "_orphaned", "_retrying", "_stalled",
                  "_unacked_since", "_wire",
@@ -58,9 +60,9 @@ class Pipe:
         self.unread = 0
         self._links = links
         self._wire = links.wire
-        self._flight: deque[tuple[int, bytes | None]] = deque()  # Due at; bytes, the end, or a reset.
+        self._flight: deque[tuple[int, bytes | None]] = deque()  # Arrival time, and data, EOF or a reset (None).
         self._last_at = 0
-        self._stalled = False  # Whether the first one in flight didn't get through. Everything else waits behind it.
+        self._stalled = False  # Whether the first segment in flight is stuck. All others wait behind it.
         self._retrying = False
         self._backoff_ns = 0
         self._unacked_since: int | None = None
@@ -69,7 +71,7 @@ class Pipe:
 
     @property
     def under_way(self) -> bool:
-        """Whether anything is still to come."""
+        """Whether any segment is still in flight."""
         return bool(self._flight)
 
     def send(self, content: bytes) -> None:
@@ -79,22 +81,22 @@ class Pipe:
         self._put(content)
 
     def finish(self) -> None:
-        """The sender closes the stream after all it has sent."""
+        """Sends EOF after all data sent so far."""
         self._put(_END)
 
     def reset(self) -> None:
-        """Tells the other end to break. What is under way may be lost."""
+        """Sends a reset. Data in flight may be lost."""
         if self.link.rng.random() < RESET_LOSES_CHANCE:
             self._flight.clear()
         self._put(None)
 
     def drop(self) -> None:
-        """What is under way is lost, because nobody will send it again."""
+        """Discards the data in flight, because it will never be retransmitted."""
         self._dropped = True
         self._flight.clear()
 
     def orphan(self) -> None:
-        """The sender's machine is gone. What has left it may arrive, but nothing is sent again."""
+        """Handles the death of the sender's machine. Data in flight may still arrive, but nothing is retransmitted."""
         self._orphaned = True
         if self._stalled or self.link.rng.random() < RESET_LOSES_CHANCE:
             self.drop()
@@ -104,7 +106,7 @@ class Pipe:
         self.sender.made_room()
 
     def release(self) -> None:
-        """The clog has ended."""
+        """Resumes delivery after a clog has ended."""
         if self._stalled and not self.link.blocked:
             self._stalled = False
             if not self.back.blocked:
@@ -205,7 +207,7 @@ class Pipe:
                 self._retrying = False
                 return
         else:
-            self._links.felt(self.link.blocked_by, self.link)  # Again: more faults may have begun.
+            self._links.felt(self.link.blocked_by, self.link)  # Report it again, since new faults may have begun.
         self._backoff_ns = min(2 * self._backoff_ns, RETRANSMISSION_NS_MAX)
         self._wire.after(self._backoff_ns, self._retry)
 
@@ -216,14 +218,14 @@ class Pipe:
 
 
 class Connection:
-    """Both ends of a connection, `dialler` first. `Links` tells it what happens to its links."""
+    """The two ends of a connection, `dialler` and `listener`. `Links` notifies it of changes to its links."""
 
     __slots__ = ("_links", "_unanswered_ns", "dialler", "listener", "names")
 
     def __init__(
         self, links: "Links", *, dialler: tuple[str, str], listener: tuple[str, str], between_nodes: bool
     ) -> None:
-        """Takes names and addresses of both ends."""
+        """`dialler` and `listener` are each a pair of name and address."""
         self._links = links
         self._unanswered_ns = UNANSWERED_NS if between_nodes else None
         self.names = (dialler[0], listener[0])
@@ -236,31 +238,32 @@ class Connection:
         links.add(self)
 
     def reset(self) -> None:
-        """Both ends break when the reset reaches them."""
+        """Sends a reset to both ends, which break when it arrives."""
         for end in (self.dialler, self.listener):
             self._links.wire.after(end.incoming.link.delay_ns(), end.break_off, "reset by a third")
 
     def lose(self, name: str, *, silently: bool) -> None:
-        """The process of that name has died."""
+        """Handles the death of the named process."""
         for end in (self.dialler, self.listener):
             if end.name == name:
                 end.die(silently=silently)
 
     def end_gone(self) -> None:
-        """One end no longer exists."""
+        """Handles the disappearance of one end."""
         if self.dialler.gone and self.listener.gone:
             self._links.forget(self)
         else:
             self.round_trip_blocked()
 
     def round_trip_blocked(self) -> None:
-        """No acknowledgement can come for now, or ever. Streams between nodes notice that, even idle ones."""
+        """Starts keepalive timers because acknowledgements can't arrive. Streams between nodes detect this even when
+        idle."""
         if self._unanswered_ns is not None:
             for end in (self.dialler, self.listener):
                 self._links.wire.after(self._unanswered_ns, self._ask_for_life, end)
 
     def _ask_for_life(self, end: SimStream) -> None:
-        """Sends a keep-alive probe if nothing was heard for long enough."""
+        """Sends a keepalive probe if nothing has been heard for long enough."""
         if end.gone:
             return
         wire, link = self._links.wire, end.outgoing.link
@@ -277,7 +280,7 @@ class Connection:
 
     @staticmethod
     def _heard_ns(end: SimStream) -> int:
-        """When something last came, or could have come: acknowledgements aren't simulated."""
+        """Returns when something last arrived or could have arrived, since acknowledgements aren't simulated."""
         there = end.outgoing.link
         return max(end.heard_ns, min(link.blocked_ns for link in (there, there.back) if link.blocked))
 

@@ -1,13 +1,13 @@
-"""Simulated operating-system processes: sets of tasks that can be stopped, continued and killed from outside.
+"""Simulated operating-system processes: sets of tasks that can be paused, resumed and killed from outside.
 
-A task belongs to the process in whose context it was spawned (a context variable, which trio hands on), whoever owns
-the nursery. Tasks of no process (the nemesis, checkers, system tasks) always run.
+A task belongs to the process in whose context it was spawned (a context variable, which trio propagates), regardless of
+which nursery it is in. Tasks without a process (the nemesis, checkers, system tasks) always run.
 
-*Stopped* (SIGSTOP): no task of the process takes a step. Events that would wake a task are kept, in order, and
-delivered at `resume`. Time goes on, so deadlines that pass meanwhile show then. A step that is under way is finished.
+*Paused* (SIGSTOP): no task of the process takes a step. Wakeups are queued in order and delivered at `resume`. Time
+continues, so deadlines that pass in the meantime fire then. A step in progress is completed.
 
-*Killed*: all tasks are cancelled, despite shields. Python runs their `finally` blocks, which a real kill wouldn't. So
-callers first cut off the process's disk and network, and these blocks have no effect outside.
+*Killed*: all tasks are cancelled, despite shields. Python runs their `finally` blocks, which a real kill wouldn't.
+Callers therefore first cut off the process's disk and network, so that these blocks have no external effect.
 """
 
 import sys
@@ -33,19 +33,20 @@ _of_task: ContextVar["Process | None"] = ContextVar("process", default=None)
 
 def process_of(task: trio.lowlevel.Task) -> "Process | None":
     """The process a task belongs to."""
-    return task.context.get(_of_task)  # The variable's default is None, and so is this one's.
+    return task.context.get(_of_task)  # None for a task without a process.
 
 
 class Process:
-    """One process; made inside `run_deterministically`, run once. A restarted node is another one."""
+    """One simulated process. Create it inside `run_deterministically` and run it once; a restarted node needs a new
+    one."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.killed = False
         self.resumed_at = -inf
-        """When its last pause ended, on trio's clock."""
+        """The time at which its last pause ended, on trio's clock."""
         self.steps = 0
-        """Steps that its tasks took while they were counted, which is only while a callback of `at_step` waits."""
+        """The number of steps that its tasks took. Steps are counted only while an `at_step` callback is pending."""
         self._table = _table_of(current_loop())
         self._scope = trio.CancelScope()
         self._started = False
@@ -61,10 +62,10 @@ class Process:
         return self._held is not None
 
     async def run(self, main: Callable[..., Awaitable[object]], *args: object) -> None:
-        """Runs `main(*args)`, and what it spawns, as this process, until it ends or is killed.
+        """Runs `main(*args)` and the tasks that it spawns as this process, until it exits or is killed.
 
-        The calling task isn't part of it. An exception of `main` is raised as it is. If the caller is cancelled, the
-        process is killed, since a stopped one could not end in order.
+        The calling task isn't part of the process. An exception from `main` propagates unwrapped. If the caller is
+        cancelled, the process is killed, since a paused one couldn't exit gracefully.
         """
         require(not self._started, f"process {self.name} is run a second time")
         self._started = True
@@ -93,20 +94,20 @@ class Process:
                 self.kill()
 
     def pause(self) -> None:
-        """SIGSTOP. Does nothing if it is stopped already."""
+        """Pauses the process, like SIGSTOP. Does nothing if it is already paused."""
         if self._held is None and not self.killed:
             self._held = deque()
             self._table.stop(self, self._held)
 
     def resume(self) -> None:
-        """SIGCONT. Does nothing if it isn't stopped."""
+        """Resumes the process, like SIGCONT. Does nothing if it isn't paused."""
         if self._held is not None:
             held, self._held = self._held, None
             self.resumed_at = trio.current_time()
             self._table.go_on(self, held)
 
     def kill(self) -> None:
-        """SIGKILL, also for a stopped process. Its `run` returns once all of its tasks have ended."""
+        """Kills the process, even a paused one, like SIGKILL. `run` returns once all its tasks have finished."""
         if not self.killed:
             self.killed = True
             self._at_step.clear()
@@ -122,7 +123,7 @@ class Process:
             self._table.count_steps(self)
 
     def took_step(self) -> bool:
-        """Counts a step (called by the table). Returns whether a callback still waits for one."""
+        """Counts a step, and returns whether a callback is still pending. Called by `_StepCounter`."""
         self.steps += 1
         while self._at_step and self._at_step[0][0] <= self.steps:
             heappop(self._at_step)[2]()
@@ -131,7 +132,8 @@ class Process:
 
 @dataclass(eq=False)
 class _StepCounter(trio.abc.Instrument):
-    """Installed only while a callback waits for a step, since it costs 0.3 µs for each step."""
+    """Counts the steps of processes. It is installed only while a callback is pending, since it costs 0.3 µs per
+    step."""
 
     table: "_Table"
 
@@ -140,7 +142,7 @@ class _StepCounter(trio.abc.Instrument):
         if process is not None and process in self.table.counted:
             try:
                 waited_for = process.took_step()
-            except BaseException as failure:  # noqa: BLE001 (trio would only log it)
+            except BaseException as failure:  # noqa: BLE001  # trio would only log it.
                 self.table.loop.fail(failure)
                 waited_for = False
             if not waited_for:
@@ -201,8 +203,8 @@ class _Table:
             self._counter = None
 
     def bury(self, scope: trio.CancelScope) -> None:
-        """Removes the shields of a killed process's tasks, again before each pass, because a `finally` may open new
-        ones."""
+        """Removes the shields of a killed process's tasks. This repeats before each pass, because a `finally` may add
+        new ones."""
 
         def dig() -> None:
             if scope._cancel_status is None:
@@ -215,7 +217,7 @@ class _Table:
 
 
 def _batch_under_way() -> list[trio.lowlevel.Task]:
-    """Tasks that trio's loop has taken out of its queue and not run yet. They are in a local variable of it."""
+    """Returns the tasks that trio's loop has dequeued but not run yet, by reading its local variable."""
     frame = sys._getframe()
     while frame.f_back is not None:
         frame = frame.f_back

@@ -1,13 +1,13 @@
-"""Streams with TCP's behaviour over simulated links: the `ByteStream` interface.
+"""A `ByteStream` that behaves like TCP over simulated links.
 
-A connection has two ends (`SimStream`) and two directions (`Pipe`). A pipe promises that the receiver reads exactly a
-beginning of what was sent, in order. If the sender closed in order and nothing broke, it reads all of it, and then the
-end.
+A connection has two ends (`SimStream`) and two directions (`Pipe`). A pipe guarantees that the receiver reads a prefix
+of the sent data, in order. If the sender closed gracefully and nothing broke, it reads all of the data, followed by
+EOF.
 
-A segment that doesn't get through is sent again after 200 ms, then after twice as long each time, and everything sent
-after it waits behind it. Like a real stream between nodes (node/system/network.py), a stream breaks if the other side
-acknowledges nothing for two seconds; an idle one sends keep-alive probes and breaks after three. Streams of clients
-wait for ever. An end that was closed, died or broke answers segments with a reset.
+A segment that doesn't get through is retransmitted after 200 ms, with exponential backoff, and later data waits behind
+it. Like a real stream between nodes (node/system/network.py), a stream breaks if the other side acknowledges nothing
+for two seconds. An idle one sends keepalive probes and breaks after three. Client streams never time out. An end that
+is closed, dead or broken responds to segments with a reset.
 """
 
 from collections import deque
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
     from keycluster.simulations.region.environment.pipes import Connection, Pipe
 
 UNREAD_BYTES_MAX = 512 * 1024
-"""Sent and not read yet: the buffers of both systems together. Beyond that the sender waits."""
+"""The combined size of both sides' socket buffers. The sender blocks once this much is unread."""
 
 READ_BYTES_MAX = 65_536
-"""As in node/system/streams.py: one read of a socket."""
+"""The size of one socket read, as in node/system/streams.py."""
 
 RESET_LOSES_CHANCE = 0.5
-"""Chance that a reset overtakes what was under way."""
+"""Chance that a reset overtakes the data in flight."""
 
 
 class SimStream:
@@ -48,12 +48,12 @@ class SimStream:
         self.peer_certificate: bytes | None = None
         self.peer_public_key: bytes | None = None
         self.closed = False  # Whether its owner has closed it.
-        self.broken: str | None = None  # Why.
-        self.gone = False  # Whether there is no socket any more. Segments are then answered by a reset.
-        self.heard_ns = 0  # When something came last.
+        self.broken: str | None = None  # The reason why the stream broke, if it did.
+        self.gone = False  # Whether the socket no longer exists. Segments then get a reset.
+        self.heard_ns = 0  # The time at which something last arrived.
         self._connection = connection
         self._arrived: deque[bytes] = deque()
-        self.ended = False  # The other side's end has been received.
+        self.ended = False  # Whether EOF has been received.
         self._torn = False  # A cancelled send left half a message behind.
         self._sending = False
         self._reader: trio.lowlevel.Task | None = None
@@ -116,7 +116,7 @@ class SimStream:
                 self._leave(unread=bool(self._arrived))
 
     def refuse(self) -> None:
-        """Closes with a reset, after a failed handshake."""
+        """Closes the stream with a reset, after a failed handshake."""
         self.closed = True
         if not self.gone:
             self._leave(unread=True)
@@ -124,19 +124,19 @@ class SimStream:
     # Called by pipes
 
     def take(self, content: bytes) -> None:
-        """Bytes have arrived."""
+        """Receives bytes from the pipe."""
         self._arrived.append(content)
         if self._reader is not None:
             trio.lowlevel.reschedule(self._reader)
             self._reader = None
 
     def take_end(self) -> None:
-        """The other side has closed, and all that it sent is here."""
+        """Receives EOF: the other side has closed, and all its data has arrived."""
         self.ended = True
         self._wake()
 
     def break_off(self, reason: str) -> None:
-        """A reset has arrived, or the system gave up."""
+        """Breaks the stream because of a reset or a timeout."""
         if not self.gone:
             self.gone = True
             self.broken = reason
@@ -145,13 +145,13 @@ class SimStream:
             self._connection.end_gone()
 
     def made_room(self) -> None:
-        """The other side has read some bytes."""
+        """Wakes a blocked sender because the other side has read some bytes."""
         if self._room_waiter is not None:
             trio.lowlevel.reschedule(self._room_waiter)
             self._room_waiter = None
 
     def die(self, *, silently: bool) -> None:
-        """The process has died. `silently`: its machine has."""
+        """Handles the death of this end's process, or of its whole machine if `silently` is set."""
         if self.gone:
             return
         self.broken = "the process has died"
@@ -164,7 +164,7 @@ class SimStream:
         self._wake()
 
     def _leave(self, *, unread: bool) -> None:
-        """Closes like a system's socket: with a reset if bytes are unread, otherwise after all is sent."""
+        """Closes like a real socket: with a reset if there are unread bytes, and otherwise with EOF after all data."""
         self.gone = True
         if unread:
             self.outgoing.reset()

@@ -1,7 +1,7 @@
-"""Virtual time for simulated hardware: callbacks at chosen instants, in nanoseconds from the run's beginning.
+"""Virtual time for simulated hardware: callbacks at chosen times, in nanoseconds from the start of the run.
 
-Callbacks run between tasks, one after the other, in the order of their instants and then in the order of the calls to
-`at`. They may wake tasks and set events; they must not wait, and an exception in one ends the run.
+Callbacks run one at a time between tasks, ordered by time and then by the order of the calls to `at`. They may wake
+tasks and set events, but must not block. An exception in a callback ends the run.
 """
 
 from collections.abc import Callable
@@ -17,7 +17,8 @@ Args = TypeVarTuple("Args")
 
 
 class Wire:
-    """Made inside `run_deterministically`. Events happen while `run` runs."""
+    """The queue of timed callbacks. Create it inside `run_deterministically`. Callbacks fire only while `run` is
+    running."""
 
     def __init__(self) -> None:
         self._loop = current_loop()
@@ -25,24 +26,24 @@ class Wire:
         self._heap: list[tuple[int, int, Callable[..., object], tuple[object, ...]]] = []
         self._numbers = count().__next__
         self.leapt_ns = 0
-        """By how much the wall clocks of all machines have leapt together (`SimClock`)."""
+        """The sum of the jumps that all machines' wall clocks made together (`SimClock`)."""
         self.fired = 0
-        """How many callbacks have run."""
+        """The number of callbacks that have run."""
 
     @property
     def now_ns(self) -> int:
         return self._clock.now_ns
 
     def at(self, at_ns: int, callback: Callable[[Unpack[Args]], object], *args: *Args) -> None:
-        """Runs `callback(*args)` at that instant, or before any task runs again if it has passed."""
+        """Runs `callback(*args)` at `at_ns`. If that time has passed, it runs before any task runs again."""
         heappush(self._heap, (at_ns, self._numbers(), callback, args))
 
     def after(self, delay_ns: int, callback: Callable[[Unpack[Args]], object], *args: *Args) -> None:
-        """Runs `callback(*args)` that much later."""
+        """Runs `callback(*args)` after `delay_ns`."""
         heappush(self._heap, (self._clock.now_ns + delay_ns, self._numbers(), callback, args))
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Runs until it is cancelled."""
+        """Fires callbacks until cancelled."""
         self._loop.attach(self)
         try:
             task_status.started()
@@ -51,11 +52,11 @@ class Wire:
             self._loop.detach()
 
     def next_ns(self) -> int | None:
-        """When the next callback is due (`EventSource`)."""
+        """Returns the time of the next callback, if any (`EventSource`)."""
         return self._heap[0][0] if self._heap else None
 
     def run_due(self, now_ns: int) -> None:
-        """Runs what is due (`EventSource`)."""
+        """Runs the callbacks that are due (`EventSource`)."""
         heap = self._heap
         while heap and heap[0][0] <= now_ns:
             _, _, callback, args = heappop(heap)
