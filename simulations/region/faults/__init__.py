@@ -1,1 +1,2 @@
-"""Carries out a schedule of faults on a region: `nemesis.py` times them, and each other module does one kind."""
+"""Injects a schedule of faults into a region. `nemesis.py` controls their timing, and the other modules implement the
+kinds."""

@@ -1,10 +1,10 @@
-"""Chooses the nodes that must be kept so that a region goes on while its members change: a majority of each
-configuration that may come.
+"""Chooses the nodes that must survive for a region to stay live during a membership change: a majority of each possible
+configuration.
 
-Known are the configurations in the logs of running nodes, and the next ones that the member rows ask for. A
-configuration that is only in the log of a node that is down doesn't count, unless a running node is in a majority of
-it. Facts that can't be known are assumed both ways: whether an unanswered removal was recorded, and which learners were
-close enough to become voters.
+The possible configurations are those in the logs of running nodes, and the next ones that the member rows call for. A
+configuration that exists only in the log of a stopped node doesn't count, unless a running node is in a majority of it.
+Both cases are covered for things that can't be known: whether an unacknowledged removal was recorded, and which
+learners had caught up enough to become voters.
 """
 
 import random
@@ -20,7 +20,7 @@ from keycluster.simulations.region.region import SimRegion
 
 
 def draw_survivors(nemesis: Nemesis, rng: random.Random) -> list[SimNode] | None:
-    """The smallest set that will do. None if no node could be lost, or if a disk has just lost data."""
+    """Draws a minimal set of survivors. Returns None if no node could be spared, or if a disk has just lost data."""
     region = nemesis.region
     if nemesis.doubtful is not None:
         return None
@@ -58,7 +58,7 @@ def _may_come(region: SimRegion) -> Iterator[Membership]:
 
 
 def _next(region: SimRegion, membership: Membership) -> Iterator[Membership]:
-    """The configurations that may follow this one after its joint phase. One step may follow another."""
+    """Yields the configurations that may follow this one after its joint phase, allowing for several steps in a row."""
     rows = region.rows()
     leaving = {name for name, row in rows.items() if row.state is MemberState.REMOVING}
     learners = [name for name in membership.learners if name in rows and rows[name].wanted is MemberRole.VOTER]

@@ -1,7 +1,7 @@
-"""Faults of the programs that use a region (`nemesis.py` says how they are carried out).
+"""Faults of client programs. `nemesis.py` describes how faults are injected.
 
-Requests of a killed program may be carried out all the same, and nobody learns of it: to the checkers these calls are
-of unknown outcome for ever. A stopped program hears answers late, or after its own deadline.
+A killed program's requests may still take effect without anyone learning of it, so the checkers treat their outcome as
+unknown. A paused program receives responses late, possibly after its own deadline.
 """
 
 import random
@@ -12,7 +12,7 @@ from keycluster.simulations.region.faults.nemesis import Nemesis, Strike
 
 
 def client_crash(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """SIGKILL; another program begins at that machine soon (`SimClient.work`)."""
+    """Kills a client with SIGKILL. A new process soon starts on that machine (`SimClient.work`)."""
     client = _victim(nemesis, rng)
     if client is None:
         return None
@@ -21,7 +21,7 @@ def client_crash(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | No
 
 
 def client_pause(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """SIGSTOP, past the end of connections and of deadlines."""
+    """Pauses a client with SIGSTOP, possibly beyond its connections' timeouts and its deadlines."""
     client = _victim(nemesis, rng)
     if client is None or client.process is None or client.process.paused:
         return None
@@ -31,7 +31,7 @@ def client_pause(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | No
 
 
 def _victim(nemesis: Nemesis, rng: random.Random) -> SimClient | None:
-    """Any program that runs now."""
+    """Picks a running client."""
     running = [client for client in nemesis.programs if client.process is not None]
     return rng.choice(running) if running else None
 

@@ -1,7 +1,7 @@
-"""The wall clocks of all machines leap together, clients' too; monotonic ones go on as if nothing had happened.
+"""Makes the wall clocks of all machines, including clients, jump together. Monotonic clocks are unaffected.
 
-So it is after the suspension of a whole region, or when the time server that all of them follow is corrected. Some
-leaps bring a client of their own, which asks for one change before and after (`workload/clock_jump_steps.py`).
+This happens after a whole region was suspended, or when the time server that all machines follow is corrected. Some
+jumps come with a dedicated client, which requests the same write before and after (`workload/clock_jump_steps.py`).
 """
 
 import random
@@ -15,7 +15,7 @@ from keycluster.simulations.region.faults.nemesis import Nemesis, Strike
 from keycluster.simulations.workload.clock_jump_steps import LeapAhead, ask_across
 
 CLIENT_CHANCE = 0.5
-WHOLE_S_MAX = 12.0  # For the client's life.
+WHOLE_S_MAX = 12.0  # The time limit for the dedicated client.
 
 
 def wall_leap(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:

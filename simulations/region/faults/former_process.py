@@ -1,8 +1,9 @@
-"""A node crashes with changes under way, and their outcomes come to the process that takes its place.
+"""Crashes a node with forwarded writes in flight, so that their outcomes reach the restarted process.
 
-The leader holds outcomes back while another member that may serve hasn't applied the changes (rule L5). So that member
-hears nothing for a while, and a client of its own asks the node for changes just before and after its crash. Both
-processes are young: if they numbered what they forward alike, one caller would get another one's answer.
+The leader withholds outcomes while another member that may serve hasn't applied the writes (rule L5). This fault
+therefore cuts that member off for a while, and a dedicated client sends writes to the node just before and after its
+crash. Both processes are young, so if they numbered forwarded requests the same way, one caller would get another's
+response.
 """
 
 import random
@@ -22,16 +23,17 @@ from keycluster.simulations.workload.step_context import StepContext
 
 CHANCE: Final = 0.25  # Chance that a crash takes this form.
 CALLS: Final = 3
-CLOG_NS_MIN: Final = 1_200 * MILLISECOND  # Longer than the lease for which outcomes are held back.
+CLOG_NS_MIN: Final = 1_200 * MILLISECOND  # Longer than a lease, for which outcomes are withheld.
 SERVES_S_MAX: Final = 2.0
 FORWARDS_S_MAX: Final = 0.3
 LOOK_S: Final = 1.0
 CHANGE_S: Final = 4.0
-WHOLE_S_MAX: Final = 12.0  # For the client's life.
+WHOLE_S_MAX: Final = 12.0  # The time limit for the dedicated client.
 
 
 def crash_of_some_kind(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """Draws from a generator of its own, so that other crashes don't change."""
+    """Injects either this double crash or a plain one. The choice uses its own generator, so that plain crashes aren't
+    affected."""
     own = random.Random(f"former process/{fault.seed}")
     done = _crash_twice(nemesis, fault, own) if own.random() < CHANCE else None
     return crash(nemesis, fault, rng) if done is None else done
@@ -64,7 +66,7 @@ async def _ask(nemesis: Nemesis, fault: Fault, node: SimNode, deaf: SimNode, ste
         await nemesis.region.until(lambda: node.serves)
     if node.name not in step.caller.client.nodes:
         return  # It is about to leave.
-    await step.ask(wire.ListKeysRequest(), at=node.name, seconds=LOOK_S)  # Now there is a connection.
+    await step.ask(wire.ListKeysRequest(), at=node.name, seconds=LOOK_S)  # Opens a connection.
     if not nemesis.may_strike or not node.serves:
         return
     _clog(nemesis, fault, deaf)

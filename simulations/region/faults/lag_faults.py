@@ -1,9 +1,8 @@
-"""One member gets no messages for a while, and a client of its own asks it for just what it misses
-(`workload/lagging_member.py`).
+"""Cuts one member off for a while, as a dedicated client probes it for the write that it misses (`workload/lagging_member.py`).
 
-Cuts and clogs do this too, but then clients seldom ask the one member for the one key within the second that counts.
-Either the member's messages only wait, or its connections break and the others' logs go on without it, so that it comes
-back by a snapshot.
+Cuts and clogs isolate members too, but clients then seldom ask that member about that key within the critical second.
+Either the member's messages are only held, or its connections break and the others compact their logs, so that it must
+catch up by a snapshot.
 """
 
 import random
@@ -21,8 +20,8 @@ from keycluster.simulations.region.node import SimNode
 from keycluster.simulations.workload.lagging_member import LaggingMember, miss_a_change
 
 OVERTAKEN_CHANCE = 0.4
-OVERTAKEN_NS_MIN = 1_300 * MILLISECOND  # Longer than its lease, so that the others go on meanwhile.
-WHOLE_S_MAX = 12.0  # For the client's life.
+OVERTAKEN_NS_MIN = 1_300 * MILLISECOND  # Longer than its lease, so that the others continue without it.
+WHOLE_S_MAX = 12.0  # The time limit for the dedicated client.
 
 
 def lag(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:

@@ -1,7 +1,6 @@
-"""The combined effect of faults on links: a link works again when the last fault on it is over.
+"""Combines overlapping faults on links. A link works again when the last fault on it has ended.
 
-Each fault has its number, and a function `then`, which is called when a segment, or a packet that opens a connection,
-first feels the fault.
+Each fault has a number and a callback `then`, which is called when the fault first affects a segment or a SYN.
 """
 
 from collections import Counter
@@ -18,7 +17,7 @@ Then = Callable[[], object]
 
 @dataclass(frozen=True, slots=True)
 class _PendingEffect:
-    """A fault that nothing has felt so far."""
+    """A fault that has had no effect yet."""
 
     effect: Effect
     what: LinkConditions | frozenset[LinkName]
@@ -27,7 +26,7 @@ class _PendingEffect:
 
 @dataclass
 class LinkFaults:
-    """The attacks of one run."""
+    """Tracks the active link faults of one run."""
 
     links: Links
     _cuts: Counter[LinkName] = field(default_factory=Counter)
@@ -56,7 +55,7 @@ class LinkFaults:
                 self.links.heal(*link)
 
     def clog(self, number: int, link: LinkName, then: Then) -> None:
-        """Stops one more link for the fault of that number."""
+        """Adds a link to the clog with this fault number."""
         self._clogs[link] += 1
         if self._clogs[link] == 1:
             self.links.clog(*link)
@@ -70,7 +69,7 @@ class LinkFaults:
             self.links.unclog(*link)
 
     def begin_conditions(self, number: int, conditions: LinkConditions, effect: Effect, then: Then) -> None:
-        """`then` is called when a segment first feels this effect."""
+        """Activates link conditions. `then` is called when they first have `effect` on a segment."""
         self._conditions[number] = conditions
         self._unfelt[number] = _PendingEffect(effect, conditions, then)
         self._set_conditions()
@@ -81,7 +80,7 @@ class LinkFaults:
         self._set_conditions()
 
     def _set_conditions(self) -> None:
-        """Sets each value to the worst one of all present conditions."""
+        """Sets each parameter to its worst value among the active conditions."""
         conditions = FAIR
         for one in self._conditions.values():
             conditions = LinkConditions(
@@ -100,7 +99,7 @@ class LinkFaults:
         return unfelt.what if unfelt is not None and isinstance(unfelt.what, frozenset) else frozenset()
 
     def _felt(self, effect: Effect, link: Link) -> None:
-        """Called when a link shows an effect. Tells the faults that caused it, but not those that a worse one hides."""
+        """Attributes an effect on a link to the faults that caused it, except those masked by a worse one."""
         name = (link.source, link.target)
         for number, unfelt in list(self._unfelt.items()):
             if unfelt.effect is not effect:
@@ -115,7 +114,7 @@ class LinkFaults:
 
 
 def _rules(conditions: LinkConditions, effect: Effect, now: LinkConditions) -> bool:
-    """Whether no worse conditions hide these."""
+    """Whether these conditions aren't masked by worse ones."""
     match effect:
         case Effect.LOST:
             return conditions.loss >= now.loss

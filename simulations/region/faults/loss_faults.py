@@ -1,12 +1,12 @@
-"""Faults by which a disk loses data: bit rot, and an old copy that is put back.
+"""Faults in which a disk loses data: bit rot, and rollback to an old copy.
 
-A region of 2f + 1 voters survives f lost disks if the others have what is committed, on so many disks that no majority
-lacks it. After the fault nothing else begins until the node either serves or has refused to.
+A region of 2f + 1 voters survives f lost disks if every majority still includes a disk with all committed entries.
+After such a fault, no other fault begins until the node either serves or refuses to.
 
-Before bit rot the nemesis waits until all members have caught up. It doesn't before a roll-back, because then the old
-copy would lack nothing. So other faults go on, uncommitted entries may be lost, and the other members may lag by as
-much as a majority without them has. Only votes must not be in doubt: a forgotten vote can't be known to others, so
-there has to be a leader that all of them follow.
+Before bit rot, the nemesis waits until all members have caught up. It doesn't wait before a rollback, because the old
+copy would then lack nothing. Other faults continue, uncommitted entries may be lost, and members may lag as long as a
+majority without the victim has all committed entries. Only votes must be settled: others can't know of a forgotten
+vote, so all voters must be following one leader.
 """
 
 import random
@@ -26,7 +26,7 @@ from keycluster.simulations.region.region import SimRegion
 
 CALM_S_MAX = 8.0
 CLEAR_S_MAX = 15.0
-SNAPSHOT_CHANCE = 0.4  # Chance that it hits a snapshot on its way instead of a node that was switched off.
+SNAPSHOT_CHANCE = 0.4  # Chance that bit rot hits a snapshot in transit, not a stopped node's files.
 SNAPSHOT = "snapshot.in"
 
 
@@ -50,8 +50,10 @@ def rolled_back(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | Non
 
 
 def _rot_snapshot(nemesis: Nemesis, fault: Fault, node: SimNode) -> str:
-    """A node is down while the others' logs go past it. The snapshot that it gets then has a flipped bit on its disk:
-    it must be refused, and another one made."""
+    """Keeps a node down while the others compact their logs, then corrupts the snapshot that it receives.
+
+    The snapshot must be rejected and a new one created.
+    """
     node.disk.on_rot = partial(nemesis.springs, fault)
     node.disk.rots_next = SNAPSHOT
 
@@ -97,14 +99,14 @@ async def _roll_back(nemesis: Nemesis, fault: Fault, node: SimNode, rng: random.
     lives = node.lives
     await trio.sleep(rng.uniform(0.2, 4))
     if node.lives != lives and rng.random() < 0.5:
-        copy = node.disk.files()  # Old copies of both lives, and of this one.
+        copy = node.disk.files()  # Sometimes use a copy from after the restart instead.
         await trio.sleep(rng.uniform(0.2, 2))
     if not await _until_others_can_do_without(nemesis, node):
         return
     nemesis.doubtful = node
     node.crash("crash before its roll-back")
     seal = node.config.seal.path
-    if seal is not None:  # The seal isn't on the disk that is put back, and may have been away when that was copied.
+    if seal is not None:  # The seal is kept off this disk, and may have been missing when it was copied.
         copy[seal] = node.disk.files()[seal]
     is_older = copy != node.disk.files()
     node.disk.fill(copy)
@@ -116,7 +118,7 @@ async def _roll_back(nemesis: Nemesis, fault: Fault, node: SimNode, rng: random.
 
 
 async def _until_others_can_do_without(nemesis: Nemesis, node: SimNode) -> bool:
-    """Waits until the region can do without the node. Returns False if that doesn't happen in time."""
+    """Waits until the region can spare the node. Returns False on timeout."""
 
     def can_they() -> bool:
         return nemesis.may_strike and node.state is NodeState.UP and _others_have_what_is_committed(nemesis, node)
@@ -127,8 +129,8 @@ async def _until_others_can_do_without(nemesis: Nemesis, node: SimNode) -> bool:
 
 
 def _others_have_what_is_committed(nemesis: Nemesis, node: SimNode) -> bool:
-    """Whether a majority has all committed entries without the node, no member is being changed, and no election is or
-    may be under way."""
+    """Whether a majority without the node has all committed entries, and no membership change or election can be in
+    progress."""
     region, running, leader = nemesis.region, node.running, nemesis.region.leader()
     members = region.membership()
     if running is None or leader is None or members is None or members.is_joint or node.name not in members.members:
@@ -149,7 +151,7 @@ def _others_have_what_is_committed(nemesis: Nemesis, node: SimNode) -> bool:
 
 
 def can_be_spared(nemesis: Nemesis, node: SimNode) -> bool:
-    """Whether the region can do without the node: one node at a time, and only if there are enough."""
+    """Whether the region can spare the node: all voters are up, enough remain, and no other disk is in doubt."""
     members = nemesis.region.membership()
     if nemesis.doubtful is not None or members is None or not _enough_stay(nemesis.region, members):
         return False
@@ -159,13 +161,13 @@ def can_be_spared(nemesis: Nemesis, node: SimNode) -> bool:
 
 
 def _enough_stay(region: SimRegion, members: Membership) -> bool:
-    """Whether the region can do without a node even after the planned removals, which may happen at any moment."""
+    """Whether the region can spare a node even after the requested removals, which may happen at any moment."""
     return len(set(members.voters) - region.removed) >= VOTERS_MIN
 
 
 async def calm(nemesis: Nemesis, node: SimNode) -> bool:
-    """Ends current faults, lets no new one begin, and waits until the region can do without the node. Returns False if
-    that never happened."""
+    """Ends all active faults, blocks new ones, and waits until the region can spare the node. Returns False on
+    timeout."""
     if nemesis.doubtful is not None:
         return False
     nemesis.doubtful = node
@@ -180,8 +182,8 @@ async def calm(nemesis: Nemesis, node: SimNode) -> bool:
 
 
 def _others_have_all(nemesis: Nemesis, node: SimNode) -> bool:
-    """Whether all voters run in one term and have at least what is on the node's disk, and no change of members is
-    under way."""
+    """Whether all voters serve in the same term and have at least the node's log, and no membership change is in
+    progress."""
     region, running = nemesis.region, node.running
     members = region.membership()
     if running is None or members is None or members.is_joint or not _enough_stay(region, members):
@@ -198,7 +200,7 @@ def _others_have_all(nemesis: Nemesis, node: SimNode) -> bool:
 
 
 async def until_clear(nemesis: Nemesis, node: SimNode, down_ns: int) -> None:
-    """Starts the node and waits until it either serves or refuses to go on. Then it is replaced."""
+    """Restarts the node and waits until it either serves or refuses to run. If it refuses, it is replaced."""
     nemesis.start_after(node, down_ns)
     with trio.move_on_after(CLEAR_S_MAX + down_ns / SECOND):
         await nemesis.region.until(lambda: node.serves or node.state is NodeState.BROKEN)

@@ -1,11 +1,11 @@
-"""A disk that loses a row without a trace: a page was written, the disk confirmed it, and the write had no effect.
+"""Silently loses a row, as if the disk had acknowledged a page write that had no effect.
 
-Each remaining row has its MAC, the pages are sound, and a snapshot of them gets the MAC of a whole file. Only the set
-hash shows that a row is missing (cluster/store/rows.py). This happens to a running leader while another voter is away
-for so long that it needs a snapshot. The voter must refuse the snapshot, and the leader must find out why, and stop.
-Then the others go on, which have all that is committed.
+Each remaining row has a valid MAC, the pages are intact, and a snapshot of them gets a valid file MAC. Only the set
+hash reveals the missing row (cluster/store/rows.py). The fault hits a running leader while another voter is down long
+enough to need a snapshot. The voter must reject the snapshot, and the leader must find the cause and stop. The others,
+which have all committed entries, then continue.
 
-The row belongs to the oldest remembered request, which nobody asks for any more.
+The lost row is that of the oldest remembered request id, which no client uses any more.
 """
 
 import random
@@ -24,14 +24,15 @@ from keycluster.simulations.region.faults.nemesis import Nemesis, Strike
 from keycluster.simulations.region.faults.node_faults import NO_LOG_KEPT
 from keycluster.simulations.region.node import NodeState, SimNode
 
-CHANCE = 0.3  # Chance that bit rot takes this form, if the region can do without its leader.
+CHANCE = 0.3  # Chance that bit rot takes this form, if the region can spare its leader.
 OVERTAKEN_S_MAX = 3.0
-NOTICED_S_MAX = 4.0  # A snapshot is made, sent and refused, and another one asked for after a second.
+NOTICED_S_MAX = 4.0  # Time to create, send and reject a snapshot, and to request another a second later.
 ROWS_MAX = 10_000
 
 
 def rot(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """Draws from a generator of its own, so that other bit rot doesn't change."""
+    """Injects either a lost row or plain bit rot. The choice uses its own generator, so that plain bit rot isn't
+    affected."""
     own = random.Random(f"lost row/{fault.seed}")
     done = _lose_row(nemesis, fault, own) if own.random() < CHANCE else None
     return bit_rot(nemesis, fault, rng) if done is None else done
@@ -69,7 +70,7 @@ async def _lose_and_send(nemesis: Nemesis, fault: Fault, leader: SimNode, away: 
         nemesis.region.start_now(away)
         with trio.move_on_after(NOTICED_S_MAX):
             await nemesis.region.until(lambda: away.serves or leader.state is not NodeState.UP)
-    finally:  # The leader may have lost its lead, so that its snapshots aren't wanted.
+    finally:  # The leader may have lost leadership, in which case nobody requests its snapshot.
         leader.crash("crash by which its damage is found")
         nemesis.region.start_now(away)
     await until_clear(nemesis, leader, fault.for_ns)
@@ -81,7 +82,7 @@ def _oldest_request(view: StateView) -> bytes | None:
 
 
 def _delete(node: SimNode, path: Path, row: bytes) -> None:
-    """Deletes the row behind the node's back. The node keeps the set hash of what it wrote."""
+    """Deletes the row directly in the database. The node keeps the set hash that includes it."""
     connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE, vfs=node.disk.vfs)
     try:
         connection.execute("DELETE FROM rows WHERE tab = ? AND key = ?", (Table.REQUESTS, row))

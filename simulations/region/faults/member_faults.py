@@ -1,7 +1,8 @@
-"""Operators' changes during faults: members join, leave and hand over (`nemesis.py` says how these are carried out).
+"""Operator actions during faults: members join, leave and transfer leadership. `nemesis.py` describes how they are
+injected.
 
-Node ids are never used twice. A join that reached no node is repeated at the end of the run, with the same token and
-the same folder: the region may have admitted the node although the answer was lost.
+Node ids are never reused. A join that got no response is repeated at the end of the run with the same token and data
+directory, since the region may have admitted the node anyway.
 """
 
 import random
@@ -21,12 +22,13 @@ from keycluster.simulations.region.region import TOO_LATE, az_name
 
 JOINS_FIRST_CHANCE = 0.5  # Chance that an operator adds the new node before removing the old one.
 REBUILT_AFTER_S = (0.0, 0.0, 2.0, 6.0)
-"""When a removed node's machine is rebuilt: at once, or while the region manages with one voter less."""
+"""Delays before a removed node's machine is rebuilt: none, or long enough that the region runs with one voter fewer."""
 ANOTHER_IS_OFF_CHANCE = 0.3
 OFF_NS = 1 * SECOND, 8 * SECOND
-"""Meanwhile fewer members are available than it seems, for longer than a removal takes."""
+"""The range of the downtime of another node during a replacement. Fewer members are then available than it seems, for
+longer than a removal takes."""
 MEMBERS_MAX = 8
-TRANSFER_S_MAX = 1.0  # After this time the other node became leader by an election.
+TRANSFER_S_MAX = 1.0  # If the target takes longer to become leader, it won by an ordinary election.
 VOTERS_MIN = 3  # Nothing is promised for smaller regions.
 
 
@@ -39,7 +41,7 @@ def add_learner(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | Non
 
 
 def remove(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """Removes a learner, or a voter that the region can do without, possibly the leader."""
+    """Removes a learner, or a voter that the region can spare, possibly the leader."""
     region = nemesis.region
     rows = region.rows()
     stay = {name: row for name, row in sorted(rows.items()) if name in region.nodes and name not in region.removed}
@@ -60,7 +62,7 @@ def remove(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 
 def replace_some(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """Replaces up to all members at once, whether or not they run, as when machines are renewed in a hurry."""
+    """Replaces some or all members concurrently, running or not, as when machines are replaced in a hurry."""
     region = nemesis.region
     rows = region.rows()
     stay = sorted(name for name in rows if name in region.nodes and name not in region.removed)
@@ -102,7 +104,7 @@ def transfer(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
         try:
             await nemesis.region.ask(leader, "TransferLeadership", node_id=target)
         except (KmsError, *TOO_LATE):
-            return  # It no longer leads, or the other one can't take over.
+            return  # It is no longer the leader, or the target can't take over.
         with trio.move_on_after(TRANSFER_S_MAX):
             await nemesis.region.until(lambda: (now := nemesis.region.leader()) is not None and now.name == target)
             nemesis.took_effect(fault)
@@ -112,21 +114,21 @@ def transfer(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 
 async def take_out(nemesis: Nemesis, node: SimNode) -> bool:
-    """Asks the region to remove the node. Returns whether it agreed and answered."""
+    """Asks the region to remove the node. Returns whether the region confirmed it."""
     region = nemesis.region
     if node.name in region.removed:
-        return False  # Another request is under way. If a second one is refused, that says nothing about the first.
+        return False  # A request is already in flight, and a second one's error would reveal nothing about it.
     region.members_move = True
     region.removed.add(node.name)
-    region.asked_to_leave.add(node.name)  # It may be under way even if the request fails.
+    region.asked_to_leave.add(node.name)  # The removal may proceed even if the request fails.
     node.excuses.add(ExpectedExit.REMOVED)
     if nemesis.far_off is not None and not nemesis.outvotes_a_clock:
         nemesis.end(nemesis.far_off)
     try:
         await region.operate("RemoveNode", node_id=node.name)
     except KmsError as refusal:
-        if refusal.code != NOT_FOUND:  # Otherwise it has gone already.
-            region.removed.discard(node.name)  # The placement doesn't allow it now.
+        if refusal.code != NOT_FOUND:  # Otherwise the node is already gone.
+            region.removed.discard(node.name)  # The placement rules don't allow it now.
             node.excuses.discard(ExpectedExit.REMOVED)
     except TOO_LATE:
         return False
@@ -142,11 +144,11 @@ async def replace(nemesis: Nemesis, node: SimNode) -> None:
 
 
 async def bring_in(nemesis: Nemesis, *, az: str, role: MemberRole) -> bool:
-    """Lets a new node join. Returns whether the region agreed and answered."""
+    """Joins a new node to the region. Returns whether the region confirmed it."""
     try:
         await nemesis.region.join(nemesis.region.new_name(), az=az, role=role)
     except (JoinFailed, KmsError, *TOO_LATE):
-        return False  # Refused for its placement, or to be repeated at the end of the run.
+        return False  # Rejected by the placement rules, or to be repeated at the end of the run.
     return True
 
 

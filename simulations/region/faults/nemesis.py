@@ -1,16 +1,16 @@
-"""Carries out a schedule of faults on a region (`simulations/faults.py`).
+"""Injects a schedule of faults (`simulations/faults.py`) into a region.
 
-A fault chooses its victims when its time comes, by its own random numbers. If there is none then (no node is up, or the
-region is too small), it has no effect: it is neither counted nor traced. Most faults take effect later, or never. Those
-are traced when they are set up, and counted once they have had an effect: a segment was lost, a write refused, a log
-cut, a change of members answered.
+A fault chooses its victims when it fires, using its own random generator. If there is no victim, because no node is up
+or the region is too small, it is neither counted nor traced. Most faults take effect later, or never. They are traced
+when they are set up, and counted once they have an effect: a segment is lost, a write fails, a log is compacted, or a
+membership change is confirmed.
 
-The nemesis does nothing that a region can't survive: no more disks lose data at a time than a quorum can do without
-(TigerBeetle calls this a fault atlas). A disk loses data by bit rot and by being rolled back. Then its node must not be
-needed: all other voters are up and hold what is committed, and no other fault strikes until the node's fate is clear.
-Either it refuses to go on and is replaced, or the lost data didn't matter.
+The nemesis does nothing that a region can't survive. No more disks lose data at a time than a quorum can spare
+(TigerBeetle calls this a fault atlas). A disk loses data through bit rot or a rollback, and only if its node isn't
+needed: all other voters are up and have the committed entries. No other fault fires until the node either refuses to
+run and is replaced, or turns out not to need the lost data.
 
-`stop` ends all faults that still last.
+`stop` ends all active faults.
 """
 
 import random
@@ -27,7 +27,7 @@ from keycluster.simulations.trace import EventKind, Trace
 from keycluster.simulations.workload.step_context import StepFunction
 
 Strike = Callable[["Nemesis", Fault, random.Random], str | None]
-"""Carries out the fault and returns what it did to which victims, or None if it did nothing."""
+"""Injects a fault and returns a description of it and its victims, or None if it did nothing."""
 
 AT_ONCE = frozenset(
     {
@@ -41,13 +41,13 @@ AT_ONCE = frozenset(
         FaultKind.CLIENT_PAUSE,
     }
 )
-"""Faults that have had their effect when their strikes return. All others call `took_effect` themselves."""
+"""Faults that take effect immediately. All others call `took_effect` themselves."""
 
-LEADER_CHANCE = 0.5  # Faults seek the leader: half of them hit it.
+LEADER_CHANCE = 0.5  # Half of the faults target the leader.
 
 
 class Nemesis:
-    """The nemesis of one run."""
+    """The fault injector of one run."""
 
     def __init__(self, region: SimRegion, *, strikes: Mapping[FaultKind, Strike], trace: Trace) -> None:
         self.region = region
@@ -56,16 +56,16 @@ class Nemesis:
         self.counts = self._effective.counts
         """Faults that had an effect, by kind."""
         self.clients: list[str] = []
-        """Names on the network that may find themselves on either side of a cut."""
+        """The network names of clients, which may end up on either side of a partition."""
         self.programs: Sequence[SimClient] = ()
-        """The programs of the clients."""
+        """The client programs."""
         self.one_off: Callable[[str, StepFunction], Awaitable[object]] | None = None
-        """Runs one step in a program of its own, on a machine of that name."""
+        """Runs one step in a new client program, on a machine with the given name."""
         self.is_over = False
         self.doubtful: SimNode | None = None
-        """The node whose disk has lost data. Nothing else happens until its fate is clear."""
+        """The node whose disk has lost data. No other fault fires until it serves or is broken."""
         self.far_off: Fault | None = None
-        """By which one node's wall clock is hours off."""
+        """The active fault that has set one node's wall clock off by hours or more, if any."""
         self.attack = LinkFaults(region.network.links)
         self._strikes = strikes
         self._trace = trace
@@ -74,7 +74,7 @@ class Nemesis:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, faults: Iterable[Fault], *, time_ns: int) -> None:
-        """Carries out the faults for `time_ns` from now on. Then cancels operators' work that is still waiting."""
+        """Injects the faults over the next `time_ns`, then cancels any operator work that is still pending."""
         begins = self.wire.now_ns
         async with trio.open_nursery() as self._nursery:
             for fault in faults:
@@ -92,11 +92,11 @@ class Nemesis:
 
     @property
     def outvotes_a_clock(self) -> bool:
-        """Whether two voters stay. The clock of an only voter is the region's, however wrong it is."""
+        """Whether at least two voters will remain. A sole voter's clock is the region's time, however wrong it is."""
         return len(set(self.region.known_voters()) - self.region.removed) > 1
 
     def strike(self, fault: Fault) -> None:
-        """Carries out the fault now, if one may begin."""
+        """Injects the fault now, if faults are currently allowed."""
         strike = self._strikes.get(fault.kind)
         if strike is None or not self.may_strike:
             return
@@ -107,12 +107,12 @@ class Nemesis:
             self._trace.note(self.wire.now_ns, "nemesis", EventKind.FAULT, fault.kind.value, done, fault.for_ns)
 
     def stop(self) -> None:
-        """Ends all faults that still last, in the order in which they began. No new one begins."""
+        """Ends all active faults in the order in which they began, and prevents new ones."""
         self.is_over = True
         self.end_all()
 
     def end_all(self) -> None:
-        """Ends all faults that last, in the order in which they began. Traps that haven't sprung never will."""
+        """Ends all active faults in the order in which they began, and disarms the traps that haven't fired."""
         while self._armed:
             self._armed.pop(min(self._armed))()
         for number in sorted(self._lasting):
@@ -121,46 +121,46 @@ class Nemesis:
     # Called by strikes
 
     def took_effect(self, fault: Fault) -> None:
-        """Counts the fault, once."""
+        """Counts the fault as effective, at most once."""
         self._effective.add(fault)
 
     def arm(self, fault: Fault, disarm: Callable[[], None]) -> None:
-        """Sets a trap. `disarm` is called if it hasn't sprung when all faults are ended."""
+        """Registers a trap. `disarm` is called if it hasn't fired when all faults are ended."""
         self._armed[fault.number] = disarm
 
     def springs(self, fault: Fault) -> bool:
-        """Whether a trap may still spring. If so, it counts as sprung."""
+        """Fires a fault's trap and counts the fault. Returns False if the trap is no longer armed."""
         if self._armed.pop(fault.number, None) is None:
             return False
         self.took_effect(fault)
         return True
 
     def note(self, kind: str, what: str) -> None:
-        """Traces more about a fault, once it is known."""
+        """Adds details of a fault to the trace, once they are known."""
         self._trace.note(self.wire.now_ns, "nemesis", "detail", kind, what)
 
     def lasts(self, fault: Fault, end: Callable[[], None]) -> None:
-        """`end` is called when the fault is over: after its duration, or when all faults are ended."""
+        """Schedules `end` for when the fault is over: after its duration, or when all faults are ended."""
         self._lasting[fault.number] = end
         self.wire.after(fault.for_ns, self.end, fault)
 
     def end(self, fault: Fault) -> None:
-        """Ends a fault, if it still lasts."""
+        """Ends a fault, if it is still active."""
         end = self._lasting.pop(fault.number, None)
         if end is not None:
             end()
 
     def in_background(self, work: Callable[[], Awaitable[object]]) -> None:
-        """Runs operators' work that takes some time."""
+        """Runs slow operator work in the background."""
         if self._nursery is not None:
             self._nursery.start_soon(work)
 
     def start_after(self, node: SimNode, down_ns: int) -> None:
-        """A node that was crashed or stopped comes back after `down_ns`, or when all faults are ended."""
+        """Restarts a crashed or stopped node after `down_ns`, or immediately if the fault phase is over."""
         self.region.start_after(node, 0 if self.is_over else down_ns)
 
     def victim(self, rng: random.Random) -> SimNode | None:
-        """A running node, often the leader."""
+        """Picks a running node, often the leader."""
         leader = self.region.leader()
         seeks_leader = rng.random() < LEADER_CHANCE
         up = self.region.up()
@@ -169,7 +169,7 @@ class Nemesis:
         return rng.choice(up) if up else None
 
     def victims(self, rng: random.Random, strength: float) -> list[SimNode]:
-        """Up to all running nodes, more of them for a greater strength."""
+        """Picks running nodes. Their number grows with `strength`, up to all of them."""
         up = self.region.up()
         return rng.sample(up, max(1, round(strength * len(up)))) if up else []
 

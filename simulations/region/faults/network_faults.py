@@ -1,6 +1,6 @@
-"""Faults of links: bad conditions, cuts, clogs (`nemesis.py` says how they are carried out).
+"""Link faults: loss, delay, reordering, cuts and clogs. `nemesis.py` describes how they are injected.
 
-Clients are on the network too: they may find themselves on either side of a cut.
+Clients are on the network too, and may end up on either side of a partition.
 """
 
 import random
@@ -65,14 +65,14 @@ def one_way(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 
 def partial_cut(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """Cuts any links in any direction, so that some members reach each other only by way of others."""
+    """Cuts random links in random directions, so that some members can reach each other only through others."""
     everybody = _everybody(nemesis, rng)
     links = [link for link in links_between(everybody, everybody) if rng.random() < fault.strength]
     return _cut(nemesis, fault, links, " ".join(f"{a}->{b}" for a, b in links))
 
 
 def clog(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """A "swizzled" clog, as in FoundationDB: links stop one by one and go on one by one in another order."""
+    """Swizzle-clogging, as in FoundationDB: links stall one by one, and resume one by one in a different order."""
     attack, wire = nemesis.attack, nemesis.wire
     everybody = _everybody(nemesis, rng)
     links = [link for link in links_between(everybody, everybody) if rng.random() < fault.strength]
@@ -108,7 +108,7 @@ def clog(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 
 def az_loss(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """All machines of an AZ crash, or nothing outside reaches them."""
+    """Crashes all machines of an AZ, or isolates them from everything outside it."""
     up = nemesis.region.up()
     azs = sorted({node.config.az for node in up})
     if not azs:
@@ -146,7 +146,7 @@ def _cut(nemesis: Nemesis, fault: Fault, links: list[LinkName], what: str) -> st
 
 
 def _nodes(nemesis: Nemesis) -> list[str]:
-    """HSM nodes too."""
+    """Returns the names of all running nodes, including HSM nodes."""
     region = nemesis.region
     return [*(node.name for node in region.up()), *(hsm.name for hsm in region.hsms.values() if hsm.is_up)]
 
@@ -157,7 +157,7 @@ def _everybody(nemesis: Nemesis, rng: random.Random) -> list[str]:
 
 
 def _sides(nemesis: Nemesis, rng: random.Random) -> tuple[list[str], list[str]]:
-    """The leader is often in the smaller one."""
+    """Draws the two sides of a partition. The first is built around the victim, which is often the leader."""
     everybody, victim = _everybody(nemesis, rng), nemesis.victim(rng)
     return draw_sides(everybody, None if victim is None else victim.name, rng)
 

@@ -1,4 +1,4 @@
-"""Faults of machines and processes: crashes, pauses, clocks, disks (`nemesis.py` says how they are carried out)."""
+"""Faults of machines and processes: crashes, pauses, clocks and disks. `nemesis.py` describes how they are injected."""
 
 import random
 from collections.abc import Callable
@@ -13,16 +13,16 @@ from keycluster.simulations.region.environment.clock import DRIFT_PPM_MAX
 from keycluster.simulations.region.faults.nemesis import Nemesis, Strike, names
 from keycluster.simulations.region.node import ExpectedExit, SimNode, WatchedNode
 
-STEPS_MAX = 600  # The process crashes or stops within this many steps: half a second's work.
-WRITES_MAX = 60  # The machine crashes within this many operations of its disk: some ten commits.
+STEPS_MAX = 600  # The process crashes or pauses within this many steps, about half a second of work.
+WRITES_MAX = 60  # The machine crashes within this many disk operations, about ten commits.
 SMALL_JUMP_NS_MAX = 8 * SECOND  # Below the offset at which a node warns (security.md, 6).
 LARGE_JUMPS_NS = tuple(hours * 3_600 * SECOND for hours in (-24 * 400, -30, -1, 1, 30, 24 * 9, 24 * 40, 24 * 400))
 SLOW_S_MAX = 0.25
-FULL_BYTES_MAX = 64 * 1024  # This many bytes still fit onto a disk that is about to be full.
-ONCE_CHANCE = 0.5  # Chance that a disk's error hits only one sync.
+FULL_BYTES_MAX = 64 * 1024  # The most free space left on a disk that is about to fill up.
+ONCE_CHANCE = 0.5  # Chance that a disk error affects only one sync.
 NO_LOG_KEPT = LogRetention(kept=0, kept_longest=0, slack=1)
 STOP_S_MAX = 20.0  # systemd's TimeoutStopSec, shortened: a node that hasn't stopped by then is killed.
-BACK_CHANCE = 0.3  # Chance that nodes go back to the older release, if they still can.
+BACK_CHANCE = 0.3  # Chance that nodes are downgraded to the older release, if that is still possible.
 
 
 def crash(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
@@ -30,7 +30,7 @@ def crash(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 
 def crash_all(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """A power cut: all machines crash at the same instant, and come back one after the other."""
+    """A power cut: all machines crash at the same instant, and restart one by one."""
     up = nemesis.region.up()
     for node in up:
         node.crash()
@@ -75,7 +75,7 @@ def restart(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 
 def sealed_restart(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """The machine restarts, but its seal's key file is missing for a while, as if it were on a removed USB stick."""
+    """Restarts a machine while its seal's key file is missing for a while, as if it were on an unplugged USB stick."""
     node = nemesis.victim(rng)
     path = node.config.seal.path if node is not None else None
     if node is None or path is None or not (node.disk.exists(path) and node.disk.is_well):
@@ -96,8 +96,8 @@ def sealed_restart(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | 
 
 
 def upgrade(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """Some or all nodes restart, one after the other, with today's release; or back with the older one, as long as the
-    region's version hasn't risen."""
+    """Performs a rolling restart of some or all nodes onto the current release, or back onto the older one if the
+    region's version hasn't risen yet."""
     region = nemesis.region
     is_back = rng.random() < BACK_CHANCE and region.version() == region.older.versions.newest
     before, after = (THIS_RELEASE, region.older) if is_back else (region.older, THIS_RELEASE)
@@ -112,7 +112,7 @@ def upgrade(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
             if nemesis.may_strike and node.running is not None:
                 node.release = after
                 if await stop_and_start(nemesis, node, fault.for_ns):
-                    nemesis.took_effect(fault)  # From now on two releases talk to each other.
+                    nemesis.took_effect(fault)  # Two releases are now talking to each other.
 
     nemesis.in_background(roll)
     return f"{names(nodes)} to {after.versions}"
@@ -123,7 +123,7 @@ def pause(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 
 def drift(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """Often uses the edges of the bound, where the arithmetic of leases has no margin."""
+    """Changes clock rates, often to the limit of the drift bound, where the lease arithmetic has no margin."""
     nodes = nemesis.victims(rng, fault.strength)
     for node in nodes:
         before = node.clock.ppm
@@ -141,7 +141,7 @@ def drift(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 
 def wall_jump(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """Small jumps hit any number of machines, large ones one machine at a time."""
+    """Moves wall clocks: by small amounts on any number of machines, or by a large amount on one machine at a time."""
     is_large = fault.strength > 0.5 and nemesis.far_off is None and nemesis.outvotes_a_clock
     nodes = [node] if is_large and (node := nemesis.victim(rng)) is not None else nemesis.victims(rng, fault.strength)
     jumps = [
@@ -159,7 +159,7 @@ def wall_jump(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
             nemesis.wire.after(2 * OBSERVATION_NS_MAX, put_right)
 
     def put_right() -> None:
-        nemesis.far_off = None  # Only now, because what nodes heard of it counts together with the next wrong clock.
+        nemesis.far_off = None  # Delayed, since nodes' old observations would add to the next wrong clock.
 
     nemesis.lasts(fault, end)
     return ", ".join(f"{node.name} {jump / SECOND:+.1f} s" for node, jump in zip(nodes, jumps, strict=True)) or None
@@ -217,7 +217,7 @@ def disk_full(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 
 def disk_error(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """The next sync fails and no other one, or no write succeeds for a while."""
+    """Fails either the next sync only, or all writes and syncs for a while."""
     node = nemesis.victim(rng)
     if node is None or not node.disk.is_well:
         return None
@@ -237,22 +237,24 @@ def disk_error(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None
 
 
 def _excuse(node: SimNode) -> int | None:
-    """Excuses the node for its disk's errors. Returns how many there have been so far, or None if the node was excused
-    already and may be about to end."""
+    """Allows the node to exit because of disk errors.
+
+    Returns the number of errors so far, or None if the node was already excused and may be about to exit.
+    """
     refused = None if ExpectedExit.DISK_FAILS in node.excuses else node.disk.counts.refused
     node.excuses.add(ExpectedExit.DISK_FAILS)
     return refused
 
 
 def _excuse_no_more(node: SimNode, refused: int | None) -> None:
-    """Takes the excuse back if the fault had no effect. Otherwise the node may be about to end, and is excused until
+    """Removes the excuse if the fault had no effect. Otherwise the node may be about to exit, and stays excused until
     its next start."""
     if node.disk.is_well and node.disk.counts.refused == refused:
         node.excuses.discard(ExpectedExit.DISK_FAILS)
 
 
 def compact(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """From its next entry on, the node keeps no more of its log than the state needs, so that lagging members get a
+    """Makes nodes keep only as much of their logs as their state needs for a second, so that lagging members need a
     snapshot."""
     nodes = [node for node in nemesis.victims(rng, fault.strength) if node.running is not None]
     began: list[tuple[WatchedNode, LogIndex]] = []
@@ -274,8 +276,8 @@ def compact(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 
 async def stop_and_start(nemesis: Nemesis, node: SimNode, down_ns: int) -> bool:
-    """Restarts a node like a supervisor: tells it to stop, kills it if it doesn't, and starts it after a while. Returns
-    whether it ran."""
+    """Restarts a node as a supervisor would: asks it to stop, kills it if it doesn't, and starts it after `down_ns`.
+    Returns whether it was running."""
     node.stop()
     life = node.life
     deadline_ns = nemesis.wire.now_ns + round(STOP_S_MAX * SECOND)
@@ -309,7 +311,7 @@ def _at_step(nemesis: Nemesis, fault: Fault, rng: random.Random, act: Callable[[
     steps = rng.randint(1, STEPS_MAX)
     process = node.life.process
     process.at_step(process.steps + steps, lambda: act(node) if nemesis.springs(fault) else None)
-    nemesis.arm(fault, _nothing)  # It is asked when its step has come.
+    nemesis.arm(fault, _nothing)  # Nothing to disarm: the callback checks `springs` itself.
     return f"{node.name} after {steps} steps"
 
 

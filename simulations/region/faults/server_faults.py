@@ -1,4 +1,4 @@
-"""Faults of single request servers: their processes are paused and killed, while their members go on."""
+"""Faults of individual request servers: their processes are paused and killed while their members keep running."""
 
 import random
 from typing import Final
@@ -11,11 +11,12 @@ from keycluster.simulations.region.region import SimRegion
 BETWEEN_S: Final = (0.05, 1.5)
 KILL_CHANCE: Final = 0.15
 PAUSES_S: Final = ((0.005, 0.25), (0.25, 1.2), (0.25, 1.2), (1.2, 5.0))
-"""One of these ranges is drawn: shorter than a commit waits, about a lease, and so long that the process is killed."""
+"""Ranges of pause durations: shorter than a commit waits, about one lease, and long enough for the process to be
+killed."""
 
 
 async def trouble_servers(region: SimRegion, rng: random.Random) -> None:
-    """Runs until cancelled. Pauses that have begun by then end in their time."""
+    """Pauses and kills request servers until cancelled. Pauses that have already begun still end on schedule."""
     while True:
         await trio.sleep(rng.uniform(*BETWEEN_S))
         running = [
