@@ -1,10 +1,12 @@
-"""A tenant with an HSM cluster, and the officer's work on it.
+"""A tenant's HSM cluster, and the officer's operations on it.
 
-cluster = TenantCluster(region, azs=("a", "b"))
-await cluster.found()
-store = await cluster.make_store(step)          # Connected.
-…
-await cluster.recover(step)
+Usage:
+
+    cluster = TenantCluster(region, azs=("a", "b"))
+    await cluster.found()
+    await cluster.make_store(step)  # Also connects it.
+    …
+    await cluster.recover(step)
 """
 
 from collections.abc import Sequence
@@ -38,7 +40,7 @@ PORT: Final = 7400
 CONNECTIONS_MAX: Final = 64
 ASK_S: Final = 10.0
 CONNECTED_S_MAX: Final = 60.0
-"""For a store. An HSM that is silent is given up after half of it."""
+"""The time limit for a store to connect. An unresponsive HSM is given up on after half of it."""
 SERVES_S_MAX: Final = 30.0
 JOINED_S_MAX: Final = 30.0
 LINKED_S_MAX: Final = 2 * PAUSE_S_MAX
@@ -48,7 +50,8 @@ CONNECTED, CONNECTING, FAILED = "CONNECTED", "CONNECTING", "FAILED"
 
 
 class TenantCluster:
-    """The officer has the tenant's folder at hand, at whichever machine a new member is made."""
+    """A tenant's HSM cluster. The officer has the tenant's directory available on every machine that becomes a
+    member."""
 
     def __init__(self, region: SimRegion, azs: Sequence[str]) -> None:
         self.azs = azs
@@ -57,7 +60,7 @@ class TenantCluster:
         """The id of the custom key store, once there is one."""
         self.region = region
         self.is_well = False
-        """Whether `recover` has found all members serving and the store connected."""
+        """Whether `recover` found all members serving and the store connected."""
         self._made = 0
         first = region.add_hsm(self._new_config(azs[0]))
         self._first = first
@@ -66,13 +69,13 @@ class TenantCluster:
 
     @property
     def hsms(self) -> list[SimHsm]:
-        """The machines of today's members."""
+        """The machines of the current members."""
         return [self.region.hsms[member.node] for member in self.members]
 
     # Members.
 
     async def found(self) -> None:
-        """Makes a member in each AZ."""
+        """Creates the cluster, with one member in each AZ."""
         config = self._first.config
         environment = self._first.environment("founding")
         self.members = [await found_cluster(config, self._tenant, password=PASSWORD, environment=environment)]
@@ -83,7 +86,7 @@ class TenantCluster:
             await self.all_serve()
 
     async def _join(self, az: str) -> None:
-        """Replaces a lost member, if there is one. Raises `TooSlowError`."""
+        """Adds a member in this AZ, after removing a lost one if there is any. Raises `TooSlowError`."""
         hsm = self.region.add_hsm(self._new_config(az))
         environment = hsm.environment("joining")
         officer = Officer(self._tenant, self.members, environment=environment)
@@ -93,7 +96,8 @@ class TenantCluster:
         hsm.start()
 
     async def _has_joined(self, config: HsmConfig, officer: Officer, environment: Environment) -> bool:
-        """False if the others can't admit it yet: they may have started just now. The next attempt goes on with it."""
+        """Attempts a join. Returns False if the others can't admit the member yet, as just after they start. The next
+        attempt resumes it."""
         try:
             for lost in [one.name for one in self.hsms if one.is_lost]:
                 if lost in [member.node for member in officer.members]:
@@ -117,10 +121,10 @@ class TenantCluster:
             link=ListenerConfig(address, address, tls=True, connections_max=CONNECTIONS_MAX),
         )
 
-    # The custom key store. `step`: of a client that no fault hits.
+    # The custom key store. `step` must belong to a client that faults don't affect.
 
     async def make_store(self, step: StepContext) -> None:
-        """Registers the cluster, makes a store on it and connects that."""
+        """Registers the cluster, creates a store on it and connects the store."""
         told = await self._register(step, None)
         if told is None:
             return
@@ -158,7 +162,8 @@ class TenantCluster:
         return told if isinstance(told, hsm_clusters.RegisterHsmClusterResponse) else None
 
     async def connect(self, step: StepContext) -> str:
-        """Connects the store if it isn't. Returns how that ended: `CONNECTED`, or what is wrong."""
+        """Connects the store if necessary. Returns its final state: `CONNECTED`, or another state with its error
+        code."""
         state = ""
         with trio.move_on_after(CONNECTED_S_MAX):
             while state != CONNECTED:
@@ -181,7 +186,7 @@ class TenantCluster:
     # After the faults.
 
     async def recover(self, step: StepContext) -> None:
-        """Starts all members, replaces a lost one and connects the store. What doesn't work is a finding."""
+        """Starts all members, replaces a lost one and connects the store. Any failure is a finding."""
         lost = [hsm for hsm in self.hsms if hsm.is_lost]
         for hsm in self.hsms:
             hsm.resume()
@@ -202,7 +207,7 @@ class TenantCluster:
         if state.startswith(FAILED):  # An earlier attempt has failed, or the leader still reports an outage.
             await self._disconnect(step)
             state = await self.connect(step)
-        if state != CONNECTED and lost:  # Only the lost one may have known the newest password.
+        if state != CONNECTED and lost:  # Only the lost member may have known the newest password.
             await self._disconnect(step)
             await self._set_password(step)
             state = await self.connect(step)
@@ -212,12 +217,12 @@ class TenantCluster:
 
     async def all_serve(self) -> None:
         """Returns once all members have caught up with each other."""
-        while not all(hsm.serves for hsm in self.hsms):  # noqa: ASYNC110  # They tell nobody.
+        while not all(hsm.serves for hsm in self.hsms):  # noqa: ASYNC110  # No event signals this, so poll.
             await trio.sleep(LOOK_AGAIN_S)
 
     async def all_linked(self) -> None:
-        """Returns once all members serve, and each process of the region's nodes is logged in at each. What takes too
-        long is a finding."""
+        """Waits until all members serve and every process of the region's nodes is logged in to each. A timeout is a
+        finding."""
         with trio.move_on_after(LINKED_S_MAX):
             await self.all_serve()
             while self._unlinked():  # noqa: ASYNC110

@@ -1,7 +1,7 @@
-"""What befalls a tenant's HSM nodes while the region has its faults: crashes, restarts, pauses, and one that is lost.
+"""Faults of a tenant's HSM nodes during the region's fault phase: crashes, kills, pauses, and the loss of one node.
 
-They come by a seed of their own, so that the faults of the region stay what they are. Cuts and bad links hit HSM nodes
-as they hit all others (`faults/network_faults.py`).
+They use their own seed, so they don't change the region's faults. Cuts and bad links affect HSM nodes like any others
+(`faults/network_faults.py`).
 """
 
 import random
@@ -14,14 +14,14 @@ from keycluster.simulations.region.hsms.machine import SimHsm
 
 WELL_S: Final = (0.5, 4.0)
 AWAY_S: Final = (0.05, 3.0)
-"""How long it takes from one trouble to the next, and how long one lasts. From and to."""
+"""The ranges of the time between two faults and of a fault's duration."""
 LOST_CHANCE: Final = 0.15
 
 
 async def have_troubles(cluster: TenantCluster, rng: random.Random) -> None:
-    """One now and then, until cancelled. A member may fail while another one is down.
+    """Injects faults at random intervals until cancelled. A member may fail while another is down.
 
-    Only one is ever lost. Its machine stays away until the officer replaces it (`TenantCluster.recover`).
+    At most one member is lost. It stays away until the officer replaces it (`TenantCluster.recover`).
     """
     async with trio.open_nursery() as nursery:
         while True:

@@ -1,4 +1,4 @@
-"""The custom key store of a run: made before its clients begin, and looked at when all is well again."""
+"""A run's custom key store, which is created before the clients start and checked after recovery."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -14,7 +14,7 @@ ASK_S: Final = 5.0
 
 
 async def make_tenant(region: SimRegion, work: SimWorkload, azs: Sequence[str]) -> TenantCluster:
-    """The first account gets HSM nodes in these AZs, and a connected store."""
+    """Gives the first account HSM nodes in these AZs and a connected key store."""
     cluster = TenantCluster(region, azs)
     await cluster.found()
     await work.by_visitor(cluster.make_store)
@@ -23,7 +23,7 @@ async def make_tenant(region: SimRegion, work: SimWorkload, azs: Sequence[str]) 
 
 
 async def demand_keys_in_hsms(cluster: TenantCluster, work: SimWorkload) -> None:
-    """Every key of the store that anybody was told of works with any one of the HSMs dead."""
+    """Checks that every key in the store that a client knows of works with any one HSM down."""
     await work.by_visitor(cluster.recover)
     if not cluster.is_well:
         return
@@ -42,7 +42,8 @@ async def demand_keys_in_hsms(cluster: TenantCluster, work: SimWorkload) -> None
 
 
 async def _demand_use(cluster: TenantCluster, step: StepContext, key: KnownKey, dead: str) -> None:
-    """Enables a disabled key first. One that is pending deletion is left alone."""
+    """Checks that a key can encrypt and decrypt. A disabled key is enabled first, and one pending deletion is
+    skipped."""
     if not await _is_usable(step, key):
         return
     blobs = [known for known in step.pool.blobs if known.key_id == key.key_id]

@@ -1,7 +1,7 @@
 """One simulated HSM node: the product's own `HsmNode` with a software token, on a machine that may fail.
 
-It crashes like a KMS node (`region/node.py`): first the network goes, then the disk loses what wasn't synced, then the
-process ends. No fault here explains that it ends by itself, so that is always a finding.
+It crashes like a KMS node (`region/node.py`): first the network goes down, then the disk loses unsynced writes, then
+the process is killed. No fault here excuses the node exiting by itself, so that is always a finding.
 """
 
 from collections.abc import Callable
@@ -37,7 +37,7 @@ CHECKER: Final = "hsm-endings"
 
 
 class WatchedFacts(FactStore):
-    """The product's store, which tells of what has reached the disk."""
+    """The product's store of signed records, extended to report each write that has reached the disk."""
 
     written: Callable[[StoreUpdate], None]
 
@@ -47,7 +47,7 @@ class WatchedFacts(FactStore):
 
 
 class SimHsm:
-    """A machine for one member. A member that is replaced gets another one."""
+    """The machine of one HSM member. A replacement member gets a new one."""
 
     def __init__(
         self,
@@ -66,9 +66,9 @@ class SimHsm:
         self.disk = disk
         self.clock = clock
         self.is_lost = False
-        """Whether its disk is gone for good."""
+        """Whether its disk is permanently gone."""
         self.kept: dict[bytes, int] = {}
-        """When each key first was on the disk, by the key's name."""
+        """The time at which each key first reached the disk, by key name."""
         self.running: HsmNode | None = None
         self.lives = 0
         self._wire = wire
@@ -89,14 +89,14 @@ class SimHsm:
 
     @property
     def serves(self) -> bool:
-        """Whether it has caught up with the other members, and reaches them all."""
+        """Whether it has caught up with the other members and can reach them all."""
         if self.running is None:
             return False
         others, sharing = self.running.others, self.running.sharing
         return others.has_caught_up and others.reached >= sharing.others().keys() and not sharing.is_removed
 
     def environment(self, purpose: str) -> Environment:
-        """For one process on this machine."""
+        """Returns the environment for one process on this machine."""
         return Environment(
             clock=self.clock,
             entropy=SimEntropy(f"{self._seed}/{self.name}/{purpose}"),
@@ -107,7 +107,7 @@ class SimHsm:
         )
 
     def start(self) -> None:
-        """Does nothing if it runs, or has lost its disk."""
+        """Starts the node, unless it is running or has lost its disk."""
         if self._process is None and not self.is_lost:
             self._network.up(self.name)
             self.lives += 1
@@ -123,13 +123,13 @@ class SimHsm:
         self._bury("crash")
 
     def kill(self) -> None:
-        """Kills the process. What it wrote is still there, synced or not."""
+        """Kills the process. Its writes are kept, whether synced or not."""
         self._network.down(self.name)
         self.disk.unmount()
         self._bury("kill")
 
     def lose(self) -> None:
-        """The machine is gone for good, with its disk."""
+        """Destroys the machine and its disk permanently."""
         self.crash()
         self.is_lost = True
         self._checks.note(self, "is lost")
@@ -145,7 +145,7 @@ class SimHsm:
             self._checks.note(self, EventKind.RESUMES)
 
     async def is_gone(self) -> None:
-        """Returns once no task of any life is left."""
+        """Waits until all tasks of all its processes have finished."""
         while self._remains:
             await self._remains[0].wait()
 
@@ -159,7 +159,7 @@ class SimHsm:
         self._checks.note(self, EventKind.STARTS, self.lives)
         try:
             await process.run(self._run)
-        except Exception as error:  # noqa: BLE001  # Whatever it is, the node shouldn't have ended.
+        except Exception as error:  # noqa: BLE001  # Any exception is a finding.
             self._checks.found(CHECKER, f"{self.name} ended by itself: {describe(error)}")
         finally:
             self._remains.remove(gone)
@@ -177,7 +177,7 @@ class SimHsm:
             close()
 
     def _open(self, environment: Environment) -> tuple[HsmNode, Callable[[], None]]:
-        """As `keycluster hsm node` does it."""
+        """Opens the node as `keycluster hsm node` does."""
         config, disk = self.config, environment.disk
         unlock = disk.lock(config.data / LOCK_NAME)
         secrets = open_hsm_secrets(open_seal(config, disk=disk), data=config.data, disk=disk)
