@@ -1,13 +1,13 @@
-"""A region of whole nodes on virtual time: the product's own code, on simulated clocks, disks, networks and processes.
+"""The region simulator: whole nodes running the product's own code on simulated clocks, disks, networks and processes.
 
 run.py        one run, from a seed to a report
-finish.py     its end: liveness and quiescence
-workload.py   its clients; clients.py and aws_client.py are their programs
-faults/       carries out a schedule of faults
-checks/       what must hold inside the nodes, at each step and at the end
-template.py   regions that are ready to start
+finish.py     the end of a run: liveness and quiescence
+workload.py   the run's clients, implemented in clients.py and aws_client.py
+faults/       injects a schedule of faults
+checks/       invariants inside the nodes, checked at each step and at the end
+template.py   prebuilt regions that are ready to start
 hsms/         a tenant's HSM nodes, and a custom key store on them
-region.py     machines, and what an operator does to them
-node.py       one machine: its disk, its clock and at most one process
-environment/  what the product runs on here: clocks, random bytes, a network, processes, and a deterministic trio
+region.py     the machines, and an operator's actions on them
+node.py       one machine: its disk, its clock and the node that runs on it
+environment/  the simulated environment: clocks, randomness, network, processes, and a deterministic trio
 """

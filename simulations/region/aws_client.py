@@ -1,4 +1,5 @@
-"""AWS's SDKs on the simulated network: the AWS API's own port, without TLS, as all simulated nodes serve it."""
+"""An AWS SDK-like client on the simulated network. It uses the AWS API's port without TLS, as simulated nodes serve
+it."""
 
 import random
 from collections.abc import Callable, Mapping
@@ -18,7 +19,7 @@ def sim_aws_client(
     rng: random.Random,
     sends_ids: bool = True,
 ) -> AwsApiClient:
-    """`network` is the calling machine's, `wall` its clock. The caller has to close the client."""
+    """Creates a client on the calling machine's `network` and `wall` clock. The caller must close it."""
     return AwsApiClient(
         network.dial_plain, addresses, credentials, region=region, wall=wall, rng=rng, sends_ids=sends_ids
     )

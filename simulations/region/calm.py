@@ -1,6 +1,7 @@
-"""What users may expect where no fault is at work: all calls succeed, and soon, and all nodes serve.
+"""Checks availability without faults: all calls succeed quickly, and all nodes serve.
 
-New clients are asked, as people would start them then: one that was away while its nodes were replaced knows no other.
+The check uses new clients, as users would start them. A client that was away while all its nodes were replaced knows no
+other node.
 """
 
 from collections.abc import Sequence
@@ -17,14 +18,15 @@ from keycluster.simulations.region.workload import CALM_CLIENTS, SimWorkload
 CHECKER: Final = "success"
 CALM_S: Final = 2.0
 SERVE_SHARE_MIN: Final = 0.99
-"""Of the nodes, at all looks together. A lease is renewed long before it ends."""
+"""The minimum share of nodes that serve, over all samples. Leases are renewed long before they expire."""
 LOOK_EVERY_S: Final = 0.02
 SOON_NS: Final = 300 * MILLISECOND
-"""A change takes a few round trips and syncs, and the first call a log-in too: some ten milliseconds together."""
+"""The latency limit. A write takes a few round trips and syncs, and a first call also a login: some tens of
+milliseconds in all."""
 
 
 async def demand_success(region: SimRegion, work: SimWorkload) -> None:
-    """Called when all is healed. Findings go to the region's checks."""
+    """Runs the check once all faults are healed. Findings go to the region's checks."""
     looks = serving = 0
 
     async def look_at_nodes() -> None:
@@ -54,15 +56,18 @@ async def demand_success(region: SimRegion, work: SimWorkload) -> None:
 
 
 def _times_differ(region: SimRegion) -> bool:
-    """Whether a signature that one node takes is too old for another, so that a client of the AWS API has to learn the
-    time again and again. After all clocks were ahead, each node's time stands at the latest that it has known."""
+    """Whether the nodes' cluster times differ by more than the allowed signature skew, so that an AWS API client must
+    keep correcting its clock.
+
+    This happens after all clocks were ahead, because each node's time stays at the latest value that it has seen.
+    """
     running = [node.running for node in region.nodes.values() if node.running is not None]
     times = [time for node in running if (time := node.member.consensus.cluster_time()) is not None]
     return bool(times) and max(times) - min(times) > SKEW_MINUTES_MAX * 60 * SECOND
 
 
 def _first_answers(calls: Sequence[Call]) -> dict[str, int]:
-    """For each client the event at which it first got an answer."""
+    """Returns the event at which each client got its first response."""
     first: dict[str, int] = {}
     for call in calls:
         if call.kind in (OutcomeKind.OK, OutcomeKind.REFUSED):

@@ -1,8 +1,8 @@
-"""Simulated programs that use a region: the product's own client, each in a process of its own on a machine of its own.
+"""Simulated client programs. Each runs the product's own client in its own process on its own machine.
 
-A program opens its client with the present nodes, works for a while, closes it and begins anew. So log-ins happen under
-bad link conditions too, and new nodes are found. When a program is killed, its open calls stay without an answer, and
-it begins anew as well.
+A program repeatedly opens a client with the current nodes, works for a while and closes it. Logins therefore also
+happen under bad link conditions, and new nodes are discovered. If a program is killed, its open calls get no response
+and it restarts.
 """
 
 import random
@@ -36,15 +36,15 @@ from keycluster.simulations.workload.step_context import Caller
 from keycluster.simulations.workload.workload import Workload
 
 LIFE_SECONDS: Final = (4.0, 30.0)
-"""How long a program works before it begins anew, from and to."""
+"""The range of the time that a program works before it restarts."""
 OPENING_SECONDS: Final = 5.0
 PAUSE_SECONDS: Final = (0.05, 1.0)
-"""How long it pauses before that, from and to."""
-P384_SCALAR_BYTES: Final = 47  # A byte less than the curve's order has: so any value is a private key, except zero.
+"""The range of the pause before a restart."""
+P384_SCALAR_BYTES: Final = 47  # One byte shorter than the curve's order, so any non-zero value is a valid key.
 
 
 class ClientStream:
-    """A `ByteStream` as the client's `Stream` (client/environment.py)."""
+    """Adapts a `ByteStream` to the client's `Stream` interface (client/environment.py)."""
 
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream
@@ -80,7 +80,7 @@ class ClientStream:
 
 
 def client_environment(network: HostNetwork, *, client_ca: bytes, seed: str) -> ClientEnvironment:
-    """A client's environment on the network of its machine. Everything random comes from the seed."""
+    """Returns a client environment on the machine's network. All its randomness comes from the seed."""
     rng = random.Random(f"client/{seed}")
 
     async def connect(host: str, port: int) -> Stream:
@@ -108,16 +108,16 @@ def client_environment(network: HostNetwork, *, client_ca: bytes, seed: str) -> 
 
 @dataclass(frozen=True, slots=True)
 class ClientWorld:
-    """What all programs of a run have in common."""
+    """The settings that the client programs of a run share."""
 
     network: SimNetwork
     wire: Wire
     client_ca: bytes
     credentials: Credentials
-    """An operator's."""
+    """An operator's credentials."""
     region: str
     nodes: Callable[[], Mapping[str, NodeConfig]]
-    """All present nodes by their ids, running or not."""
+    """Returns the configurations of all current nodes by id, whether they are running or not."""
     seed: str
     account: str = ""
     """The account of `credentials`. Empty if all programs have the same one."""
@@ -125,8 +125,11 @@ class ClientWorld:
 
 @dataclass(slots=True, eq=False)
 class SimClient:
-    """One program. `name`: its machine on the network. `az`: the machine's AZ. `aws`: the program uses the AWS API, by
-    an SDK of AWS if it `sends_ids`."""
+    """One client program.
+
+    `name` is its machine's name on the network, and `az` is the machine's AZ. If `aws` is set, it uses the AWS API, and
+    acts like an AWS SDK if `sends_ids` is set too.
+    """
 
     name: str
     world: ClientWorld
@@ -134,7 +137,7 @@ class SimClient:
     aws: bool = False
     sends_ids: bool = True
     process: Process | None = None
-    """The running process, which the nemesis stops, continues and kills."""
+    """The running process, which the nemesis pauses, resumes and kills."""
     lives: int = 0
     rng: random.Random = field(init=False)
     clock: SimClock = field(init=False)
@@ -146,7 +149,7 @@ class SimClient:
             self.world.network.links.place(self.name, self.az)
 
     async def work(self, workload: Workload) -> None:
-        """Lives one life after the other, until the workload stops."""
+        """Runs one process after another until the workload stops."""
         while not workload.is_over:
             seconds = self.rng.uniform(*LIFE_SECONDS)
             await self.live(partial(workload.run_client, seconds=seconds))
@@ -154,8 +157,8 @@ class SimClient:
                 await trio.sleep(self.rng.uniform(*PAUSE_SECONDS))
 
     async def live(self, main: Callable[[Caller], Awaitable[object]]) -> None:
-        """One life: opens the client, calls `main` and closes the client. Ends early if no node can be reached, or by
-        `kill`."""
+        """Runs one process, which opens the client, calls `main` and closes the client. Returns early if no node is
+        reachable or on `kill`."""
         self.lives += 1
         self.process = Process(f"{self.name}.{self.lives}")
         try:
@@ -164,7 +167,7 @@ class SimClient:
             self.process = None
 
     def kill(self) -> None:
-        """SIGKILL. The system closes the process's connections. Its requests may be carried out all the same."""
+        """Kills the process, like SIGKILL. Its connections are closed, but its requests may still take effect."""
         if self.process is not None:
             self.world.network.down(self.name, machine=False)
             self.process.kill()
@@ -182,13 +185,13 @@ class SimClient:
                 if not self.aws:
                     await main(operator)
                     return
-                # A client of its own, by its name too: only one of the AWS API has to learn the region's time.
+                # Use a separate name, since only the AWS API client has to learn the region's time.
                 operator = replace(operator, name=f"{self.name} as operator")
                 async with open_aws(self.world.credentials) as client:
                     await main(Caller(self.name, client, environment, open_aws, operator, account=account))
         except KeyclusterError as error:
             if isinstance(error, KmsError) and not error.retryable:
-                raise  # No link conditions explain that the region refuses its own operator.
+                raise  # No network fault explains why the region would reject its own operator.
 
     @asynccontextmanager
     async def _native(self, environment: ClientEnvironment, credentials: Credentials) -> AsyncIterator[ApiClient]:

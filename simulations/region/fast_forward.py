@@ -1,10 +1,10 @@
-"""Lets months pass at the end of a run, by one leap of all wall clocks after the other, and checks what the region does
-by itself.
+"""Simulates months passing at the end of a run, by successive jumps of all wall clocks, and checks the region's
+scheduled work.
 
-After each leap all that is due must be done: keys whose waiting time is over are gone, and each enabled key whose
-rotation is due has been rotated exactly once. For one key the dates are kept here and not taken from its record, so
-that a rotation which the region forgets or puts off is missed. What was encrypted before still opens, and a join token
-that has expired admits nobody. Imported material and import tokens that have ended are erased.
+After each jump, everything that is due must be done. Keys whose waiting period is over are deleted, and each enabled
+key that is due for rotation is rotated exactly once. For one key the dates are tracked here instead of read from its
+record, which exposes a rotation that the region forgets or postpones. Earlier ciphertexts must still decrypt, an
+expired join token must be rejected, and expired imported material and import tokens must be erased.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -27,22 +27,23 @@ from keycluster.simulations.workload.workload import Workload
 
 CHECKER: Final = "time"
 UNTIL_S: Final = 3_600.0
-"""For the end of what was due after time has passed: a run's last look is over long before."""
+"""A margin after a jump within which further work may become due. A run's final reads finish long before it ends."""
 UNDER_WAY_SECONDS: Final = HELD_S_MAX + FORWARD_AGAIN_S
-"""The longest that a node which was stopped may still work on an attempt. A region forgets request ids after
-minutes."""
+"""The longest that a paused node may still work on an attempt. This must pass before a jump, since a region forgets
+request ids after minutes."""
 TIME_MOVES_SECONDS: Final = 30.0
-"""Far longer than needed: clocks are compared with each round of leases."""
+"""The time limit for cluster time to follow a jump. This is generous, since clocks are compared in each round of
+leases."""
 LOOK_AGAIN_SECONDS: Final = 0.2
 ASK_SECONDS: Final = 10.0
 
 Live = Callable[[Callable[[Caller], Awaitable[object]]], Awaitable[None]]
-"""Runs a program of a client that no fault hits."""
+"""Runs a function in a client that faults don't affect."""
 Records = Mapping[KeyId, KeyRecord]
 
 
 class FastForward:
-    """The time after one run."""
+    """Advances the clocks after a run, and checks the region's scheduled work."""
 
     def __init__(self, region: SimRegion, workload: Workload, history: History, live: Live) -> None:
         self._region = region
@@ -51,21 +52,22 @@ class FastForward:
         self._live = live
         self._has_begun = False
         self._own: KeyId | None = None
-        """A key that is to be rotated every `ROTATION_PERIOD_DAYS_MIN` days, and when that was last begun or done."""
+        """A key that must be rotated every `ROTATION_PERIOD_DAYS_MIN` days. `_own_since` is the start of its current
+        period."""
         self._own_since = 0
         self._blobs: list[bytes] = []
-        """What was encrypted under it, in each period."""
+        """One ciphertext under that key from each period."""
         self._overdue: set[KeyId] = set()
-        """Keys that weren't enabled when their rotation was due. One call stays open for each: the region rotates the
-        key if somebody enables it later."""
+        """Keys that weren't enabled when their rotation was due. One call stays open for each, since the region rotates
+        the key if it is enabled later."""
         self._token: JoinToken | None = None
         self._token_expires = 0.0
 
     async def advance(self, *, days: int) -> None:
-        """Advances all wall clocks by that many days. Returns when the region has done what was due then.
+        """Advances all wall clocks by `days`, and waits until the region has done the work that became due.
 
-        An operator confirms the leap, since otherwise nothing would be destroyed. What the region may do by itself from
-        now on stands in the history, for the checkers. Raises `TooSlowError`.
+        An operator confirms the jump, since otherwise nothing would be destroyed. The actions that the region may now
+        take by itself are added to the history for the checkers. Raises `TooSlowError`.
         """
         if not self._has_begun:
             self._has_begun = True
@@ -77,7 +79,7 @@ class FastForward:
         rotations = self._note_what_may_come(days, until=(max(self._time(), *walls) + days * DAY) / SECOND + UNTIL_S)
         for node in region.nodes.values():
             node.clock.jump_wall(days * DAY)
-        # By the clocks: the region's time may be ahead of them, if it followed a fast clock in a small region.
+        # Use the clocks too: cluster time may be ahead of them if it followed a fast clock in a small region.
         then = min(self._time(), *walls) + (days - 1) * DAY
         with trio.fail_after(TIME_MOVES_SECONDS):
             await _until(lambda: self._time() >= then)
@@ -92,28 +94,28 @@ class FastForward:
     # The region's state
 
     def _time(self) -> int:
-        """The region's time, by the newest state."""
+        """Returns cluster time according to the newest state."""
         view = self._region.view()
         clock = None if view is None else load_clock(view)
         return 0 if clock is None else clock.time
 
     def _records(self) -> Records:
-        """All keys that clients know of and that exist, by the newest state."""
+        """Returns the records of all existing keys that clients know of, from the newest state."""
         view, pool = self._region.view(), self._workload.shared.pool
         known = [*(key.key_id for key in pool.keys), *pool.imported]
         keys = [] if view is None else [load_key(view, KeyId(key_id)) for key_id in known]
         return {record.key_id: record for record in keys if record is not None}
 
     def _due(self) -> Sequence[KeyId]:
-        """The keys that are due for deletion, rotation or the erasure of what was imported."""
+        """Returns the keys that are due for deletion, rotation, or erasure of imported material or import tokens."""
         now = self._time()
         return [key_id for key_id, record in self._records().items() if _is_due(record, now)]
 
-    # What the region does by itself
+    # The region's own actions
 
     def _note_what_may_come(self, days: int, *, until: float) -> Mapping[KeyId, Call]:
-        """Begins calls for what the region may do by itself. Returns the rotations, of which it will be known whether
-        they were made."""
+        """Adds calls to the history for the actions that the region may take by itself. Returns the rotation calls,
+        whose outcome is determined later."""
         rotations = {}
         for key in self._workload.shared.pool.keys:
             if self._may_end(key.key_id, until):
@@ -127,8 +129,8 @@ class FastForward:
         return self._history.begin(self._region.wire.now_ns, "region", operation, key_id, arguments)
 
     def _may_end(self, key_id: str, until: float) -> bool:
-        """Whether the key may be deleted by then: a date that clients were told has passed, or a request without an
-        answer may have set an earlier one."""
+        """Whether the key may be deleted by `until`: either a deletion date in a response has passed, or a request that
+        didn't succeed may have set one."""
         asked = [call for call in self._history.calls if call.operation == "ScheduleKeyDeletion" and call.key == key_id]
         return any(not call.is_ok or call.value["DeletionDate"] <= until for call in asked)
 
@@ -171,7 +173,7 @@ class FastForward:
             self._blobs.append(answer.ciphertext_blob)
 
     async def _use_own_key(self, caller: Caller) -> None:
-        """Opens what was encrypted in each period so far, and encrypts in this one."""
+        """Decrypts the ciphertext of each earlier period, and encrypts one in the current period."""
         if self._own is None:
             return
         step = self._workload.next_step(caller)
@@ -181,7 +183,7 @@ class FastForward:
         await self._encrypt(step, self._own)
 
     def _look_at_own_key(self) -> None:
-        """By dates that were kept here: the region's own may be wrong."""
+        """Checks the key's rotation against the dates tracked here, since the region's own may be wrong."""
         record = None if self._own is None else self._records().get(self._own)
         if record is None or self._time() - self._own_since < ROTATION_PERIOD_DAYS_MIN * DAY:
             return
@@ -190,7 +192,7 @@ class FastForward:
             self._found(f"{self._own} is to be rotated every {ROTATION_PERIOD_DAYS_MIN} days, and wasn't for {days}")
         self._own_since = record.current.created
 
-    # A join token that nobody uses in time
+    # A join token that expires unused
 
     async def _issue_token(self) -> None:
         issued = await self._region.operate("IssueJoinToken", az=az_name(0), role=MemberRole.LEARNER.value)
@@ -205,7 +207,7 @@ class FastForward:
 
 
 async def _until(condition: Callable[[], bool]) -> None:
-    """Looks now and then: after each step of a node it would cost more than the nodes' own work."""
+    """Polls the condition. Checking it after each step of a node would cost more than the nodes' own work."""
     while not condition():  # noqa: ASYNC110
         await trio.sleep(LOOK_AGAIN_SECONDS)
 
@@ -222,5 +224,5 @@ def _is_rotation_due(record: KeyRecord, now: int) -> bool:
 
 
 def _automatic(record: KeyRecord) -> int:
-    """How often the region has rotated the key by itself."""
+    """Returns the number of the key's automatic rotations."""
     return sum(backing_key.rotation is RotationType.AUTOMATIC for backing_key in record.backing_keys)

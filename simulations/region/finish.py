@@ -1,12 +1,12 @@
-"""The end of a run: what must work again once the faults stop.
+"""The end of a run: checks that the region recovers once the faults stop.
 
-*Liveness*, after TigerBeetle's: a random majority is healed and the rest is lost for good. All of the majority must
-serve within a bounded time, and a write must return. *Quiescence*: everything is healed, unfinished work of operators
-is finished, and all members must serve.
+*Liveness*, following TigerBeetle: a random majority is healed and the rest stay down. Every node of the majority must
+serve within a time limit, and a write must succeed. *Quiescence*: everything is healed, unfinished operator work is
+completed, and all members must serve.
 
-If members changed during the run, quiescence often comes first: a configuration that was on its way may need just the
-nodes that would be lost, and no region survives that. Otherwise more than a majority is kept, as many as needed
-(`amid_change.py`).
+If the membership changed during the run, quiescence often comes first, because a pending configuration may need exactly
+the nodes that would stay down, and no region survives that. Otherwise as many nodes beyond a majority are kept as
+necessary (`amid_change.py`).
 """
 
 import random
@@ -33,17 +33,17 @@ from keycluster.simulations.region.workload import VISITOR
 
 LIVENESS: Final = "liveness"
 LIVENESS_S_MAX: Final = 8.0
-"""Until all serve. An election takes a second or two, a lease one, a restart one, a stalled stream two; some time is
-added.
+"""The time limit for all kept nodes to serve: a second or two for an election, one for a lease, one for a restart, two
+for a stalled stream, and a margin.
 
-In some hundred runs it took one second at most, and 2.7 with the proof. A run that takes much longer is a finding.
+Over a few hundred runs it took at most one second, or 2.7 including the write. A much slower run is a finding.
 """
 QUIESCENCE_S_MAX: Final = 90.0
-"""Nodes that join may have to wait for an answer that was lost (`joining.ANSWER_SECONDS_MAX`)."""
+"""The time limit for quiescence. Joining nodes may have to wait out a lost response (`joining.ANSWER_SECONDS_MAX`)."""
 
 PROOF_S_MAX: Final = 5.0
 PROOF_S_MAX_EACH: Final = 4.0
-"""For each lost node: clients may try lost nodes first and wait for each, for three seconds if it knows no leader."""
+"""Extra time per lost node. Clients may try lost nodes first, and wait three seconds for each that knows no leader."""
 WAYS_TO_LOSE: Final = ("crash", "cut", "pause", "strand")
 """A stranded node is cut off from the other nodes, but not from clients."""
 PROVE_AGAIN_S: Final = 0.2
@@ -57,13 +57,15 @@ Prove = Callable[[], Awaitable[bool]]
 async def demand_liveness(
     nemesis: Nemesis, rng: random.Random, *, prove: Prove, kept: Sequence[SimNode] | None = None
 ) -> None:
-    """Failures go to the region's checks. `kept`: the nodes to heal instead of a random majority; those that are to
-    leave needn't serve."""
+    """Checks that a majority recovers on its own. Failures go to the region's checks.
+
+    `kept` lists the nodes to heal instead of a random majority. Those among them that are being removed needn't serve.
+    """
     region = nemesis.region
     members = region.known_voters()
     if kept is None:
         count = len(members) // 2 + 1
-        sound = [name for name in members if not region.nodes[name].rotten]  # A page with bit rot may be read only now.
+        sound = [name for name in members if not region.nodes[name].rotten]  # Bit rot may surface only now.
         kept = [region.nodes[name] for name in sorted(rng.sample(sound if len(sound) >= count else members, count))]
     rest = [node for node in region.nodes.values() if node not in kept and node.state is not NodeState.BROKEN]
     for node in rest:
@@ -80,7 +82,7 @@ async def demand_liveness(
 
 
 async def quiesce(nemesis: Nemesis, *, prove: Prove) -> None:
-    """Heals everything and finishes operators' work, upgrades included. Failures go to the region's checks."""
+    """Heals everything and completes operator work, including upgrades. Failures go to the region's checks."""
     region = nemesis.region
     region.frozen.clear()
     region.release = THIS_RELEASE
@@ -90,7 +92,7 @@ async def quiesce(nemesis: Nemesis, *, prove: Prove) -> None:
         while region.unfinished or _unsettled(region):
             await _finish_joins(region)
             await _finish_upgrade(nemesis)
-            await _finish_removals(nemesis)  # Repeated, since a node may find only now that its disk is of no use.
+            await _finish_removals(nemesis)  # Repeated, since a node may only now find that its disk is unusable.
             with trio.move_on_after(LOOK_AGAIN_S):
                 await region.until(lambda: not _unsettled(region))
         if await prove():
@@ -99,16 +101,16 @@ async def quiesce(nemesis: Nemesis, *, prove: Prove) -> None:
 
 
 async def _proved(prove: Prove, *, seconds: float) -> bool:
-    """Repeats the proof, because a client may try only lost nodes at first."""
+    """Retries the test write until it succeeds or time runs out, because a client may try only lost nodes at first."""
     with trio.move_on_after(seconds):
-        while not await prove():  # noqa: ASYNC110  # It asks a region, which tells nobody when it can be asked again.
+        while not await prove():  # noqa: ASYNC110  # No event signals that the region is back, so poll.
             await trio.sleep(PROVE_AGAIN_S)
         return True
     return False
 
 
 def _lose(region: SimRegion, node: SimNode, clients: Iterable[str], rng: random.Random) -> None:
-    """Loses a node for good: off, out of reach, or stopped where it stands."""
+    """Takes a node out by crashing, isolating or pausing it."""
     region.frozen.add(node.name)
     way = rng.choice(WAYS_TO_LOSE)
     if way == "crash" or node.state is not NodeState.UP:
@@ -124,7 +126,7 @@ def _lose(region: SimRegion, node: SimNode, clients: Iterable[str], rng: random.
 
 
 def _heal(nemesis: Nemesis, nodes: Sequence[SimNode]) -> None:
-    """Undoes losses and restarts nodes that are down. Faults with a duration have ended already."""
+    """Reconnects, resumes and restarts these nodes. Faults with a duration have already ended."""
     region = nemesis.region
     mended = {node.name for node in nodes}
     for node in nodes:
@@ -138,7 +140,7 @@ def _heal(nemesis: Nemesis, nodes: Sequence[SimNode]) -> None:
 
 
 async def _finish_upgrade(nemesis: Nemesis) -> None:
-    """All nodes get today's release, one after the other."""
+    """Upgrades all nodes to the current release, one at a time."""
     for node in nemesis.region.nodes.values():
         if node.release is not THIS_RELEASE:
             node.release = THIS_RELEASE
@@ -146,7 +148,8 @@ async def _finish_upgrade(nemesis: Nemesis) -> None:
 
 
 async def _finish_joins(region: SimRegion) -> None:
-    """Repeats joins with the same token, from the same folder: the region may have admitted the nodes already."""
+    """Repeats unfinished joins with the same token and data directory, since the region may have admitted the nodes
+    already."""
     while region.unfinished:
         for node, token in list(region.unfinished.values()):
             try:
@@ -156,7 +159,7 @@ async def _finish_joins(region: SimRegion) -> None:
 
 
 async def _finish_removals(nemesis: Nemesis) -> None:
-    """Removes nodes whose removal may not have been recorded, and those that are of no use any more."""
+    """Removes broken nodes, and those whose removal may not have been recorded."""
     region = nemesis.region
     rows = region.rows()
     for stranded in [node for node in region.up() if _is_stranded(node, rows)]:
@@ -177,29 +180,29 @@ async def _finish_removals(nemesis: Nemesis) -> None:
                     if is_broken:
                         await _join_in_its_place(region, row)
             except TOO_LATE:
-                return  # No node can answer. If that lasts, the caller reports it.
+                return  # No node can respond. If that persists, the caller reports it.
             region.asked_to_leave.discard(name)
 
 
 async def _join_in_its_place(region: SimRegion, row: MemberRecord) -> None:
-    """The removal was refused because an AZ would hold a majority without the node. Once another one has joined, it can
-    go."""
+    """Joins a replacement for a node whose removal was rejected because one AZ would have had a majority. The removal
+    can then be retried."""
     with suppress(JoinFailed, KmsError, *TOO_LATE):
         await region.join(region.new_name(), az=row.az, role=row.wanted)
 
 
 def _is_stranded(node: SimNode, rows: Collection[NodeId]) -> bool:
-    """While the node was away, all members that it trusts were replaced. So no node can tell it who the members are
-    now."""
+    """Whether all members that the node trusts were replaced while it was away, so that none can tell it the current
+    membership."""
     running = node.running
     if running is None or node.serves:
         return False
     known = running.member.directory.peers().keys()
-    return bool(known and rows) and known.isdisjoint(rows)  # Without rows, no node that has any is back yet.
+    return bool(known and rows) and known.isdisjoint(rows)  # No rows: no node that has them is back yet.
 
 
 def _unsettled(region: SimRegion) -> str:
-    """Describes what isn't finished yet. Empty when all is as it should be."""
+    """Describes the unfinished work, or returns "" if the region is quiescent."""
     rows = region.rows()
     wrong = []
     for name, row in sorted(rows.items()):
@@ -208,7 +211,7 @@ def _unsettled(region: SimRegion) -> str:
             wrong.append(f"{name} is {row.state.value}")
         elif node is None or not node.serves:
             wrong.append(f"{name} doesn't serve")
-        elif node.is_stopping:  # The restart that told it to may have outlasted the time of faults.
+        elif node.is_stopping:  # Its restart may have outlasted the fault phase.
             wrong.append(f"{name} is about to stop")
     wrong += [f"{node.name} was removed and runs on" for node in region.up() if node.name not in rows]
     if region.version() != KNOWN.newest:

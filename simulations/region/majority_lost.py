@@ -1,7 +1,8 @@
-"""The very end of some runs: all machines are lost amid load, and one disk of them is left.
+"""Disaster recovery at the end of some runs: all machines are lost under load, and only one disk survives.
 
-`keycluster recover` lets its node go on alone. All that was acknowledged must be there, clients must go on, and each
-lost node that comes back after all must end. As the manual says, the disk is one whose log goes furthest.
+`keycluster recover` lets that disk's node continue alone. All acknowledged writes must be there, clients must be able
+to continue, and each lost node that comes back after all must exit. As the manual instructs, the disk with the most
+up-to-date log is chosen.
 """
 
 import random
@@ -25,7 +26,7 @@ from keycluster.simulations.region.workload import SimWorkload
 CHECKER: Final = "recovery"
 CHANCE: Final = 0.3
 LOAD_S: Final = 6.0
-"""How long clients work in all: before the loss, meanwhile, and with the survivor."""
+"""The total time that clients work: before the loss, during the outage, and with the survivor."""
 LOST_AFTER_S: Final = 0.5, 1.5
 WRITE_S_MAX: Final = 1.0
 SERVES_S_MAX: Final = 3.0
@@ -33,10 +34,13 @@ TOLD_S_MAX: Final = 5.0
 
 
 async def demand_recovery(region: SimRegion, work: SimWorkload, rng: random.Random) -> bool:
-    """Called when all is well, and last. Findings go to the region's checks. Returns whether it was this run's turn."""
+    """Runs the scenario with probability `CHANCE`, and returns whether it ran.
+
+    It must be the last phase, after the region has recovered. Findings go to the region's checks.
+    """
     members = region.rows()
     nodes = [node for node in region.up() if node.name in members]
-    if len(region.known_voters()) < 2 or rng.random() >= CHANCE:  # One voter needs nobody's leave to go on.
+    if len(region.known_voters()) < 2 or rng.random() >= CHANCE:  # A single voter needs no recovery.
         return False
     async with trio.open_nursery() as nursery:
         nursery.start_soon(partial(work.go_on, seconds=LOAD_S))
@@ -60,7 +64,8 @@ async def demand_recovery(region: SimRegion, work: SimWorkload, rng: random.Rand
 
 
 def _is_amid_a_write(nodes: list[SimNode]) -> bool:
-    """Whether one node has applied what another may have in its log alone: for a millisecond or two with each write."""
+    """Whether one node has applied an entry that another has at most in its log. This lasts a millisecond or two per
+    write."""
     applied = {node.running.member.stores.state.view.applied_index for node in nodes if node.running is not None}
     return len(applied) > 1
 
@@ -85,14 +90,14 @@ def _end_of(node: SimNode) -> tuple[Term, LogIndex]:
 
 
 async def go_on(node: SimNode) -> None:
-    """What `keycluster recover` does on the node's machine once it was told yes."""
+    """Performs the work of `keycluster recover` on the node's machine, as after the user's confirmation."""
     with opened(node) as (stores, sealed_file, environment, _):
         await go_on_alone(node.config, stores, sealed_file, environment=environment)
 
 
 @contextmanager
 def opened(node: SimNode) -> Iterator[tuple[Stores, SealedFile, Environment, NodeSecrets]]:
-    """The folder of a node that is down, as `keycluster recover` opens it."""
+    """Opens a stopped node's data directory as `keycluster recover` does."""
     config, environment = node.config, node.environment("recovery")
     disk = environment.disk
     unlock = lock_data(config.data, disk)

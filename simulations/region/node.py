@@ -1,11 +1,12 @@
 """One simulated node: the product's own `Node` in a simulated environment.
 
-A *life* is one process of it, from its start to its end: by a crash, by being told to stop, or by itself. An end by
-itself is judged here: after bit rot a node should refuse its disk, without a fault it should never end.
+A *life* is one process of the node, from its start until it crashes, is stopped, or exits by itself. This module
+decides whether such an exit is *excused* by a fault. After bit rot a node should reject its disk; without a fault it
+should never exit.
 
-A crash takes these steps: first the network, so that nothing later is heard; then the disk, which loses or tears what
-wasn't synced; then the process. Its tasks still unwind, but reach neither. The processes of its request servers end
-with it.
+A crash first takes down the network, so that nothing later is heard. Then the disk loses or tears unsynced writes, and
+finally the process is killed. Its tasks still unwind, but can reach neither network nor disk. Its request servers'
+processes die with it.
 """
 
 import random
@@ -51,17 +52,17 @@ from keycluster.simulations.region.environment.wire import Wire
 from keycluster.simulations.region.releases import admit_as_before
 
 DISK_S = 0.0003  # A synced write on a data centre's SSD.
-MACHINE_PAUSED_CHANCE = 0.5  # Otherwise a pause is of the member's process alone, and its request servers go on.
+MACHINE_PAUSED_CHANCE = 0.5  # Otherwise only the member's process is paused, not its request servers.
 
 
 class NodeState(StrEnum):
     DOWN = "down"
     UP = "up"
-    BROKEN = "broken"  # Must not be started from its disk again: the node is replaced.
+    BROKEN = "broken"  # The node must not be started from its disk again, and is replaced.
 
 
 class ExpectedExit(StrEnum):
-    """Faults that may explain why a node ends by itself."""
+    """Faults that may explain why a node exits by itself."""
 
     DISK_FAILS = "its disk fails"
     OLD_DISK = "its disk is an old copy"
@@ -76,18 +77,18 @@ _EXCUSES: tuple[tuple[type[Exception], frozenset[ExpectedExit]], ...] = (
     (RejectedByPeer, frozenset({ExpectedExit.REMOVED})),
     (OSError, frozenset({ExpectedExit.DISK_FAILS})),
 )
-"""For each error that may end a node: the faults that explain it, besides changed bytes (`SimNode.rotten`). An error
-that isn't listed is a finding, whatever happened before."""
+"""The faults that excuse each fatal error, apart from bit rot (`SimNode.rotten`). An error that isn't listed is always
+a finding."""
 
 _BREAKS = (StoreDamaged, RolledBack, RejectedByPeer)
-"""A node that ended by one of these must not be started from the same disk."""
+"""A node that exited with one of these errors must not be started from the same disk."""
 
 _WAL = "-wal"
 
 
 @dataclass(frozen=True, slots=True)
 class NodeExit:
-    """The error by which a node ended itself."""
+    """The error with which a node exited, and whether a fault excuses it."""
 
     text: str
     excused: bool
@@ -95,34 +96,34 @@ class NodeExit:
 
 
 class NodeWatch(Protocol):
-    """Gets notices of what happens in a node, within the same step of the event loop."""
+    """An observer that is notified of events in a node, within the same step of the event loop."""
 
     def started(self, node: "SimNode") -> None: ...
 
     def wired(self, node: "SimNode", server: RequestServer) -> None:
-        """A request server in another process is about to run."""
+        """Called when a request server in another process is about to run."""
         ...
 
     def server_failed(self, node: "SimNode", ending: NodeExit) -> None:
-        """The process of a request server ended by an error."""
+        """Called when a request server's process has exited with an error."""
         ...
 
     def disk_failed(self, node: "SimNode", path: Path | None) -> None:
-        """The disk has just refused to write or sync this file."""
+        """Called when a write or sync of this file has just failed."""
         ...
 
     def opened(self, node: "SimNode", secrets: NodeSecrets) -> None:
-        """The node has opened its folder: these are its secrets."""
+        """Called with the node's secrets when it has opened its data directory."""
         ...
 
     def moved(
         self, node: "SimNode", entries: Sequence[Entry], outcomes: Sequence[Outcome | None], touched: Touched
     ) -> None:
-        """Entries were applied and are visible."""
+        """Called when entries have been applied and are visible."""
         ...
 
     def replaced(self, node: "SimNode") -> None:
-        """A snapshot was installed."""
+        """Called when a snapshot has been installed."""
         ...
 
     def stepped(self, node: "SimNode") -> None: ...
@@ -132,16 +133,16 @@ class NodeWatch(Protocol):
     def resumed(self, node: "SimNode") -> None: ...
 
     def stopped(self, node: "SimNode", why: str) -> None:
-        """The node crashed or was told to stop."""
+        """Called when the node has crashed or stopped on request."""
         ...
 
     def ended(self, node: "SimNode", ending: NodeExit) -> None:
-        """The node ended by itself."""
+        """Called when the node has exited by itself."""
         ...
 
 
 class WatchedMember(Member):
-    """The product's member, which reports its steps."""
+    """The product's member, extended to report its steps to a `NodeWatch`."""
 
     watch: NodeWatch
     owner: "SimNode"
@@ -176,12 +177,12 @@ class NodeIncarnation:
     stop: trio.Event = field(default_factory=trio.Event)
     gone: trio.Event = field(default_factory=trio.Event)
     node: WatchedNode | None = None
-    """None until its folder is open."""
+    """None until the data directory is open."""
     killed: bool = False
 
 
 class SimNode:
-    """A machine with its disk, its clock and at most one process."""
+    """A machine with its disk, its clock and at most one running node."""
 
     def __init__(
         self,
@@ -204,9 +205,9 @@ class SimNode:
         self.state = NodeState.DOWN
         self.excuses: set[ExpectedExit] = set()
         self.rotten: set[Path] = set()
-        """Files with changed bytes that may still be noticed."""
+        """Files with bit rot that the node may still detect."""
         self.release = THIS_RELEASE
-        """What is installed: the node runs it from its next start on."""
+        """The installed release, which the node runs from its next start on."""
         self.retention = DEFAULT_RETENTION
         self.wal_pages_large: int | None = None
         self.life: NodeIncarnation | None = None
@@ -215,7 +216,7 @@ class SimNode:
         self.disk.delay_s = DISK_S
         self.disk.on_failure = self._disk_failed
         self.on_disk_failure: Callable[[], object] = _nothing
-        self._failed_in: int | None = None  # The life in which the disk failed last.
+        self._failed_in: int | None = None  # The life in which the disk last failed.
         self._wire = wire
         self._network = network
         self._nursery = nursery
@@ -227,18 +228,18 @@ class SimNode:
 
     @property
     def running(self) -> WatchedNode | None:
-        """The product's node while it is open. It may be about to end."""
+        """The product's node while it is open, even if it is about to exit. Otherwise None."""
         return self.life.node if self.life is not None else None
 
     @property
     def serves(self) -> bool:
-        """Whether the node might answer a request now from its state."""
+        """Whether the node may serve a request from its state now."""
         running = self.running
         return running is not None and running.member.replica.may_serve(self.clock.now())
 
     @property
     def servers(self) -> list[RequestServer]:
-        """Its request servers that run, the one in the member's process first."""
+        """The running request servers, starting with the one in the member's process."""
         if self.life is None or self.life.node is None:
             return []
         others = (child.server for child in self.life.children.living)
@@ -246,7 +247,7 @@ class SimNode:
 
     @property
     def is_stopping(self) -> bool:
-        """Whether it was told to stop. It may still serve for a while."""
+        """Whether the node was asked to stop. It may still serve for a while."""
         return self.life is not None and self.life.stop.is_set()
 
     @property
@@ -254,7 +255,7 @@ class SimNode:
         return self.life is not None and self.life.process.paused
 
     def environment(self, purpose: str) -> Environment:
-        """The environment for one process on this machine. Each purpose has randomness of its own."""
+        """Returns the environment for one process on this machine. Each `purpose` gets its own randomness."""
         return Environment(
             clock=self.clock,
             entropy=SimEntropy(f"{self._seed}/{self.name}/{purpose}"),
@@ -266,8 +267,8 @@ class SimNode:
         )
 
     def start(self) -> None:
-        """Starts the node like a supervisor, without waiting until it is up. Must not be called from within a step of
-        the node."""
+        """Starts the node as a supervisor would, without waiting for it. Must not be called from within a step of the
+        node."""
         if self.state is not NodeState.DOWN:
             return
         if self.disk.is_well:
@@ -292,50 +293,50 @@ class SimNode:
         return SimChildren(life, machine, network=self._network.of(self.name), rng=rng)
 
     def has_served(self, *, may_be_told: bool = False) -> None:
-        """The node serves, so earlier faults no longer excuse its end, if its start would have found them.
+        """Clears the excuses for faults that the node would have detected at startup, now that it serves.
 
-        Pages of a database are read only when they are needed; sealed files and write-ahead logs at each start. A peer
-        that it hasn't reached yet may still tell it that its disk is an old copy.
+        Sealed files and write-ahead logs are read at each start, but database pages only on demand. A peer that the
+        node hasn't reached yet may still report that its disk is an old copy (`may_be_told`).
         """
         if not may_be_told:
             self.excuses.discard(ExpectedExit.OLD_DISK)
         self.rotten = {path for path in self.rotten if path.name in (LOG_NAME, STATE_NAME)}
-        if self.disk.is_well and self._failed_in != self.lives:  # Otherwise it may be about to end because of that.
+        if self.disk.is_well and self._failed_in != self.lives:  # Otherwise the error may still make it exit.
             self.excuses.discard(ExpectedExit.DISK_FAILS)
 
     def has_new_state(self) -> None:
-        """A snapshot has replaced its state."""
+        """Forgets bit rot in the state database, which a snapshot has replaced."""
         self.rotten = {path for path in self.rotten if not path.name.startswith(STATE_NAME)}
 
     def stop(self) -> None:
-        """Tells the node to stop, as a signal does. It goes on until its leases are over, or until it is crashed."""
+        """Asks the node to stop, as a signal does. It runs until its leases expire or it is crashed."""
         if self.life is not None:
             self.life.stop.set()
 
     def crash(self, why: str = "crash") -> None:
-        """Crashes the machine at once. It can be started again at once."""
+        """Crashes the machine immediately. It can be restarted right away."""
         self._network.down(self.name, machine=True)
         self.disk.crash()
         self._bury(why)
 
     def switch_off(self) -> None:
-        """Switches the machine off for good."""
+        """Switches the machine off permanently."""
         self.crash("switched off")
         self.state = NodeState.BROKEN
 
     def kill(self, why: str = "kill") -> None:
-        """Kills the process. The machine goes on, with all that was written, synced or not."""
+        """Kills the process. The machine keeps running, so all writes are kept, whether synced or not."""
         self._network.down(self.name)
         self.disk.unmount()
         self._bury(why)
 
     def crash_at_write(self, operations: int, then: Callable[[], None]) -> None:
-        """Crashes the machine in the middle of its disk's work, after that many more operations. Then calls `then`."""
+        """Crashes the machine during a disk operation, after `operations` more have succeeded. Then calls `then`."""
         self.disk.on_gone = partial(self._lose_disk, then)
         self.disk.crash_after(operations)
 
     def spare(self) -> None:
-        """Takes back `crash_at_write`, if it hasn't come true."""
+        """Cancels `crash_at_write` if it hasn't triggered yet."""
         self.disk.spare()
 
     def _disk_failed(self, path: Path | None) -> None:
@@ -344,7 +345,7 @@ class SimNode:
         self.on_disk_failure()
 
     def _lose_disk(self, then: Callable[[], None]) -> None:
-        """Called from within a disk operation, which then ends without an effect."""
+        """Starts the crash from within a disk operation, which then fails."""
         self._network.down(self.name, machine=True)
         if self.life is not None:
             self.life.killed = True
@@ -352,12 +353,12 @@ class SimNode:
         self._wire.after(0, then)
 
     def kill_life(self, life: NodeIncarnation) -> None:
-        """Kills the process if it is still the one of that life."""
+        """Kills the process if it still belongs to this life."""
         if self.life is life:
             self.kill("it did not stop")
 
     def slow_down(self, reason: int, delay_s: float) -> None:
-        """Adds a delay to all work of the disk, for this reason. Delays of several reasons add up."""
+        """Sets the extra disk latency caused by `reason`. The delays of different reasons add up."""
         self._delays_s[reason] = delay_s
         self.disk.delay_s = DISK_S + sum(self._delays_s.values())
 
@@ -378,7 +379,7 @@ class SimNode:
             self._watch.resumed(self)
 
     async def is_gone(self) -> None:
-        """Returns once no task and no open file of any life is left."""
+        """Waits until all tasks and open files of all its lives are gone."""
         while self._remains:
             await self._remains[0].wait()
 
@@ -394,7 +395,7 @@ class SimNode:
         failure: Exception | None = None
         try:
             await life.process.run(partial(self._run, life))
-        except Exception as error:  # noqa: BLE001  # What a node ends by is what is looked at.
+        except Exception as error:  # noqa: BLE001  # Any exception that ends a node is examined below.
             failure = error
         finally:
             life.children.kill()
@@ -411,7 +412,7 @@ class SimNode:
             return
         ending = self._judge(failure)
         if self.release is not THIS_RELEASE and any(isinstance(leaf, RejectedByPeer) for leaf in _leaves(failure)):
-            ending = replace(ending, excused=True, broken=False)  # Its operator reads why, and installs this one.
+            ending = replace(ending, excused=True, broken=False)  # The operator reads the error and upgrades.
             self.release = THIS_RELEASE
         if ending.broken:
             self.state = NodeState.BROKEN
@@ -437,7 +438,7 @@ class SimNode:
                 seal, region=config.region, node=config.node, data=config.data, disk=environment.disk
             )
             if secrets.version > self.release.versions.newest:
-                self.release = THIS_RELEASE  # The older one refuses the folder, so its operator installs this one.
+                self.release = THIS_RELEASE  # The older release rejects the directory, so the operator upgrades.
             stores = open_stores(config, secrets, environment=environment, wal_pages_large=self.wal_pages_large)
         except BaseException:
             unlock()
@@ -481,12 +482,12 @@ class SimNode:
         return any(isinstance(failure, kind) and bool(excuses & self.excuses) for kind, excuses in _EXCUSES)
 
     def _is_of_rot(self, failure: BaseException) -> bool:
-        """Whether the error may come from just those changed bytes."""
+        """Whether the error can have been caused by the bit rot in `rotten`."""
         for path in self.rotten:
             match failure:
                 case StoreDamaged() | StoreFailed():
                     of_it = path.parent == failure.path.parent or path.is_relative_to(failure.path)
-                case RolledBack():  # Its last commit looked torn and was dropped.
+                case RolledBack():  # The log's last commit looked torn and was dropped.
                     of_it = path.name == LOG_NAME + _WAL
                 case SealError():
                     of_it = path in (self.config.seal.path, self.config.data / SEALED_NAME)

@@ -1,11 +1,11 @@
-"""A simulated region: its nodes, and what an operator does to it.
+"""A simulated region: its nodes, and an operator's actions on it.
 
     async with open_region(seed="7", trace=trace) as region:
-        region.put_up(template)
-        await region.all_serve(voters=3)
+        region.put_up(template.shape, template.files, template.client_ca)
+        await region.all_serve(template.shape)
 
-Nodes are machines that come and go; ids are never used twice. Everything random comes from the seed, with a generator
-of its own for each purpose, so that the draws of one part don't change another's.
+Nodes are machines that come and go, and their ids are never reused. All randomness comes from the seed, with a separate
+generator for each purpose, so that one part's draws don't affect another's.
 """
 
 import random
@@ -55,9 +55,9 @@ ACCESS_KEY = AccessKeySecret("AKIAEXAMPLEEXAMPLE12", "secretsecretsecretsecret")
 """The access key of the region's first operator."""
 OTHER_ACCOUNTS = (AccountId("210987654321"), AccountId("333333333333"))
 
-MACHINE_UP_NS_MAX = 30 * 24 * 3600 * SECOND  # How long machines may have been up at the beginning.
+MACHINE_UP_NS_MAX = 30 * 24 * 3600 * SECOND  # The longest uptime of a machine at the start of a run.
 QUARTZ_PPM_MAX = 50  # The rate error of clocks without a fault.
-SKEW_NS_MAX = 500 * MILLISECOND  # The offset of wall clocks at the beginning.
+SKEW_NS_MAX = 500 * MILLISECOND  # The largest offset of a wall clock at the start of a run.
 PEER_PORT, NATIVE_PORT, AWS_PORT = 7001, 7002, 7003
 CONNECTIONS_MAX = 256
 DELIVER_SECONDS = 5
@@ -66,12 +66,12 @@ OPERATION_S_MAX = 20.0
 ANSWER_S_MAX = 5.0
 ASK_AGAIN_S = 0.05
 JOIN_S_MAX = 60.0
-FINAL = "refused ("  # In the text of a `JoinFailed` that no repetition can change.
-RESTART_NS = 1 * SECOND  # After this time a supervisor restarts a process that ended by itself.
+FINAL = "refused ("  # Appears in the message of a `JoinFailed` that retrying can't fix.
+RESTART_NS = 1 * SECOND  # The delay before a supervisor restarts a process that has exited.
 
 
 class NodeGone(Exception):
-    """The node died while it was asked."""
+    """The node died while it was handling the request."""
 
 
 TOO_LATE = (trio.TooSlowError, NodeGone)
@@ -86,7 +86,7 @@ class MemberShape:
 
 @dataclass(frozen=True, slots=True)
 class RegionShape:
-    """How a region is made."""
+    """The numbers of voters, learners and AZs in a region."""
 
     voters: int
     learners: int = 0
@@ -109,45 +109,45 @@ def az_name(number: int) -> str:
 
 
 class SimRegion:
-    """Made by `open_region`."""
+    """A simulated region and its operator. Create it with `open_region`."""
 
     def __init__(
         self, seed: str, *, wire: Wire, network: SimNetwork, nursery: trio.Nursery, checks: StateChecks, wall_ns: int
     ) -> None:
-        """`wall_ns`: the offset of all wall clocks."""
+        """`wall_ns` is the offset of all wall clocks."""
         self.wire = wire
         self.network = network
         self.nodes: dict[NodeId, SimNode] = {}
         """All nodes that ever existed, in the order of their numbers."""
         self.hsms: dict[NodeId, SimHsm] = {}
-        """The machines of tenants' HSM nodes, which are no members."""
+        """The machines of tenants' HSM nodes, which aren't members of the region."""
         self.removed: set[NodeId] = set()
         """Nodes whose removal was requested."""
         self.asked_to_leave: set[NodeId] = set()
-        """Nodes of which it isn't known whether they are recorded as leaving, or as members at all. Asked for again at
-        the end of the run."""
+        """Nodes whose removal or join has an unknown outcome. Their removal is requested again at the end of the run.
+        """
         self.frozen: set[NodeId] = set()
         """Nodes that must not be started."""
         self.objects = SimObjectStore(f"{seed}/objects")
-        """Where all nodes deliver their audit records."""
+        """The object store to which all nodes deliver their audit records."""
         self.client_ca = b""  # DER.
         self.access_keys = {ACCOUNT: ACCESS_KEY}
         """An operator's access key for each account."""
         self.azs = 1
         self.retention = DEFAULT_RETENTION
         self.wal_pages_large: int | None = None
-        """For nodes that start from now on: how much of the log is kept, and at which size of the write-ahead log
-        checkpoints begin."""
+        """The size of the write-ahead log at which checkpoints begin. Like `retention`, it applies to machines added
+        from now on."""
         self.processes = 1
-        """Of each machine that comes from now on."""
+        """The number of processes on each machine added from now on."""
         self.release = THIS_RELEASE
-        """What is installed on machines that come from now on."""
+        """The release installed on machines added from now on."""
         self.older = THIS_RELEASE
-        """What nodes can go back to until the region's version rises."""
+        """The release that nodes can be downgraded to until the region's version rises."""
         self.members_move = False
-        """Whether a node has joined or left since the region was put up, or tried to."""
+        """Whether a node has tried to join or leave since the region was started."""
         self.unfinished: dict[NodeId, tuple[SimNode, JoinToken]] = {}
-        """Joins without an answer. They may be repeated."""
+        """Joins that got no response and may be repeated."""
         self._tokens_asked = 0
         self._machines = self._tries = 0
         self._voters: list[NodeId] = []
@@ -219,7 +219,7 @@ class SimRegion:
         client_ca: bytes,
         access_keys: Mapping[AccountId, AccessKeySecret] | None = None,
     ) -> None:
-        """Starts the machines of a region that was made before, as `release`."""
+        """Starts the machines of a prebuilt region from their files, running `release`."""
         self.older = self.release
         self.client_ca = client_ca
         self.access_keys.update(access_keys or {})
@@ -232,7 +232,7 @@ class SimRegion:
         self._voters = [member.name for member in shape.members() if member.role is MemberRole.VOTER]
 
     def start(self, node: SimNode) -> None:
-        """Starts the node like a supervisor, unless something else keeps it down."""
+        """Starts the node as a supervisor would, unless a fault keeps it down."""
         if node.name not in self.frozen and self.wire.now_ns >= self._down_until_ns.get(node.name, 0):
             node.start()
 
@@ -243,12 +243,12 @@ class SimRegion:
         self.wire.at(until, self.start, node)
 
     def start_now(self, node: SimNode) -> None:
-        """Starts the node, whatever it was to wait for."""
+        """Starts the node now, cancelling any delay set by `start_after`."""
         self._down_until_ns.pop(node.name, None)
         self.start(node)
 
     def known_voters(self) -> list[NodeId]:
-        """The voters by the newest state that a node has or had, sorted."""
+        """Returns the sorted voters from the newest state, or the last known ones if no node is running."""
         membership = self.membership()
         if membership is not None:
             self._voters = sorted(membership.voters)
@@ -264,14 +264,14 @@ class SimRegion:
         await self.until(lambda: self.serving() == [node])
 
     async def open_accounts(self) -> None:
-        """Makes an operator's access key for each of the other accounts."""
+        """Creates an operator's access key for each of the other accounts."""
         for account in OTHER_ACCOUNTS:
             made = await self.operate("CreateAccessKey", account=account, operator=True)
             self.access_keys[account] = AccessKeySecret(made.access_key_id, made.secret_access_key)
 
     async def join(self, name: NodeId, *, az: str, role: MemberRole) -> SimNode:
-        """Admits a new node with a token and starts it. Raises `JoinFailed`, `TooSlowError` and what `operate`
-        raises."""
+        """Joins a new node with a token and starts it. Raises `JoinFailed`, `TooSlowError`, or the errors of
+        `operate`."""
         self._tokens_asked += 1
         try:
             issued = await self.operate("IssueJoinToken", az=az, role=role.value)
@@ -286,7 +286,7 @@ class SimRegion:
 
     @property
     def members_soon(self) -> int:
-        """How many members the region has if all joins under way succeed."""
+        """The number of members that the region will have if all pending joins succeed."""
         return len(self.rows()) + len(self.unfinished) + self._tokens_asked
 
     async def join_again(self, node: SimNode, token: JoinToken) -> None:
@@ -306,7 +306,8 @@ class SimRegion:
         node.start()
 
     async def admits(self, token: JoinToken, *, az: str, role: MemberRole) -> bool:
-        """Whether a new machine could join with this token, which should be refused: the machine isn't kept."""
+        """Whether a new machine can join with this token. Used for tokens that should be rejected; the machine is
+        discarded."""
         node = self._machine(self.new_name(), az=az, role=role)
         try:
             with trio.fail_after(JOIN_S_MAX):
@@ -341,28 +342,28 @@ class SimRegion:
         return max(views, key=lambda view: view.applied_index, default=None)
 
     def rows(self) -> dict[NodeId, MemberRecord]:
-        """The rows of members that aren't removed, by the newest state."""
+        """Returns the rows of the members that aren't removed, from the newest state."""
         view = self.view()
         records = load_members(view) if view is not None else ()
         return {record.node: record for record in records if record.state is not MemberState.REMOVED}
 
     def version(self) -> int:
-        """The region's version by the newest state."""
+        """Returns the region's version from the newest state."""
         view = self.view()
         return region_version(view) if view is not None else FIRST
 
     def membership(self) -> Membership | None:
-        """The membership by the newest state."""
+        """Returns the membership from the newest state, or None if no node is running."""
         view = self.view()
         return view.membership if view is not None else None
 
     def new_name(self) -> NodeId:
-        """The name of the next machine."""
+        """Allocates the name of the next machine."""
         self._machines += 1
         return NodeId(f"n{self._machines - 1}")
 
     def leader(self) -> SimNode | None:
-        """The node with the highest term among those that take themselves for the leader."""
+        """Returns the node with the highest term among those that believe they are the leader."""
         leaders = [
             (running.member.replica.core.term, node)
             for node in self.up()
@@ -376,9 +377,10 @@ class SimRegion:
             return await _administer(node, operation, members, self._rng.randbytes(REQUEST_ID_BYTES))
 
     async def operate(self, operation: str, **members: str | int) -> Any:
-        """Sends an operator's request to any node that can answer (`cluster/wire/admin.py`). Returns the response.
+        """Sends an operator's request (`cluster/wire/admin.py`) to any serving node, with retries, and returns the
+        response.
 
-        Raises `KmsError` for a final refusal and `TooSlowError` if no node could answer.
+        Raises `KmsError` for a non-retryable error, and `TooSlowError` if no node responded in time.
         """
         request_id = self._rng.randbytes(REQUEST_ID_BYTES)
         with trio.fail_after(OPERATION_S_MAX):
@@ -415,7 +417,7 @@ class SimRegion:
             await self._moved.wait()
 
     async def demolish(self) -> None:
-        """Crashes all machines and waits until nothing of them is left."""
+        """Crashes all machines and waits until their tasks and files are gone."""
         for node in self.nodes.values():
             node.crash("the end")
         for hsm in self.hsms.values():
@@ -437,7 +439,7 @@ class SimRegion:
 
 @asynccontextmanager
 async def open_region(seed: str, *, trace: Trace, wall_ns: int = 0) -> AsyncIterator[SimRegion]:
-    """An empty region within `run_deterministically`. Its machines end with the block."""
+    """Opens an empty region, within `run_deterministically`. Its machines are destroyed when the block exits."""
     wire = Wire()
     checks = StateChecks(now_ns=lambda: wire.now_ns, trace=trace)
     with captured_logs(checks.take_line):
@@ -454,7 +456,7 @@ async def open_region(seed: str, *, trace: Trace, wall_ns: int = 0) -> AsyncIter
 
 
 def _rate(rng: random.Random) -> int:
-    """The rate error of a machine's clock: no clock is exact, and some are near the promised bound all the time."""
+    """Draws the rate error of a machine's clock. No clock is exact, and some stay at the limit of the drift bound."""
     edge = rng.choice((-DRIFT_PPM_MAX, DRIFT_PPM_MAX))
     return rng.choice((edge, rng.randint(-DRIFT_PPM_MAX, DRIFT_PPM_MAX), rng.randint(-QUARTZ_PPM_MAX, QUARTZ_PPM_MAX)))
 
@@ -490,7 +492,7 @@ async def _administer(
     except Exception:
         if node.life is life:
             raise
-        raise NodeGone from None  # The answer of a node that no longer exists doesn't count.
+        raise NodeGone from None  # Ignore errors from a node that has died.
 
 
 async def _administer_at(

@@ -1,9 +1,9 @@
 """The releases that the nodes of a simulated region run.
 
-An upgrade begins at an older release and ends at today's code. The two must apply the log alike until the region's
-version rises, so the older one applies it by its own code, imported from another copy of the package. Its nodes also
-log wrapped domain keys if it did. All else about them is today's code, limited to the versions that it knows. Whole
-nodes of two releases run in `tests/region/test_upgrade.py`.
+An upgrade starts at an older release and ends at the current code. The two must apply the log identically until the
+region's version rises, so the older release uses its own `apply`, imported from another copy of the package. Its nodes
+also log wrapped domain keys if that release did. In all other respects they run the current code, limited to the
+versions that the release knows. `tests/region/test_upgrade.py` runs complete nodes of two releases.
 """
 
 import sys
@@ -28,13 +28,13 @@ from keycluster.simulations.runs import SpecMalformed
 
 PACKAGE = "keycluster"
 APPLY_PLACES = ("keycluster.cluster.state_machine.apply", "keycluster.cluster.keys.apply")
-"""Where releases have `apply_entry`, the newest place first."""
+"""The modules in which releases define `apply_entry`, newest first."""
 WRAPS = ((1, b"domain key 1, wrapped to the new member"),)
 
 
 @cache
 def older_release(folder: str | None) -> Release:
-    """The release that the package in `folder` is. None: today's, as if it didn't know its newest version yet.
+    """Returns the release of the package in `folder`. For None, returns the current code without its newest version.
 
     Raises `SpecMalformed` if there is no such package.
     """
@@ -50,7 +50,7 @@ def older_release(folder: str | None) -> Release:
         raise SpecMalformed(f"{folder}: this {PACKAGE} applies its log in none of {', '.join(APPLY_PLACES)}")
 
     def apply_entry(state: StateTx, entry: Entry) -> Outcome:
-        """Structures have to be those of the older package's own modules."""
+        """Calls the older `apply_entry`, converting to and from the older package's own types."""
         kind = messages.EntryKind(entry.kind)
         outcome = apply.apply_entry(state, messages.Entry(entry.term, entry.index, kind, entry.payload))
         return Outcome(*msgspec.structs.astuple(outcome))
@@ -60,7 +60,7 @@ def older_release(folder: str | None) -> Release:
 
 
 def admit_as_before(release: Release, proposals: Proposals) -> None:
-    """Before `WITHOUT_WRAPS`, the node that admitted a member had the log keep the domain keys wrapped to it."""
+    """Emulates releases before `WITHOUT_WRAPS`, in which admitting a member logged the domain keys wrapped for it."""
     if release.versions.newest >= WITHOUT_WRAPS:
         return
     propose = proposals.propose
@@ -77,7 +77,8 @@ def admit_as_before(release: Release, proposals: Proposals) -> None:
 
 @contextmanager
 def _importing_from(folder: str) -> Iterator[None]:
-    """Imports the package's modules from `folder` within the block, and leaves this process's own as they were."""
+    """Imports the package's modules from `folder` within the block, and restores this process's own modules
+    afterwards."""
     ours = _taken_out()
     sys.path.insert(0, folder)
     try:

@@ -1,6 +1,6 @@
-"""An operator who rotates domain keys and authorities amid the faults, and what must hold once all is well again.
+"""Rotates domain keys and CAs during the faults, and checks after recovery that all rotations have completed.
 
-Removals and passing months bring new generations too. Clients keep the authority that the region was founded with.
+Removals and the passing of months also create new generations. Clients keep the CA that the region was founded with.
 """
 
 import random
@@ -24,15 +24,16 @@ from keycluster.simulations.region.region import TOO_LATE, SimRegion
 CHECKER: Final = "rotation"
 CHANCE: Final = 0.3
 PAUSE_S: Final = 0.1, 4.0
-"""Between two requests. So soon that generations are retired amid faults, because there are too many."""
+"""The range of the pause between two requests. It is so short that generations pile up and are retired during the
+faults."""
 NEW_KEYS_MAX: Final = 3
-"""Clients that miss many more trust no node."""
+"""The most CA renewals with new keys. A client that misses many more trusts no node."""
 DONE_S_MAX: Final = 30.0
 LOOK_AGAIN_S: Final = 0.5
 
 
 async def keep_rotating(region: SimRegion, rng: random.Random) -> None:
-    """In some runs, until cancelled."""
+    """Requests rotations until cancelled. In most runs it returns immediately instead."""
     if rng.random() >= CHANCE:
         return
     renewals = [True] * rng.randint(0, NEW_KEYS_MAX) + [False]
@@ -47,10 +48,10 @@ async def keep_rotating(region: SimRegion, rng: random.Random) -> None:
 
 
 async def demand_rotated(region: SimRegion) -> None:
-    """Called when all is well. Findings go to the region's checks."""
+    """Checks after recovery that all rotations complete. Findings go to the region's checks."""
     left = None
     with trio.move_on_after(DONE_S_MAX):
-        while left := next(_unfinished(region), None):  # noqa: ASYNC110  # Nobody tells when all is done.
+        while left := next(_unfinished(region), None):  # noqa: ASYNC110  # No event signals this, so poll.
             await trio.sleep(LOOK_AGAIN_S)
     if left:
         region.checks.found(CHECKER, f"all is well, and {left}")

@@ -1,11 +1,9 @@
-"""One run of the region simulator: a region of whole nodes and its clients, from a seed to a report.
+"""One run of the region simulator, with whole nodes and their clients, from a seed to a report. It has these phases:
 
-faults and work    for as long as the spec says
-liveness           a random majority is healed, the rest is lost for good: all of the majority must serve again, and a
-write
-                   must return
-quiescence         the rest returns, unfinished joins and removals are finished: all members must serve
-checks             what clients saw, and what is on the disks
+- Faults and workload, for the time that the spec sets.
+- Liveness: a random majority is healed and the rest stay down. The majority must serve again, and a write must succeed.
+- Quiescence: the rest return, and unfinished joins and removals are completed. All members must serve.
+- Checks of the clients' history and the contents of the disks.
 """
 
 import random
@@ -76,9 +74,9 @@ STRIKES: Final[dict[FaultKind, Strike]] = {
 }
 SUPPORTED: Final[tuple[FaultKind, ...]] = tuple(kind for kind in FaultKind if kind in STRIKES)
 
-GAP_SCALE: Final = 1.5  # Fewer faults to a second than in the core simulator: a node has more to do between them.
+GAP_SCALE: Final = 1.5  # Fewer faults per second than in the core simulator, since nodes do more between them.
 BEGIN_S_MAX: Final = 20.0
-COUNTS_S_MAX: Final = 6.0  # The leader begins five seconds after its start.
+COUNTS_S_MAX: Final = 6.0  # The leader starts counting keys five seconds after it starts.
 REGION: Final = "region"
 LAST_LOOK: Final = "last-look"
 VOTERS: Final = (3, 3, 3, 5, 5)
@@ -87,35 +85,36 @@ AZS: Final = (3, 3, 3, 2, 1)
 
 
 RETENTIONS: Final = (DEFAULT_RETENTION, LogRetention(kept=8, kept_longest=64, slack=8), LogRetention(64, 256, 16))
-"""If logs are cut early, lagging members need snapshots."""
+"""Log retention settings. With early compaction, lagging members need snapshots."""
 WAL_PAGES: Final = (30, 100, 300)
-"""Where checkpoints begin. Small values give a short run many checkpoints, and nodes little to scan when they start."""
+"""WAL sizes at which checkpoints begin. Small values give a short run many checkpoints, and leave little to scan at
+startup."""
 AMID_CHANGE_CHANCE: Final = 0.5
-"""If members changed: chance that the region must go on while they still do, instead of after quiescence."""
+"""Chance that liveness is checked before pending membership changes complete, instead of after quiescence."""
 PROOF_S: Final = 15.0
-BLOBS_MAX: Final = 200  # How many ciphertexts of a run are opened again at its end.
+BLOBS_MAX: Final = 200  # The most ciphertexts that are decrypted again at the end of a run.
 TIME_CONFIRMED_CHANCE: Final = 0.7
-"""Regions were made long before they run, so time has leapt and nothing may be destroyed until an operator confirms the
-time. This is the chance that one does."""
+"""Chance that an operator confirms the time at the start. A region is built long before it runs, so its clock has
+jumped, and nothing is destroyed until then."""
 RIGHTS_CHANCE: Final = 0.3
-"""Chance that clients make users, roles, policies and grants."""
+"""Chance that clients create users, roles, policies and grants."""
 SERVICES_CHANCE: Final = 0.5
-"""Chance that those clients let services in, too."""
+"""Chance that those clients also grant access to services."""
 KEY_KINDS_CHANCE: Final = 0.3
 """Chance that clients have key pairs, HMAC keys and imported material."""
 HSMS_CHANCE: Final = 0.3
 HSMS: Final = (2, 2, 3)
-"""How many HSM nodes a tenant has, each in an AZ of its own."""
+"""The possible numbers of a tenant's HSM nodes, each in its own AZ."""
 PROCESSES: Final = (1, 1, 1, 1, 2, 3)
-"""How many each node has."""
+"""The possible numbers of processes per node."""
 DAYS_LATER: Final = ((), (), (8,), (8,), (15, 31), (95, 95, 95), (370, 95, 370))
-"""Clocks leap by one of these rows before the last look, one leap after the other. A leap may end the waiting time of
-keys, or one or more periods of rotation."""
+"""Sequences of clock jumps, in days, one of which is applied before the final reads. A jump may end keys' waiting
+periods, or one or more rotation periods."""
 
 
 @dataclass(frozen=True, slots=True)
 class _RunPlan:
-    """Everything that the seed decides before the run begins."""
+    """The parameters that the seed determines before the run begins."""
 
     shape: RegionShape
     retention: LogRetention
@@ -123,12 +122,12 @@ class _RunPlan:
     faults: tuple[Fault, ...]
     plan: Plan
     hsm_azs: tuple[str, ...]
-    """Where the first account has HSM nodes, with a custom key store. Empty if it has none."""
+    """The AZs of the first account's HSM nodes. Empty if it has no custom key store."""
     processes: int
 
 
 def run(spec: RunSpec, *, trace: Trace | None = None) -> SeedReport:
-    """Never raises, neither for a finding nor for a fault of its own: both are in the report's failures."""
+    """Executes a run. It never raises: findings and the simulator's own errors both go into the report's failures."""
     trace = trace if trace is not None else Trace()
     report = SeedReport(spec)
     began = time.perf_counter()
@@ -146,7 +145,7 @@ def run(spec: RunSpec, *, trace: Trace | None = None) -> SeedReport:
         this = _Run(spec, drawn, template, trace=trace, report=report)
         run_deterministically(this.run, seed=spec.seed)
         this.judge()
-    except Exception as error:  # noqa: BLE001  # A simulator that fails has found nothing, and must say so.
+    except Exception as error:  # noqa: BLE001  # A crash of the simulator must not pass as a clean run.
         report.failures.append(Failure("simulator", "".join(traceback.format_exception(error))))
     report.marks.update({mark.name: mark.count for mark in all_marks() if mark.count and REGION in mark.within})
     report.trace_sha256 = trace.sha256()
@@ -186,7 +185,8 @@ def _draw(spec: RunSpec) -> _RunPlan:
 
 
 def _draw_hsm_azs(seed: int, faults: Sequence[Fault]) -> tuple[str, ...]:
-    """None in a region that is upgraded: it has custom key stores only in its newest version."""
+    """Draws the AZs of the HSM nodes. A run with an upgrade has none, since the older version may lack custom key
+    stores."""
     rng = random.Random(f"hsms/{seed}")
     if rng.random() >= HSMS_CHANCE or _is_upgraded(faults):
         return ()
@@ -198,12 +198,12 @@ def _is_upgraded(faults: Sequence[Fault]) -> bool:
 
 
 def _is_dead(region: SimRegion) -> bool:
-    """Whether it was found not to recover. Each further demand would only wait in vain, for minutes."""
+    """Whether a liveness check has failed. Further checks would only time out, which takes minutes."""
     return any(failure.checker == LIVENESS for failure in region.checks.failures)
 
 
 def _disk_effects(region: SimRegion) -> Counter[str]:
-    """The effects on all disks of the region."""
+    """Returns the lost, torn and failed writes of all disks in the region."""
     counts = [node.disk.counts for node in region.nodes.values()]
     return +Counter(
         {
@@ -220,7 +220,8 @@ async def _within(scope: trio.CancelScope, work: Callable[[], Awaitable[None]]) 
 
 
 async def _set_quota(region: SimRegion, account: AccountId, *, keys_max: int) -> None:
-    """Sets an account's quota, unless the region doesn't count keys yet: only then may it have more at the end."""
+    """Sets an account's key quota once the region counts keys. Skips it on timeout, since the account could then exceed
+    it."""
 
     def counts() -> bool:
         view = region.view()
@@ -234,7 +235,7 @@ async def _set_quota(region: SimRegion, account: AccountId, *, keys_max: int) ->
 
 
 class _Run:
-    """One run, inside `run_deterministically`. It is judged afterwards."""
+    """One run. `run` executes inside `run_deterministically`, and `judge` checks the history afterwards."""
 
     def __init__(self, spec: RunSpec, drawn: _RunPlan, template: Template, *, trace: Trace, report: SeedReport) -> None:
         self._spec = spec
@@ -306,7 +307,7 @@ class _Run:
     async def _make_last_demands(
         self, region: SimRegion, work: SimWorkload, tenant: TenantCluster | None, rng: random.Random
     ) -> None:
-        """When all is well again."""
+        """Runs the checks that need a fully recovered region."""
         seed = self._spec.seed
         if tenant is not None:
             await demand_keys_in_hsms(tenant, work)
@@ -317,7 +318,7 @@ class _Run:
             await self._look_last(region, work)
 
     async def _trouble_others(self, region: SimRegion, tenant: TenantCluster | None) -> None:
-        """Faults of what isn't a member, and rotations."""
+        """Injects faults into the object store, request servers and HSM nodes, and requests rotations."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(region.objects.have_outages)
             nursery.start_soon(keep_rotating, region, random.Random(f"rotation/{self._spec.seed}"))
@@ -335,7 +336,8 @@ class _Run:
         look_at_copies(self._history, kept, region.checks.found)
 
     async def _let_time_pass(self, region: SimRegion, work: SimWorkload, rng: random.Random) -> None:
-        """Until what is due later is done, and everything has been used once more."""
+        """Advances time until scheduled work is done, uses all keys once more, and checks for leaks and missing
+        digests."""
         for days in rng.choice(DAYS_LATER):
             try:
                 await work.let_time_pass(days=days)
@@ -358,7 +360,7 @@ class _Run:
                 region.checks.found(LAST_LOOK, f"all is well, and this has no answer: {call.describe()}")
 
     def judge(self) -> None:
-        """Runs the checkers over what clients saw."""
+        """Runs the checkers on the clients' history."""
         self._report.operations.update(self._history.counts())
         self._unanswered.resolve()
         for failure in check_all(self._history):

@@ -1,7 +1,7 @@
-"""What must go on when one account takes all it may, or something runs out. Asked for in some seeds when all is well.
+"""Checks that essential operations still work when an account exhausts its quotas or the disks fill up.
 
-Shortages are brought about at the nodes themselves: a thousand connections of one account, or real disks that fill
-up, would take a run longer than all else.
+Some seeds run these checks after recovery. Shortages are created directly inside the nodes, because really opening a
+thousand connections or filling a disk would dominate the time of a run.
 """
 
 import random
@@ -28,11 +28,12 @@ LARGE_CHANGES: Final = 40
 LARGE_TEXT: Final = "\N{KEY}" * DESCRIPTION_CHARACTERS_MAX  # Four bytes each.
 ON_THEIR_WAY_S: Final = 0.005
 UNANSWERED_MIN: Final = LARGE_CHANGES // 3
-"""When a command that came after them is answered. Usually two thirds are left."""
+"""The minimum number of large writes that must still be pending when a later command completes. Usually two thirds are.
+"""
 
 
 async def demand_ways_out(region: SimRegion, work: SimWorkload, rng: random.Random) -> None:
-    """Findings go to the region's checks."""
+    """Runs each check with probability `CHANCE`. Findings go to the region's checks."""
     if rng.random() < CHANCE:
         await _demand_operators_reserve(region, work)
     if rng.random() < CHANCE:
@@ -42,7 +43,7 @@ async def demand_ways_out(region: SimRegion, work: SimWorkload, rng: random.Rand
 
 
 async def _demand_operators_reserve(region: SimRegion, work: SimWorkload) -> None:
-    """An account that uses all it may have at every node can't keep its operator from withdrawing an access key."""
+    """Checks that an operator can deactivate an access key while the account uses its full share at every node."""
     account = work.account
     held = [(quota, _use_up(quota, account)) for node in region.up() for quota in _quotas(node)]
     done = []
@@ -76,7 +77,7 @@ def _use_up(quota: AccountQuota, account: str) -> int:
 
 
 async def _demand_turn(region: SimRegion, work: SimWorkload) -> None:
-    """Whoever comes after many large changes of one account waits for a few of them only."""
+    """Checks that a command queued after many large writes of one account waits for only a few of them."""
     unanswered: list[int] = []
 
     async def write(step: StepContext) -> None:
@@ -104,7 +105,7 @@ async def _demand_turn(region: SimRegion, work: SimWorkload) -> None:
 
 
 async def _demand_room_for_deletions(region: SimRegion, work: SimWorkload) -> None:
-    """While the disks are nearly full the region takes no new keys, but keys can still be deleted."""
+    """Checks that while the disks are nearly full, the region rejects new keys but still accepts deletions."""
     keys: list[str] = []
     went_well: list[bool] = []
 

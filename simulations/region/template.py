@@ -1,8 +1,8 @@
-"""Regions that are ready to start: founded and joined once for each shape, then copied.
+"""Prebuilt regions, which are founded and joined once per shape and then copied.
 
-Making a region takes an election, a join and a promotion for each node: seconds of simulated time, and half a second of
-wall time. So it is done once in a process, on the simulator itself with a seed of its own, and every run of that shape
-starts from copies of the files. These are always the same, so that only a run's own seed decides what happens in it.
+Building a region takes an election, and a join and a promotion for each node: seconds of simulated time and half a
+second of wall time. It is therefore done once per process, in the simulator itself with a fixed seed, and every run of
+that shape starts from copies of the files. The files are always identical, so only a run's own seed determines the run.
 """
 
 from collections.abc import Mapping
@@ -22,26 +22,27 @@ from keycluster.simulations.region.region import RegionShape, open_region
 from keycluster.simulations.trace import Trace
 
 SEED = 0
-MADE_S_MAX = 120.0  # Of simulated time.
+MADE_S_MAX = 120.0  # In simulated time.
 MADE_BEFORE_NS = 24 * 3_600 * SECOND
-"""How long before a run its region was made, by the region's own clocks."""
+"""The age of a region at the start of a run, on the region's own clocks."""
 
 
 @dataclass(frozen=True, slots=True)
 class Template:
-    """The files and names of a region that isn't running."""
+    """The files and credentials of a stopped region."""
 
     shape: RegionShape
-    release: Release  # Its nodes', until an upgrade.
+    release: Release  # The release that its nodes run until an upgrade.
     files: Mapping[NodeId, Mapping[Path, bytes]]
     client_ca: bytes  # DER.
-    access_keys: Mapping[AccountId, AccessKeySecret]  # An operator's for each account.
+    access_keys: Mapping[AccountId, AccessKeySecret]  # An operator's access key for each account.
     objects: Mapping[str, StoredObject]  # Audit records delivered so far.
 
 
 @cache
 def template_of(shape: RegionShape, release: Release = THIS_RELEASE) -> Template:
-    """A region in the newest version that `release` knows. Takes a second or two of wall time for each new one."""
+    """Returns a region at the newest version that `release` knows. Building a new one takes a second or two of wall
+    time."""
     return run_deterministically(lambda: _make(shape, release), seed=SEED)
 
 

@@ -1,4 +1,4 @@
-"""The clients of one simulated region: starts and stops them, and sends the last requests when all is quiet.
+"""Starts and stops the clients of one simulated region, and sends the final requests after recovery.
 
     work = SimWorkload(region, draw_plan(seed), seed=…, history=history, trace=trace)
     nursery.start_soon(work.run)
@@ -8,7 +8,7 @@
     await work.let_time_pass(days=8)
     await work.last_look(blobs_max=200)
 
-What clients saw is then in `history`, and what a step itself found wrong in `failures`.
+Afterwards `history` holds the clients' calls, and `failures` holds the failures that steps detected themselves.
 """
 
 import random
@@ -31,9 +31,9 @@ from keycluster.simulations.workload.step_context import Caller, Record, StepFun
 from keycluster.simulations.workload.workload import Workload
 
 VISITOR: Final = "visitor"
-"""The machine that sends the last requests. No fault hits it."""
+"""The machine that sends the final requests. Faults don't affect it."""
 CALM_CLIENTS: Final = {"later-1": False, "later-2": False, "later-3": True}
-"""The machines of the clients that work when all is quiet, and whether they use the AWS API."""
+"""The machines of the clients that run after recovery, and whether each uses the AWS API."""
 CALM_RATE_PER_S: Final = 30.0
 
 
@@ -76,21 +76,21 @@ class SimWorkload:
 
     @property
     def failures(self) -> list[Failure]:
-        """What steps themselves found wrong."""
+        """Failures that steps detected themselves."""
         return self.workload.shared.failures
 
     @property
     def names(self) -> list[str]:
-        """The clients' machines, for the nemesis."""
+        """The names of the clients' machines, for the nemesis."""
         return [client.name for client in self.clients]
 
     @property
     def account(self) -> str:
-        """The one that `one_off` works for, as an operator."""
+        """The account as whose operator `one_off` acts."""
         return self._worlds[0].account
 
     async def run(self) -> None:
-        """Runs until `stop`, or until it is cancelled."""
+        """Runs all clients until `stop` is called or the task is cancelled."""
         try:
             async with trio.open_nursery() as nursery:
                 for client in self.clients:
@@ -99,22 +99,22 @@ class SimWorkload:
             self._ended.set()
 
     async def stop(self) -> None:
-        """Returns when every call under way has ended, by its own deadline at the latest."""
+        """Stops the clients, and waits until every call in flight has returned or timed out."""
         self.workload.stop()
         await self._ended.wait()
 
     async def by_visitor(self, run_step: StepFunction) -> None:
-        """Runs one step for the first account, at a machine that no fault hits."""
+        """Runs one step for the first account, on a machine that faults don't affect."""
         await self._visitors[0].live(lambda caller: run_step(self.workload.next_step(caller)))
 
     async def one_off(self, name: str, run_step: StepFunction) -> None:
-        """Runs one step in a program of its own, on a machine of that name."""
+        """Runs one step in a new client program, on a machine with the given name."""
         await SimClient(name, self._worlds[0]).live(lambda caller: run_step(self.workload.next_step(caller)))
 
-    # When all is quiet.
+    # After recovery.
 
     async def go_on(self, *, seconds: float) -> Sequence[Call]:
-        """After `stop`: some new clients work as before for that long. Returns their calls."""
+        """Runs a few new clients for `seconds` after `stop`, and returns their calls."""
         begun = len(self._history.calls)
         self.workload.go_on(rate_per_s=CALM_RATE_PER_S, clients=len(CALM_CLIENTS))
         async with trio.open_nursery() as nursery:
@@ -125,7 +125,7 @@ class SimWorkload:
         return self._history.calls[begun:]
 
     async def prove_alive(self, *, seconds: float) -> bool:
-        """Whether a new client can make and use a key."""
+        """Whether a new client can create and use a key."""
         proved = []
 
         async def prove(caller: Caller) -> None:
@@ -135,20 +135,21 @@ class SimWorkload:
         return proved == [True]
 
     async def last_look(self, *, blobs_max: int) -> None:
-        """Reads every key at every node and opens some ciphertexts of the whole run, into the history."""
-        members = self._region.rows()  # A removal that was refused may have been carried out by an earlier request.
+        """Reads every key at every node and decrypts a sample of the run's ciphertexts, recording the calls in the
+        history."""
+        members = self._region.rows()  # A node whose removal was rejected may have been removed by an earlier request.
         nodes = [name for name in sorted(self._nodes()) if name in members]
         for visitor in self._visitors:
             look = partial(self.workload.last_look, nodes=nodes, blobs_max=blobs_max // len(self._visitors))
             await visitor.live(look)
 
     async def let_time_pass(self, *, days: int) -> None:
-        """Lets that many days pass (`fast_forward.py`). May be called repeatedly. Raises `TooSlowError`."""
+        """Lets `days` days pass (`fast_forward.py`). May be called repeatedly. Raises `TooSlowError`."""
         await self._time.advance(days=days)
 
     def _nodes(self) -> Mapping[str, NodeConfig]:
-        """The region's members, including those that are to leave, since only they may serve. All nodes if none
-        runs."""
+        """Returns the region's members, including departing ones, since only members may serve. Returns all nodes if
+        none is running."""
         region = self._region
         members = region.rows() or region.nodes
         return {name: node.config for name, node in region.nodes.items() if name in members}
