@@ -1,6 +1,6 @@
-"""What audit records cost: a node that keeps them and one that doesn't take turns under the same load.
+"""Measures the cost of auditing: a node that writes audit records and one that doesn't alternate under the same load.
 
-Answers wait for a sync of the disk, so the same run also measures a bare append and sync of 10 KB, in the same folder.
+Responses wait for a disk sync, so the same run also measures a plain 10 KB append and sync in the same directory.
 """
 
 import os
@@ -23,7 +23,7 @@ APPENDED_BYTES: Final = 10_240
 APPENDS: Final = 200
 CALLS: Final = 64
 TURNS: Final = 4
-"""Into which each round is divided. Where others share the processor, its speed changes from one second to the next."""
+"""The number of turns per round. On a shared CPU, speed varies from one second to the next."""
 WARM_UP_S: Final = 0.1
 LEFT_BYTES: Final = 1 << 20
 DELIVERED_S_MAX: Final = 60.0
@@ -35,7 +35,7 @@ Drive = Callable[[Region, str], float]
 
 @dataclass(frozen=True, slots=True)
 class AuditRow:
-    """Medians, and the median ratio of pairs measured next to each other."""
+    """The median rates without and with auditing, and the median ratio of adjacent measurements."""
 
     what: str
     without_per_s: float
@@ -48,16 +48,17 @@ class AuditRow:
 class AuditCost:
     rows: tuple[AuditRow, ...]
     sync_ms: float
-    """A bare append of 10 KB and its sync."""
+    """The time for a plain 10 KB append and its sync."""
     calls_ms: float
-    """What the node takes for 64 calls through KeyClient. The aims are for disks that sync in less than a third."""
+    """The node's time for 64 calls through KeyClient. The targets assume a disk that syncs in less than a third of
+    this."""
     answer_ms: float
-    """The median of calls at a fifth of the full rate."""
+    """The median latency at a fifth of the maximum rate."""
     answer_without_ms: float
 
 
 def measure_audit(*, seconds: float, rounds: int, tell: Callable[[str], None]) -> dict[str, Any]:
-    """Starts both nodes and measures."""
+    """Starts both nodes and runs the measurements."""
     with (
         tempfile.TemporaryDirectory(prefix="keycluster-bench-") as folder,
         region(Path(folder, "with"), nodes=1) as recorded,
@@ -129,10 +130,12 @@ async def _new_key(one: Region) -> str:
 
 
 async def _until_delivered(one: Region) -> None:
-    """Waits for the files of the load before. They are packed by another process, which would slow down the next."""
+    """Waits until the previous load's audit files are delivered. Another process packs them, which would slow the next
+    load."""
     async with KeyClient.from_endpoints(one.endpoints_file) as client:
         with trio.move_on_after(DELIVERED_S_MAX):
-            while ((await client.node_status()).audit_bytes or 0) > LEFT_BYTES:  # noqa: ASYNC110  # It is another process.
+            # The node is another process, so poll.
+            while ((await client.node_status()).audit_bytes or 0) > LEFT_BYTES:  # noqa: ASYNC110
                 await trio.sleep(0.2)
 
 
@@ -156,7 +159,7 @@ async def _client_rate(one: Region, key_id: str, seconds: float) -> float:
 
 
 async def _answer_ms(one: Region, key_id: str, rate: float, seconds: float) -> float:
-    """The median time of a call, if so many begin each second."""
+    """Returns the median latency of calls that start at `rate` per second."""
     times: list[float] = []
     async with KeyClient.from_endpoints(one.endpoints_file) as client, trio.open_nursery() as nursery:
 

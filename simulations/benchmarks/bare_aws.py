@@ -1,7 +1,8 @@
-"""The yardstick for the AWS API: a server on the same streams and parser that does only the bare work of an Encrypt.
+"""The baseline for the AWS API: a server with the same streams and parser that does only the minimum work of an
+Encrypt.
 
-It parses HTTP, verifies the signature under a signing key made once, decodes the JSON, derives a key and encrypts,
-encodes and answers. It has no look-ups, time checks, limits or gate.
+It parses HTTP, verifies the signature with a precomputed signing key, decodes the JSON, derives a key, encrypts and
+responds. It has no lookups, time checks, limits or audit gate.
 """
 
 import hmac
@@ -19,7 +20,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 class BareAwsServer:
-    """Knows one signing key, which is valid for a day."""
+    """A minimal AWS API server with a single signing key, which is valid for a day."""
 
     def __init__(self, signing_key: bytes) -> None:
         self.signing_key = signing_key
@@ -59,7 +60,7 @@ class BareAwsServer:
 
 
 class _Requests:
-    """httptools' callbacks."""
+    """Collects complete requests from httptools' callbacks."""
 
     def __init__(self) -> None:
         self.whole: list[tuple[dict[bytes, bytes], bytes]] = []

@@ -1,8 +1,7 @@
-"""The yardstick for the native API: a server on the same streams that does the bare work and nothing else.
+"""The baseline for the native API: a server with the same streams that does only the minimum work.
 
-It decodes the frame, derives a key and encrypts under it (security.md, 4), encodes the answer, and sends the answers of
-one receive at once. It has no log-in, lease, look-up, limits or gate: the time that a node takes beyond this is what
-those cost.
+It decodes the frame, derives a key, encrypts (security.md, 4), and sends all responses for one receive in a single
+write. It has no login, lease, lookup, limits or audit gate, so a node's additional time is the cost of those.
 """
 
 import hmac
@@ -40,7 +39,7 @@ def encrypt(plaintext: bytes) -> bytes:
 
 
 def answer(request: Request[Raw]) -> Reply[EncryptResponse | GenerateDataKeyResponse]:
-    """Answers one request."""
+    """Returns the response to one request."""
     if request.operation == "Encrypt":
         typed = _decode_encrypt(request.input)
         blob = encrypt(typed.plaintext)

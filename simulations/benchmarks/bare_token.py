@@ -1,9 +1,9 @@
-"""Yardsticks of keys in HSMs: a token behind a PKCS #11 module that is called without any node.
+"""Baselines for keys in HSMs: calls a token behind a PKCS #11 module without any node.
 
 python -m keycluster.simulations.benchmarks.bare_token hsm1/node.toml --seconds 2
 
-Encrypts 1 KiB, and prints two rates: of the token as an HSM node opens it, with its processes and 16 calls in flight,
-and of the module itself, called in one process without a pause.
+Encrypts 1 KiB and prints two rates. The first is for the token as an HSM node opens it, with its processes and 16 calls
+in flight. The second is for the module itself, called in a tight loop in one process.
 """
 
 import argparse
@@ -30,12 +30,12 @@ from keycluster.simulations.benchmarks.ready_made import PLAINTEXT
 
 IN_FLIGHT: Final = 16
 CALLS_AT_ONCE: Final = 100
-"""Of the module, between two looks at the clock."""
+"""The number of module calls between two clock reads."""
 AAD: Final = bytes(64)
 
 
 async def token_rate(settings: ModuleSettings, secrets: TokenSecrets, seconds: float) -> float:
-    """Encryptions per second of the token, which has a key."""
+    """Returns the token's encryptions per second. The token must already have a key."""
     token, calls = Pkcs11Token(settings, secrets), 0
 
     async def use_forever(key: bytes) -> None:
@@ -55,7 +55,7 @@ async def token_rate(settings: ModuleSettings, secrets: TokenSecrets, seconds: f
 
 
 def module_rate(settings: ModuleSettings, secrets: TokenSecrets, seconds: float) -> float:
-    """Encryptions per second of the module, under a key that goes with this process."""
+    """Returns the module's encryptions per second, using a temporary session key."""
     os.environ.update(settings.variables)
     opening = Open(settings.path, settings.label, secrets.user_pin, secrets.mark_key)
     token = OpenToken(Module(settings.path), opening, TokenFiles(settings.label))
@@ -83,7 +83,7 @@ def main() -> None:
         "module": module_rate(settings, secrets, options.seconds),
     }
     print(json.dumps(rates), flush=True)
-    os._exit(0)  # Without the module's own clean-up, which crashes in some.
+    os._exit(0)  # Skip the module's own cleanup, which crashes in some modules.
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""`keycluster bench`: what a node makes of the machine it runs on, as ratios against yardsticks in the same run.
+"""`keycluster bench`: measures a node's performance on this machine, as ratios to baselines from the same run.
 
-A *bare server* is the same streams, frames and cryptography with nothing else around: no log-in, lease, look-up, limit
-or gate. It and a real node run in processes of their own and take turns under the same light client, so that a noisy
-machine is noisy for both. Only ratios within one run mean anything.
+A *bare server* has the same streams, frames and cryptography as a node, but no login, lease, lookup, limits or audit
+gate. It and a real node run in separate processes and alternate under the same lightweight client, so that noise
+affects both alike. Only ratios within one run are meaningful.
 """
 
 import statistics
@@ -29,7 +29,7 @@ Tell = Callable[[str], None]
 
 @dataclass(frozen=True, slots=True)
 class LoadShape:
-    """A kind of load: connections, units in flight on each, and requests in a unit."""
+    """A load pattern: the number of connections, of units in flight on each, and of requests per unit."""
 
     name: str
     connections: int
@@ -44,7 +44,7 @@ AWS_SHAPE = LoadShape("16x1", 16, 1)
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One comparison: medians per second, and the ratio of pairs measured next to each other (its median)."""
+    """One comparison: the median rates, and the median ratio of adjacent measurements."""
 
     what: str
     yardstick_per_s: float | None
@@ -61,7 +61,8 @@ class BenchOptions:
 
 
 def run_bench(options: BenchOptions, tell: Tell) -> dict[str, Any]:
-    """Runs all measurements. Returns what --json prints. `tell` is called with the name of each measurement."""
+    """Runs all measurements and returns the data that --json prints. `tell` is called with the name of each
+    measurement."""
     rows: list[Row] = []
     with tempfile.TemporaryDirectory(prefix="keycluster-bench-") as folder, region(Path(folder, "one"), nodes=1) as one:
         rows += _apis(one, options, tell)
@@ -92,7 +93,7 @@ def _apis(one: Region, options: BenchOptions, tell: Tell) -> Iterator[Row]:
     with bare_servers(signing_key=signing_key(secret, today())) as bare:
         for operation in ("Encrypt", "GenerateDataKey"):
             for shape in SHAPES:
-                # "door" stands for an API: the labels that --json prints must not change.
+                # "door" means API. These labels appear in --json output and must not change.
                 tell(f"{operation}, native door, {shape.name}")
                 load = _load(shape, native_unit(operation, key_id, requests=shape.per_unit), options)
                 yield _compare(
@@ -201,7 +202,7 @@ async def _rate(call: Callable[[], Any], tasks: int, seconds: float) -> float:
 
 
 async def _with_keys(three: Region, wanted: int, options: BenchOptions, tell: Tell) -> dict[str, Any]:
-    """Memory, restart time and rates with that many keys."""
+    """Measures memory, restart time and rates with `wanted` keys."""
     async with KeyClient.from_endpoints(three.endpoints_file) as client:
         keys = await grow_to(client, wanted, tell)
     tell(f"restart with {len(keys):,} keys")
@@ -237,7 +238,7 @@ async def grow_to(client: KeyClient, wanted: int, tell: Tell) -> list[str]:
 
 
 async def use_each(client: KeyClient, keys: Iterable[str]) -> None:
-    """Encrypts once with each key, so that the client's node has those in its cache that fit."""
+    """Encrypts once with each key to warm the cache of the client's node."""
     left = iter(keys)
 
     async def use() -> None:

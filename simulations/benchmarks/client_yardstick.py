@@ -1,9 +1,10 @@
-"""What KeyClient costs: its rate beside that of a client made of a dict and events, on the same bare server.
+"""Measures KeyClient's overhead, by comparing it with a minimal client built from a dict and events on the same bare
+server.
 
-The server (bare_native.py, after a log-in) runs in a process of its own, with TLS. Both clients run on trio in this
-process, in turns, with the same number of tasks that each call Encrypt with 1 KiB again and again. The plain client
-puts queued requests into shared frames just as KeyClient does, on the node's own streams, but has no deadlines,
-retries, bounds or typed methods: the time that KeyClient takes beyond it is what those cost.
+The server (bare_native.py, plus a login) runs in a separate process, with TLS. The two clients alternate on trio in
+this process, each with the same number of tasks that repeatedly encrypt 1 KiB. The minimal client batches queued
+requests into frames as KeyClient does, on the node's own streams. It has no deadlines, retries, limits or typed
+methods, so KeyClient's additional time is the cost of those.
 """
 
 import multiprocessing
@@ -60,7 +61,7 @@ Call = Callable[[], Awaitable[object]]
 
 @dataclass(frozen=True, slots=True)
 class Yardstick:
-    """Calls per second, one value a round, and the medians' ratio."""
+    """Each client's calls per second in each round, and the ratio of the medians."""
 
     plain_client: list[float]
     key_client: list[float]
@@ -71,7 +72,7 @@ class Yardstick:
 
 
 async def measure(*, tasks: int = 64, seconds: float = 2.0, rounds: int = 3) -> Yardstick:
-    """Runs both in turns, on trio. The server's process ends with it."""
+    """Measures both clients alternately, on trio. The server's process is stopped afterwards."""
     result = Yardstick([], [])
     with tempfile.TemporaryDirectory() as folder:
         async with _server(folder) as endpoints:
@@ -106,7 +107,7 @@ async def _rate(call: Call, tasks: int, seconds: float) -> float:
     return count / (trio.current_time() - began)
 
 
-# The client made of a dict and events.
+# The minimal client.
 
 
 @asynccontextmanager
@@ -223,7 +224,7 @@ async def _serve_forever(folder: Path, ready: Connection) -> None:
 
 
 async def _welcome(stream: ByteStream, fingerprint: bytes) -> None:
-    """The log-in of one client, whose proof isn't checked: this server protects nothing."""
+    """Performs one client's login without checking its proof, since this server protects nothing."""
     hello = decode_client_greeting(await _one_frame(stream))
     if not isinstance(hello, Hello):
         raise TypeError("the yardstick's clients say Hello first")
@@ -236,7 +237,7 @@ async def _welcome(stream: ByteStream, fingerprint: bytes) -> None:
 
 
 def main() -> None:
-    """Prints one line a client and the ratio."""
+    """Prints each client's rate, and their ratio."""
     result = trio.run(measure)
     for name, rates in (("plain client", result.plain_client), ("KeyClient", result.key_client)):
         print(f"{name:12} {statistics.median(rates):9,.0f}/s   ({', '.join(f'{rate:,.0f}' for rate in rates)})")

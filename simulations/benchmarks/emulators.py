@@ -1,7 +1,8 @@
-"""`keycluster bench --emulators`: Encrypt at the AWS API, beside the emulators of KMS that are installed.
+"""`keycluster bench --emulators`: compares Encrypt on the AWS API with the installed KMS emulators.
 
-All get the same signed request from the same light client, by turns. Only Keycluster checks the signature, and only it
-syncs an audit record before it answers. It is measured with a process for each core, up to four, and with one.
+The servers take turns getting the same signed request from the same lightweight client. Only Keycluster checks the
+signature and syncs an audit record before it responds. It is measured with one process per core, up to four, and with a
+single process.
 """
 
 import os
@@ -37,16 +38,17 @@ ANYBODY: Final = Credentials("AKIAIOSFODNN7EXAMPLE", "emulators check no signatu
 
 
 class ServerFailed(Exception):
-    """A server doesn't start or answer. The text names it."""
+    """A server didn't start or respond. The message names it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Emulator:
     name: str
     install: str
-    """How one gets it."""
+    """The command that installs the emulator."""
     find: Callable[[], Sequence[str] | None]
-    """Its command, None if it isn't installed. `{port}` and `{folder}` are filled in, also in `variables`."""
+    """Returns the emulator's command, or None if it isn't installed. `{port}` and `{folder}` are substituted here and
+    in `variables`."""
     variables: Mapping[str, str]
 
 
@@ -79,16 +81,16 @@ EMULATORS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """Medians of all rounds."""
+    """One server's results, as medians over all rounds."""
 
     server: str
     per_s: float
     processor_us: float
-    """For one request, of all the server's processes and threads."""
+    """The CPU time per request, over all of the server's processes and threads."""
     load_us: float
-    """The same for the client, which shares the machine."""
+    """The CPU time per request of the client, which shares the machine."""
     ratio: float
-    """Keycluster's rate to this server's, in the same round."""
+    """Keycluster's rate divided by this server's in the same round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +104,7 @@ class _Server:
 def measure_emulators(
     *, seconds: float, rounds: int, tell: Callable[[str], None], emulators: Sequence[Emulator] | None = None
 ) -> list[Measurement]:
-    """Keycluster first. Raises `ServerFailed`."""
+    """Returns a measurement for each server, starting with Keycluster. Raises `ServerFailed`."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="keycluster-bench-")))
         processes = min(usable_cores(), PROCESSES_MAX)
@@ -149,7 +151,7 @@ def _running(emulator: Emulator, command: Sequence[str], folder: Path) -> Iterat
         return text.replace("{port}", str(port)).replace("{folder}", str(folder))
 
     variables = {name: filled(value) for name, value in emulator.variables.items()}
-    process = subprocess.Popen(  # noqa: S603 (our own words)
+    process = subprocess.Popen(  # noqa: S603  # Runs our own command.
         list(map(filled, command)),
         env=os.environ | variables,
         stdin=subprocess.DEVNULL,
@@ -200,7 +202,7 @@ def _receive(connection: socket.socket) -> bytes:
 
 
 def _load(server: _Server, key_id: str, seconds: float) -> tuple[float, float, float]:
-    """Requests a second, and the microseconds for each of the server and of this process."""
+    """Returns the requests per second, and the CPU microseconds per request of the server and of this process."""
     request = aws_unit(server.address, key_id, server.credentials.access_key_id, server.credentials.secret_access_key)
     used, own, began = sum(map(processor_seconds, server.pids)), time.process_time(), time.perf_counter()
     with _answering(server):
@@ -210,7 +212,8 @@ def _load(server: _Server, key_id: str, seconds: float) -> tuple[float, float, f
 
 
 def _ask_until(address: str, request: bytes, end: float) -> int:
-    """Returns the number of answers, once none is missing. moto closes its connection after each."""
+    """Sends requests until `end`, waits for the outstanding responses, and returns their total. moto closes its
+    connection after each response."""
     answered = 0
     with selectors.DefaultSelector() as selector:
 

@@ -1,7 +1,7 @@
-"""A load client as light as Python can be: ready-made bytes, non-blocking sockets, answers counted and thrown away.
+"""A minimal load generator: it sends prebuilt bytes on non-blocking sockets, and counts and discards the responses.
 
-Meant for a process of its own. It keeps `in_flight` units on each connection and sends as many new ones as answers
-came, in one write. A unit is whatever `unit` holds: a frame of one request or of many, or an HTTP request.
+It is meant to run in its own process. It keeps `in_flight` units outstanding on each connection, and replaces completed
+ones in a single write. A *unit* is the content of `unit`: a frame with one or more requests, or an HTTP request.
 """
 
 import selectors
@@ -14,12 +14,12 @@ from dataclasses import dataclass
 READ_BYTES = 262_144
 
 Counter = Callable[[bytearray], int]
-"""Takes the whole answers off the buffer and returns their number."""
+"""Removes the complete responses from the buffer and returns their number."""
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """What to send, and how."""
+    """The bytes to send, and the concurrency and duration of the load."""
 
     unit: bytes
     count: Counter
@@ -31,7 +31,7 @@ class Load:
 
 
 def count_frame_replies(buffer: bytearray) -> int:
-    """Counts replies in whole frames, by the header of each frame's array alone."""
+    """Counts the replies in complete frames, reading only each frame's array header."""
     count = start = 0
     while len(buffer) - start >= 7:
         length = int.from_bytes(buffer[start : start + 4], "big")
@@ -45,7 +45,8 @@ def count_frame_replies(buffer: bytearray) -> int:
 
 
 def count_http_responses(buffer: bytearray) -> int:
-    """Counts responses with a Content-Length, by their heads alone. Raises ValueError for one that isn't a success."""
+    """Counts responses that have a Content-Length, reading only their headers. Raises ValueError for an error
+    response."""
     count = start = 0
     while (end := buffer.find(b"\r\n\r\n", start)) >= 0:
         head = bytes(buffer[start:end])
@@ -61,7 +62,7 @@ def count_http_responses(buffer: bytearray) -> int:
 
 
 class Connection:
-    """One socket, TLS or not, already logged in where that is needed."""
+    """One socket, with or without TLS, already logged in if necessary."""
 
     def __init__(self, connected: socket.socket | ssl.SSLSocket, count: Counter) -> None:
         connected.setblocking(False)
@@ -80,7 +81,7 @@ class Connection:
             pass
 
     def receive(self) -> int:
-        """Receives once. Returns the number of answers."""
+        """Reads all available data, and returns the number of complete responses."""
         try:
             while True:
                 content = self.socket.recv(READ_BYTES)
@@ -96,7 +97,7 @@ class Connection:
 
 
 def connect(address: str, *, tls: bool) -> socket.socket | ssl.SSLSocket:
-    """A blocking connection. The certificate isn't checked."""
+    """Opens a blocking connection. The certificate isn't checked."""
     host, _, port = address.rpartition(":")
     plain = socket.create_connection((host, int(port)))
     plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -109,7 +110,7 @@ def connect(address: str, *, tls: bool) -> socket.socket | ssl.SSLSocket:
 
 
 def drive(load: Load, sockets: list[socket.socket | ssl.SSLSocket]) -> float:
-    """Requests answered per second, after the warm-up."""
+    """Runs the load, and returns the responses per second after the warm-up."""
     selector = selectors.DefaultSelector()
     for one in sockets:
         connection = Connection(one, load.count)

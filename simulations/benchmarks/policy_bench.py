@@ -1,8 +1,9 @@
-"""What policies and grants cost: Encrypt at the native API, 64 in flight, beside the same under the default key policy.
+"""Measures the cost of policies and grants, relative to the default key policy, for Encrypt on the native API with 64
+requests in flight.
 
-A user encrypts with several keys. Under the default policy of the first, the user's own policy allows it. Other keys
-have longer policies, or grants. Requests have 32 different encryption contexts. The first row compares the user with
-the account's root, whom no policy is asked about.
+A user encrypts with several keys. The first has the default policy, and the user's own policy allows its use. The
+others have longer policies or grants. Requests use 32 different encryption contexts. The first row compares the user
+with the account's root, for which no policy is evaluated.
 
 python -m keycluster.simulations.benchmarks.policy_bench --seconds 2 --rounds 3
 """
@@ -35,7 +36,7 @@ NOBODY: Final = "no-such-app"
 
 @dataclass(frozen=True, slots=True)
 class PolicyRow:
-    """One comparison, of short turns next to each other."""
+    """One comparison, from short alternating turns."""
 
     what: str
     default_per_s: float
@@ -44,7 +45,8 @@ class PolicyRow:
     """The median of the turns' ratios."""
     default_us: float
     measured_us: float
-    """The event loop's processor time for a call: that of a good turn, since other programs only ever add to it."""
+    """The event loop's CPU time per call. It is the lower quartile of the turns, since other programs can only add to
+    it."""
     processor_ratio: float
     aim: float | None
 
@@ -67,7 +69,7 @@ class _Case:
 def measure_policies(
     *, seconds: float, rounds: int, tell: Callable[[str], None], grants: int = GRANTS
 ) -> dict[str, Any]:
-    """Starts a node and measures. Each comparison takes twice as long as `seconds` times `rounds`."""
+    """Starts a node and runs the measurements. Each comparison takes twice `seconds` times `rounds`."""
     turns = max(4, round(seconds * rounds / TURN_S))
     with tempfile.TemporaryDirectory(prefix="keycluster-bench-") as folder, region(Path(folder), nodes=1) as one:
         tell(f"policies, and {grants:,} grants")
@@ -96,11 +98,11 @@ def _row(case: _Case, pairs: list[tuple["_Loaded", "_Loaded"]]) -> PolicyRow:
 
 
 def _good(times: list[float]) -> float:
-    """The lower quartile."""
+    """Returns the lower quartile."""
     return statistics.quantiles(times, n=4)[0]
 
 
-# Who may do what.
+# Users, policies and grants.
 
 
 async def _prepare(one: Region, grants: int) -> tuple[_Case, list[_Case]]:
@@ -126,7 +128,8 @@ async def _prepare(one: Region, grants: int) -> tuple[_Case, list[_Case]]:
 
 
 async def _new_user(client: KeyClient, name: str) -> _Caller:
-    """Waits where the region is so new that it has no users yet: its node has to say first which release it runs."""
+    """Creates a user with an access key. Retries while a new region doesn't support users yet, until its node has
+    reported its release."""
     user = None
     with trio.fail_after(START_S_MAX):
         while user is None:
@@ -139,14 +142,15 @@ async def _new_user(client: KeyClient, name: str) -> _Caller:
 
 
 async def _new_key(client: KeyClient, root: _Caller, statements: list[dict[str, Any]]) -> str:
-    """One whose policy is the default one with these statements before it."""
+    """Creates a key whose policy is these statements followed by the default one."""
     default = {"Effect": "Allow", "Principal": {"AWS": root.arn}, "Action": "kms:*", "Resource": "*"}
     policy = json.dumps({"Version": "2012-10-17", "Statement": [*statements, default]}) if statements else None
     return (await client.create_key(policy=policy)).key_metadata.key_id
 
 
 def _ten_conditions() -> Mapping[int, dict[str, Any]]:
-    """All have to be asked: the first eight deny what isn't so, and the last alone allows it."""
+    """Returns ten conditions that must all be evaluated: the first eight are for Deny statements that don't match, and
+    only the last one allows the call."""
     return dict(
         enumerate(
             [
@@ -166,7 +170,7 @@ def _ten_conditions() -> Mapping[int, dict[str, Any]]:
 
 
 def _ten_statements(user: _Caller, conditions: Mapping[int, dict[str, Any]]) -> list[dict[str, Any]]:
-    """The last one allows the user to encrypt."""
+    """Returns ten policy statements, of which the last allows the user to encrypt."""
     statements = []
     for number in range(10):
         statement = {"Sid": str(number), "Effect": "Allow", "Principal": {"AWS": user.arn}, "Resource": "*"}
@@ -179,7 +183,7 @@ def _ten_statements(user: _Caller, conditions: Mapping[int, dict[str, Any]]) -> 
 
 
 async def _allow_use(client: KeyClient, user: _Caller, key: str) -> None:
-    """Writes into the user that it may use this key, and no other."""
+    """Gives the user an inline policy that allows this key and no other."""
     statement = {"Effect": "Allow", "Action": ["kms:Encrypt", "kms:Decrypt"], "Resource": f"arn:aws:kms:*:*:key/{key}"}
     policy = json.dumps({"Version": "2012-10-17", "Statement": statement})
     await client.iam.put_user_policy(user_name=user.arn.rpartition("/")[2], policy_name="use", policy_document=policy)
@@ -192,7 +196,7 @@ async def _grant(client: KeyClient, key: str, user: _Caller, constraints: GrantC
 
 
 async def _grant_many(client: KeyClient, key: str, user: _Caller, count: int) -> None:
-    """One for each of as many encryption contexts."""
+    """Creates `count` grants, each for a different encryption context."""
     numbers = iter(range(count))
 
     async def grant() -> None:
@@ -211,7 +215,7 @@ async def _grant_many(client: KeyClient, key: str, user: _Caller, count: int) ->
 class _Loaded:
     rate: float
     node_us: float
-    """Processor time of the node for each call."""
+    """The node's CPU time per call."""
 
 
 def _context(number: int) -> dict[str, str]:
@@ -219,7 +223,7 @@ def _context(number: int) -> dict[str, str]:
 
 
 def _load(one: Region, case: _Case) -> _Loaded:
-    """One turn."""
+    """Runs one turn of load."""
     node = one.first_node()
     load = Load(
         _frames(case.key), count_frame_replies, CONTEXTS, in_flight=UNITS_IN_FLIGHT, seconds=TURN_S, warm_up_seconds=0.0
@@ -233,7 +237,7 @@ def _load(one: Region, case: _Case) -> _Loaded:
 
 
 def _frames(key: str) -> bytes:
-    """One request a frame, as single calls come."""
+    """Encodes one request per frame, as individual calls would arrive."""
     requests = [
         EncryptRequest(key_id=key, plaintext=PLAINTEXT, encryption_context=_context(number))
         for number in range(CONTEXTS)
@@ -245,7 +249,7 @@ def _frames(key: str) -> bytes:
 
 
 def _processor_ns(pid: int) -> int:
-    """What the process's first thread has used, which runs the event loop. Others come and go."""
+    """Returns the CPU time of the process's main thread, which runs the event loop. Other threads come and go."""
     return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0])
 
 

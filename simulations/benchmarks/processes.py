@@ -1,4 +1,4 @@
-"""The measured servers in processes of their own: bare servers, and regions as `keycluster dev` starts them."""
+"""Runs the servers under test in separate processes: bare servers, and regions as `keycluster dev` starts them."""
 
 import json
 import multiprocessing
@@ -32,7 +32,7 @@ STOP_S_MAX = 30.0
 
 @dataclass(frozen=True, slots=True)
 class BareServers:
-    """Where the bare servers listen, as `host:port`."""
+    """The addresses of the bare servers, as `host:port`."""
 
     native: str
     aws: str
@@ -40,7 +40,7 @@ class BareServers:
 
 @contextmanager
 def bare_servers(*, signing_key: bytes) -> Iterator[BareServers]:
-    """Runs both yardsticks in one process, which ends with the block."""
+    """Runs both bare servers in one process, which is stopped when the block exits."""
     spawn = multiprocessing.get_context("spawn")
     ours, theirs = spawn.Pipe()
     process = spawn.Process(target=_serve_bare, args=(signing_key, theirs), daemon=True)
@@ -86,13 +86,13 @@ def _identity() -> TlsIdentity:
 
 
 class Region:
-    """A region of `keycluster dev` in a folder; may be stopped and started again."""
+    """A `keycluster dev` region in a directory. It can be stopped and started again."""
 
     def __init__(
         self, folder: Path, *, nodes: int, hsms: int = 0, processes: int = 1, module: str = "keycluster"
     ) -> None:
-        """`hsms`: HSM nodes, with a custom key store. `processes`: of each node. `module`: what runs the command
-        line."""
+        """`hsms` is the number of HSM nodes, which come with a custom key store. `processes` is the number per node.
+        `module` is the module that runs the command line."""
         self.folder = folder
         self._options = ["--nodes", str(nodes), *(["--hsm", str(hsms)] if hsms else [])]
         self._options += ["--processes", str(processes)] if processes > 1 else []
@@ -107,7 +107,7 @@ class Region:
         """Starts the region. Returns the seconds until every node serves."""
         began = time.monotonic()
         self.endpoints_file.unlink(missing_ok=True)
-        self._process = subprocess.Popen(  # noqa: S603 (our own command)
+        self._process = subprocess.Popen(  # noqa: S603  # Runs our own command.
             [sys.executable, "-m", self._module, "dev", "--dir", str(self.folder), *self._options],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
@@ -137,7 +137,7 @@ class Region:
         return node
 
     def server_pids(self) -> list[int]:
-        """Of the first node's request servers, once all are ready."""
+        """Waits until the first node's request servers are ready, and returns their process ids."""
         return trio.run(self._server_pids)
 
     async def _server_pids(self) -> list[int]:
@@ -154,7 +154,7 @@ class Region:
 def region(
     folder: Path, *, nodes: int, hsms: int = 0, processes: int = 1, module: str = "keycluster"
 ) -> Iterator[Region]:
-    """A running region."""
+    """Runs a region for the duration of the block."""
     running = Region(folder, nodes=nodes, hsms=hsms, processes=processes, module=module)
     try:
         running.start()
@@ -164,12 +164,12 @@ def region(
 
 
 def processor_seconds(pid: int) -> float:
-    """What all threads of a process have used. The number is its clock's, as clock_getcpuclockid(3) makes it."""
+    """Returns the CPU time of all threads of a process. The clock id is computed as in clock_getcpuclockid(3)."""
     return time.clock_gettime((~pid << 3) | 2)
 
 
 def resident_mib(pid: int) -> float:
-    """A process's resident memory."""
+    """Returns a process's resident memory in MiB."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("VmRSS:"):
             return int(line.split()[1]) / 1024

@@ -1,4 +1,4 @@
-"""Ready-made requests and logged-in sockets for the light client (light.py), so that making them costs no time during a
+"""Prebuilt requests and logged-in sockets for the load generator (light.py), so that creating them isn't part of a
 measurement."""
 
 import json
@@ -39,11 +39,11 @@ DEADLINE_MS = 10_000
 
 
 class LogInRefused(Exception):
-    """The node did not let the light client in."""
+    """The node rejected the load generator's login."""
 
 
 def logged_in(address: str, access_key_id: str, secret: str) -> ssl.SSLSocket:
-    """A blocking connection to a node's native API, after the log-in. The server's own proof isn't checked."""
+    """Opens a blocking connection to a node's native API and logs in. The server's proof isn't checked."""
     connected = connect(address, tls=True)
     if not isinstance(connected, ssl.SSLSocket):
         raise TypeError("the native port speaks TLS")
@@ -72,7 +72,7 @@ def _exchange(connected: socket.socket, greeting: bytes) -> object:
 
 
 def native_unit(operation: str, key_id: str, *, requests: int = 1) -> bytes:
-    """A frame with that many requests."""
+    """Returns a frame containing `requests` requests."""
     request: msgspec.Struct = (
         EncryptRequest(key_id=key_id, plaintext=PLAINTEXT)
         if operation == "Encrypt"
@@ -93,13 +93,14 @@ def today() -> str:
 
 
 def aws_unit(address: str, key_id: str, access_key_id: str, secret: str) -> bytes:
-    """A signed Encrypt as boto3 sends it. Its time stamp is now, so it is valid for five minutes."""
+    """Returns a signed Encrypt request as boto3 sends it. Its timestamp is the current time, so it is valid for five
+    minutes."""
     body = json.dumps({"KeyId": key_id, "Plaintext": msgspec.to_builtins(PLAINTEXT)}).encode()
     return aws_request(address, "Encrypt", body, Credentials(access_key_id, secret))
 
 
 def aws_request(address: str, operation: str, body: bytes, credentials: Credentials) -> bytes:
-    """The same for any operation of KMS."""
+    """Returns a signed HTTP request for any KMS operation."""
     headers = signed_headers(
         credentials,
         service="kms",

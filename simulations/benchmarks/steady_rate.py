@@ -1,8 +1,8 @@
-"""`keycluster bench --rate N`: loads a region that exists, and says how long its answers take.
+"""`keycluster bench --rate N`: sends a steady load to an existing region and reports its latency.
 
-The load is open-loop: each call has its time, whether or not earlier ones are answered. A call's latency counts from
-that time. So a region that stalls for a second shows in all calls that were due then, as it does to its users, and not
-only in the few that a closed loop would have had under way.
+The load is open-loop: each call starts at its scheduled time, whether or not earlier ones have returned, and its
+latency counts from that time. This avoids coordinated omission. A one-second stall shows in all calls that were due
+during it, as it would for users, not only in the few that a closed loop has in flight.
 """
 
 from collections import Counter
@@ -16,7 +16,7 @@ import trio
 from keycluster import KeyClient, errors
 
 UNDER_WAY_MAX: Final = 10_000
-"""Calls without an answer. Further ones that are due are left out, and counted as failed."""
+"""The most calls in flight. Further calls that become due are skipped and counted as failed."""
 LEFT_OUT: Final = "left out: too many calls without an answer"
 SHARES: Final = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "p99.9": 0.999, "max": 1.0}
 PLAINTEXT: Final = bytes(1_024)
@@ -27,27 +27,28 @@ Call = Callable[[KeyClient], Awaitable[Any]]
 
 @dataclass(frozen=True, slots=True)
 class SteadyOptions:
-    """What to ask for, and how often."""
+    """The operation to call, and the rate and duration of the load."""
 
     rate: float
-    """Calls a second."""
+    """Calls per second."""
     seconds: float
     operation: str
     """One of `OPERATIONS`."""
     key: str | None
-    """None: makes a key, and schedules its deletion in the end."""
+    """The key to use. If None, a key is created and finally scheduled for deletion."""
 
 
 @dataclass
 class SteadyResult:
-    """What became of the calls."""
+    """The latencies and errors of the calls."""
 
     latencies: Counter[float] = field(default_factory=Counter)
-    """In milliseconds with three significant digits: so there are few different ones, however long it takes."""
+    """A histogram of latencies in milliseconds. Rounding to three significant digits keeps it small however long the
+    run is."""
     failed: Counter[str] = field(default_factory=Counter)
-    """By error."""
+    """The number of failed calls, by error."""
     key_left: str = ""
-    """The key that was made for the load, if it couldn't be scheduled for deletion."""
+    """The key that was created for the load, if it couldn't be scheduled for deletion."""
 
     def note(self, seconds: float) -> None:
         self.latencies[float(f"{seconds * 1_000:.3g}")] += 1
@@ -57,7 +58,7 @@ class SteadyResult:
         return self.latencies.total()
 
     def percentiles(self) -> dict[str, float]:
-        """In milliseconds. Empty if nothing was answered."""
+        """Returns the latency percentiles in milliseconds. The result is empty if no call succeeded."""
         found, passed, answered = dict[str, float](), 0, self.answered
         for latency, count in sorted(self.latencies.items()):
             passed += count
@@ -93,7 +94,8 @@ OPERATIONS: Final = {
 
 
 async def load_steadily(clients: Sequence[KeyClient], options: SteadyOptions) -> SteadyResult:
-    """`clients` aren't open yet, and take turns. Raises what `KeyClient` raises if the load can't begin."""
+    """Opens `clients` and sends the load through them round-robin. Errors of `KeyClient` propagate if the load can't
+    start."""
     async with AsyncExitStack() as stack:
         for client in clients:
             await stack.enter_async_context(client)

@@ -1,6 +1,6 @@
-"""What keys in a custom key store cost, beside the region's own keys and a token that is called directly.
+"""Measures the cost of keys in a custom key store, relative to the region's own keys and to calling the token directly.
 
-One KMS node and two HSM nodes run as `keycluster dev` starts them, with SoftHSM2 where that is.
+One KMS node and two HSM nodes run as `keycluster dev` starts them, with SoftHSM2 if it is installed.
 
 python -m keycluster.simulations.benchmarks.store_bench --seconds 2 --rounds 3
 """
@@ -31,12 +31,12 @@ from keycluster.simulations.benchmarks.ready_made import PLAINTEXT, logged_in, n
 
 BARE_TOKEN: Final = "keycluster.simulations.benchmarks.bare_token"  # noqa: S105
 SETTLE_S: Final = 1.0
-"""After an HSM has come back, until the KMS node uses it again."""
+"""The time that the KMS node needs to use an HSM again after it is back."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoreRow:
-    """Medians, and the median ratio of pairs measured next to each other."""
+    """One comparison: the two medians, and the median ratio of adjacent measurements."""
 
     what: str
     yardstick: float
@@ -44,7 +44,7 @@ class StoreRow:
     ratio: float
     aim: float | None
     is_most: bool = False
-    """Whether the ratio is to be at most the aim, not at least."""
+    """Whether `aim` is an upper bound on the ratio rather than a lower one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class StoreCost:
     token: str
     rows: tuple[StoreRow, ...]
     longest_when_stopped_ms: float
-    """The longest of the calls with a store key during which an HSM was paused: the one that the node prefers."""
+    """The longest call with a store key while the node's preferred HSM was paused."""
     longest_when_killed_ms: float
 
 
@@ -63,7 +63,7 @@ class _Keys:
 
 
 def measure_store(*, seconds: float, rounds: int, tell: Callable[[str], None]) -> dict[str, Any]:
-    """Starts the nodes and measures."""
+    """Starts the nodes and runs the measurements."""
     with (
         tempfile.TemporaryDirectory(prefix="keycluster-bench-") as folder,
         region(Path(folder), nodes=1, hsms=2) as one,
@@ -111,10 +111,10 @@ async def _new_keys(one: Region) -> _Keys:
 
 
 def _bare_rates(one: Region, seconds: float) -> dict[str, float]:
-    """Of the token, and of its module."""
+    """Returns the baseline rates of the token and of its module."""
     config = one.folder / "hsm" / "hsm1" / "node.toml"
     command = [sys.executable, "-m", BARE_TOKEN, str(config), "--seconds", str(seconds)]
-    done = subprocess.run(command, check=True, capture_output=True, text=True)  # noqa: S603 (our own)
+    done = subprocess.run(command, check=True, capture_output=True, text=True)  # noqa: S603  # Runs our own command.
     rates: dict[str, float] = json.loads(done.stdout)
     return rates
 
@@ -123,7 +123,7 @@ def _bare_rates(one: Region, seconds: float) -> dict[str, float]:
 class _Loaded:
     rate: float
     node_us: float
-    """Processor time of the KMS node for each call."""
+    """The KMS node's CPU time per call."""
 
 
 def _load(one: Region, key: str, seconds: float) -> _Loaded:
@@ -137,11 +137,12 @@ def _load(one: Region, key: str, seconds: float) -> _Loaded:
     return _Loaded(rate, (processor_seconds(node["pid"]) - before) / (rate * seconds) * 1e6)
 
 
-# HSMs that fail.
+# HSM failures.
 
 
 def _beside_a_hanging_hsm(one: Region, keys: _Keys, hsm: int, seconds: float) -> tuple[float, float]:
-    """The rate of own keys while others use the store: with both HSMs, and with one that hangs."""
+    """Returns the rate with the region's own keys while other calls use the store: first with both HSMs working, then
+    with one hanging."""
 
     async def rate() -> float:
         async with KeyClient.from_endpoints(one.endpoints_file) as client, trio.open_nursery() as nursery:

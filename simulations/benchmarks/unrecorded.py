@@ -1,4 +1,4 @@
-"""The command line, with nodes that keep no audit records: the yardstick for what those cost.
+"""Runs the command line with nodes that write no audit records, as the baseline for the cost of auditing.
 
 python -m keycluster.simulations.benchmarks.unrecorded dev --dir DIR --nodes 1
 """
