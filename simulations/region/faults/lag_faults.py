@@ -1,4 +1,4 @@
-"""Cuts one member off for a while, as a dedicated client probes it for the write that it misses (`workload/lagging_member.py`).
+"""Cuts one member off while a dedicated client probes it for the write that it misses (`workload/lagging_member.py`).
 
 Cuts and clogs isolate members too, but clients then seldom ask that member about that key within the critical second.
 Either the member's messages are only held, or its connections break and the others compact their logs, so that it must
