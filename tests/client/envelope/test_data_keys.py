@@ -150,7 +150,7 @@ def test_a_source_of_another_length_than_announced_is_no_message(run: Run, keys:
                 )
             with pytest.raises(EnvelopeError, match="too early"):
                 await decrypt(keys, None, sink.getvalue())
-        with pytest.raises(ValueError, match="length"):
+        with pytest.raises(ValueError, match="0 or more"):
             await streams.encrypt_stream(keys, io.BytesIO(), io.BytesIO(), key_id=keys.arn, plaintext_bytes=-1)
 
     run(body)
