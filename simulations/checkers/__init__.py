@@ -7,7 +7,7 @@ key_aspects.py      checks one aspect of a key at a time when the full search is
 currency.py         no stale responses on the data plane (contract 2)
 ciphertexts.py      every ciphertext decrypts to the right plaintext
 idempotency.py      each request id has one effect
-permissions.py           authorisation decisions match the permissions in force
+permissions.py      authorisation decisions match the permissions in force
 services.py         AWS managed keys are used only through their services
 isolation.py        accounts are isolated from each other
 refusals.py         every error response has an explanation

@@ -55,7 +55,7 @@ class Trap:
 
 @dataclass(slots=True, eq=False)
 class Machine:
-    """One node's machine and its simulated state. `member` is None while the machine is down."""
+    """A simulated machine and its state. `member` is None while the machine is down."""
 
     node: NodeId
     disk: Disk

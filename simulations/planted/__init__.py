@@ -7,7 +7,7 @@ limit is reached. A seed counts only if it passes without the patch.
 - `bugs`: parses the patches and their headers.
 - `copies`: copies the package and applies a patch.
 - `seeds`: runs consecutive seeds within a copy.
-- `hunt`: searches for one bug. `report`: formats the result.
+- `hunt`: searches for one bug and formats the result.
 
     python -m keycluster.simulations.planted [--only NAME] [--seeds-max N] [--jobs N] [--json]
 

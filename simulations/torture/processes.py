@@ -26,7 +26,7 @@ LOG_LINES_SHOWN: Final = 1
 
 @dataclass(slots=True, eq=False)
 class NodeProcess:
-    """One node's process. `told` is called on each state change, with the kind of trace record and a reason."""
+    """The process of a node. `told` is called on each state change, with the kind of trace record and a reason."""
 
     name: str
     az: str

@@ -60,7 +60,7 @@ class _Listener:
     limits: ServeLimits
     identity: Renewable[TlsIdentity] | None
     client_ca: Renewable[Trusted] | None = None
-    """For a peer port: the CA of the certificates that diallers must show."""
+    """The CA of the client certificates that a peer port requires."""
     statistics: PortStatistics = field(default_factory=PortStatistics)
     nursery: trio.Nursery | None = None
     context: Context | None = None
