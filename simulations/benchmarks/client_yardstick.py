@@ -181,7 +181,7 @@ async def _server(folder: str) -> AsyncIterator[Endpoints]:
     ours, theirs = multiprocessing.get_context("spawn").Pipe()
     process = multiprocessing.get_context("spawn").Process(target=_serve, args=(folder, theirs), daemon=True)
     process.start()
-    theirs.close()  # So that a server that dies ends the wait below.
+    theirs.close()  # Close our copy, so that the wait below ends if the server dies.
     try:
         port = await trio.to_thread.run_sync(ours.recv)
         yield Endpoints(REGION, (NodeAddress(NODE, "az", "127.0.0.1", port),), CREDENTIALS, f"{folder}/ca.pem")

@@ -45,7 +45,7 @@ def bare_servers(*, signing_key: bytes) -> Iterator[BareServers]:
     ours, theirs = spawn.Pipe()
     process = spawn.Process(target=_serve_bare, args=(signing_key, theirs), daemon=True)
     process.start()
-    theirs.close()  # So that a server that dies ends the wait below.
+    theirs.close()  # Close our copy, so that the wait below ends if the server dies.
     try:
         yield BareServers(*ours.recv())
     finally:

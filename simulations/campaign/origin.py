@@ -51,7 +51,7 @@ class Origin:
 
 @cache
 def origin() -> Origin:
-    """The origin of this process's runs."""
+    """Returns the code hash, commit and package versions of this process."""
     return Origin(code_sha256(), commit(), versions())
 
 

@@ -28,7 +28,7 @@ TryAll = Callable[[Sequence[RunSpec]], list[SeedReport]]
 
 @dataclass(slots=True)
 class ShrinkResult:
-    """The result of a search so far."""
+    """The best result of the search for a smaller failing run."""
 
     report: SeedReport
     """The report of the smallest run that fails so far. Its `drawn` is that run."""

@@ -35,7 +35,7 @@ calls aren't tested under faults."""
 
 @dataclass(slots=True)
 class Totals:
-    """The sums of one simulator's runs. Each seed is added once."""
+    """The aggregate results of one simulator's runs. Each seed is added once."""
 
     simulator: Simulator
     kinds: tuple[FaultKind, ...]

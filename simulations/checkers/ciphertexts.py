@@ -31,7 +31,7 @@ class _Content:
     """The plaintext behind a blob. A re-encrypted blob shares this object with its source."""
 
     plaintext: bytes | None
-    """None for a data key that no client has seen yet."""
+    """The plaintext, or None for a data key that no client has seen yet."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -87,7 +87,8 @@ def check_linearizable(calls: Iterable[Call], model: Model[S], *, steps_max: int
 
 
 class _Place(NamedTuple, Generic[S]):
-    """A position of the search. Equal places have the same future."""
+    """A node of the search: the calls linearized so far and the model's state. Equal places have the same
+    continuations."""
 
     first: int
     """The index of the first required call that isn't linearized yet. Required calls are ordered by their start."""
@@ -100,7 +101,7 @@ class _Place(NamedTuple, Generic[S]):
 
 @dataclass(slots=True)
 class _Frame(Generic[S]):
-    """A place on the current path, and the steps that are left to try from there."""
+    """A stack frame of the depth-first search: a place, and the calls left to try from it."""
 
     place: _Place[S]
     placed: int

@@ -47,7 +47,7 @@ class _Source(NamedTuple):
 
 
 def check_rights(history: History) -> list[Failure]:
-    """Checks the calls on one account's keys."""
+    """Checks the authorisation decisions for one account's keys."""
     rights = _Rights(history)
     return [
         Failure(CHECKER, f"{call.describe()}: {complaint}", call.returned_ns)

@@ -35,7 +35,7 @@ class _LinkedRole:
 
 
 def check_services(history: History) -> list[Failure]:
-    """Checks the calls on one account's keys."""
+    """Checks the calls on one account's AWS managed keys."""
     services = _Services(history.calls)
     return [
         Failure(CHECKER, f"{call.describe()}: {complaint}", call.returned_ns)

@@ -1,4 +1,4 @@
-"""A simulated region with a request server at each member, and callers that send them requests."""
+"""A simulated region with a request server on each member, and clients that send them requests."""
 
 from collections.abc import Sequence
 from typing import Final

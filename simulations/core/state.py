@@ -24,7 +24,7 @@ from keycluster.cluster.types import ClusterTime, LogIndex, NodeId, Term
 
 STAMP_BYTES: Final = 16
 
-_CHANGE: Final = struct.Struct(">4sHIHqq")  # Mark, client, number, register, expected, value.
+_CHANGE: Final = struct.Struct(">4sHIHqq")  # Prefix, client, write number, register, expected value, new value.
 _MARK: Final = b"set:"
 ANYTHING: Final = -1  # Matches any value. Registers start at 0, and clients write larger values.
 

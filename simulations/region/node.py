@@ -51,7 +51,7 @@ from keycluster.simulations.region.environment.process import Process
 from keycluster.simulations.region.environment.wire import Wire
 from keycluster.simulations.region.releases import admit_as_before
 
-DISK_S = 0.0003  # A synced write on a data centre's SSD.
+DISK_S = 0.0003  # The latency of a synced write on a data centre SSD.
 MACHINE_PAUSED_CHANCE = 0.5  # Otherwise only the member's process is paused, not its request servers.
 
 

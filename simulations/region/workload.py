@@ -38,7 +38,7 @@ CALM_RATE_PER_S: Final = 30.0
 
 
 class SimWorkload:
-    """The workload of one run."""
+    """The client programs of one run, and the workload that they share."""
 
     def __init__(self, region: SimRegion, plan: Plan, *, seed: str, history: History, trace: Trace) -> None:
         self._region = region

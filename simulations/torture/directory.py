@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 SETTINGS: Final = "dev.json"
-"""`dev` writes this file before any other that a user would miss."""
+"""The file that marks a `dev` directory. `dev` writes it before any file that a user would miss."""
 LOCK: Final = "lock"
 """The file that `dev` and torture each lock (flock) while they run, so that only one of them uses the region."""
 DEV_LOG: Final = "torture-dev.log"

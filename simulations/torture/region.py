@@ -117,7 +117,7 @@ class TortureRegion:
         self.nodes: dict[str, NodeProcess] = {}
         self.ports: dict[str, NodePorts] = {}
         self.store: LinkedStore | None = None
-        """None if the region delivers its audit records to a bucket."""
+        """The audit trail's store, or None if the region delivers its audit records to a bucket."""
         self._began = trio.current_time()
         for number, node in enumerate(region["nodes"]):
             self._add(node["id"], node["az"], DIALS_FROM.format(number + 1))

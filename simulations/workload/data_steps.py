@@ -18,7 +18,7 @@ CONTEXTS: Final = (
     {"": "", "ü": "€"},
 )
 STRANGE_CONTEXT: Final = {"tenant": "somebody else"}
-"""No step encrypts with this context."""
+"""An encryption context that no step encrypts with."""
 
 
 def _context(step: StepContext) -> dict[str, str] | None:

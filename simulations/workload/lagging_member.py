@@ -44,7 +44,7 @@ class LaggingMember:
 async def miss_a_change(step: StepContext, behind: LaggingMember) -> None:
     key = step.pool.key(step.rng, LastKnownState.ENABLED)
     if not {behind.node, behind.leader} <= set(step.caller.client.nodes):
-        return  # One of them is about to leave.
+        return  # One of the two nodes is being removed.
     if key is None or await step.ask(_using(key), at=behind.node, seconds=LOOK_SECONDS) is None:
         return
     await step.ask(_reading(key), at=behind.leader, seconds=LOOK_SECONDS)  # Opens a connection to the leader too.

@@ -67,7 +67,7 @@ class Caller:
     operator: "Caller | None" = None
     """A client for operator-only operations. Set if this client uses the AWS API, which has no such operations."""
     access_key_id: str | None = None
-    """None for an access key that is never deactivated."""
+    """The caller's access key id, or None if that access key is never deactivated."""
     account: str = ""
     """The caller's account. Empty if all clients of the run share one."""
     calls: int = 0

@@ -142,7 +142,7 @@ class Contract:
                 require_counted(other, machine, t)
 
     def crashed(self, machine: Machine) -> None:
-        """Called before the machine's memory is lost."""
+        """Records that a crashed machine no longer leads. Must be called before its memory is discarded."""
         if machine.leads_in is not None:
             self._role_changed(machine, None)
 

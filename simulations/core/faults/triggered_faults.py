@@ -320,7 +320,7 @@ class TriggeredFaults:
 
         def writes() -> None:
             self._world.set_disk_stalls(victim.node, False)
-            self._later(rng.randint(*RESTART_NS), victim.greeted.clear)  # Makes peers greet it again.
+            self._later(rng.randint(*RESTART_NS), victim.greeted.clear)  # Makes peers resend their hello.
 
         self._later(away_ns + STALL_NS_MAX, writes)
         self._when(partial(is_in, term + 1), moves_on, look_ns=CLOSE_LOOK_NS)

@@ -1,4 +1,4 @@
-"""At the end of a run, a digest names every audit file that was delivered."""
+"""Checks at the end of a run that every delivered audit file is listed in a digest."""
 
 import gzip
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -12,16 +12,18 @@ from keycluster.cluster.environment import StoredObject
 
 CHECKER: Final = "digests"
 DIGESTED_S_MAX: Final = 45.0
-"""An announcement is retried after 5 s, a digest is due after 10 s, and the leader checks every 10 s."""
+"""The time limit for digests. An announcement is retried after 5 s, a digest is due after 10 s, and the leader checks
+every 10 s."""
 POLL_S: Final = 2.0
 
 
 async def demand_digests(
     objects: Mapping[str, StoredObject], found: Callable[[str, str], None], *, intact: Collection[str]
 ) -> None:
-    """Waits for the digests of the files that are in the store now. Called when all faults have stopped.
+    """Waits for the digests of the files that are in the store now. Called after all faults have stopped.
 
-    `intact`: the members that never lost their disk. Any other node may have lost an announcement with it.
+    Only files from the `intact` members, which never lost data, are checked. Any other node may have lost the
+    announcement of a file.
     """
     waiting = set(_files(objects, intact))
     read: set[str] = set()

@@ -1,4 +1,4 @@
-"""At the end of a run, the schedule has one row for each deletion, rotation and expiry of a key, and no other."""
+"""Checks at the end of a run that the schedule has exactly one row for each pending deletion, rotation and expiry."""
 
 from collections.abc import Callable, Iterator
 from typing import Final

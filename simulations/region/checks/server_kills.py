@@ -19,7 +19,7 @@ CATCH_UP_S: Final = 1.0
 
 
 def check_kill(node: SimNode, number: int, found: Callable[[str, str], None]) -> None:
-    """Called when the member is about to kill its request server `number`."""
+    """Checks that a fault had paused request server `number`, which its member is about to kill."""
     pool = None if node.running is None else node.running.pool
     for server in [] if pool is None else pool.servers:
         if server.number == number and server.life is not None:

@@ -54,7 +54,7 @@ FAIR = LinkConditions()
 
 @dataclass(slots=True, eq=False)
 class Link:
-    """One direction between two names."""
+    """A one-way link from one machine to another."""
 
     source: str
     target: str

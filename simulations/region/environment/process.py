@@ -32,7 +32,7 @@ _of_task: ContextVar["Process | None"] = ContextVar("process", default=None)
 
 
 def process_of(task: trio.lowlevel.Task) -> "Process | None":
-    """The process a task belongs to."""
+    """Returns the simulated process that a task belongs to, if any."""
     return task.context.get(_of_task)  # None for a task without a process.
 
 

@@ -1,7 +1,8 @@
-"""The checks of a TLS handshake, on the simulation's certificates: real X.509 ones, made by node/identity/pki.py.
+"""The certificate checks of a simulated TLS handshake. The certificates are real X.509 ones, issued by
+node/identity/pki.py.
 
-The chain is checked once for each certificate and CA, since that costs 0.2 ms. Periods of validity are not checked:
-they are ten years long, and the effect of wrong wall clocks on TLS isn't simulated.
+Results are cached per certificate and CA, since checking a chain costs 0.2 ms. Validity periods aren't checked: they
+last ten years, and the effect of wrong wall clocks on TLS isn't simulated.
 """
 
 import ipaddress
@@ -29,7 +30,8 @@ def public_key_shown(certificate: bytes) -> bytes:
 
 @lru_cache(maxsize=1024)
 def why_refused(shown: TlsIdentity, trusted: tuple[bytes, ...]) -> str | None:
-    """None if its chain leads to one of these CAs, and it is for a server. Otherwise the reason for the refusal."""
+    """Returns the reason for rejecting a certificate, or None if it is a server certificate that chains to a trusted
+    CA."""
     certificate, issuers = shown.certificate, list(trusted)
     for link in reversed(shown.chain):
         if any(is_issued_by(link, issuer) for issuer in issuers):
@@ -61,7 +63,8 @@ def names_host(certificate: bytes, host: str) -> bool:
 
 @lru_cache(maxsize=1024)
 def require_own_key(identity: TlsIdentity) -> None:
-    """A certificate with the key of another one is a mistake of the caller (`ssl` refuses to load them)."""
+    """Checks that an identity's private key matches its certificate. A mismatch is the caller's bug; `ssl` wouldn't
+    load it."""
     require(
         public_key_of_private(identity.private_key) == public_key_of(identity.certificate),
         "a TLS identity's private key isn't its certificate's",

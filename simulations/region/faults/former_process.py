@@ -65,7 +65,7 @@ async def _ask(nemesis: Nemesis, fault: Fault, node: SimNode, deaf: SimNode, ste
     with trio.move_on_after(SERVES_S_MAX):
         await nemesis.region.until(lambda: node.serves)
     if node.name not in step.caller.client.nodes:
-        return  # It is about to leave.
+        return  # The node is being removed.
     await step.ask(wire.ListKeysRequest(), at=node.name, seconds=LOOK_S)  # Opens a connection.
     if not nemesis.may_strike or not node.serves:
         return
