@@ -103,11 +103,11 @@ class LeaderLeases:
     def propose_membership(self, target: Membership, now: Instant, *, context: bytes) -> None:
         """Begins a membership change; `step_change` continues it. Raises `MembershipRefused` or another `RaftError`."""
         if self._change is not None:
-            raise MembershipRefused("a change is under way: it waits for the leases of the members that leave")
+            raise MembershipRefused("another change is waiting for the leases of departing members to expire")
         if self._core.membership != self._core.committed_membership or not self._core.own_term_committed:
             raise MembershipRefused("a change is in flight, or this leader has not committed its first entry yet")
         if self._core.is_handing_over or self._core.hand_over_sent:
-            raise HandingOver("leadership is on its way to another node")
+            raise HandingOver("leadership is being transferred to another node")
         leaving_at_once = taken_out(self._core.membership, first_step(self._core.membership, target))
         if leaving_at_once:
             self._change = WaitingChange(target, context, leaving_at_once)

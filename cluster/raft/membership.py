@@ -29,7 +29,9 @@ def first_step(current: Membership, target: Membership) -> Membership:
         return target
     gone = sorted(set(current.learners) - set(target.members))
     if gone:
-        raise MembershipRefused(f"a change of voters cannot also remove learners ({', '.join(gone)}): two steps")
+        raise MembershipRefused(
+            f"a change of voters cannot also remove learners ({', '.join(gone)}): do this in two steps"
+        )
     demoted = _sorted(set(target.learners) & set(current.voters))
     learners = _sorted(set(target.learners) - set(demoted))
     return Membership(target.voters, current.voters, learners, demoted)

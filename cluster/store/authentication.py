@@ -186,7 +186,7 @@ class StateAuthentication:
         try:
             return int.from_bytes(self._seal.decrypt(index.to_bytes(12, "big"), sealed, bound), "big")
         except InvalidTag:
-            raise NotAuthentic("the sum of its rows doesn't open at its index") from None
+            raise NotAuthentic("the checksum of its rows can't be decrypted for its index") from None
 
     def seal_meta(self, body: bytes) -> bytes:
         return self._prefix + self._row_mac(_USE.pack(MacPurpose.STATE_META, self.generation) + body) + body

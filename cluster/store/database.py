@@ -75,7 +75,7 @@ class Database:
             unlock = _lock(disk, path)
             try:
                 if disk.size(path):
-                    raise StoreFailed(path, "a store is there already")
+                    raise StoreFailed(path, "a store already exists")
                 unfinished = path.with_name(path.name + _UNFINISHED)
                 _remove(disk, unfinished)
                 disk.write_at(unfinished, 0, b"")  # Mode 0600. SQLite would create the file with the umask's mode.
@@ -263,7 +263,7 @@ def check_schema(connection: apsw.Connection, path: Path, schema: Schema) -> Non
     """Raises `StoreDamaged` unless the database has exactly the tables of `schema`: no index, view or trigger."""
     found = connection.execute("SELECT sql FROM sqlite_schema ORDER BY name").fetchall()
     if found != [(statement,) for statement in schema.statements]:
-        raise StoreDamaged(path, "its schema is not this program's")
+        raise StoreDamaged(path, "its schema is not Keycluster's")
 
 
 def _fill(disk: Disk, path: Path, schema: Schema, fill: Callable[[apsw.Connection], None]) -> None:
@@ -287,9 +287,9 @@ def _set_up(connection: apsw.Connection, path: Path) -> None:
     mode = connection.pragma("journal_mode", "WAL")
     if mode != "wal":
         # Without shared memory SQLite silently stays in another mode, in which readers and the writer block each other.
-        raise StoreFailed(path, f"the file system can't do write-ahead logging (journal_mode is {mode})")
+        raise StoreFailed(path, f"the file system doesn't support write-ahead logging (journal_mode is {mode})")
     if connection.pragma("page_size") != PAGE_BYTES:
-        raise StoreDamaged(path, "its pages have another size")
+        raise StoreDamaged(path, "its page size is wrong")
     connection.pragma("synchronous", "FULL")
     connection.pragma("secure_delete", True)
     connection.pragma("wal_autocheckpoint", 0)

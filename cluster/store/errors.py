@@ -66,7 +66,7 @@ class DiskFull(StoreFailed):
     """
 
     def __init__(self, path: Path, what: str) -> None:
-        super().__init__(path, f"there is no room left ({what})")
+        super().__init__(path, f"no space left ({what})")
 
 
 class StoreLocked(StoreError):
@@ -80,7 +80,7 @@ class SnapshotRefused(StoreError):
     """A snapshot file failed verification, or isn't the one that the leader announced."""
 
     def __init__(self, path: Path, what: str) -> None:
-        super().__init__(f"snapshot {path} is refused: {what}")
+        super().__init__(f"snapshot {path} was rejected: {what}")
         self.path = path
 
 
@@ -93,7 +93,7 @@ def translated(error: Exception, path: Path) -> Exception:
     if isinstance(error, _PROGRAM_ERRORS):
         return error
     if isinstance(error, UnicodeDecodeError):
-        return StoreDamaged(path, "a value has another type than was written")
+        return StoreDamaged(path, "a stored value has the wrong type")
     what = f"{type(error).__name__}: {error}"
     if isinstance(error, apsw.FullError):
         return DiskFull(path, what)

@@ -215,7 +215,7 @@ class LogStore:
                     return []
                 found = self._read(lo, hi, bytes_max)
         if found is None:
-            raise StoreDamaged(self._path, f"entries {lo} and following are not what was written")
+            raise StoreDamaged(self._path, f"entries {lo} and following were altered on disk")
         return found
 
     def write(
@@ -357,13 +357,13 @@ class LogStore:
             entry, stored = self._parse(index, record)
             link = self._next_link(link, entry)
             if link != stored:
-                raise StoreDamaged(self._path, f"entry {index} is not what was written")
+                raise StoreDamaged(self._path, f"entry {index} was altered on disk")
             self._terms.append(entry.term)
             self._links += link
             self._keep_in_tail(entry)
             expected += 1
         if (meta.last_index, meta.last_link) != (expected - 1, link):
-            raise StoreDamaged(self._path, f"it ends at entry {expected - 1} where {meta.last_index} had been written")
+            raise StoreDamaged(self._path, f"it ends at entry {expected - 1}, but {meta.last_index} had been written")
 
     def _read(self, lo: LogIndex, hi: LogIndex, bytes_max: int) -> list[Entry] | None:
         """Reads entries from the disk. Returns None if they don't match the links in memory."""

@@ -29,14 +29,14 @@ def join_up(log: LogStore, state: StateStore, *, folder: Path) -> None:
     meta = state.view.snapshot_meta
     base_index, _ = log.base
     if base_index > meta.index:
-        raise StoreDamaged(folder, f"the log begins after entry {base_index}, the state ends at {meta.index}")
+        raise StoreDamaged(folder, f"the log begins after entry {base_index}, but the state ends at {meta.index}")
     joins = meta.index <= log.last_index and log.term(meta.index) == meta.term
     if joins:
         return
     if state.installed_index != meta.index:
         raise StoreDamaged(
             folder,
-            f"the state holds entry {meta.index} of term {meta.term}, the log ends at {log.last_index} without it",
+            f"the state holds entry {meta.index} of term {meta.term}, but the log ends at {log.last_index} without it",
         )
     log.reset_to(meta)
 

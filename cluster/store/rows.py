@@ -152,7 +152,7 @@ def verify_state(
         raise StoreDamaged(path, str(error)) from None
     if total != expected:
         raise StoreDamaged(
-            path, f"its rows are not those of index {meta.applied_index}: some are missing, old or too many"
+            path, f"its rows don't match index {meta.applied_index}: some are missing, outdated or extra"
         )
     return meta, total
 

@@ -72,7 +72,7 @@ def verified_snapshot(
             except StoreDamaged as error:
                 raise SnapshotRefused(path, str(error)) from None
             if meta.snapshot != announced:
-                raise SnapshotRefused(path, "its content isn't what its last page says")
+                raise SnapshotRefused(path, "its content doesn't match its trailer")
             yield connection, meta, total
     except StoreDamaged as error:
         raise SnapshotRefused(path, str(error)) from error
@@ -103,7 +103,7 @@ def _append_trailer(disk: Disk, path: Path, meta: SnapshotMeta, authentication: 
 def _check_file(disk: Disk, path: Path, announced: SnapshotMeta, authentication: StateAuthentication) -> None:
     size = disk.size(path)
     if size < 2 * PAGE_BYTES or size % PAGE_BYTES:
-        raise SnapshotRefused(path, f"{size} bytes are no snapshot")
+        raise SnapshotRefused(path, f"{size} bytes is not a valid snapshot size")
     trailer = disk.read_at(path, size - PAGE_BYTES, PAGE_BYTES)
     body = trailer[:_BODY_BYTES]
     try:

@@ -442,5 +442,5 @@ def read_unverified(disk: Disk, folder: Path, table: int, key: bytes) -> bytes |
         return None
     record = rows[0][0]
     if not isinstance(record, bytes):
-        raise StoreDamaged(database.path, f"a row of table {table} is no record")
+        raise StoreDamaged(database.path, f"a row of table {table} is malformed")
     return record[RECORD_HEAD_BYTES:]

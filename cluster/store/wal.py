@@ -81,7 +81,7 @@ def scan_wal(disk: Disk, path: Path) -> WalScan:
     magic, version, page_bytes, _sequence, salt, stored = _HEADER.unpack(header)
     big = magic == _MAGIC_BIG
     if magic not in (_MAGIC_LITTLE, _MAGIC_BIG) or version != _VERSION:
-        raise StoreDamaged(path, "its header is not a write-ahead log's")
+        raise StoreDamaged(path, "it has no valid write-ahead log header")
     running = _PAIR.unpack(stored)
     if _checksum((0, 0), header[:24], big=big) != running:
         raise StoreDamaged(path, "its header's checksum doesn't match")

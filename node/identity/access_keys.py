@@ -64,13 +64,13 @@ def new_account(entropy: Entropy) -> AccountId:
 def check_access_key(account: AccountId, access_key: AccessKeySecret) -> None:
     """Validates the format of an account id and its access key. Raises `InvalidAccessKey`."""
     if not _ACCOUNT.fullmatch(account):
-        raise InvalidAccessKey(f"an account has twelve decimal digits, not {account[:40]!r}")
+        raise InvalidAccessKey(f"an account id must have twelve decimal digits, not {account[:40]!r}")
     if not _ACCESS_KEY_ID.fullmatch(access_key.access_key_id):
-        raise InvalidAccessKey("an access key id has 16 to 128 letters, digits and underscores")
+        raise InvalidAccessKey("an access key id must have 16 to 128 letters, digits and underscores")
     secret = access_key.secret
     if not SECRET_CHARS_MIN <= len(secret) <= SECRET_CHARS_MAX or not (secret.isascii() and secret.isprintable()):
         raise InvalidAccessKey(
-            f"a secret access key has {SECRET_CHARS_MIN} to {SECRET_CHARS_MAX} printable ASCII characters"
+            f"a secret access key must have {SECRET_CHARS_MIN} to {SECRET_CHARS_MAX} printable ASCII characters"
         )
 
 

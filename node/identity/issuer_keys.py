@@ -35,10 +35,10 @@ def read_issuer_keys(content: bytes) -> tuple[IssuerKey, ...]:
     Raises `ValidationException`.
     """
     if len(content) > FILE_BYTES_MAX:
-        raise ValidationException(f"The issuer's keys take more than {FILE_BYTES_MAX:,} bytes")
+        raise ValidationException(f"The issuer's key file is larger than {FILE_BYTES_MAX:,} bytes")
     keys = _read_pem(content) if _PEM.search(content) else _read_key_set(content)
     if not 1 <= len(keys) <= ISSUER_KEYS_MAX:
-        raise ValidationException(f"An issuer has 1 to {ISSUER_KEYS_MAX} keys that sign tokens, not {len(keys)}")
+        raise ValidationException(f"An issuer must have 1 to {ISSUER_KEYS_MAX} signing keys, not {len(keys)}")
     named = [key.key_id for key in keys if key.key_id]
     if len(set(named)) != len(named):
         raise ValidationException("Two of the issuer's keys have the same id")
@@ -55,7 +55,7 @@ def _read_pem(content: bytes) -> tuple[IssuerKey, ...]:
         try:
             key = load_pem_public_key(block[0])
         except (ValueError, UnsupportedAlgorithm):
-            raise ValidationException(f"The file's {block[1].decode().lower()} is no public key") from None
+            raise ValidationException(f"The file's {block[1].decode().lower()} is not a valid public key") from None
         keys.append(_issuer_key(key, key_id="", algorithm=""))
     return tuple(keys)
 
@@ -83,7 +83,7 @@ def _read_key(member: Mapping[str, Any]) -> IssuerKey:
         raise _private()
     key_id, algorithm = member.get("kid", ""), member.get("alg", "")
     if not isinstance(key_id, str) or len(key_id) > KEY_ID_CHARACTERS_MAX:
-        raise ValidationException("The id of one of the issuer's keys is no text, or too long")
+        raise ValidationException("The id of one of the issuer's keys is not a string, or is too long")
     try:
         key = _public_key(member)
     except (KeyError, TypeError, ValueError, UnsupportedAlgorithm):
@@ -118,4 +118,4 @@ def _number(text: str) -> int:
 
 
 def _private() -> ValidationException:
-    return ValidationException("The file has a private key: give only the public keys, and replace this one")
+    return ValidationException("The file has a private key: supply only public keys, and replace the exposed key")

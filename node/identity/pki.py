@@ -109,9 +109,9 @@ def check_public_key(public_key: bytes) -> None:
     except ValueError:
         raise CertificateRefused("the public key doesn't parse") from None
     if not isinstance(loaded, ec.EllipticCurvePublicKey) or loaded.curve.name != CURVE.name:
-        raise CertificateRefused("the public key is not one of EC P-256")
+        raise CertificateRefused("the public key is not an EC P-256 key")
     if loaded.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo) != public_key:
-        raise CertificateRefused("the public key is not in its one encoding")
+        raise CertificateRefused("the public key is not in its canonical encoding")
 
 
 def authority_name(name: AuthorityName, region: str) -> str:
@@ -202,7 +202,7 @@ def check_issued(certificate: bytes, *, authority_certificate: bytes, now: WallT
     """
     issued, authority = _load(certificate), _load(authority_certificate)
     if not is_issued_by(certificate, authority_certificate):
-        raise CertificateRefused("the certificate was issued by another authority")
+        raise CertificateRefused("the certificate was issued by another CA")
     instant = _moment(now)
     for checked in (issued, authority):
         if not checked.not_valid_before_utc <= instant <= checked.not_valid_after_utc:
@@ -214,7 +214,7 @@ def check_issued(certificate: bytes, *, authority_certificate: bytes, now: WallT
     except (x509.ExtensionNotFound, ValueError):
         may_serve = False
     if not may_serve:
-        raise CertificateRefused("the certificate is not one for a server")
+        raise CertificateRefused("the certificate is not a server certificate")
 
 
 def is_issued_by(certificate: bytes, authority_certificate: bytes) -> bool:
@@ -260,7 +260,7 @@ def from_pem(text: str) -> bytes:
     try:
         (certificate,) = x509.load_pem_x509_certificates(text.encode())
     except ValueError:
-        raise CertificateRefused("there is no single certificate in PEM") from None
+        raise CertificateRefused("expected exactly one PEM certificate") from None
     return certificate.public_bytes(Encoding.DER)
 
 
@@ -274,7 +274,7 @@ def _load(certificate: bytes) -> x509.Certificate:
 def _load_private(private_key: bytes) -> ec.EllipticCurvePrivateKey:
     loaded = load_der_private_key(private_key, None)
     if not isinstance(loaded, ec.EllipticCurvePrivateKey):
-        raise CertificateRefused("the private key is not one of EC P-256")
+        raise CertificateRefused("the private key is not an EC P-256 key")
     return loaded
 
 
@@ -298,7 +298,7 @@ def _builder(
 ) -> x509.CertificateBuilder:
     loaded = load_der_public_key(public_key)
     if not isinstance(loaded, ec.EllipticCurvePublicKey):
-        raise CertificateRefused("the public key is not one of EC P-256")
+        raise CertificateRefused("the public key is not an EC P-256 key")
     serial = int.from_bytes(entropy.random_bytes(SERIAL_BYTES), "big") >> 2 | 1
     return (
         x509.CertificateBuilder()

@@ -37,9 +37,9 @@ class ShareOfOtherSet(ShareRefused):
 def split_secret(secret: bytes, *, threshold: int, count: int) -> tuple[str, ...]:
     """Splits the secret into `count` shares, of which `threshold` are needed. Raises `ValueError` for bad numbers."""
     if not 1 <= threshold <= count <= SHARES_MAX:
-        raise ValueError(f"of 1 to {SHARES_MAX} shares, 1 to all have to be enough, not {threshold} of {count}")
+        raise ValueError(f"{threshold} of {count} shares: need 1 <= threshold <= shares <= {SHARES_MAX}")
     if threshold == 1 < count:
-        raise ValueError("if one share is enough, make only one, and copies of it")
+        raise ValueError("with a threshold of 1, create a single share and copy it")
     (shares,) = generate_mnemonics(1, [(threshold, count)], secret, iteration_exponent=ITERATION_EXPONENT)
     return tuple(shares)
 
@@ -73,9 +73,9 @@ class ShareSet:
         """
         share, whole = _parse(text)
         if any(_set_of(other) != _set_of(share) for other, _ in self._shares.values()):
-            raise ShareOfOtherSet("this share is of another recovery key than the ones before")
+            raise ShareOfOtherSet("this share belongs to another recovery key than the previous shares")
         if share.index in self._shares:
-            raise ShareRefused("this share was given already")
+            raise ShareRefused("this share was already entered")
         self._shares[share.index] = share, whole
 
     def secret(self) -> bytes:
@@ -88,7 +88,9 @@ class ShareSet:
         try:
             return bytes(combine_mnemonics(chosen))
         except MnemonicError:
-            raise ShareRefused("these shares don't fit together: one of them is not of this recovery key") from None
+            raise ShareRefused(
+                "these shares can't be combined: one of them doesn't belong to this recovery key"
+            ) from None
 
 
 def _set_of(share: Share) -> tuple[int, bool, int, int]:
@@ -119,14 +121,14 @@ def _parse(text: str) -> tuple[Share, str]:
     given = words_in(text[:TEXT_CHARACTERS_MAX])
     for place, word in enumerate(given, start=1):
         if not is_share_word(word):
-            raise ShareRefused(f"word {place}, {word[:20]!r}, is not one that shares have")
+            raise ShareRefused(f"word {place}, {word[:20]!r}, is not in the share word list")
     if len(given) != WORDS:
         raise ShareRefused(f"a share has {WORDS} words, and this has {len(given)}")
     whole = " ".join(_BY_PREFIX[word[:PREFIX_CHARACTERS]] for word in given)
     try:
         share = Share.from_mnemonic(whole)
     except MnemonicError:  # Its message contains the share's words, so it is not chained.
-        raise ShareRefused("a word is wrong or at the wrong place: the share's check sum doesn't fit") from None
+        raise ShareRefused("a word is wrong or out of order: the share's checksum doesn't match") from None
     if share.group_count != 1:
-        raise ShareRefused("this share wasn't made by Keycluster")
+        raise ShareRefused("this share wasn't created by Keycluster")
     return share, whole

@@ -75,14 +75,14 @@ def change_seal(
     if wanted.kind is SealKind.PASSPHRASE:
         new_passphrase = ask_new()
         if new_passphrase == old_passphrase:
-            raise SealError("the new passphrase is the one that the node has")
+            raise SealError("the new passphrase is the same as the current one")
         new = new_passphrase_seal(new_passphrase, entropy=entropy)
     elif changed == config:
         return False
     else:
         new = new_seal(changed, disk=disk, entropy=entropy)
         if new == old:
-            raise SealError(f"{wanted.path} has the same key as the old seal: name a file that isn't there yet")
+            raise SealError(f"{wanted.path} has the same key as the old seal: name a file that doesn't exist yet")
 
     # Written in place, because a temporary file could survive a power cut unnoticed. No seal opens a torn file.
     disk.append(config.data / RESEALED_NAME, 0, seal_bytes(encode(secrets), new, entropy=entropy))
@@ -90,7 +90,7 @@ def change_seal(
         try:
             disk.replace(config_file.resolve(), new_text)
         except OSError as error:
-            raise SealError(f"{config_file} has to name the new seal, and can't be written: {error.strerror}") from None
+            raise SealError(f"{config_file} must name the new seal, but can't be written: {error.strerror}") from None
     disk.rename(config.data / RESEALED_NAME, config.data / SEALED_NAME)
     return True
 
@@ -105,4 +105,4 @@ def _text_of(changed: NodeConfig, file: Path, disk: Disk) -> bytes:
         content = _SEAL_TABLE.sub(lambda found: found[1] + settings + _SETTING.sub("", found[2]), text).encode()
         if parse_config(content, folder=file.absolute().parent) == changed:
             return content
-    raise SealError(f"{file}: the new seal can't be written into it; give it a table [seal] with one setting a line")
+    raise SealError(f"{file}: can't update the seal's settings; use a [seal] table with one setting per line")

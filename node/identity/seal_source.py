@@ -138,7 +138,7 @@ def seal_warning(config: HasSeal) -> str | None:
             if seal.path.stat().st_mode & OTHERS_MODE:
                 return f"others on this machine can read the seal's key file: chmod 600 {seal.path}"
         elif seal.path is None and stat.S_ISREG(os.fstat(seal.descriptor or 0).st_mode):
-            return "the seal's passphrase came from a file, which a thief of the disk may have too: use a key-file seal"
+            return "the seal's passphrase came from a file, which could be stolen with the disk: use a key-file seal"
     return None
 
 
@@ -188,7 +188,7 @@ def _from_pipe(path: Path) -> bytes:
         raise SealError(f"{path}: no passphrase: {error.strerror}") from None
     try:
         if stat.S_ISREG(os.fstat(descriptor).st_mode):
-            raise SealError(f"{path}: a passphrase is read from a pipe, not from a file; use a key-file seal")
+            raise SealError(f"{path}: a passphrase must come from a pipe, not from a file; use a key-file seal")
         return _read_line(descriptor)
     finally:
         os.close(descriptor)
@@ -214,5 +214,5 @@ def _read_line(descriptor: int) -> bytes:
 
 def _checked(passphrase: bytes) -> bytes:
     if not 0 < len(passphrase) <= PASSPHRASE_BYTES_MAX:
-        raise SealError(f"a passphrase has 1 to {PASSPHRASE_BYTES_MAX} bytes")
+        raise SealError(f"a passphrase must have 1 to {PASSPHRASE_BYTES_MAX} bytes")
     return passphrase

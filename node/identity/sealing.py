@@ -221,7 +221,7 @@ def create_key_file(path: Path, *, data: Path, disk: Disk, entropy: Entropy) -> 
         if not is_there:
             disk.replace(path, entropy.random_bytes(SEAL_BYTES))
     except OSError as error:
-        raise SealError(f"{path}: the seal's key file can't be made: {error.strerror}") from None
+        raise SealError(f"{path}: the seal's key file can't be created: {error.strerror}") from None
 
 
 def open_key_file(path: Path, *, data: Path, disk: Disk) -> Seal:
@@ -232,16 +232,16 @@ def open_key_file(path: Path, *, data: Path, disk: Disk) -> Seal:
     except OSError as error:
         raise SealError(f"{path}: the seal's key file can't be read: {error.strerror}") from None
     if secret is None:
-        raise SealError(f"{path}: the seal's key file is not there; without it this node's folder opens nothing")
+        raise SealError(f"{path}: the seal's key file is missing; without it this node's data can't be decrypted")
     if len(secret) != SEAL_BYTES:
-        raise SealError(f"{path}: this is no seal: a key file has {SEAL_BYTES} bytes")
+        raise SealError(f"{path}: not a seal: a key file must have {SEAL_BYTES} bytes")
     return Seal(SealTag.KEY_FILE, secret)
 
 
 def new_passphrase_seal(passphrase: bytes, *, entropy: Entropy) -> Seal:
     """Derives a seal with a new salt, in about 0.1 s and 64 MiB. Raises `SealError` for a bad passphrase length."""
     if not PASSPHRASE_BYTES_MIN <= len(passphrase) <= PASSPHRASE_BYTES_MAX:
-        raise SealError(f"a passphrase has {PASSPHRASE_BYTES_MIN} to {PASSPHRASE_BYTES_MAX} bytes")
+        raise SealError(f"a passphrase must have {PASSPHRASE_BYTES_MIN} to {PASSPHRASE_BYTES_MAX} bytes")
     return _passphrase_seal(passphrase, entropy.random_bytes(PASSPHRASE_SALT_BYTES))
 
 
@@ -254,7 +254,7 @@ def open_passphrase_seal(passphrase: bytes, *, data: Path, disk: Disk, name: str
     if tag is not SealTag.PASSPHRASE:
         raise SealError(f"{data / name} was sealed with a key file, not with a passphrase")
     if len(passphrase) > PASSPHRASE_BYTES_MAX:
-        raise SealError(f"a passphrase has {PASSPHRASE_BYTES_MIN} to {PASSPHRASE_BYTES_MAX} bytes")
+        raise SealError(f"a passphrase must have {PASSPHRASE_BYTES_MIN} to {PASSPHRASE_BYTES_MAX} bytes")
     return _passphrase_seal(passphrase, salt)
 
 
@@ -325,7 +325,7 @@ def open_secrets(seal: Seal, *, region: str, node: NodeId, data: Path, disk: Dis
     secrets = parse_secrets(open_bytes(read_sealed(data, disk), seal))
     if (secrets.region, secrets.node) != (region, node):
         raise SealError(
-            f"{data} belongs to node {secrets.node!r} of region {secrets.region!r}, the configuration says "
+            f"{data} belongs to node {secrets.node!r} of region {secrets.region!r}, but the configuration says "
             f"{node!r} of {region!r}"
         )
     return secrets
@@ -359,7 +359,7 @@ def parse_secrets(content: bytes) -> NodeSecrets:
         raise SealError(f"{SEALED_NAME} was written by another version of keycluster") from None
     if secrets.version > KNOWN.newest:
         raise SealError(
-            f"this node's folder is in version {secrets.version}, which this release doesn't know: install a newer one"
+            f"this node's data is in version {secrets.version}, which this release doesn't know: install a newer one"
         )
     numbers = [number for number, _ in secrets.generations]
     if not numbers or numbers != sorted(set(numbers)) or encode(secrets) != content:
@@ -370,7 +370,7 @@ def parse_secrets(content: bytes) -> NodeSecrets:
 def refuse_inside(path: Path, data: Path) -> None:
     """Raises `SealError` if `path` is inside the data directory, after resolving symbolic links."""
     if path.resolve().is_relative_to(data.resolve()):
-        raise SealError(f"{path}: the seal's key file is inside the data folder; who steals one would have both")
+        raise SealError(f"{path}: the seal's key file is inside the data directory, and would be stolen with it")
 
 
 def _passphrase_seal(passphrase: bytes, salt: bytes) -> Seal:
@@ -395,7 +395,7 @@ def read_sealed(data: Path, disk: Disk, name: str = SEALED_NAME) -> bytes:
     except OSError as error:
         raise SealError(f"{path}: {error.strerror}") from None
     if sealed is None:
-        raise SealError(f"{data} holds no node: make a region with `keycluster init` or join one")
+        raise SealError(f"{data} holds no node: create a region with `keycluster init` or join one")
     return sealed
 
 
@@ -411,4 +411,4 @@ def _parse_header(sealed: bytes) -> tuple[SealTag, bytes, bytes]:
 
 
 def _does_not_open() -> SealError:
-    return SealError(f"the seal does not open {SEALED_NAME}: another seal, or a changed file")
+    return SealError(f"the seal does not open {SEALED_NAME}: wrong key file or passphrase, or the file was altered")

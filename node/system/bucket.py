@@ -58,8 +58,8 @@ class S3Bucket:
     def warning(self) -> str | None:
         if self._keeps_objects is not False:
             return None
-        fault = "overwrites objects though told not to" if self._mode == "create" else "has no conditional puts"
-        return f"{self._bucket} {fault}: give it versions or a lock, or use another store"
+        fault = "overwrites objects despite conditional puts" if self._mode == "create" else "has no conditional puts"
+        return f"{self._bucket} {fault}: enable versioning or Object Lock, or use another store"
 
     async def create(self, name: str, content: bytes, *, metadata: Mapping[str, str] = NO_METADATA) -> None:
         seconds = LARGE_REQUESTS * self._request_s_max + GRACE_S
@@ -76,7 +76,7 @@ class S3Bucket:
         if not self._keeps_objects and self._holds(name, content, metadata):
             return
         if not self._put(name, content, metadata) and not self._holds(name, content, metadata):
-            raise ObjectStoreFailed("an object was there and is gone")
+            raise ObjectStoreFailed("an object existed, but disappeared before it could be compared")
 
     def _probe(self) -> bool:
         """Whether the store honours conditional puts, tested by creating the same object twice.

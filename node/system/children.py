@@ -163,5 +163,5 @@ def outlive_children(data: Path) -> None:
             with suppress(BlockingIOError):
                 return flock(file, LOCK_EX | LOCK_NB)
             if time.monotonic() > deadline:
-                raise FolderInUse(f"{data} is still in use by a request server of the node's last process")
+                raise FolderInUse(f"{data} is still in use by a request server of the node's previous process")
             time.sleep(LOOK_AGAIN_S)

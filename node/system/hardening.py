@@ -101,7 +101,7 @@ def _forbid_core_dumps() -> None:
     # The kernel ignores the limit if core_pattern pipes dumps to a program (core(5)), but it respects this flag.
     _prctl(PR_SET_DUMPABLE, 0)
     if is_dumpable():
-        raise HardeningRefused("the kernel does not let this process forbid core dumps")
+        raise HardeningRefused("the kernel does not let this process disable core dumps")
 
 
 def _raise_descriptor_limit() -> None:

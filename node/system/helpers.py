@@ -74,7 +74,7 @@ async def _run_process(module: str, question: bytes, starting: trio.TaskStatus[t
         raise HelperFailed(f"{module} could not be started: {error.strerror}") from None
     if done.returncode != 0:
         last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        raise HelperFailed(f"{module} ended with status {done.returncode}: {last[:500]}")
+        raise HelperFailed(f"{module} exited with status {done.returncode}: {last[:500]}")
     return done.stdout
 
 

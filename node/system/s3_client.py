@@ -38,7 +38,7 @@ _CERTIFICATE_FAULTS = {
 _CAUSES = tuple(
     (re.compile(pattern), text)
     for pattern, text in (
-        (r"\bkind: Timeout\b", "no answer in time"),
+        (r"\bkind: Timeout\b", "the request timed out"),
         (r'"dns error"', "no connection: DNS doesn't resolve the endpoint's host name"),
         (r"\bInvalidMessage\(", "no connection: TLS: the endpoint doesn't speak TLS; it may need http://"),
         (r"\b(?:AlertReceived|PeerIncompatible)\(\s*(\w{1,50})", "no connection: TLS: the handshake failed ({})"),
@@ -80,7 +80,7 @@ def open_store(bucket: Bucket, environment: Mapping[str, str], *, request_s_max:
         if value is None:
             raise ObjectStoreUnfit(f"{bucket} needs {name} in the environment")
         if value and not (_ENDPOINT if option == "endpoint" else _VALUE).fullmatch(value):
-            raise ObjectStoreUnfit(f"{bucket}: what {name} has in the environment can't be one")
+            raise ObjectStoreUnfit(f"{bucket}: the environment variable {name} has an invalid value")
         if value:
             config[option] = value
     client_options: dict[str, Any] = {
@@ -102,7 +102,7 @@ def open_store(bucket: Bucket, environment: Mapping[str, str], *, request_s_max:
     except OSError as error:
         raise ObjectStoreUnfit(f"{bucket}: AWS_CA_BUNDLE: {error.strerror}: {error.filename}") from None
     except (BaseError, ValueError):
-        raise ObjectStoreUnfit(f"{bucket}: AWS_CA_BUNDLE names no file of certificates") from None
+        raise ObjectStoreUnfit(f"{bucket}: AWS_CA_BUNDLE is not a file of PEM certificates") from None
 
 
 async def run_in_thread(work: Callable[[], T], *, seconds: float, limiter: trio.CapacityLimiter) -> T:
@@ -112,7 +112,7 @@ async def run_in_thread(work: Callable[[], T], *, seconds: float, limiter: trio.
     """
     with trio.move_on_after(seconds):
         return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=limiter)
-    raise ObjectStoreFailed(f"no answer within {seconds:.0f} s")
+    raise ObjectStoreFailed(f"no response within {seconds:.0f} s")
 
 
 def ask(request: Callable[[], T]) -> T:

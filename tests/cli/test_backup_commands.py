@@ -109,7 +109,7 @@ def test_verify_says_what_a_backup_is(operator: Operator) -> None:
 
 def test_restore_takes_enough_shares_and_an_empty_folder(operator: Operator) -> None:
     """Whatever is wrong, one line says it, and no file is left that looks like a region's."""
-    for shares, text in (((1, 2), "3 shares are needed, and there are 2"), ((1, 1, 2), "given already")):
+    for shares, text in (((1, 2), "3 shares are needed, and there are 2"), ((1, 1, 2), "already entered")):
         complaint = operator.restore("backup", shares=shares, status=1)
         assert text in complaint
         assert len(complaint.splitlines()) == 1

@@ -125,7 +125,7 @@ def test_files_that_others_can_read(file: Path) -> None:
         f"seal.path: others on this machine can read the seal's key file: chmod 600 {seal}": False,
     }
     seal.write_bytes(b"short")
-    assert f"seal: {seal}: this is no seal: a key file has 32 bytes" in said(file)
+    assert f"seal: {seal}: not a seal: a key file must have 32 bytes" in said(file)
 
 
 def test_passphrase_comes_from_a_pipe(file: Path) -> None:
@@ -188,7 +188,7 @@ def test_a_node_that_is_made(machines: Machines) -> None:
     change(path, 'node = "b1"', 'node = "a1"')
     (path.parent / "seal.key").unlink()
     [(text, is_error)] = said(path).items()
-    assert "the seal's key file is not there" in text
+    assert "the seal's key file is missing" in text
     assert is_error
     change(path, 'kind = "key-file"\npath = "seal.key"', 'kind = "passphrase"')
     [(text, is_error)] = said(path).items()

@@ -93,7 +93,7 @@ def test_bad_shares_are_named_and_the_good_ones_open(
     said = capsys.readouterr().err
     assert "1.txt: a share has 33 words, and this has 32" in said
     assert "2.txt: there is no share in it" in said
-    assert "4.txt: this share was given already" in said
+    assert "4.txt: this share was already entered" in said
     open_by_files(key, tmp_path, "".join(other.shares[:2] + key.shares[1:]))
     with pytest.raises(CommandFailed, match=f"shares of recovery key {other.id}, and the backup needs"):
         open_by_files(key, tmp_path, *other.shares[:2])

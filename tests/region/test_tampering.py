@@ -279,7 +279,7 @@ async def check_seals(victim: Victim) -> None:
     seal = victim.disk.folder / "seal.key"
     own, other = seal.read_bytes(), NodeDisk.of(victim.region.node_folder("n1"))
     seal.unlink()
-    assert "the seal's key file is not there" in await victim.start()
+    assert "the seal's key file is missing" in await victim.start()
     seal.write_bytes(bytes(range(32)))
     assert "the seal does not open" in await victim.start()
     seal.write_bytes((other.folder / "seal.key").read_bytes())

@@ -66,7 +66,7 @@ def test_move_ends_without_a_digest_if_a_row_was_put_back_or_lost(disk, is_lost)
         sql(f"DELETE FROM rows {where}")
     else:
         sql(f"UPDATE rows SET record = ? {where}", old)
-    with pytest.raises(StoreDamaged, match="missing, old or too many"):
+    with pytest.raises(StoreDamaged, match="missing, outdated or extra"):
         move(state, 2)
     assert state.view.digest == b""
 

@@ -212,7 +212,7 @@ def test_log_open_twice_is_refused(disk: CrashDisk, keys: StateKeys, log: LogSto
 def test_log_create_never_replaces_a_log(disk: CrashDisk, keys: StateKeys, log: LogStore) -> None:
     """Founding twice must not lose a vote."""
     log.close()
-    with pytest.raises(StoreFailed, match="there already"):
+    with pytest.raises(StoreFailed, match="already exists"):
         LogStore.create(disk, FOLDER, keys)
     assert LogStore.exists(disk, FOLDER)
     assert not LogStore.exists(disk, Path("/elsewhere"))
@@ -328,7 +328,7 @@ def test_log_row_put_back_while_open_is_not_served(disk: CrashDisk, log: LogStor
     from_disk_only(log)
     assert log.entries(LogIndex(2), LogIndex(3), 100) == [entry(2, 2, b"new")]
     change_file(disk, lambda c: c.execute("REPLACE INTO entries SELECT * FROM old"))
-    with pytest.raises(StoreDamaged, match="not what was written"):
+    with pytest.raises(StoreDamaged, match="altered on disk"):
         log.entries(LogIndex(2), LogIndex(3), 100)
 
 

@@ -161,9 +161,9 @@ def test_snapshot_of_a_damaged_state_is_refused(disk: CrashDisk, sender: StateSt
     with sender._database.transaction() as connection:
         connection.execute("DELETE FROM rows WHERE key = x'37'")
     meta = sender.write_snapshot(OUT)
-    with pytest.raises(SnapshotRefused, match="rows are not those"):
+    with pytest.raises(SnapshotRefused, match="rows don't match"):
         receiver.install_snapshot(OUT, meta)
-    with pytest.raises(StoreDamaged, match=f"{SENDER}.*rows are not those"):
+    with pytest.raises(StoreDamaged, match=f"{SENDER}.*rows don't match"):
         sender.verify()
 
 

@@ -289,7 +289,7 @@ def test_state_open_twice_is_refused(disk: CrashDisk, keys: StateKeys, store: St
     with pytest.raises(StoreLocked):
         StateStore.open(disk, FOLDER, keys)
     store.close()
-    with pytest.raises(StoreFailed, match="there already"):
+    with pytest.raises(StoreFailed, match="already exists"):
         StateStore.create(disk, FOLDER, keys, membership=MEMBERS)
     assert StateStore.exists(disk, FOLDER)
 
@@ -362,7 +362,7 @@ def test_state_changed_by_hand_is_damaged(disk: CrashDisk, keys: StateKeys, appl
     assert "state.db is damaged" in str(caught.value)
     assert "join again" in str(caught.value)
     assert "\n" not in str(caught.value)
-    assert "value" not in str(caught.value).replace("a value has another type", "")
+    assert "value" not in str(caught.value).replace("a stored value has the wrong type", "")
 
 
 @pytest.mark.parametrize(("table", "later"), [("rows", 1), ("meta", 1), ("rows", 2)])

@@ -69,11 +69,11 @@ REFUSED: dict[str, tuple[bytes, str]] = {
     "a list": (b"[]", "neither"),
     "keys that are no objects": (key_set("key"), "neither"),
     "a member twice": (b'{"keys": [], "keys": []}', "neither"),
-    "no key": (key_set(), "1 to 32 keys that sign tokens, not 0"),
+    "no key": (key_set(), "1 to 32 signing keys, not 0"),
     "too many keys": (key_set(*(jwk(RSA, kid=f"{n}") for n in range(ISSUER_KEYS_MAX + 1))), "not 33"),
     "one id twice": (key_set(jwk(RSA), jwk(RSA)), "the same id"),
     "many without an id": (pem(RSA) * (UNNAMED_KEYS_MAX + 1), "At most 4"),
-    "too much": (b" " * (FILE_BYTES_MAX + 1), "more than 131,072 bytes"),
+    "too much": (b" " * (FILE_BYTES_MAX + 1), "larger than 131,072 bytes"),
     "a private key": (PRIVATE, "has a private key"),
     "a private key in a set": (key_set(jwk(RSA, d="AQAB")), "has a private key"),
     "a weak key": (pem(TokenIssuer(bits=1024)), "too weak"),
@@ -81,8 +81,11 @@ REFUSED: dict[str, tuple[bytes, str]] = {
     "a point off its curve": (key_set(jwk(CURVE, x="AQAB")), "malformed"),
     "a key without its number": (key_set(jwk(RSA, n=None)), "malformed"),
     "a number that is none": (key_set(jwk(RSA, n=17)), "malformed"),
-    "an id that is no text": (key_set(jwk(RSA, kid=17)), "no text"),
-    "PEM of something else": (b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----", "no public key"),
+    "an id that is no text": (key_set(jwk(RSA, kid=17)), "not a string"),
+    "PEM of something else": (
+        b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----",
+        "not a valid public key",
+    ),
 }
 
 

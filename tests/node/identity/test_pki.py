@@ -93,7 +93,7 @@ def test_certificate_of_another_authority_is_refused(parties: Parties) -> None:
     """Same name, other key: not ours."""
     namesake = new_authority(AuthorityName.CLIENT, "us-east-1", entropy=RealEntropy(), now=RealClock().wall())
     for authority in (namesake, parties.peer_ca):
-        with pytest.raises(CertificateRefused, match="another authority"):
+        with pytest.raises(CertificateRefused, match="another CA"):
             check_issued(issued(authority), authority_certificate=parties.client_ca.certificate, now=RealClock().wall())
 
 
@@ -118,7 +118,7 @@ def test_certificate_issued_at_a_time_ahead_is_valid_at_right_clocks(parties: Pa
 def test_certificate_of_a_ca_is_no_servers(parties: Parties) -> None:
     """The authority's own certificate, or bytes that are none, don't pass for a server's."""
     ca = parties.client_ca.certificate
-    with pytest.raises(CertificateRefused, match="not one for a server"):
+    with pytest.raises(CertificateRefused, match="not a server certificate"):
         check_issued(ca, authority_certificate=ca, now=RealClock().wall())
     with pytest.raises(CertificateRefused, match="doesn't parse"):
         check_issued(ca[:-1], authority_certificate=ca, now=RealClock().wall())

@@ -49,7 +49,7 @@ def test_too_few_shares_give_nothing(shares: tuple[str, ...]) -> None:
 def test_a_share_counts_once(shares: tuple[str, ...]) -> None:
     given = ShareSet()
     given.add(shares[0])
-    with pytest.raises(ShareRefused, match="given already"):
+    with pytest.raises(ShareRefused, match="already entered"):
         given.add(shares[0].upper())
     assert given.count == 1
 
@@ -63,7 +63,7 @@ def test_a_mistyped_word_is_found_and_no_other_is_told(shares: tuple[str, ...], 
         ShareSet().add(" ".join(unknown))
     assert not any(word in str(refusal.value).split() for word in words if len(word) > 5)
     other = "academic" if words[place] != "academic" else "zero"
-    with pytest.raises(ShareRefused, match="check sum") as refusal:
+    with pytest.raises(ShareRefused, match="checksum") as refusal:
         ShareSet().add(" ".join([*words[:place], other, *words[place + 1 :]]))
     assert refusal.value.__cause__ is None
 
@@ -72,7 +72,7 @@ def test_two_words_that_changed_places_are_found(shares: tuple[str, ...]) -> Non
     words = shares[0].split()
     words[10], words[11] = words[11], words[10]
     if words[10] != words[11]:
-        with pytest.raises(ShareRefused, match="check sum"):
+        with pytest.raises(ShareRefused, match="checksum"):
             ShareSet().add(" ".join(words))
 
 
@@ -95,7 +95,7 @@ def test_shares_of_another_key_are_refused(shares: tuple[str, ...]) -> None:
 def test_shares_of_another_program_are_refused() -> None:
     """SLIP-0039 also knows groups of shares."""
     groups = generate_mnemonics(2, [(1, 1), (1, 1)], SECRET, iteration_exponent=0)
-    with pytest.raises(ShareRefused, match="wasn't made by Keycluster"):
+    with pytest.raises(ShareRefused, match="wasn't created by Keycluster"):
         ShareSet().add(groups[0][0])
 
 

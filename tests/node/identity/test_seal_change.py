@@ -97,12 +97,12 @@ def test_the_rest_of_the_configuration_stays_as_written() -> None:
     ("table", "wanted", "old", "new", "complaint"),
     [
         (BY_PASSPHRASE, PASSPHRASE, b"a wrong passphrase", NEW, "does not open"),
-        (BY_PASSPHRASE, PASSPHRASE, OLD, OLD, "the one that the node has"),
+        (BY_PASSPHRASE, PASSPHRASE, OLD, OLD, "the same as the current one"),
         (BY_PASSPHRASE, KEY_FILE, b"a wrong passphrase", NEW, "does not open"),
         (BY_KEY_FILE, PASSPHRASE, OLD, b"short", "12 to"),
-        (BY_KEY_FILE, SealConfig(SealKind.KEY_FILE, DATA / "new.key"), OLD, NEW, "inside the data folder"),
-        (BY_KEY_FILE, SealConfig(SealKind.KEY_FILE, FILE), OLD, NEW, "this is no seal"),
-        ('seal = { kind = "passphrase" }', KEY_FILE, OLD, NEW, "one setting a line"),
+        (BY_KEY_FILE, SealConfig(SealKind.KEY_FILE, DATA / "new.key"), OLD, NEW, "inside the data directory"),
+        (BY_KEY_FILE, SealConfig(SealKind.KEY_FILE, FILE), OLD, NEW, "not a seal"),
+        ('seal = { kind = "passphrase" }', KEY_FILE, OLD, NEW, "one setting per line"),
     ],
 )
 def test_a_mistake_changes_no_file(table: str, wanted: SealConfig, old: bytes, new: bytes, complaint: str) -> None:

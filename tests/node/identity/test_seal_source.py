@@ -128,7 +128,7 @@ def test_passphrase_from_the_terminal_is_not_echoed() -> None:
 def test_new_key_file_is_made_and_opens_again(tmp_path: Path) -> None:
     """A key file that isn't there yet is made for a new node, and only for a new one."""
     config = config_with('kind = "key-file"\npath = "seal/key"', tmp_path)
-    with pytest.raises(SealError, match="is not there"):
+    with pytest.raises(SealError, match="is missing"):
         open_seal(config, disk=DISK)
     assert new_seal(config, disk=DISK, entropy=ENTROPY) == open_seal(config, disk=DISK)
 

@@ -37,7 +37,7 @@ from keycluster.node.identity.sealing import (
 from tests.support.node.identity.seals import DISK, ENTROPY, NODE, REGION, secrets_of
 
 PASSPHRASE = b"correct horse battery"
-NOT_OPENED = re.escape("the seal does not open node.sealed: another seal, or a changed file")
+NOT_OPENED = re.escape("the seal does not open node.sealed: wrong key file or passphrase, or the file was altered")
 
 
 @pytest.fixture
@@ -189,7 +189,7 @@ def test_missing_seal_opens_nothing(data: Path, key_file: Path) -> None:
     seal = open_key_file(key_file, data=data, disk=DISK)
     write_secrets(secrets_of(), seal, data=data, disk=DISK, entropy=ENTROPY)
     key_file.unlink()
-    with pytest.raises(SealError, match="is not there; without it this node's folder opens nothing") as raised:
+    with pytest.raises(SealError, match="is missing; without it this node's data can't be decrypted") as raised:
         open_key_file(key_file, data=data, disk=DISK)
     assert "\n" not in str(raised.value)
     another = key_file.with_name("another")
@@ -227,9 +227,9 @@ def test_key_file_inside_the_data_folder_is_refused(data: Path, tmp_path: Path) 
     """Neither made nor read there, not by way of a link either."""
     (tmp_path / "link").symlink_to(data)
     for path in (data / "key", data / "deep" / "key", data / ".." / "data" / "key", tmp_path / "link" / "key"):
-        with pytest.raises(SealError, match="inside the data folder"):
+        with pytest.raises(SealError, match="inside the data directory"):
             create_key_file(path, data=data, disk=DISK, entropy=ENTROPY)
-        with pytest.raises(SealError, match="inside the data folder"):
+        with pytest.raises(SealError, match="inside the data directory"):
             open_key_file(path, data=data, disk=DISK)
     assert DISK.list(data) == []
 

@@ -87,7 +87,7 @@ async def test_store_that_overwrites_is_told_loudly() -> None:
             await store.create(NAME, b"another")
         assert state.objects[f"/trail/kms/audit/{NAME}"] == b"content"
         assert b64encode(sha256(b"content").digest()).decode() in state.checksums
-    assert "s3://trail/kms/audit overwrites objects though told not to" in (store.warning or "")
+    assert "s3://trail/kms/audit overwrites objects despite conditional puts" in (store.warning or "")
     assert [(one["log_level"], one["event"]) for one in logs] == [("warning", store.warning)]
 
 
@@ -151,8 +151,8 @@ def test_other_causes_are_found_in_the_text(source: str, reason: str) -> None:
             "without ETag",
             "Generic S3 error: Unable to extract metadata from headers: ETag Header missing from response",
         ),
-        ("hangs", "no answer in time"),
-        ("trickles", "no answer in time"),
+        ("hangs", "the request timed out"),
+        ("trickles", "the request timed out"),
     ],
 )
 async def test_refusals_are_named_in_a_word(does: str, reason: str) -> None:
@@ -210,7 +210,7 @@ async def test_own_authority_is_trusted_where_it_is_named(tmp_path: Path) -> Non
             await bucket_at(address.replace("https", "http")).create(NAME, b"content")
         (tmp_path / "ca").write_text(files["ca"], encoding="utf-16", newline="\r\n")
         await S3Bucket(BUCKET, {**environment, "AWS_CA_BUNDLE": str(tmp_path / "ca")}).create(NAME, b"content")
-    for name, reason in (("absent", "No such file"), ("key", "names no file of certificates")):
+    for name, reason in (("absent", "No such file"), ("key", "is not a file of PEM certificates")):
         with pytest.raises(ObjectStoreUnfit, match=f"AWS_CA_BUNDLE.* {reason}"):
             S3Bucket(BUCKET, {**CREDENTIALS, "AWS_CA_BUNDLE": str(tmp_path / name)})
 
@@ -235,7 +235,7 @@ def test_credentials_are_taken_from_the_environment_alone(missing: str) -> None:
 )
 def test_malformed_variables_are_named_at_the_start(name: str, value: str) -> None:
     """By name alone. Some make the client panic later."""
-    with pytest.raises(ObjectStoreUnfit, match=f"what {name} has in the environment can't be one") as refused:
+    with pytest.raises(ObjectStoreUnfit, match=f"the environment variable {name} has an invalid value") as refused:
         S3Bucket(BUCKET, {**CREDENTIALS, name: value})
     assert SECRET not in str(refused.value)
 

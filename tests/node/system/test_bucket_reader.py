@@ -62,8 +62,8 @@ async def test_missing_bucket_is_named(moto: str) -> None:
         ("403 AccessDenied", "AccessDenied", 1),
         ("400 ExpiredToken", "ExpiredToken", 1),
         ("503 SlowDown", "SlowDown", RETRIES + 1),
-        ("hangs", "no answer in time", 1),
-        ("trickles", "no answer in time", 1),
+        ("hangs", "the request timed out", 1),
+        ("trickles", "the request timed out", 1),
     ],
 )
 async def test_refusals_are_named_in_a_word(does: str, reason: str, requests: int) -> None:

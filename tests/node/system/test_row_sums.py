@@ -58,7 +58,7 @@ def test_parts_add_up_to_the_whole(start: Start) -> None:
 @pytest.mark.parametrize(
     ("statement", "found"),
     [
-        ("DELETE FROM rows WHERE key = CAST('050' AS BLOB)", "some are missing, old or too many"),
+        ("DELETE FROM rows WHERE key = CAST('050' AS BLOB)", "some are missing, outdated or extra"),
         ("UPDATE rows SET record = CAST(record || '!' AS BLOB) WHERE key = CAST('100' AS BLOB)", "not authentic"),
     ],
 )

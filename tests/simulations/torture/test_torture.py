@@ -205,7 +205,7 @@ def test_killed_run_leaves_a_region_that_dev_can_start(tmp_path: Path, kind: str
     def is_hit() -> bool:
         if kind == "pause":
             return _has_paused(folder)
-        return "the seal's key file is not there" in (node / "node.log").read_text()
+        return "the seal's key file is missing" in (node / "node.log").read_text()
 
     options = ("--time", "600", "--nodes", "1", "--faults", kind, "--seed", "55")
     with _torture(folder, *options) as process:
