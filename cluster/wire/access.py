@@ -1,6 +1,6 @@
-"""Requests and responses about access: why a call is allowed or refused, and the sessions of roles.
+"""Requests and responses for simulating access decisions, and for listing and revoking role sessions.
 
-They exist only at the native API. Members are named and encoded like those in operations.py.
+They exist only in the native API. Fields are named and encoded like those in operations.py.
 """
 
 from typing import Annotated
@@ -13,63 +13,63 @@ RoleNameText = Annotated[str, Length(1, 64), Pattern(r"^[A-Za-z0-9_+=,.@-]+$")]
 
 
 class ConditionKeyValues(Shape, frozen=True, kw_only=True):
-    """What a condition key is in the request."""
+    """A condition key and its values in the simulated request."""
 
     name: Annotated[str, Length(1, 256)]
-    """For example `aws:SourceIp`."""
+    """The condition key, for example `aws:SourceIp`."""
     values: Annotated[tuple[Annotated[str, Length(0, 2_048)], ...], Length(1, 100)]
 
 
 class SimulateAccessRequest(Shape, frozen=True, kw_only=True):
     principal: ReferenceText | None = None
-    """The ARN of a user, a role, a role's session or the account's root, or its end: `user/alice`."""
+    """The ARN of a user, role, role session or account root, or just the ARN's resource part, such as `user/alice`."""
     web_identity_token: Annotated[str, Length(4, 20_000)] | None = None
-    """Instead of a principal: whoever has this identity token."""
+    """An identity token to simulate the request with, instead of `principal`."""
     action_name: Annotated[str, Length(5, 128), Pattern(r"^[a-z]+:[A-Za-z]+$")]
-    """As policies have it: `kms:Encrypt`."""
+    """The action as written in policies, for example `kms:Encrypt`."""
     resource: ReferenceText | None = None
-    """A key as requests name it, or a user, role or alias. Absent for an action on nothing in particular."""
+    """A key (in any form that requests accept), user, role or alias. Absent if the action has no resource."""
     encryption_context: dict[str, str] | None = None
-    """For CreateGrant that of the grant's constraint."""
+    """The request's encryption context. For CreateGrant, this is the context in the grant's constraint."""
     conditions: Annotated[tuple[ConditionKeyValues, ...], Length(0, 100)] | None = None
-    """What else policies may ask of the request. Absent keys are as in a plain request that the caller makes now."""
+    """Values for other condition keys. The rest have the values of a plain request that the caller sends now."""
 
 
 class Statement(Shape, frozen=True, kw_only=True):
-    """Where a statement is."""
+    """Identifies a statement in a policy."""
 
     policy_type: str
     """`key policy`, `identity policy` or `trust policy`."""
     policy_name: str
     number: int
-    """Its place in the policy, from 1."""
+    """The statement's position in the policy, starting at 1."""
     sid: str | None = None
 
 
 class SimulateAccessResponse(Shape, frozen=True, kw_only=True):
     allowed: bool
     principal: str
-    """An ARN. For an identity token its issuer's."""
+    """The principal's ARN or, for an identity token, its issuer's ARN."""
     subject: str | None = None
-    """Whom an identity token is about."""
+    """The subject of the identity token, if one was given."""
     resource: str
     reason: str
-    """In a few words."""
+    """A short explanation of the decision."""
     message: str | None = None
-    """The refusal that the principal gets."""
+    """The error message that the principal would get."""
     statement: Statement | None = None
-    """The one that decides. Absent if none does, or if it is in a policy that the caller may not read."""
+    """The deciding statement. Absent if there is none, or if it is in a policy that the caller may not read."""
     grant_id: str | None = None
-    """The grant that decides, if the caller may list the key's grants."""
+    """The deciding grant, if the caller may list the key's grants."""
     missing: str | None = None
-    """The type of the policy that lacks a statement, as in `Statement`."""
+    """The type of the policy that lacks an allowing statement, as in `Statement.policy_type`."""
     near_misses: tuple[Statement, ...] = ()
     """Statements that allow the action on another resource, or under conditions that aren't met."""
 
 
 class ListRoleSessionsRequest(Shape, frozen=True, kw_only=True):
     role_name: RoleNameText | None = None
-    """If absent, all roles of the caller's account."""
+    """The role whose sessions to list. If absent, all roles of the caller's account."""
     limit: Annotated[int, Range(1, 1000)] | None = None
     """A page has at most 100 sessions. It may have fewer than `limit`, or none, and still not be the last."""
     marker: Annotated[str, Length(1, 64), Pattern(r"^[A-Z2-7]+$")] | None = None
@@ -98,7 +98,7 @@ class ListRoleSessionsResponse(Shape, frozen=True, kw_only=True):
 
 
 class RevokeRoleSessionsRequest(Shape, frozen=True, kw_only=True):
-    """Takes exactly one of its members."""
+    """Revokes role sessions. Exactly one of the fields must be set."""
 
     role_name: RoleNameText | None = None
     """Revokes all current sessions of this role."""

@@ -1,6 +1,6 @@
-"""Requests and responses of the operations on the region itself.
+"""Requests and responses of the operations that administer the region itself.
 
-They exist only at the native API and need an operator's access key. None of them is AWS's. Members are named and
+They exist only in the native API, have no AWS equivalent, and need an operator's access key. Fields are named and
 encoded like those in operations.py.
 """
 
@@ -19,33 +19,33 @@ AccessKeyIdText = Annotated[str, Length(16, 128), Pattern(r"^[A-Za-z0-9_]+$")]
 
 
 class NodeStatusRequest(Shape, frozen=True, kw_only=True):
-    """Asks a node for its own view of the region. A node without a lease answers too."""
+    """Requests a node's own view of the region. Even a node without a lease responds."""
 
 
 class MemberStatus(Shape, frozen=True, kw_only=True):
-    """One member, according to the applied state of the node that answers."""
+    """One member, according to the responding node's applied state."""
 
     node_id: str
     az: str
     role: str | None = None
-    """Its role in Raft's applied membership, voter or learner. Absent while it isn't in it."""
+    """The member's role in Raft's applied membership, `voter` or `learner`. Absent while it isn't in it."""
     state: str
     native_address: str
     aws_address: str
     version: int | None = None
-    """The newest version that its release knows. Absent if the node that answers isn't connected to it."""
+    """The newest region version that its release supports. Absent if the responding node isn't connected to it."""
 
 
 class RequestServerStatus(Shape, frozen=True, kw_only=True):
-    """One of the processes that answer a node's callers."""
+    """The status of one of the processes that serve a node's clients."""
 
     number: int
-    """From 1, which is in the member's process."""
+    """The server's number, starting at 1. Server 1 runs in the member's own process."""
     pid: int | None = None
     state: str
-    """`ready`; `late` while it hasn't followed a change in time, and so may not serve; `starting`; `down`."""
+    """`ready`, `starting`, `down`, or `late` if it hasn't applied a write in time and so may not serve."""
     connections: int
-    """At both APIs, as of a second ago at most."""
+    """The number of open connections to both APIs, at most a second old."""
     restarts: int
 
 
@@ -53,10 +53,10 @@ class BackupStatus(Shape, frozen=True, kw_only=True):
     """The region's recovery key and its newest verified backup."""
 
     recovery_key: str | None = None
-    """The key's id. Absent if the region has none."""
+    """The recovery key's id. Absent if the region has none."""
     recovery_key_created: UnixSeconds | None = None
     records_backups: bool
-    """False while the region's version is below 3: `last_backup` is unknown then."""
+    """Whether the region records its backups. False below region version 3, where `last_backup` is unknown."""
     last_backup: UnixSeconds | None = None
     """The time of the state in the newest verified backup for this recovery key. Absent if there is none."""
 
@@ -77,26 +77,26 @@ class NodeStatusResponse(Shape, frozen=True, kw_only=True):
     cluster_time: UnixSeconds | None = None
     members: tuple[MemberStatus, ...]
     lease_holders: tuple[str, ...] = ()
-    """From the leader only: the other members that may hold a lease. A change waits until they have applied it."""
+    """The other members that may hold a lease, reported only by the leader. Each write waits for them."""
     warnings: tuple[str, ...] = ()
     """Problems that an operator can fix, such as memory that may be swapped or a clock that is off."""
     version: int | None = None
-    """The region's version, by the node's applied state. It rises once the releases of all nodes know the next one."""
+    """The region's version in the node's applied state. It rises once all nodes' releases support the next one."""
     audit_bytes: int | None = None
-    """Audit records on the node's disk that aren't delivered yet."""
+    """The size of the audit records on the node's disk that aren't delivered yet."""
     audit_oldest: UnixSeconds | None = None
-    """When the oldest of them was made. Absent if there are none."""
+    """The time of the oldest undelivered audit record. Absent if there are none."""
     audit_signed: UnixSeconds | None = None
-    """The end of the newest digest of any account's audit trail. Absent until there is one."""
+    """The end time of the newest digest of any account's audit trail. Absent until there is one."""
     request_servers: tuple[RequestServerStatus, ...] = ()
     answered_by: int | None = None
-    """The number of the request server that has this connection."""
+    """The number of the request server that handles this connection."""
     audit_drained: tuple[str, ...] = ()
-    """Nodes that have stopped or left, and delivered all of their audit records first."""
+    """The nodes that delivered all their audit records before they stopped or left."""
     region_id: str | None = None
-    """Tells regions with the same name apart, and survives a restore. Absent while the region's version is below 3."""
+    """An id that distinguishes regions with the same name, and survives a restore. Absent below region version 3."""
     backups: BackupStatus | None = None
-    """Absent from nodes of releases before 0.3.0."""
+    """The status of the region's backups. Absent from nodes of releases before 0.3.0."""
 
 
 class IssueJoinTokenRequest(Shape, frozen=True, kw_only=True):
@@ -106,7 +106,7 @@ class IssueJoinTokenRequest(Shape, frozen=True, kw_only=True):
 
 class IssueJoinTokenResponse(Shape, frozen=True, kw_only=True):
     token: str
-    """Shown only once. It allows its holder to add one node within an hour."""
+    """The join token, which is shown only once. It allows its holder to add one node within an hour."""
     expires: UnixSeconds
 
     def __repr__(self) -> str:
@@ -115,34 +115,34 @@ class IssueJoinTokenResponse(Shape, frozen=True, kw_only=True):
 
 class RevokeJoinTokenRequest(Shape, frozen=True, kw_only=True):
     token_id: Annotated[str, Pattern(r"^[0-9a-f]{32}$")]
-    """The first 16 bytes of the token's Base64url part, in hexadecimal. They are no secret."""
+    """The first 16 bytes of the token's Base64url part, in hexadecimal. They are not secret."""
 
 
 class RevokeJoinTokenResponse(Shape, frozen=True, kw_only=True):
-    """No node can join with the token."""
+    """The token is revoked: no node can join with it."""
 
 
 class RemoveNodeRequest(Shape, frozen=True, kw_only=True):
     node_id: NodeIdText
     stolen: bool | None = None
-    """Whether somebody else may have its disk and seal. Then both authorities get new keys, too."""
+    """Whether somebody else may have the node's disk and seal. If so, both CAs get new keys too."""
 
 
 class RemoveNodeResponse(Shape, frozen=True, kw_only=True):
-    """The removal is recorded and continues by itself. NodeStatus shows when the node is out."""
+    """The removal is recorded and continues in the background. NodeStatus shows when it is complete."""
 
 
 class TransferLeadershipRequest(Shape, frozen=True, kw_only=True):
     node_id: NodeIdText | None = None
-    """The voter to hand over to. If absent, the leader chooses the one with the longest log."""
+    """The voter to transfer leadership to. If absent, the leader chooses the one with the longest log."""
 
 
 class TransferLeadershipResponse(Shape, frozen=True, kw_only=True):
-    """The hand-over has begun. NodeStatus shows the current leader."""
+    """The leadership transfer has begun. NodeStatus shows the current leader."""
 
 
 class DeliverAuditRecordsRequest(Shape, frozen=True, kw_only=True):
-    """Asks a node to deliver its audit spool now. It responds within five seconds, and goes on if it isn't done."""
+    """Asks a node to deliver its audit spool now. It responds within five seconds, and continues if it isn't done."""
 
 
 class DeliverAuditRecordsResponse(Shape, frozen=True, kw_only=True):
@@ -151,7 +151,7 @@ class DeliverAuditRecordsResponse(Shape, frozen=True, kw_only=True):
     records: int
     """The number of records that are still in the spool, newer ones included."""
     trouble: str | None = None
-    """Why delivery fails. Absent if it works, or is only slow."""
+    """The reason why delivery fails. Absent if it works, or is only slow."""
     directory: str | None = None
     """The directory that the node delivers to. Absent if it delivers to a bucket."""
 
@@ -159,13 +159,13 @@ class DeliverAuditRecordsResponse(Shape, frozen=True, kw_only=True):
 class CreateAccessKeyRequest(Shape, frozen=True, kw_only=True):
     account: AccountText
     operator: bool | None = None
-    """Whether the key may be used for the operations of this module."""
+    """Whether the key is an operator's key, which may call the operations in this module."""
 
 
 class CreateAccessKeyResponse(Shape, frozen=True, kw_only=True):
     access_key_id: str
     secret_access_key: str
-    """Shown only once."""
+    """The secret, which is shown only once."""
     account: str
 
     def __repr__(self) -> str:
@@ -173,7 +173,11 @@ class CreateAccessKeyResponse(Shape, frozen=True, kw_only=True):
 
 
 class CreateScopedAccessKeyRequest(Shape, frozen=True, kw_only=True):
-    """Not a field of CreateAccessKey: a node of an older release would ignore it, and create an unlimited key."""
+    """Creates an operator's access key with a limited scope.
+
+    This is not a field of CreateAccessKey, because a node of an older release would ignore it and create an unlimited
+    key.
+    """
 
     account: AccountText
     """The account whose audit trail records the key's calls. The key has no permissions in it."""
@@ -189,24 +193,24 @@ class DeactivateAccessKeyRequest(Shape, frozen=True, kw_only=True):
 
 
 class DeactivateAccessKeyResponse(Shape, frozen=True, kw_only=True):
-    """From now on no node of the region accepts the key."""
+    """The access key is deactivated: no node of the region accepts it any more."""
 
 
 class ListAccessKeysRequest(Shape, frozen=True, kw_only=True):
     limit: Annotated[int, Range(1, 1000)] | None = None
-    """The most entries in the answer. 100 if absent."""
+    """The maximum number of entries in the response. The default is 100."""
     marker: AccessKeyIdText | None = None
-    """The previous answer's `next_marker`."""
+    """The previous response's `next_marker`."""
 
 
 class AccessKeyEntry(Shape, frozen=True, kw_only=True):
     access_key_id: str
     account: str
     principal: str | None = None
-    """The ARN of whoever it acts for: a user, or the account's root. Nodes of release 0.1.0 don't tell it."""
+    """The ARN of the key's owner: a user, or the account's root. Absent from nodes of release 0.1.0."""
     operator: bool
     active: bool
-    """False once it was withdrawn: no node accepts it."""
+    """False once the key was deactivated, after which no node accepts it."""
     created: UnixSeconds
     scope: str | None = None
     """`read`, `backup` or `all` for an operator's key. Absent from nodes of releases before 0.3.0."""
@@ -223,24 +227,24 @@ class DescribeAccountRequest(Shape, frozen=True, kw_only=True):
 
 
 class AccountQuota(Shape, frozen=True, kw_only=True):
-    """What an account's keys take, and what they may take."""
+    """An account's current usage of keys and storage, and its quota."""
 
     account: str
     keys: int
     bytes_used: int
-    """Of the keys' rows in the region's state, in whole blocks."""
+    """The size of the keys' rows in the region's state, rounded up to whole blocks."""
     keys_max: int
     aliases_max: int
-    """Of each key."""
+    """The maximum number of aliases per key."""
     bytes_max: int
 
 
 class DescribeAccountResponse(AccountQuota, frozen=True, kw_only=True):
-    """Keys of a region that was upgraded are counted step by step: until then these are too few."""
+    """An account's usage and quota. After an upgrade, usage is too low until existing keys have been counted."""
 
 
 class SetAccountQuotaRequest(Shape, frozen=True, kw_only=True):
-    """What is absent stays as it is."""
+    """Changes an account's quota. Limits that are absent stay unchanged."""
 
     account: AccountText
     keys_max: QuotaNumber | None = None
@@ -249,22 +253,22 @@ class SetAccountQuotaRequest(Shape, frozen=True, kw_only=True):
 
 
 class SetAccountQuotaResponse(AccountQuota, frozen=True, kw_only=True):
-    """The quota from now on. An account that has more keeps it, and gets nothing more."""
+    """The new quota. An account that already exceeds it keeps its resources, but can't add more."""
 
 
 class ConfirmTimeRequest(Shape, frozen=True, kw_only=True):
-    """Confirms that the clocks are right, so that destruction held because time had leapt goes on (security.md, 6)."""
+    """Confirms that the clocks are right, so that destruction suspended after a clock jump resumes (security.md, 6)."""
 
 
 class ConfirmTimeResponse(Shape, frozen=True, kw_only=True):
-    """The hold is lifted."""
+    """The hold on destruction is lifted."""
 
 
 class CreateBackupRequest(Shape, frozen=True, kw_only=True):
-    """Asks for a copy of the whole state, as of now. The node erases the copy a minute after it was last read."""
+    """Requests a copy of the whole current state. The node erases the copy a minute after it was last read."""
 
     with_region_id: bool | None = None
-    """Whether the backup's head shall have the region's id. Release 0.2.0 can't read such a head."""
+    """Whether the backup's header should include the region's id. Release 0.2.0 can't read such a header."""
 
 
 class CreateBackupResponse(Shape, frozen=True, kw_only=True):
@@ -272,14 +276,14 @@ class CreateBackupResponse(Shape, frozen=True, kw_only=True):
     node_id: str
     """The node that has the copy."""
     head: bytes
-    """The beginning of the backup's file. The parts follow."""
+    """The header of the backup file. The parts follow it."""
     parts: int
 
 
 class ReadBackupRequest(Shape, frozen=True, kw_only=True):
     backup_id: Annotated[str, Pattern(r"^[0-9a-f]{32}$")]
     number: Annotated[int, Range(0, 2**32 - 1)]
-    """From 0 on."""
+    """The part's number, starting at 0."""
 
 
 class ReadBackupResponse(Shape, frozen=True, kw_only=True):
@@ -287,37 +291,37 @@ class ReadBackupResponse(Shape, frozen=True, kw_only=True):
 
 
 class RecordBackupRequest(Shape, frozen=True, kw_only=True):
-    """The fields are from the backup's head."""
+    """Records a verified backup, so that NodeStatus can report it. The fields come from the backup's header."""
 
     taken: Annotated[int, Range(0, 2**62)]
-    """Nanoseconds since 1970."""
+    """The backup's time, in nanoseconds since the Unix epoch."""
     recovery_key: Annotated[str, Pattern(r"^[0-9a-f]{16}$")]
 
 
 class RecordBackupResponse(Shape, frozen=True, kw_only=True):
-    """NodeStatus shows this backup, unless a newer one was recorded."""
+    """The backup is recorded. NodeStatus shows it, unless a newer one was recorded."""
 
 
 class SetRecoveryKeyRequest(Shape, frozen=True, kw_only=True):
     public_key: Annotated[bytes, Length(1216, 1216)]
     authentication_key: Annotated[bytes, Length(32, 32)]
-    """By it, whoever has the shares knows the region's own backups."""
+    """The key with which the holders of the shares verify that a backup is the region's own."""
     replace: bool | None = None
-    """Whether the region may have a recovery key already. Its shares go on opening the backups made until now."""
+    """Whether to replace an existing recovery key. Its shares can still open the backups created until now."""
 
 
 class SetRecoveryKeyResponse(Shape, frozen=True, kw_only=True):
-    """Backups are encrypted to this key from now on."""
+    """The recovery key is set. Future backups are encrypted to it."""
 
 
 class DescribeRestoreRequest(Shape, frozen=True, kw_only=True):
-    """Asks whether the region waits for the confirmation of a restore."""
+    """Asks whether the region is waiting for a restore to be confirmed."""
 
 
 class DescribeRestoreResponse(Shape, frozen=True, kw_only=True):
     region: str
     restore_time: UnixSeconds | None = None
-    """Absent unless the region was restored and that isn't confirmed."""
+    """The time of the restore. Absent unless the region was restored and the restore isn't confirmed."""
     backup_time: UnixSeconds | None = None
     """The time of the backup's last write. Also absent if the backup was in version 2."""
     public_key: bytes | None = None
@@ -325,7 +329,10 @@ class DescribeRestoreResponse(Shape, frozen=True, kw_only=True):
 
 
 class ReplayRevocationRequest(Shape, frozen=True, kw_only=True):
-    """`Revocation` in cluster/schema/replay_commands.py lists the kinds, and the fields that each one uses."""
+    """Repeats one revocation after a restore.
+
+    `Revocation` in cluster/schema/replay_commands.py lists the kinds, and the fields that each one uses.
+    """
 
     kind: Annotated[str, Length(1, 64)]
     account: AccountText | None = None
@@ -335,7 +342,7 @@ class ReplayRevocationRequest(Shape, frozen=True, kw_only=True):
     time: Annotated[int, Range(0, 2**32 - 1)] | None = None
     """Unix seconds."""
     event_id: Annotated[str, Length(1, 64)] | None = None
-    """The audit record that is replayed. It only goes into this call's record."""
+    """The id of the audit record that is replayed. It is only copied into this call's audit record."""
     dry_run: bool | None = None
 
 
@@ -347,32 +354,32 @@ class ReplayRevocationResponse(Shape, frozen=True, kw_only=True):
 
 
 class ConfirmRestoreRequest(Shape, frozen=True, kw_only=True):
-    """Says that everything is withdrawn, disabled or cancelled again that was so since the backup."""
+    """Confirms that everything that was revoked, disabled or cancelled since the backup has been repeated."""
 
 
 class ConfirmRestoreResponse(Shape, frozen=True, kw_only=True):
-    """Access keys from before the restore work again. Keys are deleted again after 24 hours."""
+    """Access keys from before the restore work again. Scheduled key deletions resume after 24 hours."""
 
 
 class RotateDomainKeyRequest(Shape, frozen=True, kw_only=True):
-    """Asks for a new generation before its time."""
+    """Requests a new domain key generation ahead of schedule."""
 
 
 class RotateDomainKeyResponse(Shape, frozen=True, kw_only=True):
-    """The region goes on with it by itself. DescribeRotation shows how far it is."""
+    """The rotation continues in the background. DescribeRotation shows its progress."""
 
 
 class RenewAuthoritiesRequest(Shape, frozen=True, kw_only=True):
     new_keys: bool | None = None
-    """Whether their keys are replaced too."""
+    """Whether to replace the CAs' keys too, and not only their certificates."""
 
 
 class RenewAuthoritiesResponse(Shape, frozen=True, kw_only=True):
-    """The region goes on with it by itself. DescribeRotation shows how far it is."""
+    """The renewal continues in the background. DescribeRotation shows its progress."""
 
 
 class DescribeRotationRequest(Shape, frozen=True, kw_only=True):
-    """Asks about the region's own keys."""
+    """Requests the status of the region's domain keys and CAs."""
 
 
 class DomainKey(Shape, frozen=True, kw_only=True):
@@ -386,29 +393,29 @@ class Authority(Shape, frozen=True, kw_only=True):
     name: str
     """`peer` or `client`."""
     fingerprint: str
-    """SHA-256 of its certificate, hexadecimal."""
+    """The SHA-256 of the CA's certificate, in hexadecimal."""
     expires: UnixSeconds
     nodes_behind: tuple[str, ...]
-    """Members that still have a certificate of a key that was replaced."""
+    """The members whose certificate was issued under a CA key that has since been replaced."""
 
 
 class DescribeRotationResponse(Shape, frozen=True, kw_only=True):
     domain_keys: tuple[DomainKey, ...]
-    """Ascending. The last is the active one."""
+    """The domain key generations, ascending. The last is the active one."""
     domain_key_due: bool
     waits_for: tuple[str, ...]
-    """Voters that have to run once before there can be a new domain key."""
+    """The voters that have to run once before a new domain key can be generated."""
     resealed_percent: int
-    """About how many of the secrets are under the active domain key. 100 only once all are."""
+    """The approximate percentage of secrets that are sealed under the active domain key. 100 only once all are."""
     authorities: tuple[Authority, ...]
     authorities_due: bool
 
 
 class ListAuditHeadsRequest(Shape, frozen=True, kw_only=True):
     limit: Annotated[int, Range(1, 1000)] | None = None
-    """The most entries in the answer. 100 if absent."""
+    """The maximum number of entries in the response. The default is 100."""
     marker: AccountText | None = None
-    """The previous answer's `next_marker`."""
+    """The previous response's `next_marker`."""
 
 
 class AuditHead(Shape, frozen=True, kw_only=True):
@@ -417,11 +424,11 @@ class AuditHead(Shape, frozen=True, kw_only=True):
     account: str
     bucket: str
     name: str
-    """In the bucket."""
+    """The digest's object name in the bucket."""
     ended: UnixSeconds
-    """It names files that were delivered until then."""
+    """The digest's end time. It covers files that were delivered until then."""
     sha256: bytes
-    """Of the uncompressed digest."""
+    """The SHA-256 of the uncompressed digest."""
     signature: bytes
 
 
@@ -437,23 +444,23 @@ class RegisterIssuerRequest(Shape, frozen=True, kw_only=True):
     """Registers an issuer of identity tokens, or replaces the audiences and keys of one that is registered."""
 
     url: IssuerText
-    """As its tokens name it."""
+    """The issuer's URL, exactly as in its tokens' `iss` claim."""
     audiences: Annotated[tuple[Annotated[str, Length(1, 255)], ...], Length(1, 100)]
-    """A token must be meant for one of them."""
+    """The accepted audiences. A token's `aud` claim must include one of them."""
     keys: Annotated[bytes, Length(1, 131_072)]
-    """Its public keys: the content of a file with a JSON Web Key Set, or with keys in PEM."""
+    """The issuer's public keys: the content of a file with a JSON Web Key Set, or with keys in PEM."""
 
 
 class Issuer(Shape, frozen=True, kw_only=True):
     url: str
     audiences: tuple[str, ...]
     key_ids: tuple[str, ...]
-    """Empty for a key without one."""
+    """The ids of the issuer's keys, with an empty string for each key that has none."""
     registered: UnixSeconds
 
 
 class RegisterIssuerResponse(Issuer, frozen=True, kw_only=True):
-    """The issuer from now on."""
+    """The issuer as it is now registered."""
 
 
 class DeregisterIssuerRequest(Shape, frozen=True, kw_only=True):
@@ -461,14 +468,14 @@ class DeregisterIssuerRequest(Shape, frozen=True, kw_only=True):
 
 
 class DeregisterIssuerResponse(Shape, frozen=True, kw_only=True):
-    """From now on none of its tokens takes a role."""
+    """The issuer is deregistered: its tokens can no longer assume roles."""
 
 
 class ListIssuersRequest(Shape, frozen=True, kw_only=True):
     limit: Annotated[int, Range(1, 1000)] | None = None
-    """The most entries in the answer. 100 if absent."""
+    """The maximum number of entries in the response. The default is 100."""
     marker: IssuerText | None = None
-    """The previous answer's `next_marker`."""
+    """The previous response's `next_marker`."""
 
 
 class ListIssuersResponse(Shape, frozen=True, kw_only=True):
@@ -481,30 +488,30 @@ ServiceNameText = Annotated[str, Length(2, 32), Pattern(r"^[a-z][a-z0-9]+$")]
 
 
 class RegisterServiceRequest(Shape, frozen=True, kw_only=True):
-    """Registers a service, which accounts may then let in."""
+    """Registers a service, to which accounts may then grant access."""
 
     name: ServiceNameText
     account: AccountText | None = None
-    """The service's own. A new one if absent."""
+    """The service's own account. If absent, a new one is created."""
 
 
 class Service(Shape, frozen=True, kw_only=True):
     name: str
     principal: str
-    """As policies and CreateServiceLinkedRole name it."""
+    """The service principal, as named in policies and in CreateServiceLinkedRole."""
     account: str
     registered: UnixSeconds
 
 
 class RegisterServiceResponse(Service, frozen=True, kw_only=True):
-    """The service from now on."""
+    """The service as it is now registered."""
 
 
 class ListServicesRequest(Shape, frozen=True, kw_only=True):
     limit: Annotated[int, Range(1, 1000)] | None = None
-    """The most entries in the answer. 100 if absent."""
+    """The maximum number of entries in the response. The default is 100."""
     marker: ServiceNameText | None = None
-    """The previous answer's `next_marker`."""
+    """The previous response's `next_marker`."""
 
 
 class ListServicesResponse(Shape, frozen=True, kw_only=True):

@@ -1,16 +1,16 @@
-"""The constraints that AWS's API model puts on members. They annotate the types, and `validate.py` checks them."""
+"""The constraints that AWS's API model puts on fields. They annotate the types, and `validate.py` checks them."""
 
 import sys
 from dataclasses import dataclass
 from typing import Final
 
 UNBOUNDED: Final = sys.maxsize
-"""No maximum. Servers bound the size of a whole request."""
+"""The maximum of a length that has no limit. Servers still bound the size of a whole request."""
 
 
 @dataclass(frozen=True, slots=True)
 class Length:
-    """The minimum and maximum number of characters of a string, bytes of a blob or members of a list."""
+    """The minimum and maximum number of characters of a string, bytes of a blob or items of a list."""
 
     least: int
     most: int = UNBOUNDED
@@ -32,7 +32,7 @@ class Pattern:
 
 
 class OneOf:
-    """The values of an enumeration, in the order of AWS's model, which its error texts use."""
+    """The values of an enumeration, in the order of AWS's model, which its error messages follow."""
 
     __slots__ = ("values",)
 

@@ -5,7 +5,7 @@ KmsError
 ├── errors of every AWS service: ValidationException, AccessDeniedException, ThrottlingException, …
 └── retryable at another node, HTTP 500: KeyUnavailableException, DependencyTimeoutException, KMSInternalException
 
-`message` goes to the caller, and `detail` only to the node's log. `reason` names the fault where AWS's message doesn't:
+`message` goes to the caller, and `detail` only to the node's log. `reason` names the cause where AWS's message doesn't:
 the native API appends it to the message, and the AWS API leaves it out. None of them ever contains key material.
 Source: the AWS KMS API Reference ("Errors" of each operation and "Common Errors").
 """
@@ -14,28 +14,28 @@ from typing import ClassVar
 
 
 class KeyclusterError(Exception):
-    """The base class of the errors that Keycluster's client raises on purpose: a node's refusals and its own."""
+    """The base class of all errors that Keycluster's client raises deliberately: those from nodes, and its own."""
 
 
 class KmsError(KeyclusterError):
-    """The refusal of an operation. `code` is AWS's name for it, `status` the HTTP status at the AWS API.
+    """An error response to an operation. `code` is AWS's name for it, and `status` its HTTP status in the AWS API.
 
-    `retryable` says that the same request may be sent to another node at once. A change must keep its request id then,
-    so that the region makes it only once.
+    If `retryable` is true, the same request may be sent to another node immediately. A write must keep its request id
+    then, which makes the retry idempotent.
     """
 
     code: ClassVar[str] = "KMSInternalException"
     status: ClassVar[int] = 400
     retryable: ClassVar[bool] = False
     may_be_made: ClassVar[bool] = False
-    """For changes: whether the change may have been made, or may still be made. If false, nothing was changed."""
+    """Whether a write that failed with this error may have taken effect, or still may. If false, nothing changed."""
 
     def __init__(
         self, message: str = "", *, detail: str = "", until: tuple[int, str] | None = None, reason: str = ""
     ) -> None:
-        """`until` is for a text that was changed: a version, and the text in regions below it.
+        """`until` keeps a reworded message's old wording: a version, and the message for regions below it.
 
-        Refusals are stored with the requests that they answer, so all members have to word them alike
+        Errors are stored in the replicated state with their requests, so all members must word them identically
         (`cluster/versions.py`).
         """
         super().__init__(message)
@@ -46,13 +46,13 @@ class KmsError(KeyclusterError):
 
     @property
     def explained(self) -> str:
-        """The message with the reason."""
+        """The message followed by the reason, as the native API sends it."""
         if not self.reason or not self.message:
             return self.reason or self.message
         return f"{self.message.removesuffix('.')}. {self.reason}"
 
     def message_in(self, version: int) -> str:
-        """The message in a region of this version."""
+        """Returns the message as it must be worded in a region of this version."""
         return self.message if self._until is None or version >= self._until[0] else self._until[1]
 
     def __repr__(self) -> str:
@@ -93,7 +93,7 @@ class InvalidArnException(KmsError):
 
 
 class InvalidCiphertextException(KmsError):
-    """A blob doesn't parse or doesn't verify. AWS sends no message with this error, so it doesn't reveal which."""
+    """A ciphertext is malformed or fails authentication. Like AWS, we send no message, so as not to reveal which."""
 
     code = "InvalidCiphertextException"
 
@@ -131,7 +131,7 @@ class KMSInvalidMacException(KmsError):
 
 
 class KMSInvalidSignatureException(KmsError):
-    """Verify's. `InvalidSignatureException` is about the signature of a request."""
+    """Verify found the signature invalid. `InvalidSignatureException`, in contrast, is about a request's signature."""
 
     code = "KMSInvalidSignatureException"
 
@@ -149,7 +149,7 @@ class MalformedPolicyDocumentException(KmsError):
 
 
 class NotAuthorizedException(KmsError):
-    """A name that is reserved for AWS managed keys. AWS sends no message with this error."""
+    """The name is reserved for AWS managed keys. AWS sends no message with this error."""
 
     code = "NotAuthorizedException"
 
@@ -215,7 +215,7 @@ class IncorrectTrustAnchorException(KmsError):
 
 
 class NoSuchEntityException(KmsError):
-    """The account has no such user, role, policy or access key. This and the next few are those of IAM and STS."""
+    """The account has no such user, role, policy or access key. This and the next few errors are IAM's and STS's."""
 
     code = "NoSuchEntityException"
     status = 404
@@ -227,32 +227,32 @@ class EntityAlreadyExistsException(KmsError):
 
 
 class DeleteConflictException(KmsError):
-    """Something still belongs to what is to be deleted."""
+    """The user or role can't be deleted, because it still has dependent resources such as policies or access keys."""
 
     code = "DeleteConflictException"
     status = 409
 
 
 class InvalidInputException(KmsError):
-    """IAM's, for what no other error of its is about."""
+    """IAM's general error for invalid input that no more specific error covers."""
 
     code = "InvalidInputException"
 
 
 class UnmodifiableEntityException(KmsError):
-    """A role that belongs to a service."""
+    """The role is a service-linked role, which can't be modified."""
 
     code = "UnmodifiableEntityException"
 
 
 class ExpiredTokenException(KmsError):
-    """Temporary credentials or an identity token whose time is over."""
+    """The temporary credentials or the identity token have expired."""
 
     code = "ExpiredTokenException"
 
 
 class InvalidIdentityTokenException(KmsError):
-    """An identity token that isn't one, isn't genuine, or isn't meant for this region."""
+    """The identity token is malformed, has an invalid signature, or isn't meant for this region."""
 
     code = "InvalidIdentityTokenException"
 
@@ -303,7 +303,7 @@ class ThrottlingException(KmsError):
 
 
 class KeyUnavailableException(KmsError):
-    """This node can't know that its state is current (no lease, sealed, starting). Another node may."""
+    """This node can't be sure that its state is current (no lease, sealed, starting). Try another node."""
 
     code = "KeyUnavailableException"
     status = 500
@@ -313,7 +313,8 @@ class KeyUnavailableException(KmsError):
 class DependencyTimeoutException(KmsError):
     """Like KeyUnavailableException, for operations whose model doesn't list that error.
 
-    Also the answer to a write whose deadline has passed. It may be in the log by then, so its outcome is unknown.
+    It is also the response to a write whose deadline has passed. The write may be in the log by then, so its outcome is
+    unknown.
     """
 
     code = "DependencyTimeoutException"
@@ -343,10 +344,10 @@ ERRORS: dict[str, type[KmsError]] = {error.code: error for error in _subclasses(
 
 
 def error_of(code: str, message: str) -> KmsError:
-    """The error for a code. An unknown code, from a newer node, gives a KmsError with that code."""
+    """Builds the error for a code. An unknown code, from a newer node, gives a `KmsError` with that code."""
     known = ERRORS.get(code)
     if known is not None:
         return known(message)
     error = KmsError(message)
-    error.code = code  # type: ignore[misc]  # Shadows the class's for this one instance.
+    error.code = code  # type: ignore[misc]  # Shadows the class attribute for this instance.
     return error

@@ -1,16 +1,16 @@
 """Frames and messages of the native API, used by nodes and clients (docs/formats.md, "Wire frames").
 
-A frame is a u32 big-endian length and that many bytes of msgpack. Before log-in each frame holds one tagged message.
-There are two possible exchanges, a log-in or a join (security.md, 8 and 9):
+A frame is a u32 big-endian length and that many bytes of msgpack. Before login each frame holds one tagged message.
+There are two possible exchanges, a login or a join (security.md, 8 and 9):
 
     client: Hello      server: Challenge     client: Join → server: JoinAnswer | Refused
     client: Proof      server: Welcome | Refused
 
-After log-in a frame from the client holds an array of `Request`, and a frame from the server an array of `Reply`.
+After login a frame from the client holds an array of `Request`, and a frame from the server an array of `Reply`.
 Replies come in any order, and each side groups its messages into frames as it likes. A reply with id 0 concerns the
 connection: it says why the server closes it.
 
-Both proofs of a log-in are HMACs over the side that makes it, the access key id, both nonces, region, node id and the
+Both proofs of a login are HMACs over the proving side, the access key id, both nonces, region, node id and the
 server's TLS certificate. So a proof can't be used on another connection, for another node or in the other direction.
 """
 
@@ -32,19 +32,20 @@ REQUEST_ID_BYTES = 16
 
 LENGTH_BYTES = 4
 FRAME_BYTES_MAX = 1_048_576
-"""The limit after log-in. 64 of the largest requests fit: 6,144 bytes of ciphertext, 8 KiB of context and tokens."""
+"""The frame size limit after login. 64 of the largest requests fit: 6,144 bytes of ciphertext, 8 KiB of context and
+tokens."""
 FRAME_REQUESTS_MAX = 4_096
-"""Requests in one frame. A server carries out 256 of them, and throttles the others."""
+"""The maximum number of requests in one frame. A server executes 256 of them, and throttles the others."""
 GREETING_BYTES_MAX = 16_384
-"""The limit before log-in. It bounds the memory that an unauthenticated connection can use. The longest message is a
-`Join` with its keys and proofs."""
+"""The frame size limit before login. It bounds the memory that an unauthenticated connection can use. The longest
+message is a `Join` with its keys and proofs."""
 
 DEADLINE_MS_MAX = 300_000
 REQUESTS_PER_BATCH = 64
-"""The most requests that our client puts into one frame. A server accepts as many as may be in flight."""
+"""The maximum number of requests that our client puts into one frame. Servers accept up to their in-flight limit."""
 
 REQUESTS_PER_FRAME_MAX = 4_096
-"""Far above any server's limit of requests in flight, and few enough to refuse them one by one quickly."""
+"""The decoder's limit on requests per frame: far above any in-flight limit, but few enough to reject quickly."""
 
 SESSION_LABEL = b"keycluster-native-1"
 PROOF_LABEL = b"keycluster/native/log-in/1"
@@ -57,17 +58,17 @@ RequestNumber = Annotated[int, Meta(ge=1, le=2**32 - 1)]
 
 
 class FrameMalformed(Exception):
-    """The bytes are not a frame of this protocol, so the connection must end. The text may be sent to the peer."""
+    """The bytes are not a valid frame, so the connection must be closed. The message may be sent to the peer."""
 
 
 class Side(IntEnum):
-    """The side that makes a proof. It is part of the proof, so that no side's own proof can be sent back to it."""
+    """The side that computes a proof. It is an input to the proof, which prevents reflection attacks."""
 
     CLIENT = 1
     SERVER = 2
 
 
-# Before log-in: one message per frame, [tag, fields…].
+# Before login: one message per frame, [tag, fields…].
 
 
 class Hello(Struct, frozen=True, array_like=True, tag=1):
@@ -79,7 +80,7 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
 
 
 class Challenge(Struct, frozen=True, array_like=True, tag=2):
-    """The server's answer to `Hello`, the same whether the access key exists or not."""
+    """The server's response to `Hello`. It doesn't reveal whether the access key exists."""
 
     nonce: Nonce
     region: str
@@ -93,9 +94,9 @@ class Proof(Struct, frozen=True, array_like=True, tag=3):
 
 
 class Welcome(Struct, frozen=True, array_like=True, tag=4):
-    """The server's last message of a successful log-in. The client must check `proof` before it sends any request.
+    """The server's last message of a successful login. The client must check `proof` before it sends any request.
 
-    The limits are the server's, and the client must keep to them.
+    The limits are the server's, and the client must respect them.
     """
 
     proof: ProofBytes
@@ -118,7 +119,7 @@ class Join(Struct, frozen=True, array_like=True, tag=6):
 
 
 class JoinAnswer(Struct, frozen=True, array_like=True, tag=7):
-    """The answer to `Join`."""
+    """The server's response to `Join`."""
 
     payload: bytes
 
@@ -127,24 +128,24 @@ ClientGreeting = Hello | Proof | Join
 ServerGreeting = Challenge | Welcome | Refused | JoinAnswer
 
 
-# After log-in: arrays of these.
+# After login: arrays of these.
 
 
 class Request(Struct, Generic[T], frozen=True, array_like=True, gc=False):
     """One call. A server decodes it as `Request[Raw]`, because the type of `input` depends on the operation."""
 
     id: RequestNumber
-    """Chosen by the client and repeated in the reply. The client must not reuse it before that reply."""
+    """The request's number, chosen by the client and echoed in the reply. It must not be reused before that reply."""
     operation: str
     deadline_ms: Annotated[int, Meta(ge=1, le=DEADLINE_MS_MAX)]
-    """How long the client will still wait, counted from the request's arrival at the server."""
+    """The client's remaining timeout, counted from the request's arrival at the server."""
     request_id: Annotated[bytes, Meta(min_length=REQUEST_ID_BYTES, max_length=REQUEST_ID_BYTES)] | None
-    """Identical for all attempts at one change, so that it is made only once. If None, the node chooses one."""
+    """The idempotency token: identical for all attempts at one write. If None, the node chooses one."""
     input: T
 
 
 class Reply(Struct, Generic[T], frozen=True, array_like=True, gc=False):
-    """One answer. `body` is the operation's response, or a `Failure` if `failed`."""
+    """The response to one `Request`. `body` is the operation's response, or a `Failure` if `failed`."""
 
     id: Annotated[int, Meta(ge=0, le=2**32 - 1)]
     failed: bool
@@ -152,7 +153,7 @@ class Reply(Struct, Generic[T], frozen=True, array_like=True, gc=False):
 
 
 class Failure(Struct, frozen=True, array_like=True):
-    """An error: its code (wire/errors.py), its text, and whether another node may be asked the same at once."""
+    """An error: its code (wire/errors.py), its message, and whether to retry immediately at another node."""
 
     code: str
     message: str
@@ -162,7 +163,7 @@ class Failure(Struct, frozen=True, array_like=True):
 _encoder = msgspec.msgpack.Encoder()
 _client_greetings: msgspec.msgpack.Decoder[ClientGreeting] = msgspec.msgpack.Decoder(ClientGreeting)
 _server_greetings: msgspec.msgpack.Decoder[ServerGreeting] = msgspec.msgpack.Decoder(ServerGreeting)
-_ARRAY_LENGTH_BYTES = {b"\xdc": 2, b"\xdd": 4}  # By the first byte of a msgpack array of 16 values or more.
+_ARRAY_LENGTH_BYTES = {b"\xdc": 2, b"\xdd": 4}  # Keyed by the first byte of a msgpack array of 16 values or more.
 _requests: msgspec.msgpack.Decoder[list[Request[Raw]]] = msgspec.msgpack.Decoder(
     Annotated[list[Request[Raw]], Meta(max_length=REQUESTS_PER_FRAME_MAX)]
 )
@@ -171,22 +172,22 @@ _failure: msgspec.msgpack.Decoder[Failure] = msgspec.msgpack.Decoder(Failure)
 
 
 def frame(body: bytes) -> bytes:
-    """Puts the length before `body`."""
+    """Builds a frame by prefixing `body` with its length."""
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
 
 
 def encode_greeting(message: ClientGreeting | ServerGreeting) -> bytes:
-    """Encodes a message before log-in as a whole frame."""
+    """Encodes a message of the login or join exchange as a whole frame."""
     return frame(_encoder.encode(message))
 
 
 def decode_client_greeting(body: bytes) -> ClientGreeting:
-    """Decodes a frame's body that a server received before log-in. Raises `FrameMalformed`."""
+    """Decodes a frame's body that a server received before login. Raises `FrameMalformed`."""
     return _decode_greeting(_client_greetings, body)
 
 
 def decode_server_greeting(body: bytes) -> ServerGreeting:
-    """Decodes a frame's body that a client received before log-in. Raises `FrameMalformed`."""
+    """Decodes a frame's body that a client received before login. Raises `FrameMalformed`."""
     return _decode_greeting(_server_greetings, body)
 
 
@@ -195,7 +196,7 @@ def _decode_greeting(decoder: msgspec.msgpack.Decoder[T], body: bytes) -> T:
         message = decoder.decode(body)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
         raise FrameMalformed("not a message of the log-in") from None
-    if _encoder.encode(message) != body:  # msgspec skips extra members. They would not be covered by the proofs.
+    if _encoder.encode(message) != body:  # msgspec skips extra fields, which the proofs would not cover.
         raise FrameMalformed("not the message's shortest encoding, or more than the message")
     return message
 
@@ -206,7 +207,7 @@ def encode_requests(requests: Sequence[Request[T]]) -> bytes:
 
 
 def decode_requests(body: bytes) -> list[Request[Raw]]:
-    """Decodes a frame's body that a server received after log-in, but not each `input`. Raises `FrameMalformed`."""
+    """Decodes a frame's body that a server received after login, but not each `input`. Raises `FrameMalformed`."""
     length_bytes = _ARRAY_LENGTH_BYTES.get(body[:1])
     if length_bytes and int.from_bytes(body[1 : 1 + length_bytes], "big") > FRAME_REQUESTS_MAX:
         raise FrameMalformed(f"a frame has at most {FRAME_REQUESTS_MAX:,} requests")
@@ -222,7 +223,7 @@ def encode_replies(replies: Sequence[Reply[T]]) -> bytes:
 
 
 def decode_replies(body: bytes) -> list[Reply[Raw]]:
-    """Decodes a frame's body that a client received after log-in, but not each `body`. Raises `FrameMalformed`."""
+    """Decodes a frame's body that a client received after login, but not each `body`. Raises `FrameMalformed`."""
     try:
         return _replies.decode(body)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
@@ -238,7 +239,7 @@ def decode_failure(body: bytes | Raw) -> Failure:
 
 
 def session_key(secret: str | bytes) -> bytes:
-    """The key K for the proofs of a log-in, derived from the access key's secret."""
+    """Derives the key K for the proofs of a login from the secret access key."""
     return hmac.digest(secret.encode() if isinstance(secret, str) else secret, SESSION_LABEL, "sha256")
 
 
@@ -246,7 +247,7 @@ def prove(key: bytes, side: Side, *, hello: Hello, challenge: Challenge, certifi
     """Computes one side's proof.
 
     `certificate_sha256` is the fingerprint of the server's certificate on this connection (`certificate_fingerprint`).
-    Parts of variable length have a length prefix, so that no two different log-ins give the same input to the HMAC.
+    Parts of variable length have a length prefix, so that no two different logins give the same input to the HMAC.
     """
     key_id, region, node = hello.access_key_id.encode(), challenge.region.encode(), challenge.node.encode()
     said = (
@@ -281,10 +282,10 @@ class FrameSplitter:
 
     def __init__(self, frame_bytes_max: int) -> None:
         self.frame_bytes_max = frame_bytes_max
-        """The longest body accepted. It is raised after the log-in."""
+        """The maximum size of a frame's body. It is raised after login."""
         self._rest = bytearray()
         self._needed = LENGTH_BYTES
-        """How long `_rest` must be before it is parsed again, so that a long frame in many pieces is parsed once."""
+        """The length that `_rest` must reach before it is parsed again, so that a fragmented frame is parsed once."""
 
     @property
     def pending(self) -> int:

@@ -1,11 +1,12 @@
-"""What an HSM node is asked over the link, and what it answers (docs/formats.md, "HSM link").
+"""The requests that an HSM node accepts over the link, and its responses (docs/formats.md, "HSM link").
 
-KMS nodes, the officer's command line and the cluster's other members connect alike: TLS 1.3 on which both sides show a
-certificate of the tenant's CA. Frames are the native API's after log-in: arrays of `Request` and `Reply`, in any order.
-`Request.request_id` is the id of the KMS request that a use is for, and goes into the HSM node's log.
+KMS nodes, the officer's command line and the cluster's other members all connect the same way: over TLS 1.3, on which
+both sides present a certificate from the tenant's CA. Frames are those of the native API after login: arrays of
+`Request` and `Reply`, in any order. `Request.request_id` is the id of the KMS request that caused the operation, and is
+written to the HSM node's log.
 
-The first request of a connection is `LogIn`, unless its certificate says already that it is the officer or a member. An
-operation's name is its request's class. All messages are arrays, which get new members at their end only.
+The first request on a connection is `LogIn`, unless the certificate already identifies the officer or a member. An
+operation's name is its request's class name. All messages are arrays, and new fields may only be appended.
 """
 
 from enum import StrEnum
@@ -16,15 +17,15 @@ from msgspec import Meta, Struct
 from keycluster.cluster.types import NodeId
 
 HSM_LINK_VERSION: Final = 2
-"""Release 0.2.0 has version 1. docs/formats.md lists what version 2 brought."""
+"""The link protocol's version. Release 0.2.0 has version 1; docs/formats.md lists the changes in version 2."""
 KEY_NAME_BYTES: Final = 16
 SEALED_OVERHEAD_BYTES: Final = 28
-"""What an encryption adds: a nonce of 12 bytes before the ciphertext, a tag of 16 behind it."""
+"""The bytes that encryption adds: a 12-byte nonce before the ciphertext, and a 16-byte tag after it."""
 CONTENT_BYTES_MAX: Final = 8_192
 AAD_BYTES_MAX: Final = 65_536
 RANDOM_BYTES_MAX: Final = 4_096
 PASSWORD_CHARS_MIN, PASSWORD_CHARS_MAX = 7, 32
-"""CloudHSM's, which KMS expects of `kmsuser`."""
+"""CloudHSM's limits on a password's length, which KMS applies to `kmsuser`."""
 KMS_USER: Final = "kmsuser"
 LISTED_MAX: Final = 1_000
 
@@ -34,34 +35,34 @@ Password = Annotated[str, Meta(min_length=1, max_length=128)]
 
 
 class HsmRole(StrEnum):
-    """What a connection may do."""
+    """The role of a connection, which determines the operations that it may call."""
 
     OFFICER = "officer"
     """Manages members, users and orphaned keys. Can't use a key."""
     USER = "user"
-    """Makes and uses keys. `kmsuser` is one."""
+    """Creates and uses keys. `kmsuser` has this role."""
     MEMBER = "member"
-    """Another HSM node of the cluster. Only takes and gives what members share."""
+    """Another HSM node of the cluster. It may only replicate the shared state."""
 
 
 class HsmCode(StrEnum):
-    """Why an HSM node refuses, in the place of an error's code in `Failure`."""
+    """The error codes of an HSM node, sent as `Failure.code`."""
 
     WRONG_PASSWORD = "WrongPassword"  # noqa: S105
     USER_NOT_FOUND = "UserNotFound"
     USER_LOCKED = "UserLocked"
     """Too many wrong passwords. Only the officer can unlock the user."""
     USER_LOGGED_IN = "UserLoggedIn"
-    """Another client uses this name. `kmsuser` belongs to one client at a time."""
+    """Another client is logged in under this name. Only one client at a time may use `kmsuser`."""
     NOT_ALLOWED = "NotAllowed"
     INVALID = "Invalid"
-    """The request can't be right, whatever the state."""
+    """The request is invalid, regardless of the state."""
     KEY_NOT_FOUND = "KeyNotFound"
     KEY_EXHAUSTED = "KeyExhausted"
-    """The key has encrypted as often as AES-GCM allows with random nonces. It goes on decrypting."""
+    """The key has reached AES-GCM's limit on encryptions with random nonces. It can still decrypt."""
     CIPHERTEXT_INVALID = "CiphertextInvalid"
     TOO_FEW_COPIES = "TooFewCopies"
-    """The change isn't in two AZs, so it doesn't count."""
+    """The write isn't stored in two AZs, so it doesn't count as done."""
     TOKEN_FULL = "TokenFull"  # noqa: S105
     TOKEN_FAILED = "TokenFailed"  # noqa: S105
     THROTTLED = "Throttled"
@@ -70,7 +71,7 @@ class HsmCode(StrEnum):
 
 
 class HsmRefusal(Exception):
-    """An HSM node's refusal, at both ends of the link."""
+    """An error response from an HSM node. It is raised on both sides of the link."""
 
     def __init__(self, code: HsmCode, message: str = "") -> None:
         super().__init__(message or code)
@@ -79,23 +80,23 @@ class HsmRefusal(Exception):
 
     @property
     def retryable(self) -> bool:
-        """Whether another member may do what this one refuses."""
+        """Whether the request might succeed at another member."""
         return self.code in (HsmCode.TOKEN_FAILED, HsmCode.TOKEN_FULL, HsmCode.NOT_READY, HsmCode.THROTTLED)
 
 
 class HsmMessage(Struct, frozen=True, array_like=True, gc=False):
-    """The base class of all requests and answers."""
+    """The base class of all requests and responses on the HSM link."""
 
 
 class HsmRequest(HsmMessage, frozen=True, gc=False):
     """The base class of requests."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.USER,)
-    """Who may ask. Nobody named: whoever has a certificate."""
+    """The roles that may send this request. If empty, any client with a valid certificate may."""
 
 
 class Done(HsmMessage, frozen=True, gc=False):
-    """The answer where there is nothing to say."""
+    """The empty response of a successful operation."""
 
 
 class LogIn(HsmRequest, frozen=True, gc=False):
@@ -109,10 +110,10 @@ class LogIn(HsmRequest, frozen=True, gc=False):
 
 
 class Session(HsmMessage, frozen=True, gc=False):
-    """The answer to `LogIn`."""
+    """The response to `LogIn`."""
 
     version: int
-    """Of the link, the newest that the HSM node knows."""
+    """The newest link version that the HSM node supports."""
     cluster_id: str
     member: NodeId
     az: str
@@ -120,7 +121,7 @@ class Session(HsmMessage, frozen=True, gc=False):
 
 
 class ChangePassword(HsmRequest, frozen=True, gc=False):
-    """Changes the user's own password. `Spread` says which members don't know it yet."""
+    """Changes the user's own password. The response lists the members that don't have it yet."""
 
     password: Password
 
@@ -129,27 +130,29 @@ class ChangePassword(HsmRequest, frozen=True, gc=False):
 
 
 class Spread(HsmMessage, frozen=True, gc=False):
-    """How far a change came that every member must know."""
+    """The response to an update that every member must receive. It lists those that haven't acknowledged it."""
 
     missing: tuple[NodeId, ...] = ()
-    """Members that haven't got it yet. They get it once they reach another one, and before they serve after a start.
-    One that runs but can't reach the others goes on with what it knew."""
+    """The members that don't have the update yet. They get it once they reach another member, and before they serve
+    after a restart. A running member that can't reach the others continues with its old state."""
 
 
 class MakeKey(HsmRequest, frozen=True, gc=False):
-    """Makes a key. The same name again is the same key, so a request may be repeated."""
+    """Creates a key. This is idempotent: repeating a name gives the same key."""
 
     key: KeyName
 
 
 class KeyMade(HsmMessage, frozen=True, gc=False):
     azs: tuple[str, ...]
-    """Where the key is on disk: at least two."""
+    """The AZs in which the key is on disk: at least two."""
 
 
 class DeleteKey(HsmRequest, frozen=True, gc=False):
-    """Deletes a key for ever, at each member as soon as it is there. The answer is a `Spread`. No other key ever gets
-    this name."""
+    """Permanently deletes a key, at each member as soon as the deletion reaches it.
+
+    The key's name is never reused. The response is a `Spread`.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.USER, HsmRole.OFFICER)
 
@@ -165,11 +168,11 @@ class ListKeys(HsmRequest, frozen=True, gc=False):
 
 class Keys(HsmMessage, frozen=True, gc=False):
     keys: tuple[bytes, ...]
-    """In order. Fewer than asked for: there are no more."""
+    """The key names in order. Fewer than requested means that there are no more."""
 
 
 class Encrypt(HsmRequest, frozen=True, gc=False):
-    """AES-256-GCM. The answer is `Content`: nonce 12 ‖ ciphertext ‖ tag 16."""
+    """Encrypts with AES-256-GCM. The response is a `Content`: nonce 12 ‖ ciphertext ‖ tag 16."""
 
     key: KeyName
     content: Annotated[bytes, Meta(max_length=CONTENT_BYTES_MAX)]
@@ -180,7 +183,7 @@ class Encrypt(HsmRequest, frozen=True, gc=False):
 
 
 class Decrypt(HsmRequest, frozen=True, gc=False):
-    """The answer is `Content`: the plaintext."""
+    """Decrypts the output of `Encrypt`. The response is a `Content` with the plaintext."""
 
     key: KeyName
     content: Annotated[bytes, Meta(max_length=CONTENT_BYTES_MAX + SEALED_OVERHEAD_BYTES)]
@@ -191,7 +194,7 @@ class Decrypt(HsmRequest, frozen=True, gc=False):
 
 
 class GenerateRandom(HsmRequest, frozen=True, gc=False):
-    """The answer is `Content`."""
+    """Generates `count` random bytes. The response is a `Content`."""
 
     count: Annotated[int, Meta(ge=1, le=RANDOM_BYTES_MAX)]
 
@@ -213,4 +216,4 @@ ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     Decrypt: Content,
     GenerateRandom: Content,
 }
-"""Every operation of the link, with its answer. The officer's and the members' are in `hsm_officer.py`."""
+"""Maps each user operation to its response type. The officer's and the members' are in `hsm_officer.py`."""

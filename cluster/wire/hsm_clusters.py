@@ -1,6 +1,6 @@
-"""Requests and responses by which a tenant registers HSM clusters for their account.
+"""Requests and responses with which a tenant registers HSM clusters for their account.
 
-They exist only at the native API: at AWS this is what another service, CloudHSM, would know. Members are named and
+They exist only in the native API: at AWS this information comes from another service, CloudHSM. Fields are named and
 encoded like those in operations.py.
 """
 
@@ -22,25 +22,25 @@ class Hsm(Shape, frozen=True, kw_only=True):
     node_id: NameText
     az: NameText
     address: AddressText
-    """host:port, as nodes of the region reach it."""
+    """The `host:port` at which the region's nodes reach this HSM."""
     identity_key: PublicKey
-    """By which the region knows it: SubjectPublicKeyInfo, DER."""
+    """The public key with which the region authenticates this HSM (SubjectPublicKeyInfo, DER)."""
 
 
 class RegisterHsmClusterRequest(Shape, frozen=True, kw_only=True):
     cluster_id: ClusterIdText
     trust_anchor: Certificate
-    """The tenant's CA, X.509, DER."""
+    """The certificate of the tenant's CA (X.509, DER)."""
     hsms: Annotated[tuple[Hsm, ...], Length(1, 28)]
-    """All members. They replace those that were registered before."""
+    """All members of the cluster. They replace those that were registered before."""
     client_certificate: Certificate | None = None
-    """For the region's key, by the tenant's CA, DER. The first answer has that key."""
+    """A certificate (DER) from the tenant's CA for the region's public key, which the first response returns."""
 
 
 class RegisterHsmClusterResponse(Shape, frozen=True, kw_only=True):
     cluster_id: str
     public_key: bytes
-    """The region's, for the tenant's CA to certify: SubjectPublicKeyInfo, DER."""
+    """The region's public key for this cluster, which the tenant's CA must certify (SubjectPublicKeyInfo, DER)."""
     active: bool
     """Whether the region has a certificate, so that a custom key store can use the cluster."""
 
@@ -50,22 +50,22 @@ class DeregisterHsmClusterRequest(Shape, frozen=True, kw_only=True):
 
 
 class DeregisterHsmClusterResponse(Shape, frozen=True, kw_only=True):
-    """The region's key for the cluster is gone."""
+    """The cluster is deregistered, and the region's key for it is deleted."""
 
 
 class ListHsmClustersRequest(Shape, frozen=True, kw_only=True):
-    """Asks for all: an account has at most ten."""
+    """Lists all of the account's HSM clusters. There is no pagination, because an account has at most ten."""
 
 
 class HsmCluster(Shape, frozen=True, kw_only=True):
-    """One that the account has registered."""
+    """An HSM cluster that the account has registered."""
 
     cluster_id: str
     trust_anchor: bytes
     hsms: tuple[Hsm, ...]
     active: bool
     custom_key_store_id: str | None = None
-    """The store that uses it."""
+    """The custom key store that uses this cluster, if any."""
 
 
 class ListHsmClustersResponse(Shape, frozen=True, kw_only=True):

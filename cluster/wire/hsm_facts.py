@@ -1,8 +1,8 @@
-"""What the members of an HSM cluster share: signed facts (docs/formats.md, "Facts of an HSM cluster").
+"""The signed records ("facts") that an HSM cluster's members replicate (docs/formats.md, "Facts of an HSM cluster").
 
-A fact has a kind, a name, a version and an origin, whose signature it bears: a member's, or the officer's, which is the
-tenant's CA's. Of two facts with one kind and name the newer version counts; of equal versions the one whose origin
-comes later in the alphabet. Facts about keys never change, so that no key can take another one's place.
+A record has a kind, a name, a version and an origin. It is signed by its origin: a member, or the officer, who signs
+with the tenant's CA key. Of two records with the same kind and name the higher version wins; for equal versions, the
+origin that sorts later wins. Key records are immutable, so that no key can replace another.
 """
 
 from enum import IntEnum
@@ -16,9 +16,9 @@ from keycluster.cluster.wire.hsm import HsmMessage
 OFFICER: Final = "officer"
 """The officer's name in certificates and as an origin. No member has it."""
 MEMBERS_MAX: Final = 16
-"""Living members. Removed ones don't count."""
+"""The maximum number of current members. Removed ones don't count."""
 MEMBERS_EVER_MAX: Final = 1_000
-"""Members including removed ones: every `Facts` response carries the records of all, in one frame of 1 MiB."""
+"""The maximum including removed members: each `Facts` response carries all their records in one frame of 1 MiB."""
 REVOCATIONS_SINCE: Final = 2
 """The first link version that enforces revocations."""
 FACT_BYTES_MAX: Final = 65_536
@@ -26,14 +26,14 @@ FACT_BYTES_MAX: Final = 65_536
 
 class FactKind(IntEnum):
     MEMBER = 1
-    """Named by the member's id. Only the officer says these."""
+    """A member's record, named by the member's id. Only the officer may sign these."""
     USER = 2
-    """Named by the user."""
+    """A user's record, named by the user name."""
     KEY = 3
-    """Named by the key's name ‖ the member that made it. Two members that can't reach each other may both make a key of
-    one name; then both are kept, and each opens what it encrypted."""
+    """A key's record, named by the key's name ‖ the member that created it. Two members that can't reach each other may
+    both create a key with the same name; then both keys are kept, and each decrypts its own ciphertexts."""
     KEY_DELETED = 4
-    """Named by the key. It ends all keys of that name, for ever."""
+    """A tombstone, named by the key's name. It permanently deletes all keys with that name."""
     OBJECT = 5
     """Data of another service of the HSM node, such as KMIP's, which encrypts it. The name's prefix says which
     service. A release that doesn't know a prefix stores and forwards the record without reading it."""
@@ -48,7 +48,7 @@ class Fact(HsmMessage, frozen=True, gc=False):
     version: Annotated[int, Meta(ge=1, le=2**63 - 1)]
     origin: Annotated[str, Meta(min_length=1, max_length=64)]
     content: Annotated[bytes, Meta(max_length=FACT_BYTES_MAX)]
-    """One of the structures below, as msgpack."""
+    """One of the structs below, encoded as msgpack."""
     signature: Annotated[bytes, Meta(max_length=80)] = b""
     """ECDSA with SHA-256, DER."""
 
@@ -60,17 +60,17 @@ class MemberFact(Struct, frozen=True, array_like=True):
     az: str
     address: str
     identity_key: bytes
-    """SubjectPublicKeyInfo, DER."""
+    """The member's public key (SubjectPublicKeyInfo, DER)."""
     token: str
-    """The kind of its token, which is that of all members."""
+    """The kind of the member's token. All members must have the same kind."""
     transport_key: bytes = b""
-    """To which the masking key may be wrapped for it, once."""
+    """The public key to which the masking key may be wrapped, once, for this member."""
     is_removed: bool = False
-    """It must destroy its keys when it learns of this."""
+    """Whether the member was removed. It must destroy its keys when it learns of this."""
 
 
 class PasswordHash(Struct, frozen=True, array_like=True):
-    """What is kept of a password: Argon2id's output."""
+    """A stored password: its Argon2id hash and salt."""
 
     salt: bytes
     hash: bytes
@@ -82,13 +82,13 @@ class PasswordHash(Struct, frozen=True, array_like=True):
 class UserFact(Struct, frozen=True, array_like=True):
     password: PasswordHash
     epoch: int
-    """Counts how often the officer set the password. Sessions of an earlier epoch have ended."""
+    """The number of times that the officer has set the password. Sessions from an earlier epoch are invalid."""
     is_locked: bool = False
     is_deleted: bool = False
 
 
 class RevocationFact(Struct, frozen=True, array_like=True):
-    """Named `serial/HEX`, it revokes one certificate. Named `kmip/CLIENT`, it revokes the client's older ones."""
+    """A KMIP revocation: of one certificate if named `serial/HEX`, of a client's older ones if `kmip/CLIENT`."""
 
     until_s: int
     """Certificates issued up to this time, in seconds since 1970, are revoked."""
@@ -98,15 +98,15 @@ class RevocationFact(Struct, frozen=True, array_like=True):
 
 class KeyFact(Struct, frozen=True, array_like=True):
     wrapped: bytes
-    """Under the masking key, which exists in tokens alone."""
+    """The key material, wrapped under the masking key, which exists only in tokens."""
     check: bytes
-    """Something that the key has encrypted. A token that opens it has got the right key."""
+    """A key check value: a ciphertext that a token can decrypt only if it has the right key."""
     made_at: int
-    """Nanoseconds since 1970, by the clock of the member that made it."""
+    """The creation time in nanoseconds since the Unix epoch, by the clock of the member that created the key."""
     request_id: bytes
-    """Of the KMS request that it was made for. Empty if there was none."""
+    """The id of the KMS request that the key was created for. Empty if there was none."""
     members: tuple[NodeId, ...]
-    """Those of the cluster at that time. Each may encrypt an equal part of what AES-GCM allows with one key."""
+    """The cluster's members when the key was created. Each gets an equal share of AES-GCM's encryption limit."""
 
     def __repr__(self) -> str:
         return f"KeyFact(made_at={self.made_at}, members={self.members})"

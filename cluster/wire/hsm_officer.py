@@ -1,4 +1,4 @@
-"""What the officer and other members ask an HSM node (docs/formats.md, "HSM link")."""
+"""The requests that the officer and other members send to an HSM node (docs/formats.md, "HSM link")."""
 
 from typing import Annotated, ClassVar, Final
 
@@ -20,9 +20,9 @@ from keycluster.cluster.wire.hsm import (
 from keycluster.cluster.wire.hsm_facts import Fact
 
 FACTS_MAX: Final = 256
-"""In one message. With the longest ones an answer has fewer (`FACTS_BYTES_MAX`)."""
+"""The maximum number of records in one message. A response with large records has fewer (`FACTS_BYTES_MAX`)."""
 FACTS_BYTES_MAX: Final = 128 << 10
-"""Small enough to arrive before the request's deadline on a link of 15 kB/s."""
+"""The size limit of a message's records, so that it meets the request's deadline on a link of 15 kB/s."""
 CERTIFICATE_BYTES_MAX: Final = 4_096
 MEMBER_RECORDS_MAX: Final = 64
 MATERIALS_MAX: Final = 4_096
@@ -32,7 +32,7 @@ _OFFICER: Final = (HsmRole.OFFICER,)
 _MEMBER: Final = (HsmRole.MEMBER,)
 
 
-# The officer's.
+# Requests from the officer
 
 
 class ReadStatus(HsmRequest, frozen=True, gc=False):
@@ -40,34 +40,34 @@ class ReadStatus(HsmRequest, frozen=True, gc=False):
 
 
 class MemberStatus(HsmMessage, frozen=True, gc=False):
-    """A member, as another one sees it."""
+    """A member's status, as seen by the responding member."""
 
     node: NodeId
     az: str
     address: str
     identity_key: bytes
     version: int
-    """Of its fact."""
+    """The version of the member's signed record."""
     is_removed: bool
     is_reached: bool
-    """Whether the member that was asked has a connection to it. True for itself."""
+    """Whether the responding member has a connection to this one. True for the responding member itself."""
 
 
 class UserStatus(HsmMessage, frozen=True, gc=False):
     name: str
     is_locked: bool
     client: str
-    """The certificate's name by which somebody is logged in as this user here. Empty if nobody is."""
+    """The certificate name of the client that is logged in here as this user. Empty if there is none."""
 
 
 class HsmStatus(HsmMessage, frozen=True, gc=False):
-    """The answer to `ReadStatus`."""
+    """The response to `ReadStatus`."""
 
     cluster_id: str
     node: NodeId
     az: str
     trouble: str
-    """Why it doesn't serve, in one line. Empty if it does."""
+    """The reason why the member doesn't serve, in one line. Empty if it serves."""
     token_kind: str
     token_label: str
     token_model: str
@@ -75,19 +75,19 @@ class HsmStatus(HsmMessage, frozen=True, gc=False):
     token_trouble: str
     keys: int
     scarce: int
-    """Keys that have encrypted more than half of what AES-GCM allows them."""
+    """The number of keys that have used more than half of their AES-GCM encryption limit."""
     members: tuple[MemberStatus, ...]
     users: tuple[UserStatus, ...]
     log_entries: int
     log_head: bytes
-    """The hash that the log's chain has come to."""
+    """The latest hash of the log's hash chain."""
     link_version: int
     unbudgeted: int = 0
-    """Keys for which no other member has shared its encryptions with this one yet."""
+    """The number of keys for which this member hasn't yet received a share of the encryption budget."""
 
 
 class SetPassword(HsmRequest, frozen=True, gc=False):
-    """Makes a user, or gives one another password. That unlocks it and ends its sessions. The answer is a `Spread`."""
+    """Creates a user or sets its password, which unlocks it and closes its sessions. The response is a `Spread`."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
@@ -99,7 +99,7 @@ class SetPassword(HsmRequest, frozen=True, gc=False):
 
 
 class DeleteUser(HsmRequest, frozen=True, gc=False):
-    """The answer is a `Spread`."""
+    """Deletes a user. The response is a `Spread`."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
@@ -112,7 +112,7 @@ class RecordCertificate(HsmRequest, frozen=True, gc=False):
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
     certificate: Annotated[bytes, Meta(max_length=CERTIFICATE_BYTES_MAX)]
-    """DER."""
+    """The certificate, in DER."""
 
 
 class RevokeCertificate(HsmRequest, frozen=True, gc=False):
@@ -124,9 +124,9 @@ class RevokeCertificate(HsmRequest, frozen=True, gc=False):
 
 
 class ChangeMember(HsmRequest, frozen=True, gc=False):
-    """Admits, changes or removes a member, by a fact that the tenant's CA has signed. The answer is a `Spread`.
+    """Admits, updates or removes a member, with a record signed by the tenant's CA. The response is a `Spread`.
 
-    A member that learns of its own removal destroys its keys before it answers.
+    A member that learns of its own removal destroys its keys before it responds.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -135,7 +135,7 @@ class ChangeMember(HsmRequest, frozen=True, gc=False):
 
 
 class WrapMaskingKey(HsmRequest, frozen=True, gc=False):
-    """Wraps the masking key for a new member, to the transport key in its fact. The answer is a `Content`."""
+    """Wraps the masking key to the transport key in a new member's record. The response is a `Content`."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
@@ -143,7 +143,7 @@ class WrapMaskingKey(HsmRequest, frozen=True, gc=False):
 
 
 class DescribeKeys(HsmRequest, frozen=True, gc=False):
-    """The answer is a `KeysDescribed`."""
+    """Lists keys with their metadata, one page at a time. The response is a `KeysDescribed`."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
@@ -156,29 +156,29 @@ class KeyDescribed(HsmMessage, frozen=True, gc=False):
     made_at: int
     request_id: bytes
     encryptions: int
-    """By the member that was asked, counted in blocks: an upper bound. 0: never."""
+    """An upper bound on the responding member's encryptions with this key, counted in blocks. 0 means none."""
     is_in_two_azs: bool
 
 
 class KeysDescribed(HsmMessage, frozen=True, gc=False):
     keys: tuple[KeyDescribed, ...]
-    """In order. Fewer than asked for: there are no more."""
+    """The keys in order. Fewer than requested means that there are no more."""
 
 
 class ReadLog(HsmRequest, frozen=True, gc=False):
-    """Reads the log's files, one after the other. The answer is a `LogPart`."""
+    """Reads the next part of the HSM node's log files. The response is a `LogPart`."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
     file: str = ""
-    """Empty: the oldest one that is there."""
+    """The file to read. If empty, the oldest file that still exists."""
     offset: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
 
 
 class LogPart(HsmMessage, frozen=True, gc=False):
     file: str
     content: bytes
-    """Empty: the log ends here."""
+    """The bytes that were read. Empty at the end of the log."""
     next_file: str
     next_offset: int
 
@@ -186,7 +186,7 @@ class LogPart(HsmMessage, frozen=True, gc=False):
         return f"LogPart({self.file}, {len(self.content)} bytes)"
 
 
-# Other members'.
+# Requests from other members
 
 
 class Introduce(HsmRequest, frozen=True, gc=False):
@@ -201,28 +201,28 @@ class Introduce(HsmRequest, frozen=True, gc=False):
 
 
 class ReadFacts(HsmRequest, frozen=True, gc=False):
-    """Reads what a member has learnt, in the order in which it has."""
+    """Reads a member's signed records, in the order in which it received them."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.MEMBER, HsmRole.OFFICER)
 
     after: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
-    """The last place that was read before."""
+    """The position of the last record that the caller has already read."""
     without_objects: bool = False
     """Leaves out KMIP objects, which may be many. Link version 1 ignores this."""
     link_version: int = 1
-    """The caller's."""
+    """The caller's link version."""
 
 
 class Facts(HsmMessage, frozen=True, gc=False):
     members: tuple[Fact, ...]
-    """All facts about members, because the others are checked by them. A removed member gets nothing else."""
+    """All member records, which are needed to verify the others. A removed member gets nothing else."""
     facts: tuple[Fact, ...]
     last: int
-    """The place of the last of them. It is what was asked for if there are no more."""
+    """The position of the last record in `facts`. It equals the request's `after` if there are no more."""
 
 
 class TakeFacts(HsmRequest, frozen=True, gc=False):
-    """News. The answer is a `Taken`."""
+    """Pushes new signed records to another member. The response is a `Taken`."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = _MEMBER
 
@@ -231,22 +231,22 @@ class TakeFacts(HsmRequest, frozen=True, gc=False):
 
 class Taken(HsmMessage, frozen=True, gc=False):
     refused: tuple[str, ...] = ()
-    """Why a fact isn't on this member's disk, for each that isn't. The others are, or are outdated."""
+    """The reason for each record that this member didn't store. All others are on its disk, or are outdated."""
     link_version: int = 1
 
 
 class ShareEncryptions(HsmRequest, frozen=True, gc=False):
-    """Asks for half of the encryptions that a member has left for each of some keys."""
+    """Requests half of a member's remaining encryption budget for each of the given keys."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = _MEMBER
 
     materials: Annotated[tuple[KeyName, ...], Meta(max_length=MATERIALS_MAX)]
-    """The keys' names in tokens."""
+    """The names under which the keys are stored in tokens."""
 
 
 class EncryptionsShared(HsmMessage, frozen=True, gc=False):
     counts: tuple[int, ...]
-    """In the order of the keys. The asked member will never use these itself."""
+    """The number of encryptions given for each key, in request order. The responding member never uses them."""
 
 
 class WhoIsLoggedIn(HsmRequest, frozen=True, gc=False):
@@ -257,14 +257,14 @@ class WhoIsLoggedIn(HsmRequest, frozen=True, gc=False):
 
 class LoggedIn(HsmMessage, frozen=True, gc=False):
     public_key: bytes
-    """Of the client that uses this name here. Empty if there is none."""
+    """The public key of the client that is logged in here as this user. Empty if there is none."""
 
 
-# A region's.
+# Requests from a region
 
 
 class ReadMembers(HsmRequest, frozen=True, gc=False):
-    """Reads the officer's records of all living members, and of the removed ones among `known`. Link version 2."""
+    """Reads the officer's records of all current members, and of the removed ones among `known`. Link version 2."""
 
     known: Annotated[tuple[NodeId, ...], Meta(max_length=MEMBER_RECORDS_MAX // 2)]
 
@@ -291,4 +291,4 @@ ALL_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     WhoIsLoggedIn: LoggedIn,
     ReadMembers: Members,
 }
-"""Every operation of the link, with its answer."""
+"""Maps every operation of the link to its response type."""

@@ -1,17 +1,17 @@
-"""Request and response by which clients learn who the region's nodes are.
+"""The request and response with which clients discover the region's nodes.
 
-They exist only at the native API. Members are named and encoded like those in operations.py.
+They exist only in the native API. Fields are named and encoded like those in operations.py.
 """
 
 from keycluster.cluster.wire.shape import Shape
 
 
 class ListNodesRequest(Shape, frozen=True, kw_only=True):
-    """Asks for all: a region has only dozens."""
+    """Lists all of the region's nodes. There is no pagination, because a region has only dozens."""
 
 
 class RegionNode(Shape, frozen=True, kw_only=True):
-    """A node that answers callers, unless it is down."""
+    """A node that serves clients. It is listed even if it is down."""
 
     node_id: str
     az: str
@@ -20,10 +20,10 @@ class RegionNode(Shape, frozen=True, kw_only=True):
     native_address: str
     """host:port of the native API."""
     aws_address: str
-    """host:port of the AWS API. Some are reached on the node's own machine alone."""
+    """host:port of the AWS API. It may be reachable only from the node's own machine."""
 
 
 class ListNodesResponse(Shape, frozen=True, kw_only=True):
     nodes: tuple[RegionNode, ...]
     authority: bytes | None = None
-    """The certificate by which clients shall know these nodes: X.509, DER."""
+    """The certificate of the CA that clients should trust for these nodes (X.509, DER)."""

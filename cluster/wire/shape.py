@@ -1,4 +1,4 @@
-"""What the types of requests and responses in this package are built on."""
+"""The base class of this package's requests and responses, and the redaction of their secret fields."""
 
 import re
 from typing import Any, Final
@@ -11,17 +11,17 @@ UnixSeconds = float  # Seconds since 1970-01-01 UTC, as AWS's JSON protocol send
 SECRET_TEXTS: Final = frozenset(
     {"key_store_password", "raw_secret_access_key", "secret_access_key", "session_token", "web_identity_token"}
 )
-"""Members that are text and secret. No error, log or hash has them."""
+"""The names of string fields that are secret. They never appear in errors, logs or hashes."""
 GRANT_TOKENS: Final = frozenset({"grant_token", "grant_tokens"})
 """Fields that no error, log or audit record quotes. Unlike secrets they count in the hash of a request's parameters."""
 _GRANT_TOKEN: Final = re.compile(r"(?<![\w-])AT[\w-]{128}(?![\w-])", re.ASCII)
-"""The text of a token (`schema/grant_tokens.py`)."""
+"""Matches a grant token in a string (`schema/grant_tokens.py`)."""
 
 
 class Shape(Struct, frozen=True, omit_defaults=True, rename="pascal"):
-    """What every request, response and nested structure is: immutable, absent members left out.
+    """The base class of all requests, responses and nested structures. It is immutable and omits absent fields.
 
-    Its `repr` says of bytes only how many they are: plaintext, data keys and random bytes are among them.
+    Its `repr` shows only the length of bytes fields, because they include plaintexts, data keys and random bytes.
     """
 
     def __repr__(self) -> str:
@@ -31,7 +31,7 @@ class Shape(Struct, frozen=True, omit_defaults=True, rename="pascal"):
 
 
 def without_secrets(shape: Any) -> Any:
-    """The request or response without its secret texts, also those of the shapes in it. Any other value as it is."""
+    """Returns a request or response with its secret fields set to None, recursively. Other values are unchanged."""
     if not isinstance(shape, Shape):
         return shape
     changed: dict[str, Any] = {}

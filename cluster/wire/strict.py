@@ -1,20 +1,20 @@
-"""Strict decoding of untrusted requests: types, constraints, no duplicate members, no trailing bytes.
+"""Strict decoding of untrusted requests: types, constraints, no duplicate fields, no trailing bytes.
 
-msgspec, json and msgpack silently keep the last of two members with the same name. Two readers of one request could
-then see different requests (security.md, 4). So a name that occurs twice is refused. Unknown names are ignored, as AWS
+msgspec, json and msgpack silently keep the last of two fields with the same name. Two parsers of one request could then
+see different requests (security.md, 4). So a name that occurs twice is rejected. Unknown names are ignored, as AWS
 does.
 
 A full search for duplicates takes ten times as long as decoding. A quick test makes it unnecessary for most requests:
 the decoded request is encoded again, which leaves out everything that decoding dropped. If nothing is missing, there
 was no duplicate:
 
-- msgpack: both encodings have the same length. msgspec writes every value in its shortest form, so a dropped member
+- msgpack: both encodings have the same length. msgspec writes every value in its shortest form, so a dropped field
   always makes the input longer. Floats would be an exception, so requests that may have any are always searched.
 - JSON: both have the same number of colons. This is used only if the input has no escapes, because an escaped colon in
-  a text could make up for a dropped one. Base64 has no colons, so binary members are encoded as empty.
+  a string could make up for a dropped one. Base64 has no colons, so binary fields are encoded as empty.
 
-A request that fails the quick test has unknown members, nulls, escapes or duplicates, and the full search decides.
-The search also bounds the nesting of unknown members.
+A request that fails the quick test has unknown fields, nulls, escapes or duplicates, and the full search decides. The
+search also bounds the nesting of unknown fields.
 
 Each value costs up to a microsecond to check, so their number is limited before anything else is done with a large
 request.
@@ -38,10 +38,10 @@ T = TypeVar("T", bound=msgspec.Struct)
 MALFORMED_TEXT: Final = "The input can't be read"
 DUPLICATE_TEXT: Final = "A member occurs twice"
 DEPTH_MAX: Final = 256
-"""Levels of values in a request, itself included. Python's own limit is higher, and differs between its versions."""
+"""The maximum nesting depth, counting the request itself. Python's own limit is higher, and varies by version."""
 BYTES_MAX: Final = 262_144
 VALUES_MAX: Final = 4_096
-"""Entries of all lists and maps of a request together. A ReEncrypt with two of the largest contexts has 2,800."""
+"""The limit on entries in all lists and maps of a request. A ReEncrypt with two maximal contexts has 2,800."""
 TOO_LARGE_TEXT: Final = f"A request has at most {BYTES_MAX:,} bytes"
 TOO_MANY_TEXT: Final = f"A request has at most {VALUES_MAX:,} entries in its lists and maps"
 _UNCOUNTED_BYTES_MAX: Final = 2 * VALUES_MAX
@@ -56,8 +56,8 @@ _encode_json = msgspec.json.Encoder().encode
 class StrictDecoder(Generic[T]):
     """Decodes one type of request.
 
-    Whatever the input, the only errors are `SerializationException` (unreadable, a wrong type, a duplicate member) and
-    `ValidationException` (a required member missing or null, a constraint broken).
+    Whatever the input, the only errors are `SerializationException` (unreadable, a wrong type, a duplicate field) and
+    `ValidationException` (a required field missing or null, a constraint violated).
     """
 
     def __init__(self, kind: type[T]) -> None:
@@ -107,7 +107,7 @@ class StrictDecoder(Generic[T]):
         return request
 
     def _emptied(self, request: msgspec.Struct) -> msgspec.Struct:
-        """A copy in which the binary members that it has are empty."""
+        """Returns a copy of the request in which all non-empty binary fields are empty."""
         emptied = request.__copy__()  # type: ignore[attr-defined]  # Every structure has it.
         for name in self._binary:
             if getattr(request, name):
@@ -117,14 +117,14 @@ class StrictDecoder(Generic[T]):
     def _explain(
         self, decode: Callable[[bytes], msgspec.Struct], walk: Callable[[bytes], Any], content: bytes
     ) -> NoReturn:
-        """Raises the right error for input that msgspec refused.
+        """Raises the right error for input that msgspec rejected.
 
-        AWS has different errors for a missing member and for a wrong type. So this decodes the input again with a type
-        that requires no member.
+        AWS has different errors for a missing field and for a wrong type. So this decodes the input again with a type
+        in which every field is optional.
         """
         try:
             incomplete = decode(content)
-        except msgspec.ValidationError as error:  # Names the member and the types, never the value.
+        except msgspec.ValidationError as error:  # Names the field and the types, never the value.
             raise SerializationException(str(error).replace(" | null", "")) from None
         except _MALFORMED:
             raise SerializationException(MALFORMED_TEXT) from None
@@ -135,9 +135,9 @@ class StrictDecoder(Generic[T]):
 
 @cache
 def _made_for(kind: type[msgspec.Struct]) -> tuple[type[msgspec.Struct], Validator, bool]:
-    """The parts of a decoder that take long to build, cached.
+    """Builds and caches the expensive parts of a decoder.
 
-    They take a tenth of a node's start, and simulations start hundreds of nodes in one process.
+    They take a tenth of a node's start-up time, and simulations start hundreds of nodes in one process.
     """
     return _all_optional(kind), Validator(kind), _has_floats(kind)
 
@@ -148,7 +148,7 @@ def _binary_members(kind: type[msgspec.Struct]) -> tuple[str, ...]:
 
 
 def _colons(content: bytes) -> int:
-    """`count` looks at each byte by itself, and takes several times as long."""
+    """Counts the colons. `bytes.count` examines each byte separately, and takes several times as long."""
     return len(content) - len(content.replace(b":", b""))
 
 
@@ -162,8 +162,7 @@ def _has_too_many_values(content: bytes) -> bool:
 
 
 def _search(walk: Callable[[bytes], Any], content: bytes) -> None:
-    """Raises `SerializationException` if a member occurs twice or lies too deep, or if `walk` can't read the
-    content. The same if there are too many entries."""
+    """Raises `SerializationException` for duplicate fields, excessive depth or entries, or unreadable content."""
     try:
         level = [walk(content)]
     except _TooMany:
@@ -173,7 +172,7 @@ def _search(walk: Callable[[bytes], Any], content: bytes) -> None:
     except (ValueError, RecursionError, msgpack.UnpackException) as error:
         if "exceeds max_" in str(error):  # msgpack has no class for a list or map over its limit.
             raise SerializationException(TOO_MANY_TEXT) from None
-        # UTF-8, json and msgpack raise ValueErrors. So does msgpack for a name that is neither text nor bytes.
+        # UTF-8, json and msgpack raise ValueError. So does msgpack for a map key that is neither string nor bytes.
         raise SerializationException(MALFORMED_TEXT) from None
     for _ in range(DEPTH_MAX):
         level = [member for value in level if isinstance(value, (list, tuple)) for member in value]
@@ -183,7 +182,7 @@ def _search(walk: Callable[[bytes], Any], content: bytes) -> None:
 
 
 class _Duplicate(Exception):
-    """An object has two members with the same name."""
+    """An object has two fields with the same name."""
 
 
 class _TooMany(Exception):
@@ -191,7 +190,7 @@ class _TooMany(Exception):
 
 
 class _EntryCounter:
-    """msgpack's hooks, which end the walk as soon as there are too many entries."""
+    """Hooks for msgpack that abort parsing as soon as there are too many entries."""
 
     def __init__(self) -> None:
         self._left = VALUES_MAX
@@ -210,7 +209,7 @@ class _EntryCounter:
 
 
 def _see_pairs(pairs: list[tuple[Any, Any]]) -> list[Any]:
-    """Called for each object. Returns its values alone: only their depth is still of interest."""
+    """Checks an object for duplicate names. Returns only its values, which the depth check still needs."""
     if len({name for name, _ in pairs}) != len(pairs):
         raise _Duplicate
     return [value for _, value in pairs]
@@ -230,9 +229,9 @@ def _walk_json(content: bytes) -> Any:
 
 
 def _walk_msgpack(content: bytes) -> Any:
-    """Walks msgpack. Names must be text or bytes, whose hashes are salted.
+    """Parses msgpack for the search. Map keys must be strings or bytes, whose hashes are salted.
 
-    For other types an attacker could send thousands of names with the same hash.
+    With other types an attacker could send thousands of keys with the same hash.
     """
     counter = _EntryCounter()
     return msgpack.unpackb(
@@ -240,7 +239,7 @@ def _walk_msgpack(content: bytes) -> Any:
         object_pairs_hook=counter.see_pairs,
         list_hook=counter.see_list,
         ext_hook=counter.see_extension,
-        timestamp=2,  # As an integer: its own class is slow.
+        timestamp=2,  # Decode timestamps as integers: their own class is slow.
         strict_map_key=True,
         use_list=False,
         max_array_len=VALUES_MAX,
@@ -254,7 +253,7 @@ def _walk_nothing(_: bytes) -> Any:
 
 
 def _all_optional(kind: type[msgspec.Struct]) -> type[msgspec.Struct]:
-    """A copy of the type in which every member, also of nested structures, may be missing or null."""
+    """Returns a copy of the type in which every field, also of nested structs, may be missing or null."""
     hints = get_type_hints(kind)
     fields = msgspec.structs.fields(kind)
     return msgspec.defstruct(
@@ -269,11 +268,11 @@ def _loosened(hint: Any) -> Any:
     if isinstance(hint, type) and issubclass(hint, msgspec.Struct):
         return _all_optional(hint)
     if get_origin(hint) in (Union, UnionType):
-        return Union[tuple(map(_loosened, get_args(hint)))]  # noqa: UP007  # Built, not written.
+        return Union[tuple(map(_loosened, get_args(hint)))]  # noqa: UP007  # The union is built at run time.
     if get_origin(hint) is tuple:
         return tuple.__class_getitem__(
             (_loosened(get_args(hint)[0]), ...)
-        )  # Written `tuple[…]`, mypy takes it for a type.
+        )  # mypy would mistake `tuple[…]` for a type annotation.
     return hint
 
 

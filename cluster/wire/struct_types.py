@@ -1,8 +1,8 @@
-"""Has msgspec get to know all message and record types before there are threads.
+"""Initialises msgspec's type information for all structs before any thread starts.
 
-msgspec works out a Struct's members when the first decoder of it is made. If another thread makes one meanwhile, that
-one finds types half worked out, and the process dies by SIGSEGV as soon as it decodes. Many of our decoders are made
-when they are first needed, and disk threads decode too.
+msgspec resolves a struct's fields when the first decoder for it is created. If another thread creates a decoder
+meanwhile, it finds half-resolved types, and the process crashes with SIGSEGV as soon as it decodes. Many of our
+decoders are created on first use, and disk threads decode too.
 """
 
 from collections.abc import Iterator
@@ -12,9 +12,9 @@ import msgspec
 
 
 def learn_struct_types() -> None:
-    """Call it once a process has imported its modules, and before it starts threads. Takes some 35 ms."""
+    """Resolves all struct types, in about 35 ms. Call after a process's imports, and before it starts threads."""
     for kind in list(_subclasses(msgspec.Struct)):
-        with suppress(TypeError):  # Some are never decoded, and have members that msgspec couldn't tell apart.
+        with suppress(TypeError):  # Some are never decoded, and have unions that msgspec couldn't tell apart.
             msgspec.msgpack.Decoder(kind)
 
 

@@ -1,7 +1,7 @@
 """Checks a request against AWS's constraints and reports violations in AWS's words.
 
 The types in operations.py carry the constraints, which are compiled once per type. Nearly all requests are valid, so a
-quick test comes first, and texts are made only if it fails. All violations are reported at once, as AWS does:
+quick test comes first, and messages are built only if it fails. All violations are reported together, as AWS does:
 
     2 validation errors detected: Value null at 'aliasName' failed to satisfy constraint: Member must not be null; …
 
@@ -24,7 +24,7 @@ from keycluster.cluster.wire.errors import ValidationException
 from keycluster.cluster.wire.shape import GRANT_TOKENS, SECRET_TEXTS
 
 VALUE_CHARACTERS_MAX: Final = 2_100
-"""How much of an invalid value is quoted. A key id that is only a little too long is still quoted whole."""
+"""The maximum length of an invalid value in a message. A key id that is slightly too long is still quoted whole."""
 VIOLATIONS_TOLD_MAX: Final = 10
 VIOLATIONS_COUNTED_MAX: Final = 200
 
@@ -33,13 +33,13 @@ Constraint = Length | Range | Pattern | OneOf
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """The constraints on one member, or on each member of a list."""
+    """The constraints on one field, or on each item of a list."""
 
     constraints: tuple[Constraint, ...]
     each: "Rule | None" = None
-    """For a list: the rule for its members."""
+    """The rule for each item, if this is a list."""
     structure: "tuple[FieldSpec, ...] | None" = None
-    """For a nested structure: its members."""
+    """The fields, if this is a nested structure."""
 
     @property
     def is_empty(self) -> bool:
@@ -48,7 +48,7 @@ class Rule:
 
 @dataclass(frozen=True, slots=True)
 class FieldSpec:
-    """A member of a structure. `attribute` is its name in Python, `told` its name in AWS's texts."""
+    """A field of a structure. `attribute` is its name in Python, and `told` its name in AWS's messages."""
 
     attribute: str
     told: str
@@ -64,7 +64,7 @@ class Validator:
         self._is_valid = _compile_structure(self._members)
 
     def check(self, request: Any) -> None:
-        """Raises `ValidationException` if a constraint is broken.
+        """Raises `ValidationException` if a constraint is violated.
 
         `request` is an instance of the type, or of one with the same attributes, which are None where missing.
         """
@@ -74,7 +74,7 @@ class Validator:
 
 
 def members_of(kind: type[msgspec.Struct]) -> tuple[FieldSpec, ...]:
-    """The members of a structure with their rules, in the order of AWS's model."""
+    """Returns the fields of a structure with their rules, in the order of AWS's model."""
     hints = get_type_hints(kind, include_extras=True)
     return tuple(
         FieldSpec(
@@ -101,7 +101,7 @@ def _rule(hint: Any) -> Rule:
 # The quick test: is the request valid?
 
 Test = Callable[[Any], Any]
-"""Returns something true for a valid value."""
+"""A predicate whose result is truthy for a valid value."""
 
 
 def _compile_structure(members: tuple[FieldSpec, ...]) -> Test:
@@ -148,8 +148,8 @@ _UNICODE_CLASSES: Final = {
     r"\p{N}": "",
     r"\p{Z}": r" \u00A0\u1680\u2000-\u200A\u2028\u2029\u202F\u205F\u3000",
 }
-"""What Java's classes of letters, numbers and separators are here. AWS has them in tags only, together and with the
-underscore: that is what `\\w` means here unless it is for ASCII alone."""
+"""Python's equivalents of Java's classes of letters, numbers and separators. AWS uses them only in tags, always
+together and with the underscore, and Python's Unicode word class covers letters, numbers and the underscore."""
 
 
 @cache
@@ -175,7 +175,7 @@ _COMPILERS: dict[type[Constraint], Callable[[Any], Test]] = {
 }
 
 
-# The texts: which constraints are broken?
+# The messages: which constraints are violated?
 
 
 def _tell(violations: list[str]) -> str:
@@ -228,7 +228,7 @@ def _broken(constraint: Constraint, value: Any) -> str | None:
 
 
 def _wanted(constraint: Constraint) -> tuple[str, ...]:
-    """A constraint in AWS's words. If it has two bounds, the upper one comes first."""
+    """Describes a constraint in AWS's words. If it has two bounds, the upper one comes first."""
     match constraint:
         case Length(least, most):
             return (
@@ -247,19 +247,19 @@ def _wanted(constraint: Constraint) -> tuple[str, ...]:
 
 
 class _Secret(str):
-    """A text that is never quoted."""
+    """A string that error messages never quote."""
 
     __slots__ = ()
 
 
 class _Secrets(tuple[str, ...]):
-    """A list that is never quoted."""
+    """A list that error messages never quote."""
 
     __slots__ = ()
 
 
 def _shown(value: Any) -> str:
-    """The value in quotes. Empty for secrets, and for bytes, which may be a caller's plaintext."""
+    """Quotes a value for a message. Returns "" for secrets, and for bytes, which may be a caller's plaintext."""
     if isinstance(value, bytes | _Secret | _Secrets):
         return ""
     text = "[" + ", ".join(map(str, value)) + "]" if isinstance(value, tuple) else str(value)
