@@ -1,20 +1,20 @@
-"""What a region agrees on: consensus, stores, leases, keys and the formats on wire and disk.
+"""A region's replicated core: consensus, stores, leases, keys, and the wire and disk formats.
 
-Lowest first:
+The layers, lowest first:
 
     types, environment
     wire                  formats between client and node
     crypto                key hierarchy and ciphertexts
     schema                rows and commands
     authorisation
-    state_machine         what a command does to the rows
+    state_machine         applies commands to the rows
 
-Consensus stands beside them, without I/O:
+Consensus is a separate stack, without I/O:
 
     raft
     leases, cluster_time
     replica               one member: Raft, leases and acknowledgements together
     pending               proposals and reads that wait for other nodes
 
-`store` has the two databases, of the log and of the applied state.
+`store` holds the two databases: the log and the applied state.
 """

@@ -1,4 +1,4 @@
-"""Keeps one member's witness table (witness.py): fills it from replication, and has it sent and stored."""
+"""Maintains one member's witness table (witness.py): updates it from replication, and has it sent and stored."""
 
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -16,18 +16,18 @@ class Acknowledgements:
         """`stored` is the table from the log store. Construct this before the core gets any input."""
         self._core = core
         self._table = WitnessTable(stored)
-        self._rows: _Rows | None = None  # The table's rows; None until they are needed.
+        self._rows: _Rows | None = None  # The table's rows, cached; None until they are needed.
         self._is_stored = True
         self._members_of = core.membership
         self._members = frozenset(core.membership.members)
-        self._members_told: frozenset[NodeId] = frozenset()  # Those in the leader's table. We may not know all yet.
+        self._members_told: frozenset[NodeId] = frozenset()  # Members in the leader's table, some still unknown here.
         self._sent: dict[NodeId, _Rows] = {}  # As leader: the rows last sent to each member.
         self._own = OwnRecord(node=core.node, term=core.term, last_index=core.last_index)
 
     def lead(self) -> None:
-        """This member has become leader. Its own log counts towards commitment from now on, like an acknowledgement.
+        """Call when this member becomes leader. Its own log now counts towards commitment, like an acknowledgement.
 
-        All that it acknowledged in earlier terms has left already, at the latest with this term's vote requests.
+        All its acknowledgements of earlier terms have already been sent, at the latest with this term's vote requests.
         """
         self._own.acknowledges_in(self._core.term)
         self._sent.clear()
@@ -38,19 +38,19 @@ class Acknowledgements:
         return self._table.known_of(peer)
 
     def check_own(self, told: Acknowledged) -> None:
-        """Raises `RolledBack` if a peer knows of more than this node's disk held (`OwnRecord.check`)."""
+        """Raises `RolledBack` if a peer saw this node acknowledge more than its disk held (`OwnRecord.check`)."""
         self._own.check(told, holds=(self._core.term, self._core.last_index))
 
     def take(self, sender: NodeId, witness: Witness) -> None:
-        """Takes over the leader's table. Tables from any other sender or term are ignored."""
+        """Merges the leader's table into this one. Tables from any other sender or term are ignored."""
         if witness.term == self._core.term and sender == self._core.leader:
             self._members_told = frozenset(member for member, _, _ in witness.table)
             self._learn(witness.table)
 
     def go_out(self, messages: Sequence[tuple[NodeId, Message]]) -> list[tuple[NodeId, Witness]]:
-        """Call with the messages that are about to leave. Notes whether they acknowledge anything.
+        """Call with the messages that are about to be sent. Records whether they acknowledge anything.
 
-        Returns the table for each member that is sent entries and doesn't have the table's newest rows yet.
+        Returns a `Witness` message for each member that is being sent entries and lacks the table's newest rows.
         """
         if not self._own.has_acknowledged:
             terms = [message.term for _, message in messages if _acknowledges(message)]
@@ -71,7 +71,7 @@ class Acknowledgements:
         return [(peer, witness) for peer in behind]
 
     def to_store(self) -> dict[NodeId, Acknowledged] | None:
-        """The whole table, to be stored with the next write; None if it is stored already."""
+        """Returns the whole table, to be stored with the next write, or None if it hasn't changed since the last."""
         self._learn_progress()
         if self._is_stored:
             return None
@@ -79,7 +79,7 @@ class Acknowledgements:
         return self._table.as_dict()
 
     def _learn_progress(self) -> None:
-        """As leader, takes over what the members have acknowledged to replication."""
+        """On the leader, copies the members' match indexes from replication into the table."""
         core = self._core
         if core.is_leader:
             term, matches = core.term, [*core.matches(), (core.node, core.stable_index)]

@@ -1,21 +1,22 @@
 """Cluster time and running time: the region's own clocks, which no single node's clock decides (security.md, 6).
 
 *Cluster time* is the region's time of day: the median of a majority's clocks. The voters send their clocks to the
-leader with their requests for leases, and the leader sends cluster time back with the leases. So every node that may
-serve knows it, and a new leader continues from it. Between observations the monotonic clock advances it. It never goes
-backwards: if it is ahead because clocks were wrong, it stands still until the median has caught up. Of an even number
-of clocks the lower middle one counts, because a deadline had better pass late than early.
+leader with their lease requests, and the leader sends cluster time back with the leases. So every node that may serve
+knows it, and a new leader continues from it. Between observations the monotonic clock advances it. It never goes
+backwards: if it is ahead because clocks were wrong, it stands still until the median has caught up. With an even number
+of clocks the lower median is used, because it is safer for a deadline to pass late than early.
 
-*Running time* is how long the region has run under leaders, by their monotonic clocks. Clocks that are set wrong can't
-move it. It stands still while there is no leader, so it is rather too short than too long. The state machine compares
-it with cluster time before it destroys anything (state_machine/timekeeping.py), and measures by it how long requests
-are remembered (state_machine/requests.py).
+*Running time* is how long the region has run under leaders, by their monotonic clocks. Wrong wall clocks can't move it.
+It stands still while there is no leader, so it errs on the short side. The state machine compares it with cluster time
+before it destroys anything (state_machine/timekeeping.py), and uses it to measure how long requests are remembered
+(state_machine/requests.py).
 
-A leader's running time advances to at most `AHEAD_NS_MAX` beyond the newest stamp that it has applied. Time beyond that
-is lost for good. This has two consequences:
+A leader's running time advances to at most `AHEAD_NS_MAX` beyond the newest timestamp that it has applied. Any further
+time is permanently lost. This has two consequences:
 
 - A leader doesn't count time in which it was suspended or could commit nothing.
-- The next leader has every committed stamp in its log, so it is at most `AHEAD_NS_MAX` behind what any node was told.
+- The next leader has every committed timestamp in its log, so it is at most `AHEAD_NS_MAX` behind any running time that
+  a node has received.
 """
 
 from enum import Enum
@@ -26,25 +27,25 @@ import msgspec
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.types import SECOND, ClusterTime, Instant, NodeId, RunningTime, WallTime
 
-OBSERVATION_NS_MAX: Final = 2 * SECOND  # How long an observed clock counts: eight intervals of lease requests.
-TOLD_NS_MAX: Final = 5 * SECOND  # How long a follower may advance the last leader's median itself: several elections.
+OBSERVATION_NS_MAX: Final = 2 * SECOND  # Lifetime of a clock observation: eight lease request intervals.
+TOLD_NS_MAX: Final = 5 * SECOND  # How long a follower may extrapolate the last median: several elections.
 OFFSET_NS_WARN: Final = 10 * SECOND
 OFFSET_NS_MAX: Final = 60 * SECOND
 AHEAD_NS_MAX: Final = 15 * SECOND
-"""How far running time may be ahead of the newest applied stamp: three intervals of the maintenance `Tick`, which is
-stamped even if nothing else is."""
+"""The maximum lead of running time over the newest applied timestamp: three intervals of the maintenance `Tick`, which
+is timestamped even in an idle region."""
 
 
 class NoClusterTime(Exception):
-    """A command can't be stamped, because no majority's clocks were heard lately. A new leader soon hears them."""
+    """A command can't be timestamped, for lack of recent clocks from a majority. A new leader soon gets them."""
 
 
 class ClockVerdict(Enum):
-    """How far this node's own clock is from the majority's median."""
+    """The health of this node's own clock, by its offset from the majority's median."""
 
     GOOD = "good"
-    OFF = "off"  # By more than 10 s: status and log report it.
-    REFUSES = "refuses"  # By more than 60 s: this node doesn't serve.
+    OFF = "off"  # Off by more than 10 s: status and log report it.
+    REFUSES = "refuses"  # Off by more than 60 s: this node doesn't serve.
 
 
 class ClockReading(msgspec.Struct, frozen=True):
@@ -56,7 +57,7 @@ class ClockReading(msgspec.Struct, frozen=True):
 
 
 _Heard = tuple[WallTime, Instant]
-"""A clock's value, and this node's instant when it was observed."""
+"""A wall clock reading, and the instant on this node's monotonic clock at which it was observed."""
 
 
 def _advanced(heard: _Heard, now: Instant) -> WallTime:
@@ -65,32 +66,32 @@ def _advanced(heard: _Heard, now: Instant) -> WallTime:
 
 
 class ClusterClock:
-    """One node's knowledge of cluster time. A leader computes it, a follower is told it."""
+    """Tracks cluster time and running time on one node. A leader computes them, and a follower receives them."""
 
     def __init__(self, *, node: NodeId, floor: ClusterTime, running_floor: int) -> None:
         """`floor` and `running_floor` are cluster time and running time of the newest stamp in the applied state."""
         self._node = node
         self._latest = floor
         self._stamped_ns = self._running_ns = running_floor
-        self._looked_at: Instant | None = None  # As leader: when `_running_ns` was updated. Else None.
+        self._looked_at: Instant | None = None  # When the leader last updated `_running_ns`; None on a follower.
         self._clocks: dict[NodeId, _Heard] = {}  # This node's own clock; as leader the members' too.
-        self._told: _Heard | None = None  # The median that the last leader told.
+        self._told: _Heard | None = None  # The last median received from a leader.
 
     def lead(self, now: Instant) -> None:
-        """This node has become leader: running time advances here. Earlier observations of other clocks are too old."""
+        """Call when this node becomes leader. Starts advancing running time, and discards other nodes' old clocks."""
         self._clocks = {node: heard for node, heard in self._clocks.items() if node == self._node}
         self.running_ns(now)
         self._looked_at = now
 
     def follow(self, now: Instant) -> None:
-        """This node no longer leads."""
+        """Call when this node stops leading. Running time stops advancing here."""
         self.running_ns(now)
         self._looked_at = None
 
     def observe(self, node: NodeId, wall: WallTime, now: Instant) -> None:
-        """Notes the clock of a member or of this node itself.
+        """Records the wall clock of a member or of this node itself.
 
-        The value is old by the time that the message took, which makes cluster time rather late than early.
+        The value is stale by the message's latency, which makes cluster time lag rather than lead.
         """
         self._clocks[node] = (wall, now)
         self.running_ns(now)
@@ -101,19 +102,19 @@ class ClusterClock:
         return None if own is None else _advanced(own, now)
 
     def told(self, reading: ClockReading, now: Instant) -> None:
-        """The leader of the current term has sent cluster time."""
+        """Records the cluster time that the leader of the current term has sent."""
         self._told = (reading.median, now)
         self._latest = max(self._latest, reading.time)
         self._running_ns = max(self.running_ns(now), reading.running_ns)
 
     def stamp_applied(self, time: ClusterTime, running_ns: int, now: Instant) -> None:
-        """Notes the newest stamp in the applied state. A new leader continues from its predecessors' stamps."""
+        """Records the newest timestamp in the applied state. A new leader continues from its predecessors'."""
         self._latest = max(self._latest, time)
         self._running_ns = max(self.running_ns(now), running_ns)
         self._stamped_ns = max(self._stamped_ns, running_ns)
 
     def median(self, membership: Membership, now: Instant) -> WallTime | None:
-        """The median of a majority's clocks: computed if leading, else as last told. None if neither is recent."""
+        """Returns the median of a majority's clocks, computed here or received. None if neither is recent."""
         if self._looked_at is not None and (heard := self._heard(membership, now)) is not None:
             return heard
         if self._told is not None and now - self._told[1] <= TOLD_NS_MAX:
@@ -131,7 +132,7 @@ class ClusterClock:
         return sorted(fresh.values())[(len(fresh) - 1) // 2]
 
     def time(self, membership: Membership, now: Instant) -> ClusterTime | None:
-        """Cluster time; None without a recent median. Never less than this node has returned or was told before."""
+        """Returns cluster time, or None without a recent median. It is never below a value returned or received."""
         median = self.median(membership, now)
         if median is None:
             return None
@@ -139,7 +140,7 @@ class ClusterClock:
         return self._latest
 
     def reading(self, membership: Membership, now: Instant) -> ClockReading | None:
-        """What a leader sends with a lease; None without a recent median."""
+        """Returns the times that a leader sends with a lease, or None without a recent median."""
         median = self.median(membership, now)
         if median is None:
             return None
@@ -156,19 +157,19 @@ class ClusterClock:
 
     @property
     def stamped(self) -> RunningTime:
-        """Running time of the newest applied stamp. It depends on committed entries alone, on no clock."""
+        """The running time of the newest applied timestamp. It depends only on committed entries, not on a clock."""
         return RunningTime(self._stamped_ns)
 
     def offset_ns(self, membership: Membership, now: Instant) -> int | None:
-        """How far this node's own clock is ahead of the median; None if either is unknown.
+        """Returns this node's clock minus the median, or None if either is unknown.
 
-        Cluster time is no measure here: it may stand still after a wrong clock, and the region must go on serving.
+        Cluster time is not the reference: it may stand still after a wrong clock, and the region must keep serving.
         """
         own, median = self._clocks.get(self._node), self.median(membership, now)
         return None if own is None or median is None else _advanced(own, now) - median
 
     def verdict(self, membership: Membership, now: Instant) -> ClockVerdict:
-        """Judges this node's own clock. An unknown offset counts as good: without a median there is no lease either."""
+        """Classifies this node's clock offset. An unknown one is good: without a median there is no lease either."""
         offset = abs(self.offset_ns(membership, now) or 0)
         if offset > OFFSET_NS_MAX:
             return ClockVerdict.REFUSES

@@ -1,10 +1,10 @@
 """Interfaces to the outside world: clock, entropy, disk and network (design.md, "Seams").
 
-Code in `cluster/` and `node/` reads time, random bytes, files and sockets through these interfaces alone. The function
-that wires a node passes them down, so a simulation can replace them and run the same code. The real implementations are
-in `node/system/environment.py`.
+Code in `cluster/` and `node/` accesses time, random bytes, files and sockets only through these interfaces. The
+function that wires a node passes them down, so a simulation can replace them and run the same code. The production
+implementations are in `node/system/environment.py`.
 
-Modules that only decide (`raft/`, `leases/`, `state_machine/` and others) don't use even these: they get plain values.
+Pure decision logic (`raft/`, `leases/`, `state_machine/` and others) doesn't use even these: it gets plain values.
 """
 
 import random
@@ -26,14 +26,14 @@ NO_METADATA: Final[Mapping[str, str]] = MappingProxyType({})
 
 
 class Clock(Protocol):
-    """One node's clocks. To wait, use trio itself (`trio.sleep`, deadlines): a simulation replaces trio's clock."""
+    """A node's clocks. To wait, use trio itself (`trio.sleep`, deadlines): a simulation replaces trio's clock."""
 
     def now(self) -> Instant:
-        """Nanoseconds on CLOCK_BOOTTIME, which counts suspend. For leases and the time-outs of consensus."""
+        """Returns nanoseconds on CLOCK_BOOTTIME, which counts suspend. Used for leases and consensus timeouts."""
         ...
 
     def wall(self) -> WallTime:
-        """Nanoseconds since 1970 by this machine's clock. Only cluster time may compare it with other nodes' clocks."""
+        """Returns Unix time in nanoseconds. Only cluster time may compare it with other nodes' clocks."""
         ...
 
     def cpu_seconds(self) -> float:
@@ -53,22 +53,25 @@ class WrapKeyPair:
 
 
 class Entropy(Protocol):
-    """Random bytes, and those operations for which `cryptography` draws random bytes by itself."""
+    """A source of random bytes, and of the operations for which `cryptography` uses its own random source."""
 
     def random_bytes(self, count: int) -> bytes:
-        """`count` bytes for keys, nonces and salts. They come from the system each time, never from a pool."""
+        """Returns `count` bytes for keys, nonces and salts, from the system each time and never from a pool."""
         ...
 
     def jitter(self) -> random.Random:
-        """A generator for election time-outs and back-off, never for anything secret."""
+        """Returns a random generator for election timeouts and back-off. Never use it for secrets."""
         ...
 
     def new_wrap_key_pair(self, *, hybrid: bool = False) -> WrapKeyPair:
-        """A fresh key pair for `wrap`: of X25519, or a hybrid with ML-KEM-768 against quantum computers."""
+        """Generates a key pair for `wrap`: X25519, or with `hybrid` a post-quantum hybrid with ML-KEM-768."""
         ...
 
     def new_private_key(self, spec: KeySpec) -> bytes:
-        """This and the next three are as in `cluster/crypto/key_pairs.py`. An RSA key takes up to seconds."""
+        """Generates a private key, which can take seconds for RSA.
+
+        This method and the next three behave like the functions in `cluster/crypto/key_pairs.py`.
+        """
         ...
 
     def sign(self, key: "PrivateKey", algorithm: str, message: bytes, message_type: str) -> bytes: ...
@@ -78,17 +81,19 @@ class Entropy(Protocol):
     def encapsulate(self, key: "PublicKey") -> tuple[bytes, bytes]: ...
 
     def wrap(self, plaintext: bytes, *, to: bytes, info: bytes) -> bytes:
-        """Encrypts to the public key `to`, of either kind, by HPKE in base mode (RFC 9180), which doesn't authenticate
-        the sender."""
+        """Encrypts to the X25519 or hybrid public key `to` with HPKE (RFC 9180).
+
+        This uses base mode, which doesn't authenticate the sender.
+        """
         ...
 
     def unwrap(self, wrapped: bytes, *, key_pair: WrapKeyPair, info: bytes) -> bytes:
-        """Returns the plaintext. Raises `WrapError`, whatever the reason."""
+        """Decrypts the output of `wrap`. Raises `WrapError` on any failure."""
         ...
 
 
 class WrapError(Exception):
-    """A wrapped key doesn't open: wrong key, wrong info, or changed bytes. The error doesn't tell which."""
+    """Unwrapping failed because of a wrong key, wrong `info` or altered bytes. The error doesn't say which."""
 
 
 class Disk(Protocol):
@@ -100,24 +105,24 @@ class Disk(Protocol):
         ...
 
     async def run(self, work: Callable[[], T]) -> T:
-        """Runs blocking `work` off the event loop. Waits for its end even when cancelled.
+        """Runs blocking `work` off the event loop. Waits for it to finish even when cancelled.
 
-        Calls that overlap may run in any order.
+        Concurrent calls may run in any order.
         """
         ...
 
     def read(self, path: Path) -> bytes | None:
-        """The whole file; None if there is none."""
+        """Returns the file's content, or None if it doesn't exist."""
         ...
 
     def replace(self, path: Path, content: bytes) -> None:
-        """Replaces the whole file atomically and durably: writes, syncs, renames, syncs the folder. Mode 0600."""
+        """Replaces the file atomically and durably: writes, syncs, renames, syncs the directory. Mode 0600."""
         ...
 
     def create(self, path: Path, content: bytes) -> None:
-        """Creates the whole file at once, durably. Mode 0600.
+        """Creates the file with its whole content, atomically and durably. Mode 0600.
 
-        Raises FileExistsError if there is one, even if another process made it just now.
+        Raises `FileExistsError` if it exists, even if another process is creating it concurrently.
         """
         ...
 
@@ -129,81 +134,84 @@ class Disk(Protocol):
         ...
 
     def append(self, path: Path, offset: int, content: bytes, *, synced: bool = True) -> None:
-        """Writes at the end of a file, which is at `offset`, and syncs it.
+        """Appends to a file whose current size is `offset`, and syncs it unless `synced` is False.
 
-        Offset 0 makes the file, durably. With any other, the file must still be there: raises FileNotFoundError if
-        somebody has deleted it.
+        Offset 0 creates the file, durably. With any other offset the file must still exist: this raises
+        `FileNotFoundError` if it has been deleted.
         """
         ...
 
     async def run_append(self, path: Path, offset: int, content: bytes, *, synced: bool = True) -> None:
-        """`append` off the event loop, for small contents that somebody waits for. One call at a time."""
+        """Runs `append` without blocking the event loop, for small, latency-sensitive writes. One call at a time."""
         ...
 
     def read_at(self, path: Path, offset: int, count: int) -> bytes:
-        """Up to `count` bytes; fewer at the end of the file."""
+        """Reads `count` bytes at `offset`, or fewer at the end of the file."""
         ...
 
     def size(self, path: Path) -> int:
-        """The file's size in bytes; 0 if there is none."""
+        """Returns the file's size in bytes, or 0 if it doesn't exist."""
         ...
 
     def free(self, folder: Path) -> int:
-        """The free space for files in this folder, in bytes."""
+        """Returns the free space for files in this directory, in bytes."""
         ...
 
     def capacity(self, folder: Path) -> int:
-        """The size of the file system that has this folder, in bytes."""
+        """Returns the size of the file system that contains this directory, in bytes."""
         ...
 
     def rename(self, old: Path, new: Path) -> None:
-        """Syncs the file, renames it over `new` and syncs the folder."""
+        """Syncs the file, renames it over `new` and syncs the directory."""
         ...
 
     def remove(self, path: Path) -> None:
-        """Removes the file if it is there. Durable also if an earlier process removed it."""
+        """Removes the file if it exists. The removal is durable on return, even if an earlier process did it."""
         ...
 
     def make_folder(self, path: Path) -> None:
-        """Creates the folder and its parents, durably, mode 0700. What is in the folder already stays there, too."""
+        """Durably creates the directory and its parents, mode 0700. Existing entries in it become durable too."""
         ...
 
     def remove_folder(self, path: Path) -> None:
-        """Removes the folder if it is there and empty. After a power cut it may be back."""
+        """Removes the directory if it exists and is empty. Not durable: it may reappear after a power cut."""
         ...
 
     def list(self, path: Path) -> list[str]:
-        """The names in a folder, sorted; empty if there is no such folder."""
+        """Returns the names in a directory, sorted, or an empty list if it doesn't exist."""
         ...
 
     def lock(self, path: Path) -> Callable[[], None]:
         """Locks the file for this process and returns the function that unlocks it. Raises `FolderInUse`.
 
-        The lock ends with the process, however the process ends, so it can't prevent a restart.
+        The lock is released when the process exits for any reason, so it can't prevent a restart.
         """
         ...
 
 
 class FolderInUse(Exception):
-    """Another process has locked this folder."""
+    """Another process has locked this directory."""
 
 
 class Receiver(Protocol):
-    """Takes what is read from a stream, maybe in another task than the one that waits for it."""
+    """Consumes the bytes read from a stream. It may be called from another task than the one that waits."""
 
     is_busy: bool
-    """While this is set, nothing is read."""
+    """Back-pressure: while this is set, nothing is read."""
 
     def take(self, content: bytes) -> None: ...
 
     def proceed(self) -> None:
-        """Does the work that `take` has left, if any, and raises nothing. Whoever reads for many streams calls it once
-        all are read. Otherwise that is left to the caller of `receive_each`."""
+        """Does any work that `take` has deferred. Must not raise.
+
+        A task that reads many streams calls this after it has read them all. Otherwise the caller of `receive_each`
+        must call it.
+        """
         ...
 
 
 SendRest = Callable[[], Awaitable[None]]
-"""Sends what the operating system hasn't taken at once."""
+"""A coroutine function that sends the bytes that didn't fit into the socket's buffer."""
 
 
 class ByteStream(Protocol):
@@ -211,47 +219,46 @@ class ByteStream(Protocol):
 
     @property
     def peer_public_key(self) -> bytes | None:
-        """The other side's public key (SubjectPublicKeyInfo, DER); None where clients show no certificate."""
+        """The other side's public key (SubjectPublicKeyInfo, DER), or None if it presented no certificate."""
         ...
 
     @property
     def peer_certificate(self) -> bytes | None:
-        """The other side's certificate (DER); None where clients show none."""
+        """The other side's certificate (DER), or None if it presented none."""
         ...
 
     @property
     def peer_address(self) -> str:
-        """The other side's `host:port`. For counting refusals, never for trust."""
+        """The other side's `host:port`. Use it to count rejected requests, never for authentication."""
         ...
 
     @property
     def tls(self) -> tuple[str, str]:
-        """The version of TLS and the cipher suite, both empty without TLS. For the audit trail."""
+        """The TLS version and cipher suite, for the audit trail. Both are empty without TLS."""
         ...
 
     async def send_all(self, content: bytes | bytearray | memoryview) -> None:
-        """Returns once the operating system has taken all bytes. Waits, and lets other tasks run, only while its
-        buffer is full.
+        """Returns once the operating system has accepted all bytes. Yields only while its buffer is full.
 
         Only one task may send at a time. If cancelled midway, the stream is broken. Raises `trio.BrokenResourceError`.
         """
         ...
 
     async def receive_some(self, count_max: int) -> bytes:
-        """Waits for at least one byte; empty at the end of the stream. Raises `trio.BrokenResourceError`.
+        """Waits for at least one byte, or returns b"" at the end of the stream. Raises `trio.BrokenResourceError`.
 
-        Returns up to `count_max` bytes of all that one read of the socket brought, which may be several TLS records.
+        Returns up to `count_max` bytes from one read of the socket, which may span several TLS records.
         """
         ...
 
     def send_now(self, content: bytes) -> SendRest | None:
-        """`send_all` in two parts. Returns None if all is sent. Otherwise the result must be awaited next."""
+        """Sends without waiting. Returns None if all was sent, otherwise a function that must be awaited next."""
         ...
 
     async def receive_each(self, receiver: Receiver, count_max: int) -> bool:
-        """Hands `receiver` what `receive_some` would return, any number of times. Raises what either of them raises.
+        """Repeatedly passes received bytes to `receiver`. Errors of `receive_some` and of `receiver` propagate.
 
-        Returns False at the end of the stream. True: call it again once `receiver` isn't busy.
+        Returns False at the end of the stream. After True, call it again once `receiver` isn't busy.
         """
         ...
 
@@ -270,19 +277,19 @@ class TlsIdentity:
     certificate: bytes
     """X.509, DER."""
     private_key: bytes
-    """PKCS #8, DER, unencrypted: kept in memory only."""
+    """PKCS #8, DER, unencrypted. It is kept in memory only."""
     chain: tuple[bytes, ...] = ()
-    """Certificates above it, DER, sent along with it. They lead to the CA that the other side trusts."""
+    """The intermediate certificates (DER) that are sent along. They lead to a CA that the other side trusts."""
 
     def __repr__(self) -> str:
         return f"TlsIdentity(certificate of {len(self.certificate)} bytes)"
 
 
 Trusted = bytes | tuple[bytes, ...]
-"""The certificate of one CA, or those of several. DER."""
+"""One or several trusted CA certificates, in DER."""
 
 Renewable: TypeAlias = T | Callable[[], T]
-"""A value, or a function that gives the present one. A server asks for each connection."""
+"""A value, or a function that returns the current one. A server evaluates it for each connection."""
 
 
 def present(value: Renewable[T]) -> T:
@@ -297,12 +304,12 @@ def each_of(trusted: Renewable[Trusted]) -> tuple[bytes, ...]:
 
 @dataclass(frozen=True, slots=True)
 class ServeLimits:
-    """Limits of a port on connections, which hold before a client is authenticated."""
+    """A port's limits on connections. They apply before a client is authenticated."""
 
     half_open_max: int = 64
-    """Connections in a TLS handshake at once. One more ends the oldest, so that quick clients are served in a flood."""
+    """The limit on concurrent TLS handshakes. A new one evicts the oldest, so fast clients get through a flood."""
     connections_max: int = 4096
-    """Connections at once, those in a handshake included. One more is closed at accept."""
+    """The limit on open connections, including those in a handshake. Further ones are closed on accept."""
     handshake_seconds: float = 5.0
 
 
@@ -310,7 +317,7 @@ DEFAULT_LIMITS = ServeLimits()
 
 
 class DialError(Exception):
-    """No connection: the address doesn't answer, or the wrong server does. The text says which; it has no secrets."""
+    """A connection failed: no response, or the wrong server. The message says which, and contains no secrets."""
 
 
 class AddressReport(Protocol):
@@ -330,12 +337,12 @@ ADDRESS_NOT_REPORTED: AddressReport = _AddressNotReported()
 class Network(Protocol):
     """Streams between processes. Addresses are `host:port` (`[host]:port` for IPv6).
 
-    The `serve_…` functions run until cancelled. They report the address they listen at through `task_status`; for port
-    0 it has the port that the system chose. After the TLS handshake, each connection's handler runs in a task of its
-    own. The stream is closed when the handler returns.
+    The `serve_…` functions run until cancelled. They report their listening address through `task_status`; for port 0
+    it has the port that the system chose. After the TLS handshake, each connection's handler runs in its own task. The
+    stream is closed when the handler returns.
 
-    A handler's `trio.BrokenResourceError` or `ClosedResourceError` ends its connection. Any other exception ends the
-    server, because it can only be a bug.
+    A `trio.BrokenResourceError` or `ClosedResourceError` from a handler closes its connection. Any other exception
+    stops the server, because it can only be a bug.
     """
 
     async def dial_peer(
@@ -343,7 +350,8 @@ class Network(Protocol):
     ) -> ByteStream:
         """Connects to a node's peer port. Raises `DialError`, also if the server's key isn't `expected_public_key`.
 
-        In TLS 1.3 the server checks our certificate only after this has returned. A refusal shows at the first receive.
+        In TLS 1.3 the server checks our certificate only after this has returned. If it rejects the certificate, the
+        first receive fails.
         """
         ...
 
@@ -352,7 +360,7 @@ class Network(Protocol):
 
         With `client_ca`, the server's certificate must be issued by that CA and name the address's host. With None
         nothing is checked, and the caller must check `peer_certificate` before it trusts any byte. A joining node does
-        so by the CA's fingerprint.
+        so using the CA's fingerprint.
         """
         ...
 
@@ -366,7 +374,7 @@ class Network(Protocol):
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
-        """Serves TLS 1.3 and requires a client certificate of the peer CA. The handler checks whose key it has."""
+        """Serves TLS 1.3 and requires a client certificate from the peer CA. The handler must check its key."""
         ...
 
     async def serve_native(
@@ -380,8 +388,8 @@ class Network(Protocol):
     ) -> None:
         """Serves TLS 1.3 without client certificates. Clients log in over the stream.
 
-        A log-in is bound to the server's certificate. So the handler is called only while the identity is still the one
-        that the handshake showed.
+        A login is bound to the server's certificate. So the handler is called only if the identity is still the one
+        that was presented in the handshake.
         """
         ...
 
@@ -397,59 +405,61 @@ class Network(Protocol):
     ) -> None:
         """Serves TLS with an `identity`, else plain TCP. Raises `ValueError` for plain TCP beyond loopback.
 
-        TLS is 1.2 or newer here. With a `client_ca`, clients must show a certificate of that CA. In 1.2 a client may
-        resume a session, whose certificate isn't checked again: the handler must look at its dates.
+        TLS is 1.2 or newer here. With a `client_ca`, clients must present a certificate from that CA. In TLS 1.2 a
+        client may resume a session, whose certificate isn't checked again: the handler must check its dates.
         """
         ...
 
 
 class Helpers(Protocol):
-    """Work that would keep the event loop's interpreter busy, done by another thread or process."""
+    """Offloads CPU-bound work from the event loop to another thread or process."""
 
     @property
     def cores(self) -> int:
-        """How many of them can compute at once."""
+        """The number of helpers that can compute in parallel."""
         ...
 
     async def compute(self, work: Callable[[], T]) -> T:
-        """For work that lets other threads run, as most of `cryptography` does. Waits for its end even when
-        cancelled."""
+        """Runs `work` in a thread, and waits for it to finish even when cancelled.
+
+        Use this for work that releases the GIL, as most of `cryptography` does.
+        """
         ...
 
     async def run_apart(self, module: str, question: bytes) -> bytes:
-        """As `run`, but never in this process, however small the question. It goes through a pipe."""
+        """Like `run`, but always in another process, however small the request. The request goes through a pipe."""
         ...
 
     async def run(self, module: str, question: bytes) -> bytes:
-        """The module's `answer(question)`. Raises `HelperFailed`."""
+        """Calls `answer(question)` in the named module and returns its result. Raises `HelperFailed`."""
         ...
 
     async def run_when_idle(self, module: str, question: bytes) -> bytes:
-        """As `run`, but only with processor time that nobody else wants. On a busy machine that may be none."""
+        """Like `run`, but uses only idle CPU time. On a busy machine there may be none."""
         ...
 
 
 class HelperFailed(Exception):
-    """The other process ended without an answer. The text says how."""
+    """A helper failed without returning a result. The message gives the cause."""
 
 
 class Child(Protocol):
-    """A request server's process, as the member's process has started it. It is killed when that one ends."""
+    """The member process's handle on a request server's process, which is killed when the member's exits."""
 
     @property
     def pid(self) -> int: ...
 
     @property
     def stream(self) -> ByteStream:
-        """To the child's `Parent.stream`. Nobody else can reach it, so it may carry secrets."""
+        """The stream to the child's `Parent.stream`. No other process can reach it, so it may carry secrets."""
         ...
 
     def kill(self) -> None:
-        """Does nothing if it has ended."""
+        """Kills the process. Does nothing if it has already exited."""
         ...
 
     async def ended(self) -> str:
-        """Returns once the process is gone, and says how it ended."""
+        """Waits until the process has exited, and returns its exit status or signal as a string."""
         ...
 
 
@@ -470,110 +480,111 @@ class Children(Protocol):
     def own_pid(self) -> int: ...
 
     def usage(self) -> ProcessUsage:
-        """The total of all children, a few seconds old. CPU time includes children that have exited."""
+        """Returns the total usage of all children, a few seconds old. CPU time includes those that have exited."""
         ...
 
     def share_memory(self, size: int) -> memoryview:
-        """So many zero bytes, which every child gets as `Parent.memory`. Called once, before `start`."""
+        """Allocates `size` zeroed bytes, which every child gets as `Parent.memory`. Call once, before `start`."""
         ...
 
     def start(self, *, addresses: Sequence[str], takes: Callable[[], bool]) -> Child:
-        """Raises OSError. While `takes` says so, the child gets its part of the connections that come to `addresses`.
+        """Starts a child that gets a share of the connections to `addresses` while `takes()` is true.
 
-        This process listens there. The child's network doesn't: its `serve_…` functions serve what is handed over.
+        Only this process listens at those addresses. The child's `serve_…` functions serve the connections that are
+        passed to it. Raises `OSError`.
         """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Parent:
-    """What a request server's process has of the member's."""
+    """A request server's link to the member's process: a stream and shared memory."""
 
     stream: ByteStream
     memory: memoryview
 
 
 class ObjectStore(Protocol):
-    """Keeps the audit trail's files: a folder or a bucket. Objects are created and read, and never changed.
+    """A write-once store for the audit trail's files: a directory or a bucket. Objects are never modified.
 
-    `str` of it is its path or URL, for logs.
+    `str()` gives its path or URL, for logs.
     """
 
     @property
     def warning(self) -> str | None:
-        """What operators should know of this store although it works; None if there is nothing."""
+        """A warning for operators about a weakness of this otherwise working store, or None."""
         ...
 
     async def create(self, name: str, content: bytes, *, metadata: Mapping[str, str] = NO_METADATA) -> None:
-        """Creates the object, durably. `name` is a relative path with `/`.
+        """Creates the object, durably and idempotently. `name` is a relative path with `/`.
 
-        An object that is there already with the same content and metadata is as good as a new one. Raises `ObjectTaken`
-        if it has others, and `ObjectStoreFailed` for whatever may pass: then nobody knows whether the object was
-        created.
+        It succeeds if an object with the same content and metadata already exists. Raises `ObjectTaken` if a different
+        one does, and `ObjectStoreFailed` for a possibly transient failure, after which the object may or may not exist.
         """
         ...
 
 
 class ObjectTaken(Exception):
-    """Another object has this name."""
+    """An object with this name but different content or metadata already exists."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredObject:
-    """An object as it is in the store."""
+    """An object's content and metadata, as read from the store."""
 
     content: bytes
     metadata: Mapping[str, str]
 
 
 class ObjectReader(Protocol):
-    """Reads what an `ObjectStore` keeps. Each call ends by itself, and raises `ObjectStoreFailed` if it can't answer.
+    """Reads the objects of an `ObjectStore`. Every call has a timeout, and raises `ObjectStoreFailed` on failure.
 
-    Calls may overlap. `str` of it is its URL.
+    Calls may run concurrently. `str()` gives the store's URL.
     """
 
     async def folders(self, prefix: str) -> Sequence[str]:
-        """The parts of names between `prefix` and the next `/`, each with both. `prefix` ends with `/`."""
+        """Lists the subdirectories of `prefix`, each as a full prefix. These and `prefix` end with `/`."""
         ...
 
     async def names(self, prefix: str, *, after: str, count: int) -> Sequence[str]:
-        """The first names that begin with `prefix` and come after `after`, in order. Fewer than `count` are the last.
+        """Lists, in order, the first `count` names that begin with `prefix` and sort after `after`.
 
-        `prefix` ends with `/`. So does the name of an object that only stands for a folder.
+        A shorter result means that there are no more. `prefix` ends with `/`, and so does the name of a directory
+        marker.
         """
         ...
 
     async def read(self, name: str, *, bytes_max: int) -> StoredObject | None:
-        """None if there is none. Raises `ObjectTooLarge`, before the content comes."""
+        """Returns the object, or None if it doesn't exist. Raises `ObjectTooLarge` before downloading it."""
         ...
 
 
 class ObjectTooLarge(Exception):
-    """The object has more bytes than the reader wants."""
+    """The object is larger than the reader's `bytes_max`."""
 
 
 class ObjectStoreFailed(Exception):
-    """The store refused, was silent for too long, or can't be reached. The text says which; it has no secrets."""
+    """The store rejected a request, timed out or is unreachable. The message says which, and contains no secrets."""
 
 
 class ObjectStoreUnfit(Exception):
-    """This process can't use the store, now or later. The text says what to install or to set."""
+    """The store is misconfigured, so retrying won't help. The message names the package or setting that is needed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """A bucket of S3, or of what speaks its protocol."""
+    """The location of a bucket in S3 or an S3-compatible store."""
 
     name: str
     prefix: str = ""
-    """Where in the bucket all objects go: a path without `/` at its ends."""
+    """The key prefix of all objects: a path without a leading or trailing `/`."""
 
     def __str__(self) -> str:
         return f"s3://{self.name}/{self.prefix}".removesuffix("/")
 
 
 def no_buckets(bucket: Bucket) -> NoReturn:
-    """For environments without buckets."""
+    """Raises `ObjectStoreUnfit`. The default for environments that can't access buckets."""
     raise ObjectStoreUnfit(f"{bucket} can't be reached from here")
 
 
@@ -587,13 +598,13 @@ class Environment:
     network: Network
     helpers: Helpers
     audit_disk: Disk
-    """The same files, for the audit spool: if they hang, they take no thread from the others."""
+    """A `Disk` with its own threads for the audit spool, so that a hanging spool doesn't block other disk work."""
     objects_disk: Disk | None = None
-    """The same files again, for a folder of delivered records, which may be on another machine. Cancelling doesn't wait
-    for its work. None: `audit_disk`."""
+    """A `Disk` with its own threads for a directory of delivered records, which may be on another machine. Cancelling
+    doesn't wait for its work. If None, `audit_disk` is used."""
     open_bucket: Callable[[Bucket], ObjectStore] = no_buckets
-    """To deliver to it. Raises `ObjectStoreUnfit`. Doesn't connect yet."""
+    """Opens a bucket for delivery, without connecting yet. Raises `ObjectStoreUnfit`."""
     read_bucket: Callable[[Bucket], ObjectReader] = no_buckets
-    """The same, to read it."""
+    """Opens a bucket for reading, without connecting yet. Raises `ObjectStoreUnfit`."""
     children: Children | None = None
-    """None: the node is one process, whatever its configuration says."""
+    """Starts request server processes. If None, the node runs as one process regardless of its configuration."""

@@ -1,7 +1,8 @@
-"""Several writes of a replica as one write of its log (group commit).
+"""Group commit: merges several of a replica's writes into one transaction of its log.
 
-Writes that come while the disk is busy share the next transaction. The log must then be as if each had been made: what
-an earlier write appended and a later one cuts off never reaches the disk, and the cut goes as far back as the furthest.
+Writes that arrive while the disk is busy share the next transaction. The result must be the same as if each had been
+done in turn: entries that an earlier write appends and a later one truncates never reach the disk, and the merged
+truncation starts at the lowest index of any.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,7 +19,7 @@ _CUT_TWICE = Mark("one write of the log cuts it off twice", within=("core",))
 
 @dataclass(slots=True)
 class LogWrite:
-    """What one transaction of the log has to do: cut it off, then append."""
+    """The changes of one log transaction. The log is truncated first, and then `entries` are appended."""
 
     hard_state: HardState | None = None
     truncate_from: LogIndex | None = None

@@ -2,7 +2,7 @@
 
 
 class InvariantBroken(Exception):
-    """An invariant doesn't hold, so the node stops. The message has the values."""
+    """An invariant doesn't hold, so the node stops. The message includes the offending values."""
 
 
 def require(condition: bool, message: str) -> None:

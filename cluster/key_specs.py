@@ -1,6 +1,6 @@
-"""The kinds of keys: what each key spec can be used for, and with which algorithms. All names are AWS's.
+"""The key specs, with the key usages and algorithms that each supports. All names are AWS's.
 
-`apply` decides by this table, so it changes only with a new version of the region.
+`apply` depends on this table, so it may change only with a new region version.
 """
 
 from collections.abc import Mapping
@@ -9,10 +9,10 @@ from enum import Enum
 from typing import Final
 
 SINCE: Final = 2
-"""The region's version that brings other keys than symmetric ones, and imported material."""
+"""The region version that introduced key specs other than `SYMMETRIC_DEFAULT`, and imported key material."""
 
 SYMMETRIC_DEFAULT: Final = "SYMMETRIC_DEFAULT"
-"""A key spec, and its one algorithm."""
+"""The name of both the symmetric encryption key spec and its only algorithm."""
 
 ENCRYPT_DECRYPT: Final = "ENCRYPT_DECRYPT"
 SIGN_VERIFY: Final = "SIGN_VERIFY"
@@ -25,13 +25,14 @@ DIGEST: Final = "DIGEST"
 EXTERNAL_MU: Final = "EXTERNAL_MU"
 
 LACKING: Final = frozenset({"ML_KEM_512", "SM2", "SM2PKE", "SM2DSA", "ED25519_PH_SHA_512"})
-"""AWS's key specs and algorithms that the package `cryptography` doesn't have.
+"""AWS's key specs and algorithms that the `cryptography` package doesn't support.
 
-Whoever adds Ed25519ph: AWS wants a DIGEST for it, and hashes that once more."""
+If you add Ed25519ph, note that AWS requires a DIGEST for it, and hashes that again.
+"""
 
-HMAC_KEY_BYTES_MAX: Final = 128  # Of an imported key: the longest block of SHA-2.
-PRIVATE_KEY_BYTES_MAX: Final = 2_560  # PKCS #8. That of RSA-4096 has about 2,375.
-PUBLIC_KEY_BYTES_MAX: Final = 2_614  # SubjectPublicKeyInfo, of ML-DSA-87.
+HMAC_KEY_BYTES_MAX: Final = 128  # The limit for an imported key: SHA-2's largest block size.
+PRIVATE_KEY_BYTES_MAX: Final = 2_560  # As PKCS #8. An RSA-4096 key has about 2,375 bytes.
+PUBLIC_KEY_BYTES_MAX: Final = 2_614  # The size of an ML-DSA-87 key as SubjectPublicKeyInfo.
 
 
 class Family(Enum):
@@ -49,11 +50,11 @@ class KeySpec:
     name: str
     family: Family
     size: int
-    """In bits. For ML-DSA and ML-KEM the number in the name."""
+    """The key size in bits or, for ML-DSA and ML-KEM, the number in the spec's name."""
     algorithms: Mapping[str, tuple[str, ...]]
-    """By the key usages that the spec allows."""
+    """The algorithms for each key usage that the spec allows."""
     is_quick: bool = False
-    """Whether a use takes about 0.1 ms at most. One receive may bring 256, and the event loop does those together."""
+    """Whether an operation takes at most about 0.1 ms, so that the event loop can run a batch of 256 inline."""
 
     @property
     def is_pair(self) -> bool:
@@ -65,7 +66,7 @@ class KeySpec:
 
     @property
     def material_bytes(self) -> range:
-        """The lengths that its secret or private key may have."""
+        """The valid lengths, in bytes, of this spec's secret or private key."""
         if self.is_pair:
             return range(1, PRIVATE_KEY_BYTES_MAX + 1)
         least = self.size // 8

@@ -20,7 +20,7 @@ _all: dict[str, "Mark"] = {}
 
 
 class Mark:
-    """One event that must be seen. `within` names the simulators that can reach it."""
+    """A counter for one rare event that simulations must reach. `within` names the simulators that can."""
 
     __slots__ = ("count", "name", "within")
 

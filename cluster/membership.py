@@ -1,7 +1,7 @@
 """Placement of voters: no AZ may be able to stop the region or to decide alone (design.md, "Consensus").
 
-Rows (`MemberRecord`) state the members that operators want. Raft's membership states the actual ones. The leader
-changes it to match the rows, one change at a time (node/membership/actor.py).
+Rows (`MemberRecord`) hold the membership that operators want, and Raft's membership is the actual one. The leader
+reconciles Raft's with the rows, one change at a time (node/membership/actor.py).
 """
 
 from collections import Counter
@@ -39,7 +39,7 @@ def placement_allows(members: Mapping[NodeId, str], change: Mapping[NodeId, str 
 
 
 def wanted_voters(members: Iterable[MemberRecord]) -> dict[NodeId, str]:
-    """The nodes that shall be voters, each with its AZ."""
+    """Returns the nodes that should be voters, each with its AZ."""
     return {
         member.node: member.az
         for member in members

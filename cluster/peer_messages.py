@@ -4,11 +4,11 @@ A message is a msgpack array that begins with its tag. Several messages travel a
 
     1 to 15        Raft (`raft/messages.py`)
     16 to 63       leases and the witness table (`leases/messages.py`)
-    64 and above   commands forwarded to the leader, introductions of members, room on disks, and domain keys
+    64 and above   commands forwarded to the leader, introductions of members, free disk space, and domain keys
 
 Decoding is strict. Unknown tags, wrong types, missing and surplus fields, values out of range and trailing bytes all
-raise `PeerMessageMalformed`. A length is never trusted for an allocation before its bytes are there. The frame bounds
-how much is decoded at once (`node/consensus/peer_link.py`). Nodes and simulated replicas decode with the same function.
+raise `PeerMessageMalformed`. A length is never trusted for an allocation before its bytes have arrived. The frame size
+limits each decoding step (`node/consensus/peer_link.py`). Nodes and simulated replicas decode with the same function.
 """
 
 from collections.abc import Sequence
@@ -30,7 +30,7 @@ from keycluster.cluster.types import LogIndex, NodeId
 from keycluster.cluster.versions import Since, encode
 
 ReplicaMessage: TypeAlias = Message | LeaseMessage | Witness
-"""The messages between replicas."""
+"""The messages that replicas exchange: Raft's, the lease protocol's, and the witness table."""
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=64):
@@ -41,10 +41,10 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 
 
 class ForwardReply(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=65):
-    """Answers a `Forward`. Without an `outcome` the command may not have been carried out.
+    """The leader's reply to a `Forward`. Without an `outcome`, the command may not have been executed.
 
-    The receiver is then no longer the leader, has too many commands under way (`throttled`), or takes nothing that
-    needs more room on disks (`no_room`).
+    In that case the receiver is no longer the leader, has too many commands in flight (`throttled`), or is rejecting
+    writes that need more disk space (`no_room`).
     """
 
     number: int
@@ -54,7 +54,7 @@ class ForwardReply(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 
 class Introduced(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A member that may connect to the receiver: its key (SubjectPublicKeyInfo, DER) and the address it listens at."""
+    """A member that may connect to the receiver, with its key (SubjectPublicKeyInfo, DER) and peer address."""
 
     node: NodeId
     identity_key: bytes
@@ -62,9 +62,9 @@ class Introduced(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 class Introduction(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=66):
-    """All members in the sender's state at index `applied`.
+    """Lists all members in the sender's state at index `applied`.
 
-    A member that lags behind may not have a newer leader in its own state, and has to accept that leader's messages.
+    A lagging member's own state may not include a newer leader, yet it has to accept that leader's messages.
     """
 
     applied: LogIndex
@@ -72,7 +72,7 @@ class Introduction(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 
 class RoomLeft(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=67):
-    """How much room the sender's disk has. The leader takes nothing that needs more while a majority has too little."""
+    """Reports the sender's free disk space. While a majority lacks space, the leader rejects writes that add data."""
 
     since: ClassVar[int] = 2
 
@@ -80,7 +80,7 @@ class RoomLeft(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
 
 class DomainKeysAsk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=68):
-    """Asks for the generations that the sender lacks. `public_key` is a hybrid one that it never stores."""
+    """Requests the domain key generations that the sender lacks. `public_key` is an ephemeral hybrid key."""
 
     since: ClassVar[int] = 2
 
@@ -89,7 +89,7 @@ class DomainKeysAsk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
 
 class DomainKeysAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=69):
-    """Generations by their numbers, wrapped to the key in the question."""
+    """The requested domain key generations by number, each wrapped to the request's public key."""
 
     since: ClassVar[int] = 2
 
@@ -102,7 +102,7 @@ PeerMessage: TypeAlias = (
 
 
 class PeerMessageMalformed(ValueError):
-    """A peer sent bytes that aren't valid messages. The text quotes nothing of them."""
+    """A peer sent bytes that aren't valid messages. The error message never quotes them."""
 
 
 _decoder: msgspec.msgpack.Decoder[list[PeerMessage]] = msgspec.msgpack.Decoder(list[PeerMessage])
@@ -113,15 +113,15 @@ def encode_peer_message(message: PeerMessage) -> bytes:
 
 
 def array_of(messages: Sequence[bytes]) -> bytes:
-    """Joins encoded messages to one array. Its count always has 32 bits (msgpack's array 32)."""
+    """Joins encoded messages into one msgpack array, always with a 32-bit count (array 32)."""
     return b"\xdd" + len(messages).to_bytes(4, "big") + b"".join(messages)
 
 
 def decode_peer_messages(encoded: bytes | bytearray | memoryview) -> list[PeerMessage]:
     """Decodes the messages of one array. Raises `PeerMessageMalformed`.
 
-    It also checks the entries that the Raft core decodes itself. There, a malformed one would stop the node half-way
-    through an append; here it only ends the stream.
+    It also validates the entries that the Raft core decodes itself. There, a malformed one would stop the node half-way
+    through an append; here it only closes the stream.
     """
     try:
         messages = _decoder.decode(encoded)
@@ -129,9 +129,9 @@ def decode_peer_messages(encoded: bytes | bytearray | memoryview) -> list[PeerMe
             if isinstance(message, AppendEntries):
                 _check_entries(message)
     except MembershipMalformed:
-        raise PeerMessageMalformed("an entry's membership is malformed") from None  # Its text names nodes.
+        raise PeerMessageMalformed("an entry's membership is malformed") from None  # The original error names nodes.
     except (msgspec.MsgspecError, ValueError, RecursionError) as malformed:
-        # msgspec's text names the place and the expected type, never a value.
+        # msgspec's message names the position and the expected type, never a value.
         raise PeerMessageMalformed(str(malformed)) from None
     return messages
 

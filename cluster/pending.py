@@ -1,11 +1,11 @@
-"""What waits at a node until other nodes have caught up: commands that it proposed as leader, and reads.
+"""Requests that wait at a node until other nodes have caught up: commands that it proposed as leader, and reads.
 
-- `PendingProposals`: a command's outcome leaves only once every node that may serve has applied it (L5).
-- `PendingReads`: a read is answered only once every node that may serve has applied what it saw (L10).
+- `PendingProposals`: a command's outcome is released only once every node that may serve has applied it (L5).
+- `PendingReads`: a read's response is released only once every node that may serve has applied the state it saw (L10).
 
-No I/O and no clock: `now` is the node's monotonic clock, read after the input that it comes with. What waits is the
-user's own: a callback in a node, a request in the core simulator. Both ask after each input whether anything waits, so
-`by_index` is a plain attribute. Only this module changes it.
+There is no I/O and no clock here: `now` is the node's monotonic clock, read after the input that it comes with. The
+caller chooses the type of the waiters: a callback in a node, a request in the core simulator. Both check after each
+input whether anything is waiting, so `by_index` is a plain attribute. Only this module modifies it.
 """
 
 from collections.abc import Callable
@@ -14,36 +14,40 @@ from typing import Generic, TypeVar
 from keycluster.cluster.replica import Replica
 from keycluster.cluster.types import Instant, LogIndex, Term
 
-W = TypeVar("W")  # What waits.
-R = TypeVar("R")  # What a command came to when it was applied.
+W = TypeVar("W")  # The waiter's type.
+R = TypeVar("R")  # The type of an applied command's outcome.
 
 
-class Proposal(Generic[W, R]):  # No dataclass: compiled by mypyc, a generic one with slots fails at import.
+class Proposal(Generic[W, R]):  # Not a dataclass: under mypyc, a generic one with slots fails at import.
     __slots__ = ("outcome", "term", "waiter")
 
     def __init__(self, waiter: W, term: Term) -> None:
         self.waiter = waiter
         self.term = term
         self.outcome: R | None = None
-        """None until the entry is applied."""
+        """The command's outcome, or None until its entry is applied."""
 
 
 class PendingProposals(Generic[W, R]):
-    """Commands of one leadership. Its end must be told by `leadership_lost`: from then on the log may change, and an
-    index no longer names the command that was proposed there."""
+    """The commands that this leader has proposed and not yet acknowledged.
+
+    Call `leadership_lost` when the leadership ends: from then on the log may change, and an index no longer identifies
+    the command that was proposed there.
+    """
 
     def __init__(self) -> None:
         self.by_index: dict[LogIndex, Proposal[W, R]] = {}
-        """In the log's order: a leader only appends."""
+        """The pending proposals, in log order, because a leader only appends."""
 
     def proposed(self, index: LogIndex, term: Term, waiter: W) -> None:
-        """The replica has taken the waiter's command into its log."""
+        """Records that the replica has appended the waiter's command to its log."""
         self.by_index[index] = Proposal(waiter, term)
 
     def applied(self, index: LogIndex, term: Term, outcome: R | None) -> W | None:
-        """The entry at `index` is applied. Its outcome is kept until `release` returns it.
+        """Records that the entry at `index` is applied. Its outcome is kept until `release` returns it.
 
-        Returns the waiter if this is another term's entry or has no outcome for it: its command must be tried again.
+        Returns the waiter if the entry is from another term or has no outcome, in which case its command must be
+        retried.
         """
         proposal = self.by_index.get(index)
         if proposal is None:
@@ -55,7 +59,7 @@ class PendingProposals(Generic[W, R]):
         return proposal.waiter
 
     def release(self, replica: Replica, now: Instant) -> list[tuple[LogIndex, W, R]]:
-        """L5: the commands that may be acknowledged now, in the log's order. Each is returned once."""
+        """Removes and returns the commands that may be acknowledged now (L5), in log order."""
         released: list[tuple[LogIndex, W, R]] = []
         for index, proposal in self.by_index.items():
             if proposal.outcome is None or not replica.acknowledges(index, now):
@@ -66,29 +70,34 @@ class PendingProposals(Generic[W, R]):
         return released
 
     def leadership_lost(self) -> list[W]:
-        """Returns all that wait, in the log's order. Whether their commands are committed is not known here: the next
-        leader must get them again."""
+        """Removes and returns all waiters, in log order.
+
+        It is unknown whether their commands are committed, so they must be resubmitted to the next leader.
+        """
         proposals, self.by_index = self.by_index, {}
         return [proposal.waiter for proposal in proposals.values()]
 
 
 class PendingReads(Generic[W]):
-    """Reads of one index share a waiter. So there are never more waiters than batches were applied since the settled
-    index, however many callers come and give up."""
+    """The reads that wait for the index that they saw to be settled.
+
+    Reads of the same index share a waiter. So there are never more waiters than batches applied since the settled
+    index, however many callers arrive and give up.
+    """
 
     def __init__(self, new_waiter: Callable[[], W]) -> None:
         self.by_index: dict[LogIndex, W] = {}
         self._new_waiter = new_waiter
 
     def waiter_at(self, index: LogIndex) -> W:
-        """The waiter of all reads that saw the state at `index`. Made for the first of them."""
+        """Returns the waiter shared by all reads that saw the state at `index`, creating it if necessary."""
         waiter = self.by_index.get(index)
         if waiter is None:
             waiter = self.by_index[index] = self._new_waiter()
         return waiter
 
     def release(self, settled: LogIndex) -> list[W]:
-        """L10: the waiters whose reads may be answered, as everything up to `settled` is applied everywhere."""
+        """Removes and returns the waiters of all reads at or below the settled index (L10)."""
         released: list[W] = []
         for index in list(self.by_index):
             if index <= settled:

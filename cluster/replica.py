@@ -1,15 +1,15 @@
-"""One member of a region: the Raft core with leases, acknowledgements, cluster time and the check for roll-backs.
+"""One member of a region: the Raft core with leases, acknowledgements, cluster time and rollback detection.
 
-A replica does no I/O and reads no clock. Every input brings `now`, the node's monotonic clock read *after* the input
-came. Inputs for which the node's own time of day matters also bring `wall`. After an input the driver calls `ready()`
-and does what it says; `next_wakeup` says when to call `tick` at the latest. The lease rules (L1 to L10) are explained
-in `leases/__init__.py` and design.md.
+A replica does no I/O and reads no clock. Every input carries `now`, the node's monotonic clock read *after* the input
+arrived. Inputs for which the node's own time of day matters also carry `wall`. After an input the driver calls
+`ready()` and does the work that it returns; `next_wakeup` gives the deadline for the next `tick`. The lease rules (L1
+to L10) are explained in `leases/__init__.py` and design.md.
 
-To answer on the data plane: receive the request, read the clock, check `may_serve(now)`, then read the state through
-one snapshot opened after that check. The answer may leave later.
+To serve a data plane request: receive it, read the clock, check `may_serve(now)`, then read the state through one
+snapshot opened after that check. The response may be sent later.
 
-To acknowledge a change: wait until its entry is applied here and `acknowledges(index, now)` is true. An answer that was
-concluded from the state, without an entry of its own, also needs `may_serve`.
+To acknowledge a write: wait until its entry is applied here and `acknowledges(index, now)` is true. A response that was
+derived from the state, without a log entry of its own, also needs `may_serve`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -56,25 +56,25 @@ _NOTICED = Mark("a rolled-back disk is noticed")
 _NOTICE_AGAIN = Mark("a notice of what is settled is repeated")
 
 _NOT_RAFTS: Final = frozenset({LeaseAsk, LeaseAnswer, AppliedReport, SettledNotice, Witness})
-"""The messages that aren't for the Raft core. They are looked up by type, because `isinstance` is slow for msgspec's
-structures and most messages are Raft's."""
+"""The message types that aren't for the Raft core. They are looked up by type, because `isinstance` is slow for msgspec
+structs and most messages are Raft's."""
 
 Stamp = Callable[[bytes, ClusterTime, int], bytes]
-"""Adds the stamp to a command: (command, cluster time, running time in ns) -> log payload."""
+"""A function that timestamps a command: (command, cluster time, running time in ns) -> log payload."""
 
 TIME_KEPT_NS: Final = 20 * MILLISECOND
-"""How long a computed cluster time is reused. Servers need it with each request, but only to compare it with minutes. A
-new median each time would be a tenth of the work of a signed Encrypt."""
+"""The cache lifetime of a computed cluster time. Servers need it for each request, but only to check limits of minutes.
+Computing a new median each time would be a tenth of the work of a signed Encrypt."""
 
 CLOCK_CHECKED_NS: Final = 100 * MILLISECOND
-"""The shortest time between comparisons of this node's own clock with the region's, those of ticks aside. One with each
+"""The minimum interval between comparisons of this node's clock with the region's, except at ticks. Comparing at each
 message would be a third of the message's work."""
 
 NO_STAMP: Final = ClusterTime(0)  # Before the first stamped command.
 
 
 class StateDiverged(Exception):
-    """This node's applied state differs from the leader's at the same index. It stops and is rebuilt from others."""
+    """This node's applied state differs from the leader's at the same index. It stops and must be rebuilt."""
 
 
 class Replica:
@@ -93,11 +93,11 @@ class Replica:
         running_floor: int,
         now: Instant,
     ) -> None:
-        """Continues from what the stores hold, but without the leases held before the restart.
+        """Resumes from the stores' content, but without any lease held before the restart.
 
-        `nonces` returns 16 fresh random bytes at each call. `digest_at` returns the applied state's digest as of a
-        recent index, None if not known. `witness` is the table from the log store. `applied` and `digest` describe the
-        applied state; `time_floor` and `running_floor` are its newest stamp.
+        `nonces` returns 16 fresh random bytes at each call. `digest_at` returns the applied state's digest at a recent
+        index, or None if it isn't known. `witness` is the table from the log store. `applied` and `digest` describe the
+        applied state; `time_floor` and `running_floor` are its newest timestamp.
         """
         config.validate()
         self._core = core
@@ -125,7 +125,7 @@ class Replica:
         self._time: ClusterTime | None = None
         self._time_looked_at = Instant(now - TIME_KEPT_NS)
         self._settled = LogIndex(0)
-        self._settled_told = LogIndex(0)  # As leader: the newest that the members were told.
+        self._settled_told = LogIndex(0)  # On the leader: the newest settled index sent to the members.
         self._leader_digest: tuple[LogIndex, bytes] | None = None  # Compared once this node has applied that index.
         self._outbox: list[tuple[NodeId, ReplicaMessage]] = []
         self._stopped: Exception | None = None
@@ -134,13 +134,13 @@ class Replica:
     # Inputs
 
     def tick(self, now: Instant, wall: WallTime) -> None:
-        """Does what is due. Call at `next_wakeup` at the latest."""
+        """Runs the timers that are due. Call no later than `next_wakeup`."""
         self._observe_own_clock(wall, now)
         self._core.tick(now)
         self._after_input(now)
 
     def receive(self, sender: NodeId, message: ReplicaMessage, now: Instant, wall: WallTime) -> None:
-        """A message came from `sender`, the link's authenticated peer. Raises `StateDiverged`."""
+        """Handles a message from `sender`, the link's authenticated peer. Raises `StateDiverged`."""
         self._glance_at_own_clock(wall, now)
         if type(message) in _NOT_RAFTS:
             self._take(sender, message, now)
@@ -149,10 +149,10 @@ class Replica:
         self._after_input(now)
 
     def propose(self, commands: Sequence[bytes], now: Instant, wall: WallTime) -> LogIndex:
-        """Stamps the commands and appends them to the log. Returns the index of the first.
+        """Timestamps the commands and appends them to the log. Returns the index of the first.
 
-        Raises `NotLeader`, `ProposalsFull` and `HandingOver` as the core does, and `NoClusterTime` if no majority's
-        clocks were heard lately.
+        Raises `NotLeader`, `ProposalsFull` and `HandingOver` as the core does, and `NoClusterTime` if there are no
+        recent clock readings from a majority.
         """
         self._glance_at_own_clock(wall, now)
         if self._leadership is None:
@@ -166,7 +166,7 @@ class Replica:
         return first
 
     def persisted(self, ticket: int, now: Instant) -> None:
-        """The write `ticket` and all before it are durable, their witness tables included."""
+        """Reports that the write `ticket` and all earlier ones are durable, including their witness tables."""
         self._core.persisted(ticket, now)
         self._after_input(now)
 
@@ -179,9 +179,9 @@ class Replica:
         time_floor: ClusterTime = NO_STAMP,
         running_floor: int = 0,
     ) -> None:
-        """Everything up to `index` is applied and visible to every reader, and caches are invalidated (L5).
+        """Reports that all entries up to `index` are applied and visible, and caches are invalidated (L5).
 
-        `time_floor` and `running_floor` are the newest stamp among the applied entries. Raises `StateDiverged`.
+        `time_floor` and `running_floor` are the newest timestamp among the applied entries. Raises `StateDiverged`.
         """
         self._core.applied_to(index, now)
         self._state_reached(index, digest)
@@ -189,7 +189,7 @@ class Replica:
         self._after_input(now)
 
     def propose_membership(self, target: Membership, now: Instant, *, context: bytes = b"") -> None:
-        """Begins a membership change. Entries that remove members follow by themselves once those hold no lease (L9).
+        """Begins a membership change. Entries that remove members follow once their leases have expired (L9).
 
         The change is complete when an entry with `target` itself, not a joint one, is applied. It may be lost if this
         member loses leadership. Raises `NotLeader`, `MembershipRefused`, `HandingOver`.
@@ -200,14 +200,18 @@ class Replica:
         self._after_input(now)
 
     def propose_version(self, version: int, now: Instant) -> None:
-        """Raises the region's version. The entry may be lost with this leadership. Raises `NotLeader`,
-        `HandingOver`."""
+        """Proposes a higher region version. The entry may be lost if this member loses leadership.
+
+        Raises `NotLeader`, `HandingOver`.
+        """
         self._core.propose_version(version, now)
         self._after_input(now)
 
     def transfer_leadership(self, target: NodeId, now: Instant) -> None:
-        """Hands over leadership once `target` has caught up. Before it is told, this leader stops serving and granting
-        leases (L8). Raises as `RaftCore.transfer_leadership` does."""
+        """Transfers leadership once `target` has caught up. Raises as `RaftCore.transfer_leadership` does.
+
+        This leader stops serving and granting leases before it sends TimeoutNow (L8).
+        """
         self._core.transfer_leadership(target, now)
         self._after_input(now)
 
@@ -216,7 +220,7 @@ class Replica:
         self._after_input(now)
 
     def learn_known_of_me(self, term: Term, index: LogIndex) -> None:
-        """A peer's first message on a new link says what it knows that this node acknowledged. Raises `RolledBack`."""
+        """Checks a peer's record of this node's last acknowledgement, sent first on a new link. Raises `RolledBack`."""
         try:
             self._acknowledgements.check_own((term, index))
         except RolledBack as rolled_back:
@@ -265,9 +269,9 @@ class Replica:
     # Output
 
     def ready(self) -> ReplicaReady:
-        """Returns, once, what has to be written, sent and applied now.
+        """Returns and clears the pending work: everything that has to be written, sent and applied now.
 
-        Raises `RolledBack` or `StateDiverged` again if that has stopped this node: it must neither vote nor answer.
+        If `RolledBack` or `StateDiverged` has stopped this node, raises it again: the node must neither vote nor serve.
         """
         if self._stopped is not None:
             raise self._stopped
@@ -288,7 +292,7 @@ class Replica:
             snapshot_install=raft.snapshot_install,
         )
 
-    # Questions
+    # Queries
 
     @property
     def core(self) -> RaftCore:
@@ -296,10 +300,10 @@ class Replica:
         return self._core
 
     def may_serve(self, now: Instant) -> bool:
-        """Whether this node may answer a request (L3, L4).
+        """Whether this node may serve a request (L3, L4).
 
-        Read `now` after the request came, call this, and only then read the state. A clock value from before a pause
-        can only show that a lease has run out.
+        Read `now` after the request arrived, call this, and only then read the state. A clock value from before a pause
+        can only show that a lease has expired.
         """
         if self._stopped is not None or self._clock_verdict is ClockVerdict.REFUSES:
             return False
@@ -309,7 +313,7 @@ class Replica:
 
     @property
     def serve_until(self) -> Instant | None:
-        """For status: the end, perhaps past, of this node's lease, or of a leader's quorum lease."""
+        """The expiry, possibly past, of this node's lease or of a leader's quorum lease. For status output."""
         return self._core.quorum_lease_until if self._leadership is not None else self._holder.serve_until
 
     @property
@@ -322,16 +326,16 @@ class Replica:
         return self._settled
 
     def acknowledges(self, index: LogIndex, now: Instant) -> bool:
-        """Whether this node, as leader, may report a success that rests on the log up to `index` (L5)."""
+        """Whether this node, as leader, may acknowledge a result that depends on the log up to `index` (L5)."""
         if self._leadership is None or self._stopped is not None:
             return False
         self._settle(now)
         return self._settled >= index
 
     def cluster_time(self, now: Instant) -> ClusterTime | None:
-        """Cluster time, up to `TIME_KEPT_NS` old; None if the region's clocks weren't heard lately.
+        """Returns cluster time, cached for `TIME_KEPT_NS`, or None without recent clocks from a majority.
 
-        Stamps of commands don't use this value but a fresh one.
+        Commands are timestamped with a fresh value, not with this one.
         """
         if not 0 <= now - self._time_looked_at < TIME_KEPT_NS:
             self._time = self._clock.time(self._core.membership, now)
@@ -343,34 +347,33 @@ class Replica:
 
     @property
     def running_time(self) -> RunningTime:
-        """Running time of the newest stamp in the applied state. It dates callers' commands
-        (state_machine/requests.py)."""
+        """The running time of the newest applied timestamp, which dates requests (state_machine/requests.py)."""
         return self._clock.stamped
 
     @property
     def clock_verdict(self) -> ClockVerdict:
-        """This node's own clock against the region's, as of the last comparison. The caller reports changes."""
+        """The result of the last comparison of this node's clock with the region's. The caller reports changes."""
         return self._clock_verdict
 
     def clock_offset_ns(self, now: Instant) -> int | None:
-        """How far this node's own clock is ahead of the region's median; None if unknown."""
+        """Returns this node's clock minus the region's median, or None if that is unknown."""
         return self._clock.offset_ns(self._core.membership, now)
 
     def holders(self, now: Instant) -> list[NodeId]:
-        """For status: the members that this leader counts as holders of a lease; empty when not leading."""
+        """Returns the members that this leader counts as lease holders, for status output. Empty when not leading."""
         return self._leadership.book.holders(now) if self._leadership is not None else []
 
     @property
     def membership_change_waits(self) -> bool:
-        """Whether a membership change waits, at this leader, for leases to run out before its first entry."""
+        """Whether this leader is holding back a membership change's first entry until leases expire."""
         return self._leadership is not None and self._leadership.change_waits
 
     def known_of(self, peer: NodeId) -> Acknowledged | None:
-        """What this node knows that the peer acknowledged. The peer is told it first on a new link."""
+        """Returns the peer's last known acknowledgement, which is the first thing sent to it on a new link."""
         return self._acknowledgements.known_of(peer)
 
     def next_wakeup(self, now: Instant) -> Instant:
-        """When `tick` must be called at the latest. Each input may change it. Earlier calls do no harm."""
+        """Returns the deadline for the next `tick`. Each input may change it. Earlier calls are harmless."""
         wakeup = Instant(now + self._config.tick_ns)
         due = self._core.deadline
         if due is not None and due < wakeup:
@@ -416,7 +419,7 @@ class Replica:
         self._acknowledgements.lead()
 
     def _settle(self, now: Instant) -> None:
-        """As leader, updates the settled index (L5). It never falls: `leases/__init__.py` says why it stays valid."""
+        """Updates the leader's settled index (L5). It never falls: `leases/__init__.py` says why it stays valid."""
         if self._leadership is not None:
             self._learn_settled(self._leadership.book.settled(self._applied, now))
 
@@ -487,7 +490,7 @@ class Replica:
     # Leases, as leader
 
     def _take_ask(self, sender: NodeId, ask: LeaseAsk, now: Instant) -> None:
-        """Notes a request for a lease. `LeaderLeases.granted` checks L2's conditions after each input."""
+        """Queues a lease request. `LeaderLeases.granted` checks L2's conditions after each input."""
         if self._leads_in(ask.term) and self._leadership is not None and self._core.membership.is_member(sender):
             self._clock.observe(sender, ask.wall, now)
             self._leadership.ask(sender, ask, now)
@@ -516,12 +519,12 @@ class Replica:
         self._leadership.book.reported(sender, report.applied)
         if is_repetition and report.settled < self._settled_told:
             _NOTICE_AGAIN.hit()
-            # The member reports again and doesn't know the settled index, so the notice was lost. After a first report
-            # it may still be on its way.
+            # The member repeats its report and doesn't know the settled index, so the notice was lost. After a first
+            # report, the notice may still be in flight.
             self._outbox.append((sender, SettledNotice(self._core.term, self._settled)))
 
     def _settled_messages(self) -> list[tuple[NodeId, ReplicaMessage]]:
-        """One notice to each member if the settled index has risen since the last notices (L10)."""
+        """Returns a notice for each member if the settled index has risen since the last notices (L10)."""
         if self._leadership is None or self._settled <= self._settled_told:
             return []
         self._settled_told = self._settled

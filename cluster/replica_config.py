@@ -11,19 +11,19 @@ class ReplicaConfigInvalid(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class ReplicaConfig:
-    """Times are in nanoseconds. `lease_ns` must be equal on all members of a region."""
+    """The lease protocol's timing, in nanoseconds. `lease_ns` must be equal on all members of a region."""
 
     lease_ns: int = 1 * SECOND
-    """L: how long a member may serve under one lease, and how long a dead member can delay a write."""
+    """L: the length of a lease, and so the longest time for which a dead member can delay a write."""
     renew_ns: int = 250 * MILLISECOND
-    """How often a member asks for a new lease. With L/4, a lease survives two lost requests."""
+    """The interval between a member's lease requests. With L/4, a lease survives two lost requests."""
     report_ns: int = 60 * MILLISECOND
-    """How often a member repeats the report of an applied index that isn't settled: the report may have been lost."""
+    """The interval at which a member repeats its report of an unsettled applied index, in case it was lost."""
     tick_ns: int = 250 * MILLISECOND
-    """The longest time between ticks. A change of the node's own clock is noticed within it, even on an idle node."""
+    """The maximum interval between ticks. A jump of the node's clock is detected within it, even when idle."""
 
     def validate(self) -> None:
-        """Raises `ReplicaConfigInvalid`."""
+        """Raises `ReplicaConfigInvalid` if a parameter is out of range."""
         if not 0 < self.renew_ns <= self.lease_ns // 2:
             raise ReplicaConfigInvalid("needs 0 < renew_ns <= lease_ns / 2")
         if not 0 < self.tick_ns <= self.lease_ns // 2:

@@ -1,4 +1,4 @@
-"""The replica's outputs: what its driver has to do after each input."""
+"""The replica's outputs: the work that its driver has to do after each input."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -23,7 +23,7 @@ class ReplicaPersist(msgspec.Struct, frozen=True):
 
 
 class ReplicaReady(msgspec.Struct, frozen=True):
-    """Raft's `Ready`, under the same rules. Its messages include those about leases."""
+    """Raft's `Ready`, with the same ordering rules, extended by lease messages and the witness table."""
 
     persist: ReplicaPersist | None = None
     messages: Sequence[tuple[NodeId, ReplicaMessage]] = ()
@@ -36,4 +36,4 @@ class ReplicaReady(msgspec.Struct, frozen=True):
 
 
 NOTHING_TO_DO: Final = ReplicaReady()
-"""The result of many inputs. A driver may test for it by `is` and skip the rest."""
+"""The empty result, which many inputs produce. A driver may test for it with `is` and skip the rest."""

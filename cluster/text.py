@@ -1,7 +1,7 @@
-"""Reads text files as editors, shells and Windows save them.
+"""Decodes text files in the encodings that editors, shells and Windows produce.
 
-Text is UTF-8 or UTF-16, with or without a byte order mark, with any line ends. A file in a legacy code page is refused:
-nothing in it says which one it is.
+Text may be UTF-8 or UTF-16, with or without a byte order mark, with any line endings. A file in a legacy code page is
+rejected, because nothing in it says which code page it is.
 """
 
 import json
@@ -13,10 +13,10 @@ _BYTE: Final = re.compile(r" \(byte (\d+)\)$")
 
 
 def read_text(content: bytes) -> str:
-    """The text with `\\n` as its line ends and without a byte order mark. Raises ValueError that names the cause."""
+    """Decodes a file, normalising line endings and dropping a byte order mark. Raises `ValueError` with the cause."""
     if not content.strip():
         raise ValueError("it is empty")
-    encoding = json.detect_encoding(content)  # By the mark, or by where the zeros of an ASCII character stand.
+    encoding = json.detect_encoding(content)  # By the byte order mark, or by the positions of zero bytes.
     try:
         text = content.decode(encoding)
     except UnicodeDecodeError as error:
@@ -26,7 +26,7 @@ def read_text(content: bytes) -> str:
 
 
 def place_of(error: str, text: str) -> str:
-    """A JSON decoder's message with the line and the character in place of the byte's number."""
+    """Rewrites a JSON decoder's error message to name the line and character instead of the byte offset."""
     found = _BYTE.search(error)
     if found is None:
         return error
@@ -37,7 +37,7 @@ def place_of(error: str, text: str) -> str:
 
 
 def name_of(character: str) -> str:
-    """The character for a message, with its name if it could be taken for another one."""
+    """Formats a character for an error message. Non-ASCII ones get their code point and Unicode name."""
     if character.isascii():
         return repr(character)
     return f"U+{ord(character):04X} ({unicodedata.name(character, 'without a name')})"

@@ -3,7 +3,7 @@
 from typing import Final, NewType
 
 NodeId = NewType("NodeId", str)
-"""A node's name. It is unique in its region for ever: even after a removal no other node gets it."""
+"""A node's name. It is permanently unique in its region: even after a removal no other node gets it."""
 
 Term = NewType("Term", int)
 LogIndex = NewType("LogIndex", int)
@@ -12,17 +12,17 @@ Instant = NewType("Instant", int)
 """Nanoseconds on one node's monotonic clock (CLOCK_BOOTTIME: it counts suspend). Never compared between nodes."""
 
 WallTime = NewType("WallTime", int)
-"""Nanoseconds since 1970-01-01 UTC by one node's own clock, which may be wrong."""
+"""Unix time in nanoseconds by one node's own clock, which may be wrong."""
 
 ClusterTime = NewType("ClusterTime", int)
-"""Nanoseconds since 1970-01-01 UTC as the region agrees on them: a majority's median, which never goes backwards."""
+"""Unix time in nanoseconds as agreed by the region: the median of a majority's clocks. It never goes backwards."""
 
 RunningTime = NewType("RunningTime", int)
 """Nanoseconds that the region has run under leaders, by their monotonic clocks (cluster_time.py). Wall clocks don't
 move it. It stands still while there is no leader, and never goes backwards in the log."""
 
 AccountId = NewType("AccountId", str)
-"""Twelve decimal digits."""
+"""An AWS-style account id: twelve decimal digits."""
 
 KeyId = NewType("KeyId", str)
 """A key's UUID in lower case, without ARN or alias."""
@@ -31,4 +31,4 @@ MILLISECOND: Final = 1_000_000
 SECOND: Final = 1_000_000_000
 
 FIRST_GENERATION = 1
-"""The number of the domain key that a region is founded with."""
+"""The generation number of the domain key that a new region starts with."""

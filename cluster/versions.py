@@ -1,16 +1,17 @@
-"""Versions of what the members of a region store, tell each other, and decide when they apply the log.
+"""Versioning of the data that a region's members store and exchange, and of the decisions that `apply` takes.
 
-A region is upgraded node by node, so for a while its members run two releases. They all must write what the older one
-writes. Which version that is stands in the replicated state: the *region's version*. Its leader raises it once every
-member's release reads the next one (node/membership/version_raiser.py).
+A region is upgraded node by node, so for a while its members run two releases. They must all write the older release's
+formats. The version to write is in the replicated state: the *region's version*. The leader raises it once every
+member's release can read the next one (node/membership/version_raiser.py).
 
-docs/formats.md says what each version brought. Adding a field to a record, command or message takes one line:
+docs/formats.md lists the changes in each version. Adding a field to a record, command or message takes one line:
 
     owner: Annotated[str, Since(3)] = ""
 
-Such a field stands after all older ones. It isn't encoded while it and all fields behind it have their defaults. So a
-value that an older release can have is still encoded as that release does it, and code has only to leave the field
-alone while the region's version is below 3. A whole structure, such as a new command, says so by a class variable:
+Such a field comes after all older ones. It isn't encoded while it and all later fields have their defaults. So a value
+that an older release can represent is still encoded exactly as that release does it, and code only has to leave the
+field at its default while the region's version is below 3. A whole new struct, such as a new command, declares its
+version in a class variable:
 
     since: ClassVar[int] = 3
 """
@@ -27,7 +28,7 @@ from msgspec.structs import astuple
 from keycluster.cluster.invariant import require
 
 FIRST: Final = 1
-"""The version of all that release 0.1.0 writes."""
+"""The version of everything that release 0.1.0 writes."""
 
 
 class Versions(Struct, frozen=True, array_like=True):
@@ -46,37 +47,37 @@ KNOWN: Final = Versions(FIRST, 3)
 
 @dataclass(frozen=True, slots=True)
 class Since:
-    """Marks a field by the version that brought it."""
+    """Annotates a field with the version that introduced it."""
 
     version: int
 
 
 @dataclass(frozen=True, slots=True)
 class _Growth:
-    """What later versions brought to a structure, or to structures inside it."""
+    """Describes the fields that later versions added to a struct, or to structs nested in it."""
 
     tag: int | str | None
     since: int
     first: int
-    """How many fields the first version has. They are always encoded."""
+    """The number of fields in the first version. They are always encoded."""
     later: tuple[int, ...]
     """The version of each later field."""
     defaults: tuple[Any, ...]
     """The default of each later field."""
     nested: tuple[int, ...]
-    """The places of the fields that may have structures in them which have grown."""
+    """The positions of the fields that may contain nested structs with later additions."""
 
 
 _encoder = msgspec.msgpack.Encoder()
 
 
 def encode(value: Struct) -> bytes:
-    """Encodes a structure as msgpack, without later fields that have their defaults."""
+    """Encodes a struct as msgpack, omitting trailing `Since` fields that have their defaults."""
     return _encoder.encode(_trimmed(value))
 
 
 def version_of(value: Any) -> int:
-    """The oldest version that has this value: the newest one that brought any part of it."""
+    """Returns the oldest version that can represent `value`: the newest that introduced any part of it."""
     kind: type = type(value)
     growth = _growth(kind)
     if growth is None:
@@ -90,7 +91,7 @@ def version_of(value: Any) -> int:
 
 
 def _trimmed(value: Any) -> Any:
-    """The value with arrays in the place of structures that have grown."""
+    """Replaces each versioned struct in `value` with an array that omits its unused later fields."""
     kind: type = type(value)
     growth = _growth(kind)
     if growth is None:
@@ -104,7 +105,7 @@ def _trimmed(value: Any) -> Any:
 
 
 def _later_in_use(members: tuple[Any, ...], growth: _Growth) -> int:
-    """The number of later fields, up to the last one that hasn't its default."""
+    """Returns the number of later fields up to and including the last one that differs from its default."""
     later, defaults = members[growth.first :], growth.defaults
     if later == defaults:
         return 0
@@ -116,7 +117,7 @@ def _later_in_use(members: tuple[Any, ...], growth: _Growth) -> int:
 
 @cache
 def _growth(of: type) -> _Growth | None:
-    """None if `of` is no structure, or if later versions brought nothing to it nor to any structure inside it."""
+    """Analyses a type's versioning. Returns None unless it is a struct with later additions, at any depth."""
     if not issubclass(of, Struct):
         return None
     hints = get_type_hints(of, include_extras=True)
@@ -141,7 +142,7 @@ def _since(hint: Any) -> int:
 
 
 def _structures(hint: Any) -> Iterator[type[Struct]]:
-    """The structures that a value of this type may consist of."""
+    """Yields the struct types that appear in a type hint."""
     if get_origin(hint) is None:
         if isinstance(hint, type) and issubclass(hint, Struct):
             yield hint

@@ -1,13 +1,13 @@
-"""The witness table, by which a node whose disk was rolled back is noticed (security.md, 5).
+"""The witness table, which detects a node whose disk was rolled back (security.md, 5).
 
-In Raft literature a *witness* is a voter without data. Here it is a table by which members testify how far the others
-have acknowledged the log. It has the newest pair (term, index) that each member acknowledged to the leader of that
+In Raft literature a *witness* is a voter without data. Here it is a table in which members record how far the others
+have acknowledged the log. It holds the newest pair (term, index) that each member acknowledged to the leader of that
 term.
 
-A member has on disk what it has acknowledged. The leader sends the table along with entries, and each member stores it
-with its next write. If a node restarts with less on disk than its peers' tables say, its disk was restored from a copy,
-or lied about a sync. Entries may have been committed only because this node acknowledged them, and now they are lost
-here. Such a node must neither vote nor serve.
+A member acknowledges only entries that are on its disk. The leader sends the table along with entries, and each member
+stores it with its next write. If a node restarts with less on disk than its peers' tables say, its disk was restored
+from a copy, or lied about a sync. Entries may have been committed only because this node acknowledged them, and now it
+has lost them. Such a node must neither vote nor serve.
 
 Pairs compare by term, then by index. An intact disk is never below the node's own pair:
 
@@ -15,7 +15,7 @@ Pairs compare by term, then by index. An intact disk is never below the node's o
 - A member stores a term before it acknowledges anything in it. So a disk with a later term than the pair's was written
   after that acknowledgement, and has the entries.
 
-Only peers can notice a roll-back. A region of one node can't, nor can a region in which every member was rolled back.
+Only peers can detect a rollback. A region of one node can't, nor can a region in which every member was rolled back.
 """
 
 from collections.abc import Iterable, Mapping, Set
@@ -32,7 +32,7 @@ class RolledBack(Exception):
 
 
 class WitnessTable:
-    """The newest known pair of each member."""
+    """Maps each member to the newest (term, index) that it is known to have acknowledged."""
 
     def __init__(self, stored: Mapping[NodeId, Acknowledged]) -> None:
         self._known = dict(stored)
@@ -41,7 +41,7 @@ class WitnessTable:
         return self._known.get(member)
 
     def learn(self, rows: Iterable[tuple[NodeId, Term, LogIndex]]) -> bool:
-        """Takes over the rows that are newer. Returns whether any was."""
+        """Merges the rows that are newer than the known ones. Returns whether any was."""
         known = self._known
         has_learnt = False
         for member, term, index in rows:
@@ -52,7 +52,7 @@ class WitnessTable:
         return has_learnt
 
     def keep_only(self, members: Set[NodeId]) -> None:
-        """Forgets all other members. They have left the configuration, and their node ids are never used again."""
+        """Forgets all members but these. The others have left the configuration, and node ids are never reused."""
         if not self._known.keys() <= members:
             self._known = {member: pair for member, pair in self._known.items() if member in members}
 
@@ -65,7 +65,7 @@ class WitnessTable:
 
 
 class OwnRecord:
-    """Compares what this node's disk held at its start with what peers say that the node had acknowledged."""
+    """Compares this node's log at start-up with its peers' records of its acknowledgements."""
 
     def __init__(self, *, node: NodeId, term: Term, last_index: LogIndex) -> None:
         self._node = node
@@ -78,15 +78,15 @@ class OwnRecord:
         return self._first_acknowledged is not None
 
     def acknowledges_in(self, term: Term) -> None:
-        """This process is about to acknowledge entries in `term`."""
+        """Records that this process is about to acknowledge entries in `term`."""
         if self._first_acknowledged is None:
             self._first_acknowledged = term
 
     def check(self, told: Acknowledged, *, holds: Acknowledged) -> None:
-        """Checks the pair that a peer knows of this node. `holds` is this node's term and last index now.
+        """Checks a peer's record of this node, `told`. `holds` is this node's current term and last index.
 
         Raises `RolledBack`. A pair from before this process's first acknowledgement was acknowledged before the
-        restart. Then the disk must have had it at the start: what a leader has sent since doesn't count.
+        restart. Then the disk must have had it at start-up: entries that a leader has sent since don't count.
         """
         earlier_life = self._first_acknowledged is None or told[0] < self._first_acknowledged
         had = self._at_start if earlier_life else holds

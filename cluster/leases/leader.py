@@ -31,7 +31,7 @@ APPLY_STALL_NS: Final = 2 * SECOND
 
 
 class LeaderLeases:
-    """Decides what this leader may do at an instant: serve, grant a lease, remove a member."""
+    """Decides whether this leader may serve, grant a lease or remove a member at a given instant."""
 
     def __init__(self, core: RaftCore, *, lease_ns: int, now: Instant) -> None:
         """`now` is the time that came with the input that won the election."""

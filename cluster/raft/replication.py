@@ -161,7 +161,7 @@ class Replication:
         while progress.next <= m.log.last_index and progress.may_send(m.config):
             if not self._send(progress, with_entries=True):
                 break
-        news = min(m.log.commit_index, LogIndex(progress.next - 1))  # The member can't commit beyond what it was sent.
+        news = min(m.log.commit_index, LogIndex(progress.next - 1))  # The member can commit only entries it was sent.
         if progress.state is REPLICATE and progress.commit_sent < news:
             self._send(progress, with_entries=False)
         elif progress.state is SNAPSHOT:

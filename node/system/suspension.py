@@ -27,7 +27,7 @@ SUSPENDED_NS_MAX: Final = 10 * SECOND
 and leases and elections tolerate about a second. After a shorter gap, requests may be dated too late by that gap."""
 
 BACKLOG_NS_MAX: Final = 1 * SECOND
-"""For this long after a suspension, a newly accepted connection may be one that waited since before the suspension."""
+"""The time after a suspension in which a newly accepted connection may have been waiting since before it."""
 
 VOID: Final = -1
 """A value of `suspensions` that never matches, for a session that is invalid from the start."""
