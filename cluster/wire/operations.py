@@ -4,8 +4,8 @@
 One type serves both APIs and the client: field names are snake_case here and AWS's PascalCase on the wire, in JSON
 (AWS API: bytes are Base64, times are Unix seconds) and in msgpack (native API: bytes are bytes) alike.
 Annotations carry AWS's constraints; `validate.py` checks them, so that a wrong type (SerializationException) and a
-broken constraint (ValidationException) stay two errors. Members that every answer has are not optional, whatever the
-model says, so that a caller needn't ask.
+broken constraint (ValidationException) stay two errors. Fields that every response has are not optional, even if the
+model says so, so that callers needn't check them for None.
 """
 
 from typing import Annotated
@@ -670,7 +670,7 @@ class EnableKeyRequest(Shape, frozen=True, kw_only=True):
 
 
 class EnableKeyResponse(Shape, frozen=True, kw_only=True):
-    """EnableKey answers with nothing but success."""
+    """EnableKey returns an empty response."""
 
 
 class DisableKeyRequest(Shape, frozen=True, kw_only=True):
@@ -678,7 +678,7 @@ class DisableKeyRequest(Shape, frozen=True, kw_only=True):
 
 
 class DisableKeyResponse(Shape, frozen=True, kw_only=True):
-    """DisableKey answers with nothing but success."""
+    """DisableKey returns an empty response."""
 
 
 class ScheduleKeyDeletionRequest(Shape, frozen=True, kw_only=True):
@@ -707,7 +707,7 @@ class UpdateKeyDescriptionRequest(Shape, frozen=True, kw_only=True):
 
 
 class UpdateKeyDescriptionResponse(Shape, frozen=True, kw_only=True):
-    """UpdateKeyDescription answers with nothing but success."""
+    """UpdateKeyDescription returns an empty response."""
 
 
 class PutKeyPolicyRequest(Shape, frozen=True, kw_only=True):
@@ -718,7 +718,7 @@ class PutKeyPolicyRequest(Shape, frozen=True, kw_only=True):
 
 
 class PutKeyPolicyResponse(Shape, frozen=True, kw_only=True):
-    """PutKeyPolicy answers with nothing but success."""
+    """PutKeyPolicy returns an empty response."""
 
 
 class TagResourceRequest(Shape, frozen=True, kw_only=True):
@@ -727,7 +727,7 @@ class TagResourceRequest(Shape, frozen=True, kw_only=True):
 
 
 class TagResourceResponse(Shape, frozen=True, kw_only=True):
-    """TagResource answers with nothing but success."""
+    """TagResource returns an empty response."""
 
 
 class UntagResourceRequest(Shape, frozen=True, kw_only=True):
@@ -736,7 +736,7 @@ class UntagResourceRequest(Shape, frozen=True, kw_only=True):
 
 
 class UntagResourceResponse(Shape, frozen=True, kw_only=True):
-    """UntagResource answers with nothing but success."""
+    """UntagResource returns an empty response."""
 
 
 class CreateAliasRequest(Shape, frozen=True, kw_only=True):
@@ -745,7 +745,7 @@ class CreateAliasRequest(Shape, frozen=True, kw_only=True):
 
 
 class CreateAliasResponse(Shape, frozen=True, kw_only=True):
-    """CreateAlias answers with nothing but success."""
+    """CreateAlias returns an empty response."""
 
 
 class UpdateAliasRequest(Shape, frozen=True, kw_only=True):
@@ -754,7 +754,7 @@ class UpdateAliasRequest(Shape, frozen=True, kw_only=True):
 
 
 class UpdateAliasResponse(Shape, frozen=True, kw_only=True):
-    """UpdateAlias answers with nothing but success."""
+    """UpdateAlias returns an empty response."""
 
 
 class DeleteAliasRequest(Shape, frozen=True, kw_only=True):
@@ -762,7 +762,7 @@ class DeleteAliasRequest(Shape, frozen=True, kw_only=True):
 
 
 class DeleteAliasResponse(Shape, frozen=True, kw_only=True):
-    """DeleteAlias answers with nothing but success."""
+    """DeleteAlias returns an empty response."""
 
 
 class EnableKeyRotationRequest(Shape, frozen=True, kw_only=True):
@@ -771,7 +771,7 @@ class EnableKeyRotationRequest(Shape, frozen=True, kw_only=True):
 
 
 class EnableKeyRotationResponse(Shape, frozen=True, kw_only=True):
-    """EnableKeyRotation answers with nothing but success."""
+    """EnableKeyRotation returns an empty response."""
 
 
 class DisableKeyRotationRequest(Shape, frozen=True, kw_only=True):
@@ -779,7 +779,7 @@ class DisableKeyRotationRequest(Shape, frozen=True, kw_only=True):
 
 
 class DisableKeyRotationResponse(Shape, frozen=True, kw_only=True):
-    """DisableKeyRotation answers with nothing but success."""
+    """DisableKeyRotation returns an empty response."""
 
 
 class RotateKeyOnDemandRequest(Shape, frozen=True, kw_only=True):
@@ -850,7 +850,7 @@ class UpdatePrimaryRegionRequest(Shape, frozen=True, kw_only=True):
 
 
 class UpdatePrimaryRegionResponse(Shape, frozen=True, kw_only=True):
-    """UpdatePrimaryRegion answers with nothing but success."""
+    """UpdatePrimaryRegion returns an empty response."""
 
 
 class GrantConstraints(Shape, frozen=True, kw_only=True):
@@ -927,7 +927,7 @@ class RetireGrantRequest(Shape, frozen=True, kw_only=True):
 
 
 class RetireGrantResponse(Shape, frozen=True, kw_only=True):
-    """RetireGrant answers with nothing but success."""
+    """RetireGrant returns an empty response."""
 
 
 class RevokeGrantRequest(Shape, frozen=True, kw_only=True):
@@ -937,7 +937,7 @@ class RevokeGrantRequest(Shape, frozen=True, kw_only=True):
 
 
 class RevokeGrantResponse(Shape, frozen=True, kw_only=True):
-    """RevokeGrant answers with nothing but success."""
+    """RevokeGrant returns an empty response."""
 
 
 class XksProxyAuthenticationCredentialType(Shape, frozen=True, kw_only=True):
@@ -1011,7 +1011,7 @@ class UpdateCustomKeyStoreRequest(Shape, frozen=True, kw_only=True):
 
 
 class UpdateCustomKeyStoreResponse(Shape, frozen=True, kw_only=True):
-    """UpdateCustomKeyStore answers with nothing but success."""
+    """UpdateCustomKeyStore returns an empty response."""
 
 
 class DeleteCustomKeyStoreRequest(Shape, frozen=True, kw_only=True):
@@ -1019,7 +1019,7 @@ class DeleteCustomKeyStoreRequest(Shape, frozen=True, kw_only=True):
 
 
 class DeleteCustomKeyStoreResponse(Shape, frozen=True, kw_only=True):
-    """DeleteCustomKeyStore answers with nothing but success."""
+    """DeleteCustomKeyStore returns an empty response."""
 
 
 class ConnectCustomKeyStoreRequest(Shape, frozen=True, kw_only=True):
@@ -1027,7 +1027,7 @@ class ConnectCustomKeyStoreRequest(Shape, frozen=True, kw_only=True):
 
 
 class ConnectCustomKeyStoreResponse(Shape, frozen=True, kw_only=True):
-    """ConnectCustomKeyStore answers with nothing but success."""
+    """ConnectCustomKeyStore returns an empty response."""
 
 
 class DisconnectCustomKeyStoreRequest(Shape, frozen=True, kw_only=True):
@@ -1035,4 +1035,4 @@ class DisconnectCustomKeyStoreRequest(Shape, frozen=True, kw_only=True):
 
 
 class DisconnectCustomKeyStoreResponse(Shape, frozen=True, kw_only=True):
-    """DisconnectCustomKeyStore answers with nothing but success."""
+    """DisconnectCustomKeyStore returns an empty response."""
