@@ -9,8 +9,8 @@ same rate.
 - `holder`: a member's own leases (L1 request, L3 serve)
 - `grantor`: the leases that the leader has granted (L2 grant, L5 acknowledge, L6 a new leader's assumption)
 - `removal`: the members that a membership change removes, and when its entry may be appended (L9)
-- `leadership`: the leader's side, from election to step-down (L4, L8, and when the rules above apply)
-- `followership`: the follower's side: lease requests (L1) and applied-index reports (L5)
+- `leader`: the leader's side, from election to step-down (L4, L8, and when the rules above apply)
+- `follower`: the follower's side: lease requests (L1) and applied-index reports (L5)
 - `successor`: candidates for a leadership transfer
 
 `cluster/replica.py` combines them with the Raft core, which enforces L7 and its part of L8. No module here reads a

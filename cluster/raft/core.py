@@ -4,11 +4,11 @@ Inputs are method calls: a tick, a message, proposals, a completed write or appl
 input arrived. Outputs are collected until `ready` returns them; `Ready` specifies how and in which order the driver
 handles them. Nothing here waits, reads a clock or has randomness of its own, so equal inputs give equal outputs.
 
-    member       term, vote, role, log, membership: the state that all parts share
-    election     elections and votes                    following    a follower's log
-    replication  a leader's log, `rounds`, `progress`   handover     leadership transfer
-    snapshot_sender, snapshot_receiver                  reads        ReadIndex
-    questions    read-only properties of a core
+    state        term, vote, role, log, membership: the state that all parts share
+    election     elections and votes                    follower_log  a follower's log
+    replication  a leader's log, `rounds`, `progress`   handover      leadership transfer
+    snapshot_sender, snapshot_receiver                  reads         ReadIndex
+    status       read-only properties of a core
 
 Sources: Ongaro, "Consensus: Bridging Theory and Practice" (the dissertation; numbers in comments are its sections), its
 erratum on single-server changes (raft-dev, 2015), and design.md's rules L4, L7, L8.
