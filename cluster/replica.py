@@ -159,7 +159,7 @@ class Replica:
             raise NotLeader(self._core.leader)
         time = self._clock.time(self._core.membership, now)
         if time is None:
-            raise NoClusterTime("no majority's clocks were heard lately")
+            raise NoClusterTime("no recent clock readings from a majority of the voters")
         running_ns = self._clock.running_ns(now)
         first = self._core.propose([self._stamp(command, time, running_ns) for command in commands], now)
         self._after_input(now)

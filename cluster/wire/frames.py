@@ -195,7 +195,7 @@ def _decode_greeting(decoder: msgspec.msgpack.Decoder[T], body: bytes) -> T:
     try:
         message = decoder.decode(body)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
-        raise FrameMalformed("not a message of the log-in") from None
+        raise FrameMalformed("not a valid login message") from None
     if _encoder.encode(message) != body:  # msgspec skips extra fields, which the proofs would not cover.
         raise FrameMalformed("not the message's shortest encoding, or more than the message")
     return message
