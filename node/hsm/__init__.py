@@ -1,4 +1,4 @@
-"""An HSM node: one process that holds one tenant's keys in a token, for custom key stores and for KMIP clients.
+"""An HSM node: a process that holds one tenant's keys in a token, for custom key stores and KMIP clients.
 
-It is no member of a region and shares nothing with a KMS node but the code below both.
+It isn't a member of a region, and shares only lower-level code with KMS nodes.
 """

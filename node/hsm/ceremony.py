@@ -1,10 +1,12 @@
-"""Makes members of an HSM cluster, on the new member's machine and with the tenant's folder at hand.
+"""The ceremonies that create and renew HSM cluster members. They run on the member's machine, with the tenant
+directory.
 
-The first member makes the masking key, every later one gets it: the new token makes a transport pair, the officer says
-by the tenant's CA whose it is, and a living member wraps the masking key to it. The pair is in memory alone and serves
-once.
+The first member generates the masking key, and every later one imports it: the new token generates a transport key
+pair, the officer signs its public key with the tenant's CA, and an existing member wraps the masking key under it. The
+pair exists only in memory and is used once.
 
-What was cut off goes on when it is called again: until the token has the masking key, the data folder holds no member.
+An interrupted ceremony resumes when it is run again. The node doesn't count as joined until its token has the masking
+key.
 """
 
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -46,15 +48,16 @@ from keycluster.node.identity.seal_source import new_seal, open_seal
 from keycluster.node.identity.sealing import SEALED_NAME, Seal
 
 WRAP_S_MAX: Final = 120.0
-"""For the living member's token, as long as a PKCS #11 module may take."""
+"""Timeout for an existing member to wrap the masking key, long enough for a slow PKCS #11 module."""
 
 
 async def found_cluster(
     config: HsmConfig, tenant: Tenant, *, password: str, environment: Environment, pins: TokenPins | None = None
 ) -> HsmMember:
-    """Makes the first member, with `kmsuser` and its password. May be repeated until the officer knows the member.
+    """Creates the first member, and the user `kmsuser` with its password.
 
-    `pins`: for a token that the tenant has initialised. Raises `OfficerFailed`, `SealError` or `TokenError`.
+    Can be repeated until the officer has recorded the member. Pass `pins` for a token that the tenant has initialised.
+    Raises `OfficerFailed`, `SealError` or `TokenError`.
     """
     with _locked(config, environment):
         seal, secrets = await environment.disk.run(partial(_begin, config, tenant, environment))
@@ -71,7 +74,7 @@ async def found_cluster(
 async def join_cluster(
     config: HsmConfig, officer: Officer, *, environment: Environment, pins: TokenPins | None = None
 ) -> HsmMember:
-    """Makes another member, through one that serves. A member whose address has changed moves there instead.
+    """Adds a member through an existing one. If the node has already joined, updates its address instead.
 
     Raises `OfficerFailed`, `SealError`, `TokenError` or `LinkLost`.
     """
@@ -104,7 +107,7 @@ async def join_cluster(
 @dataclass(frozen=True, slots=True)
 class Renewal:
     certificate: bytes
-    """DER."""
+    """The new certificate (DER)."""
     missing: tuple[NodeId, ...]
     """Members that may still dial an earlier address."""
 
@@ -112,9 +115,9 @@ class Renewal:
 async def renew_member(
     config: HsmConfig, officer: Officer, *, environment: Environment, pins: TokenPins | None = None
 ) -> Renewal:
-    """Gives a stopped member a new certificate for the addresses in its configuration, and announces a new address.
+    """Issues a stopped member a new certificate for its configured addresses, and announces any change of address.
 
-    Needs no other member, so that all can move together. `pins`: the token's, if the tenant has changed them.
+    Works without other members, so that all can move together. Pass `pins` if the tenant has changed the token's PINs.
     Raises `OfficerFailed`, `SealError`, `StoreError` or `TokenError`.
     """
     disk = environment.disk
@@ -146,7 +149,7 @@ async def renew_member(
 
 
 def _current_record(config: HsmConfig, secrets: HsmSecrets, officer: Officer) -> Fact:
-    """The member's record, or a new version of it if its address has changed. Raises `OfficerFailed`."""
+    """Returns the member's record, or a new version of it if its address has changed. Raises `OfficerFailed`."""
     known = officer.member_records[config.node]
     member = content_of(known, MemberFact)
     if member.is_removed:
@@ -170,7 +173,7 @@ async def _prepare_token(
 
 
 def _next_version(config: HsmConfig, secrets: HsmSecrets, known: Sequence[Fact]) -> int:
-    """The version of the fact that admits this node. Raises `OfficerFailed` if it can't be admitted."""
+    """Returns the version for the record that admits this node. Raises `OfficerFailed` if it can't be admitted."""
     members = {fact.name.decode(): (fact.version, content_of(fact, MemberFact)) for fact in known}
     kinds = {member.token for _, member in members.values() if not member.is_removed}
     if kinds - {config.token.kind.value}:
@@ -206,7 +209,10 @@ def _locked(config: HsmConfig, environment: Environment) -> Iterator[None]:
 
 
 def _begin(config: HsmConfig, tenant: Tenant, environment: Environment) -> tuple[Seal, HsmSecrets]:
-    """The new node's secrets, or those of an attempt that was cut off. Raises `OfficerFailed` or `SealError`."""
+    """Creates the node's seal and secrets, or loads existing ones and renews their certificate.
+
+    Raises `OfficerFailed` or `SealError`.
+    """
     disk, entropy = environment.disk, environment.entropy
     if disk.size(config.data / SEALED_NAME):
         seal = open_seal(config, disk=disk)
@@ -232,7 +238,7 @@ def _begin(config: HsmConfig, tenant: Tenant, environment: Environment) -> tuple
 
 
 def _certificate(config: HsmConfig, tenant: Tenant, private_key: bytes, environment: Environment) -> bytes:
-    """For the addresses that the configuration has now: clients of KMIP look at them."""
+    """Issues a certificate for the currently configured addresses, which KMIP clients verify."""
     servers = [config.link, *([] if config.kmip is None else [config.kmip])]
     hosts = tuple(split_address(server.advertised)[0] for server in servers)
     public_key, now = public_key_of_private(private_key), environment.clock.wall()
@@ -248,7 +254,7 @@ def _finish(config: HsmConfig, seal: Seal, secrets: HsmSecrets, environment: Env
 async def _parts(
     config: HsmConfig, secrets: HsmSecrets, environment: Environment
 ) -> AsyncIterator[tuple[Token, ReplicatedState]]:
-    """The new node's token and what it shares, without a network."""
+    """Opens the new node's token and replicated state, without any networking."""
     disk, entropy = environment.disk, environment.entropy
     token = open_token(config, secrets, disk=disk, entropy=entropy)
     store = await disk.run(partial(open_facts, config, secrets, disk=disk, entropy=entropy))
@@ -259,7 +265,8 @@ async def _parts(
             try:
                 await nursery.start(token.run)
                 yield token, ReplicatedState(secrets.membership, store=store, token=token, disk=disk, signer=signer)
-            except Exception as error:  # noqa: BLE001  # Raised below: the nursery would wrap it into a group.
+            # Re-raised below, outside the nursery, which would wrap it in a group.
+            except Exception as error:  # noqa: BLE001
                 failure = error
             nursery.cancel_scope.cancel()
     finally:

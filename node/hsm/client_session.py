@@ -1,4 +1,4 @@
-"""Who is at the other end of a connection to an HSM node."""
+"""The identity and login state of a client connected to an HSM node."""
 
 from dataclasses import dataclass
 
@@ -7,13 +7,13 @@ from keycluster.cluster.wire.hsm import HsmRole
 
 @dataclass(slots=True)
 class ClientSession:
-    """A connection's client. TLS has proved its key and the name in its certificate."""
+    """The client of one connection. TLS has authenticated its public key and the name in its certificate."""
 
     name: str
     public_key: bytes
     address: str
     role: HsmRole | None = None
-    """None until somebody has logged in."""
+    """The client's role, or None before login."""
     user: str = ""
     epoch: int = 0
-    """Of the user's password at the log-in."""
+    """The user's password epoch at login. The session is revoked when the epoch changes."""

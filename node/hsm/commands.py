@@ -1,7 +1,7 @@
-"""What an HSM node does when asked (`cluster/wire/hsm.py`): who may ask, who carries it out, and what the log says.
+"""Authorises, dispatches and logs the requests to an HSM node (`cluster/wire/hsm.py`).
 
-Nothing that was asked is answered before it is in the log. What members tell each other is no command: a fact bears its
-origin's signature, and the origin's log has what it came from.
+Every command is logged before its response is sent. Replication between members isn't logged: each record is signed by
+its origin, and the origin's log has the command that caused it.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -68,16 +68,18 @@ BEFORE_READY: Final = (
     ReadStatus, SetPassword, DeleteUser, ChangeMember, WrapMaskingKey, ReadLog, DescribeKeys, RecordCertificate,
     RevokeCertificate, Introduce, ReadFacts, TakeFacts, WhoIsLoggedIn, ShareEncryptions,
 )  # fmt: skip
-"""What a member answers that hasn't caught up with the others: they can't catch up otherwise, and the officer can help.
-Users have to wait: their passwords may have changed, and who has the new one mustn't be locked out here."""
+"""Requests that a member serves before it has caught up: those that members need to catch up, and the officer's.
+
+Users must wait. A password may have changed, and a client with the new one must not get the user locked.
+"""
 UNLOGGED: Final = (Introduce, ReadFacts, TakeFacts, ShareEncryptions, WhoIsLoggedIn, ReadStatus, ReadMembers)
-"""Also answered while the log can't be written: the officer must be able to see why."""
+"""Requests that aren't logged. They also work while the log can't be written, so that the officer can see why."""
 FOR_REMOVED: Final = (ReadStatus, ReadLog, ReadFacts, ChangeMember, ReadMembers)
-"""What a removed member still answers."""
+"""Requests that a removed member still serves."""
 
 
 class CommandHandler:
-    """One for each node."""
+    """The HSM node's request dispatcher."""
 
     def __init__(
         self,
@@ -127,7 +129,7 @@ class CommandHandler:
     # Clients.
 
     def arrive(self, stream: ByteStream) -> ClientSession | None:
-        """The client of a new connection; None if it has shown no certificate."""
+        """Registers and returns the client of a new connection, or None if it presented no certificate."""
         if stream.peer_certificate is None or stream.peer_public_key is None:
             return None
         client = ClientSession(certified_name(stream.peer_certificate), stream.peer_public_key, stream.peer_address)
@@ -143,10 +145,10 @@ class CommandHandler:
         self._users.clients.remove(client)
 
     def check(self, client: ClientSession, kind: type[HsmRequest]) -> None:
-        """Raises `HsmRefusal` unless the client may ask this, now."""
+        """Raises `HsmRefusal` unless the client may send this kind of request now."""
         if client.role is HsmRole.USER:
             self._users.check(client)
-        if client.role is None and self._members.knows(client.public_key):  # It has become a member meanwhile.
+        if client.role is None and self._members.knows(client.public_key):  # It joined after it connected.
             client.role = HsmRole.MEMBER
         if kind.roles and client.role not in kind.roles:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, f"{kind.__name__} is for another role, or comes before the log-in")
@@ -159,10 +161,10 @@ class CommandHandler:
     # Requests.
 
     async def carry_out(self, client: ClientSession, request: HsmRequest, request_id: bytes) -> HsmMessage | HsmRefusal:
-        """Returns once the answer may leave."""
+        """Executes a request, and returns its response once it is logged."""
         answer: HsmMessage | HsmRefusal
         if self._log.trouble and type(request) not in UNLOGGED:
-            return HsmRefusal(HsmCode.NOT_READY, self._log.trouble)  # Nothing is done that can't be logged.
+            return HsmRefusal(HsmCode.NOT_READY, self._log.trouble)  # Don't execute anything that can't be logged.
         try:
             self.check(client, type(request))
             answer = await self._handlers[type(request)](client, request, request_id)
@@ -173,14 +175,14 @@ class CommandHandler:
         except FactRefused as reason:
             answer = HsmRefusal(HsmCode.INVALID, str(reason))
         if type(request) in UNLOGGED or (isinstance(request, ReadLog) and request.file):
-            return answer  # Reading on is no new command: else the log would never end.
+            return answer  # Logging each page that is read would keep the reader from ever reaching the end.
         self._note(client, request, request_id, answer)
         return (await self._logged([answer]))[0]
 
     async def use(
         self, client: ClientSession, requests: Sequence[Encrypt | Decrypt], request_ids: Sequence[bytes]
     ) -> list[HsmMessage | HsmRefusal]:
-        """Uses keys. Returns once the answers may leave, in the order of the requests."""
+        """Executes a batch of encryptions and decryptions. Returns the responses, in order, once they are logged."""
         if self._log.trouble:
             return [HsmRefusal(HsmCode.NOT_READY, self._log.trouble)] * len(requests)
         answers: list[HsmMessage | HsmRefusal] = []
@@ -243,7 +245,7 @@ class CommandHandler:
 
 
 def _subject(request: HsmRequest) -> str:
-    """What the request is about, for the log."""
+    """Returns the key, user, certificate or member that the request refers to, for the log."""
     if isinstance(request, Encrypt | Decrypt | MakeKey | DeleteKey):
         return request.key.hex()
     if isinstance(request, LogIn | SetPassword | DeleteUser):

@@ -53,7 +53,7 @@ from keycluster.node.hsm.token.interface import TokenKind
 
 LINK_CONNECTIONS_MAX: Final = 1_024
 KMIP_PORT: Final = 5696
-"""As IANA has registered it."""
+"""The IANA-registered port."""
 KMIP_CONNECTIONS_MAX: Final = 256
 USES_PER_SECOND_DEFAULT: Final = 10_000
 USES_PER_SECOND_MAX: Final = 10_000_000
@@ -62,7 +62,7 @@ LOG_BYTES_MIN: Final = 1 << 20
 LOG_BYTES_LIMIT: Final = 1 << 50
 VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,99}", re.ASCII)
 LABEL_BYTES_MAX: Final = 32
-"""Of a PKCS #11 token's label."""
+"""Maximum length of a PKCS #11 token's label."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,14 +70,14 @@ class TokenConfig:
     kind: TokenKind
     label: str
     module: Path | None = None
-    """The PKCS #11 module's library."""
+    """Path of the PKCS #11 module's library."""
     variables: tuple[tuple[str, str], ...] = ()
-    """What the module reads from its environment, such as SOFTHSM2_CONF. It gets nothing else of the node's."""
+    """Environment variables for the module, such as SOFTHSM2_CONF. The node passes on only its search paths."""
 
 
 @dataclass(frozen=True, slots=True)
 class HsmConfig:
-    """A checked configuration. All paths are absolute."""
+    """A validated HSM node configuration. All paths are absolute."""
 
     node: NodeId
     az: str
@@ -86,55 +86,56 @@ class HsmConfig:
     token: TokenConfig
     link: ListenerConfig
     kmip: ListenerConfig | None = None
-    """None: KMIP isn't served."""
+    """The KMIP listener, or None if KMIP is disabled."""
     active_keys_of: tuple[str, ...] = ()
-    """KMIP clients, or groups of them, whose new keys are active at once."""
+    """KMIP clients, or groups of them, whose new keys are activated immediately."""
     uses_per_second: int = USES_PER_SECOND_DEFAULT
-    """How many encryptions and decryptions this node carries out at most."""
+    """Rate limit for encryptions and decryptions on this node."""
     log_bytes: int = LOG_BYTES_DEFAULT
-    """How much of its log the node keeps."""
+    """Maximum total size of the node's log files."""
 
 
 class _Token(Struct, forbid_unknown_fields=True, kw_only=True):
     """The device that holds the keys."""
 
     kind: str
-    """`"pkcs11"`, or `"software"`: sealed files in the data folder. It can't change later."""
+    """`"pkcs11"`, or `"software"` for sealed files in the data directory. It can't be changed later."""
     label: str | UnsetType = UNSET
     """The PKCS #11 token's label, at most 32 bytes."""
     module: str | UnsetType = UNSET
-    """The library of the PKCS #11 module. Needed for that kind."""
+    """Path of the PKCS #11 module's library. Required if `kind` is `"pkcs11"`."""
     variables: dict[str, str] = msgspec.field(default_factory=dict)
-    """What the module finds in its environment, such as `SOFTHSM2_CONF`. It gets nothing else of the node's."""
+    """Environment variables for the module, such as `SOFTHSM2_CONF`. The node passes on only its search paths."""
 
 
 class _Kmip(ListenerTable, forbid_unknown_fields=True, kw_only=True):
-    """The port for clients of KMIP ([kmip.md](kmip.md)). Without this table it isn't served."""
+    """The listener for KMIP clients ([kmip.md](kmip.md)). Omit this table to disable KMIP."""
 
     listen: str = f"0.0.0.0:{KMIP_PORT}"
-    """`HOST:PORT` to listen at."""
+    """`HOST:PORT` to listen on."""
     active_keys_of: tuple[str, ...] = ()
-    """Clients or groups whose new keys are active at once. vSphere needs it. The same list for all members."""
+    """Clients or groups whose new keys are activated immediately, as vSphere needs. Use the same list on all members.
+    """
 
 
 class _Limits(Struct, forbid_unknown_fields=True, kw_only=True):
     uses_per_second: int = USES_PER_SECOND_DEFAULT
-    """How many encryptions and decryptions the node carries out at most."""
+    """Rate limit for encryptions and decryptions on this node."""
     log_bytes: int = LOG_BYTES_DEFAULT
-    """How much of its own log the node keeps, from 1048576. The oldest files go first."""
+    """Maximum size of the node's own log, at least 1048576. The oldest files are deleted first."""
 
 
 class _File(Struct, forbid_unknown_fields=True, kw_only=True):
     node: str
     """This node's name, unique in the cluster: letters, digits and `_.-`, at most 64 characters."""
     az: str
-    """The failure domain that the node is in. A key counts once it is in two."""
+    """The node's availability zone (failure domain). A key becomes usable once it is stored in two."""
     data: str
-    """The node's data folder. `hsm init` and `hsm join` make it."""
+    """The node's data directory. `hsm init` and `hsm join` create it."""
     seal: SealTable
     token: _Token
     link: ListenerTable
-    """The port for the other members, the officer, and the regions that use the keys."""
+    """The listener for the other members, the officer, and the regions that use the keys."""
     kmip: _Kmip | UnsetType = UNSET
     limits: _Limits = msgspec.field(default_factory=_Limits)
 
@@ -145,7 +146,7 @@ HSM_TABLES: Final[dict[str, type[Struct]]] = {
 
 
 def load_hsm_config(path: Path) -> HsmConfig:
-    """Reads and checks the file. Relative paths in it start at the file's folder. Raises `ConfigError`."""
+    """Reads and validates the file. Relative paths are resolved against its directory. Raises `ConfigError`."""
     try:
         content = path.read_bytes()
     except OSError as error:
@@ -157,12 +158,12 @@ def load_hsm_config(path: Path) -> HsmConfig:
 
 
 def parse_hsm_config(content: bytes, *, folder: Path) -> HsmConfig:
-    """Raises `ConfigError` without the file's name."""
+    """Parses and validates a file's content. Raises `ConfigError`, whose message doesn't name the file."""
     return hsm_config_of(read_toml(content), folder=folder)
 
 
 def hsm_config_of(table: dict[str, Any], *, folder: Path) -> HsmConfig:
-    """Checks what a file says. Raises `ConfigError` without the file's name."""
+    """Validates a parsed TOML table. Raises `ConfigError`, whose message doesn't name the file."""
     refuse_unknown_names(table, HSM_TABLES)
     try:
         file = msgspec.convert(table, _File)
@@ -172,7 +173,7 @@ def hsm_config_of(table: dict[str, Any], *, folder: Path) -> HsmConfig:
 
 
 def write_hsm_config(config: HsmConfig) -> str:
-    """The content of a file that `parse_hsm_config` reads as `config`."""
+    """Serialises `config` as TOML; the inverse of `parse_hsm_config`."""
     lines = [toml_line("node", config.node), toml_line("az", config.az), toml_line("data", str(config.data))]
     lines += ["\n[seal]\n", toml_line("kind", config.seal.kind.value)]
     if config.seal.path is not None:

@@ -1,12 +1,11 @@
-"""How often this node may still encrypt with each key.
+"""This node's budget of encryptions for each key.
 
-AES-GCM with random nonces allows 2^32 encryptions a key. When a key is made, each member gets an equal part of them. A
-new member gets half of another one's part of each older key before it serves (`peer_connections.py`). A
-member that has few left asks the others for half of theirs. So the members together never exceed the limit, also while
-they can't reach each other, and a member that is lost takes its part with it.
+AES-GCM with random nonces allows 2^32 encryptions per key. When a key is created, each member gets an equal share. A
+new member gets half of another member's share of each existing key before it serves (`peer_connections.py`), and a
+member that runs low asks the others for half of theirs. So the cluster never exceeds the limit, even during a
+partition. A lost member's share is lost with it.
 
-Encryptions are set aside on the disk in blocks, before the first of them. What a restart finds unused of a block is
-lost.
+Encryptions are reserved on disk in blocks before they are used. A restart forfeits the unused part of a block.
 """
 
 from collections import Counter
@@ -25,30 +24,30 @@ from keycluster.node.hsm.replicated_state import ReplicatedState
 
 BLOCK: Final = 65_536
 ASK_AGAIN_S: Final = 10.0
-"""How long a key that nobody could share more of is refused without asking."""
+"""Time for which an exhausted key is rejected without asking the other members for more budget."""
 
 
 class EncryptionBudget:
-    """One for each node."""
+    """Reserves, counts and shares this node's encryption budget."""
 
     def __init__(self, sharing: ReplicatedState, others: PeerConnections, *, block: int = BLOCK) -> None:
         self._sharing = sharing
         self._others = others
         self._block = block
         self._set_aside: Counter[bytes] = Counter()
-        """By their materials' names."""
+        """Reserved but unused encryptions, by material name."""
         self._exhausted: dict[bytes, float] = {}
         self._turn = trio.Lock()
 
     def take_nowait(self, material: bytes) -> bool:
-        """Counts one more encryption. False if `set_aside` has to be called first."""
+        """Consumes one reserved encryption. Returns False if none is left, and `set_aside` must be called first."""
         if self._set_aside[material] <= 0:
             return False
         self._set_aside[material] -= 1
         return True
 
     async def set_aside(self, fact: Fact) -> None:
-        """Sets aside another block of a key's encryptions. Raises `HsmRefusal` if there are none left."""
+        """Reserves another block of a key's encryptions. Raises `HsmRefusal` if the budget is exhausted."""
         material = material_name(fact)
         async with self._turn:
             if self._set_aside[material] > 0:
@@ -78,7 +77,7 @@ class EncryptionBudget:
             await self._sharing.change_keys([material], lambda _, state: replace(state, left=state.left + shared))
 
     async def share(self, request: ShareEncryptions) -> EncryptionsShared:
-        """Gives half of what is left to another member. It is gone from here before the answer leaves."""
+        """Gives half of the remaining budget to another member. It is deducted on disk before the response is sent."""
         given: dict[bytes, int] = {}
 
         def give(material: bytes, state: LocalKeyState) -> LocalKeyState:

@@ -1,16 +1,19 @@
-"""What an HSM node remembers of its cluster: all facts, and what it knows of keys and members besides.
+"""An HSM node's database: the cluster's signed records (`Fact`), and local state about keys and members.
 
-Everything is in memory too, since uses of keys can't wait for a disk. Rows are sealed under a key of the node's own, so
-a thief of the disk learns nothing, and who writes to it changes nothing unseen. (A row can be put back to an older
-value, which the other members' newer facts outlast.)
+Everything is also held in memory, because key operations can't wait for the disk. Rows are encrypted under a key that
+only this node has, so a stolen disk reveals nothing and modified rows are detected. (A row can be rolled back to an
+older value, but the other members' newer records supersede it.)
+
+A record's *place* is its sequence number in this store. Other members use it as their replication cursor.
 
     rows(tab, key, record)      record = nonce 12 ‖ AES-256-GCM of the row, AAD = tab u8 ‖ key
+
     1  facts                    kind u8 ‖ name → [place, fact]
-    2  keys                     material's name → `LocalKeyState`. Without a fact, it is still to leave the token
-    3  places                   another member's id → the last place that was read there
+    2  keys                     material name → `LocalKeyState`. Without a record, it awaits deletion from the token
+    3  places                   another member's id → the last place read from that member
     4  withheld                 name of an object's record → 0, until a second AZ is known to have it
 
-`write` runs in a worker thread, one call at a time; `remember` follows it on the event loop.
+`write` runs in a worker thread, one call at a time. `remember` then updates the in-memory copy on the event loop.
 """
 
 from bisect import bisect_right
@@ -53,33 +56,33 @@ class _Table(IntEnum):
 
 
 class LocalKeyState(Struct, frozen=True, array_like=True):
-    """What this node knows of a key besides its fact."""
+    """This node's local, unreplicated state for a key material."""
 
     left: int
-    """How often it may still encrypt here, without what this node has set aside."""
+    """Remaining encryption budget on this node, excluding reserved blocks."""
     azs: tuple[str, ...]
-    """Where it is known to be on disk, sorted."""
+    """The AZs that are known to have the key on disk, sorted."""
     used: int = 0
-    """How often it has encrypted here, or was going to."""
+    """Encryptions that this node has performed or reserved."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoreUpdate:
-    """What one synced transaction brings."""
+    """The updates of one synced transaction."""
 
     facts: Sequence[Fact] = ()
     erased: Sequence[FactId] = ()
     keys: Mapping[bytes, LocalKeyState] = field(default_factory=dict)
-    """By their materials' names."""
+    """New key states, by material name."""
     forgotten: Sequence[bytes] = ()
-    """Materials' names."""
+    """Names of the materials whose state is deleted."""
     places: Mapping[NodeId, int] = field(default_factory=dict)
     withheld: Sequence[bytes] = ()
-    """Names of new objects among `facts` that only this member has. Writing such a name again releases it."""
+    """Names of the new objects in `facts` that only this member has. Writing such a name again releases it."""
 
 
 class FactStore:
-    """Opened by `open`, closed by its caller."""
+    """The database of signed records, with an in-memory copy. Create it with `open`; the caller must close it."""
 
     def __init__(self, database: Database, key: bytes, entropy: Entropy) -> None:
         self._database = database
@@ -87,7 +90,7 @@ class FactStore:
         self._entropy = entropy
         self._facts: dict[FactId, tuple[int, Fact]] = {}
         self._order: list[tuple[int, FactId]] = []
-        """Every place that was ever given out, ascending. What came to a newer place is skipped."""
+        """Every place assigned so far, ascending. Readers skip entries whose record has moved to a later place."""
         self.keys: dict[bytes, LocalKeyState] = {}
         self.places: dict[NodeId, int] = {}
         self.withheld: set[bytes] = set()
@@ -96,7 +99,7 @@ class FactStore:
 
     @classmethod
     def open(cls, folder: Path, *, key: bytes, disk: Disk, entropy: Entropy) -> "FactStore":
-        """Makes the file if there is none. Blocking. Raises `StoreError`."""
+        """Opens the database, creating it if necessary. Blocking. Raises `StoreError`."""
         path = folder / FILE_NAME
         if not disk.size(path):
             Database.create(disk, path, _SCHEMA, lambda _connection: None)
@@ -127,17 +130,17 @@ class FactStore:
         return self._order[-1][0] if self._order else 0
 
     def after(self, place: int) -> Iterator[tuple[int, Fact]]:
-        """Each fact that came after this place, in order, with its own."""
+        """Yields the place and record of everything stored after `place`, in order."""
         for position in range(bisect_right(self._order, place, key=lambda entry: entry[0]), len(self._order)):
             came, name = self._order[position]
             known = self._facts.get(name)
             if known is not None and known[0] == came:
                 yield came, known[1]
 
-    # Changes.
+    # Writes.
 
     def write(self, change: StoreUpdate) -> None:
-        """Brings the change to the disk. Blocking. Raises `StoreError`."""
+        """Commits the change to disk. Blocking. Raises `StoreError`."""
         with self._database.transaction() as connection:
             for place, fact in enumerate(change.facts, self.last_place + 1):
                 self._put(connection, _Table.FACTS, _row_name((fact.kind, fact.name)), (place, fact))
@@ -157,7 +160,7 @@ class FactStore:
             self._database.checkpoint()
 
     def remember(self, change: StoreUpdate) -> None:
-        """Has reads see what `write` has written."""
+        """Applies a change that `write` has committed to the in-memory copy."""
         for place, fact in enumerate(change.facts, self.last_place + 1):
             self._facts[fact.kind, fact.name] = place, fact
             self._order.append((place, (fact.kind, fact.name)))

@@ -1,7 +1,7 @@
-"""Signs, checks and compares the facts that members share (`cluster/wire/hsm_facts.py`).
+"""Signs, verifies and merges the records (`Fact`) that members replicate (`cluster/wire/hsm_facts.py`).
 
-Plain functions: what two members know after they have told each other everything depends on the facts alone, and not on
-their order.
+The merge doesn't depend on the order in which records arrive, so members that have exchanged all their records
+converge.
 """
 
 import hashlib
@@ -37,11 +37,11 @@ _CONTENTS: Final[dict[FactKind, type[Struct]]] = {
 
 
 class FactRefused(Exception):
-    """A fact that nobody may have said, or that says nothing. The text is one line without secrets."""
+    """A record is malformed, or isn't signed by an authorised origin. The message is one line without secrets."""
 
 
 class FactSigner:
-    """Says facts as one origin."""
+    """Signs records on behalf of one origin: a member or the officer."""
 
     def __init__(self, cluster_id: str, origin: str, private_key: bytes) -> None:
         """`private_key`: EC P-256, PKCS #8, DER."""
@@ -60,9 +60,9 @@ class FactSigner:
 
 
 def check_fact(fact: Fact, *, cluster_id: str, key_of: Callable[[str], bytes | None]) -> None:
-    """Raises `FactRefused` unless the fact is whole and its origin has said it.
+    """Raises `FactRefused` unless the record is well-formed and signed by its origin.
 
-    `key_of`: an origin's public key (SubjectPublicKeyInfo, DER), None if nobody has that name.
+    `key_of` returns an origin's public key (SubjectPublicKeyInfo, DER), or None for an unknown name.
     """
     if fact.kind is FactKind.MEMBER and fact.origin != OFFICER:
         raise FactRefused("only the officer says who is a member")
@@ -86,7 +86,7 @@ def check_fact(fact: Fact, *, cluster_id: str, key_of: Callable[[str], bytes | N
 
 
 def content_of(fact: Fact, kind: type[S]) -> S:
-    """Raises `FactRefused`."""
+    """Decodes a record's content. Raises `FactRefused`."""
     try:
         return msgspec.msgpack.decode(fact.content, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
@@ -94,17 +94,17 @@ def content_of(fact: Fact, kind: type[S]) -> S:
 
 
 def supersedes(new: Fact, old: Fact | None) -> bool:
-    """Whether `new` counts instead of `old`, which has the same kind and name."""
+    """Whether `new` replaces `old`, a record of the same kind and name."""
     if old is None:
         return True
-    if new.kind in (FactKind.KEY, FactKind.KEY_DELETED):  # These never change.
+    if new.kind in (FactKind.KEY, FactKind.KEY_DELETED):  # These are immutable.
         return False
-    # The content decides only if an origin has said two things under one version, after its disk was put back.
+    # The content breaks the tie only if an origin reused a version after its disk was rolled back.
     return (new.version, new.origin, new.content) > (old.version, old.origin, old.content)
 
 
 def merge(known: dict[FactId, Fact], facts: Iterable[Fact]) -> None:
-    """Adds the records that supersede those in `known`."""
+    """Adds to `known` the records that are new or supersede its own."""
     for fact in facts:
         if supersedes(fact, known.get((fact.kind, fact.name))):
             known[fact.kind, fact.name] = fact
@@ -119,7 +119,7 @@ def key_fact_name(key: bytes, maker: NodeId) -> bytes:
 
 
 def material_name(fact: Fact) -> bytes:
-    """The name that a `KEY` fact's key has in every token: 16 bytes."""
+    """Returns the 16-byte name under which every token stores the key of a `KEY` record."""
     return material_name_of(fact.name)
 
 

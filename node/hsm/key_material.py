@@ -1,7 +1,7 @@
-"""The cluster's keys in this node's token.
+"""Manages the cluster's key materials in this node's token.
 
-A key's name may stand for several materials, one for each member that made it (`FactKind.KEY`). In the token each has a
-name of its own.
+One key name can have several materials, one for each member that generated it (`FactKind.KEY`). Each material has its
+own name in the token.
 """
 
 from typing import Final
@@ -12,11 +12,11 @@ from keycluster.node.hsm.facts import content_of, key_fact_name, material_name, 
 from keycluster.node.hsm.token.interface import CiphertextRefused, KeyNotAccepted, Token, TokenError, Use
 
 CHECKED: Final = b"keycluster/hsm/check/1"
-"""What a new key encrypts first. A token that opens it has got the right key."""
+"""The test plaintext that a new key encrypts. A token that can decrypt the result has imported the right key."""
 
 
 class KeyMaterialStore:
-    """One call at a time: the caller has a lock. All methods may raise `TokenError`."""
+    """The key materials in the token. The caller must serialise calls. All methods may raise `TokenError`."""
 
     def __init__(self, token: Token) -> None:
         self._token = token
@@ -34,14 +34,14 @@ class KeyMaterialStore:
         return len(self._present)
 
     async def make(self, key: bytes, node: NodeId) -> tuple[bytes, bytes]:
-        """Makes a material and puts it into the token. Returns its wrapped form, and what others check it by."""
+        """Generates a material and imports it. Returns its wrapped form, and a check value for other members."""
         wrapped = await self._token.make_key()
         material = material_name_of(key_fact_name(key, node))
         await self._put(material, wrapped)
         return wrapped, await self._use(Use(material, True, CHECKED, CHECKED))
 
     async def take(self, fact: Fact) -> None:
-        """Puts the key of a `KEY` fact into the token."""
+        """Imports the key of a `KEY` record into the token, and verifies its check value."""
         material, content = material_name(fact), content_of(fact, KeyFact)
         await self._put(material, content.wrapped)
         try:
@@ -55,7 +55,7 @@ class KeyMaterialStore:
         self._present.discard(material)
 
     async def zeroise(self) -> None:
-        """Destroys every key in the token, the masking key too."""
+        """Destroys every key in the token, including the masking key."""
         if self._is_zeroised:
             return
         await self._token.zeroise()
@@ -63,7 +63,7 @@ class KeyMaterialStore:
         self._is_zeroised = True
 
     async def _put(self, material: bytes, wrapped: bytes) -> None:
-        if material in self._present:  # Left by a process that was killed before it had noted the key.
+        if material in self._present:  # Left by a process that was killed before it recorded the key.
             await self.remove(material)
         self._present.add(material)
         await self._token.take_key(material, wrapped)

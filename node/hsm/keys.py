@@ -1,4 +1,4 @@
-"""Makes, uses and deletes the cluster's keys at this HSM node."""
+"""Creates, uses and deletes the cluster's keys on this HSM node."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -35,9 +35,9 @@ from keycluster.node.hsm.token.interface import (
 )
 
 KMIP_KEY: Final = b"keycluster/kmip\x01"
-"""Under which KMIP's objects are encrypted. Nobody can name it over the link."""
+"""Name of the key that encrypts KMIP objects. Requests over the HSM link can't refer to it."""
 AZS_MIN: Final = 2
-"""A key that is in fewer doesn't count."""
+"""Number of AZs that must have a key before it may encrypt."""
 _CODES: Final = {
     KeyMissing: HsmCode.KEY_NOT_FOUND,
     CiphertextRefused: HsmCode.CIPHERTEXT_INVALID,
@@ -48,7 +48,7 @@ Result = HsmMessage | HsmRefusal
 
 
 class TenantKeys:
-    """All methods may raise `HsmRefusal` or `TokenError`."""
+    """The operations on tenant keys. All methods may raise `HsmRefusal` or `TokenError`."""
 
     def __init__(
         self,
@@ -65,10 +65,10 @@ class TenantKeys:
         self._token = token
         self._clock = clock
 
-    # Changes.
+    # Writes.
 
     async def make(self, request: MakeKey, request_id: bytes, *, is_additional: bool = False) -> KeyMade:
-        """A repeated request finds the key, and tells those of it that haven't got it yet."""
+        """Creates a key and replicates it. Idempotent: a retry sends the existing key to the members that lack it."""
         await self._sharing.new_key(
             request.key, request_id=request_id, made_at=self._clock.wall(), is_additional=is_additional
         )
@@ -82,7 +82,7 @@ class TenantKeys:
         return KeyMade(azs)
 
     async def _spread(self, key: bytes) -> tuple[str, ...]:
-        """Has all members take the key. Returns the AZs that have it, of the material that most have."""
+        """Sends the key to all members. Returns the AZs that have its most widely replicated material."""
         found: tuple[str, ...] = ()
         for material, fact in list(self._sharing.keys.get(key, {}).items()):
             members = self._sharing.others()
@@ -115,10 +115,10 @@ class TenantKeys:
         is_safe = any(len(state.azs) >= AZS_MIN for state in states)
         return KeyDescribed(key, first.made_at, first.request_id, sum(state.used for state in states), is_safe)
 
-    # Uses.
+    # Encryption and decryption.
 
     async def use(self, requests: Sequence[Encrypt | Decrypt]) -> list[Result]:
-        """Carries out many uses at once. Never raises."""
+        """Executes a batch of encryptions and decryptions. Never raises: errors are returned as results."""
         results: list[Result | None] = [None] * len(requests)
         uses: list[tuple[int, Use]] = []
         for place, request in enumerate(requests):
@@ -137,7 +137,7 @@ class TenantKeys:
             return [error] * len(uses)
 
     async def _prepare(self, request: Encrypt | Decrypt) -> Use:
-        """Raises `HsmRefusal`."""
+        """Selects the material for a request, and returns the token operation. Raises `HsmRefusal`."""
         facts = self._sharing.keys.get(request.key)
         if not facts:
             is_deleted = self._sharing.store.get(FactKind.KEY_DELETED, request.key) is not None
@@ -152,7 +152,7 @@ class TenantKeys:
         return Use(next(iter(facts)), False, request.content, request.aad)
 
     async def _encrypting(self, key: bytes, facts: dict[bytes, Fact]) -> bytes:
-        """The material to encrypt with. Counts the encryption."""
+        """Selects the material to encrypt with, and charges one encryption to its budget."""
         for _ in range(2):
             exhausted: list[HsmRefusal] = []
             for material, fact in list(facts.items()):
@@ -170,7 +170,7 @@ class TenantKeys:
                     return material
             if len(exhausted) == len(facts):
                 raise exhausted[0]
-            await self._spread(key)  # This member may not have heard that another AZ has the key.
+            await self._spread(key)  # Another AZ may have the key without this member knowing.
         raise HsmRefusal(HsmCode.TOO_FEW_COPIES, f"key {key.hex()} isn't in two AZs yet")
 
     async def _result(self, request: Encrypt | Decrypt, use: Use, answer: bytes | TokenError) -> Result:

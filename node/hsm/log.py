@@ -1,9 +1,9 @@
-"""An HSM node's own log: each command and each use of a key is on disk before its answer leaves.
+"""An HSM node's own audit log. Every command and key use is on disk before its response is sent.
 
-Answers that are ready while the disk is busy wait for the next write together: one sync serves them all. While the disk
-refuses or hangs, no answer leaves; entries are written again, into a new file, until the disk takes them.
+Writes use group commit: entries that arrive while the disk is busy share the next sync. While the disk fails or hangs,
+no result is released, and the entries are retried in a new file until the write succeeds.
 
-Once the files exceed their limit, the oldest ones are deleted. The chain (`log_files.py`) goes on through that.
+When the files exceed their size limit, the oldest are deleted. The hash chain (`log_files.py`) continues across that.
 """
 
 from dataclasses import dataclass, field
@@ -27,16 +27,16 @@ from keycluster.node.hsm.log_files import (
 
 FILE_BYTES_MAX: Final = 16 << 20
 KEPT_S_MAX: Final = 2.0
-"""How long an answer waits for its entry. A disk that takes longer is taken for hung."""
+"""Maximum time that a response waits for its log entry. A disk that takes longer is considered hung."""
 AGAIN_S: Final = 1.0
 PART_BYTES_MAX: Final = 512 << 10
-"""Read at once for the officer."""
+"""Maximum size of one page of the log that the officer reads."""
 
 logger = structlog.get_logger(__name__)
 
 
 class NotLogged(Exception):
-    """An entry isn't on the disk yet, so its answer mustn't leave."""
+    """A log entry couldn't be written in time, so the request's result must not be sent."""
 
 
 @dataclass(slots=True)
@@ -61,21 +61,21 @@ class HsmLog:
         self._file_bytes_max = min(file_bytes_max, bytes_max)
         self._number, self._offset = 1, 0
         self._sizes: dict[int, int] = {}
-        """Of the closed files."""
+        """Sizes of the closed files, by file number."""
         self._batch = _Batch()
         self._under_way: tuple[_Batch, float] | None = None
         self._comes = trio.Event()
         self.head = BEGINNING
         self.entries = 0
         self.trouble = ""
-        """Why nothing can be logged. Empty if all is well."""
+        """The reason why the log can't be written, or ""."""
 
     def put(self, entry: LogEntry) -> None:
-        """`kept` must follow before the answer leaves."""
+        """Queues an entry. The caller must await `kept` before it sends the response."""
         self._batch.entries.append(entry)
 
     async def kept(self) -> None:
-        """Returns once all entries that were put before are on the disk. Raises `NotLogged` if they can't be soon."""
+        """Waits until all queued entries are on disk. Raises `NotLogged` if the write fails or times out."""
         batch = self._batch
         if not batch.entries:
             return
@@ -85,7 +85,7 @@ class HsmLog:
             raise NotLogged(self.trouble or "the log's disk doesn't answer")
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Writes until cancelled."""
+        """Writes queued entries until cancelled."""
         await self._disk.run(self._begin)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch)
@@ -98,20 +98,21 @@ class HsmLog:
                     await self._bring(batch)
 
     async def finish(self) -> None:
-        """Returns once all entries that were put are written, or can't be."""
+        """Waits until all queued entries are written or have failed."""
         for batch in (None if self._under_way is None else self._under_way[0], self._batch):
             if batch is not None and batch.entries:
                 self._comes.set()
                 await batch.judged.wait()
 
     async def read(self, name: str, offset: int) -> tuple[str, bytes, str, int]:
-        """A part of the log: its file, its content, and where to go on. Without content the log ends there."""
+        """Returns a page of the log: file name, content, and the next file name and offset. Empty content marks the
+        end."""
         return await self._disk.run(partial(self._read, name, offset))
 
     # Writing.
 
     def _begin(self) -> None:
-        """Finds the chain's end in what earlier lives have left, and begins a new file."""
+        """Finds the end of the hash chain in the files of earlier runs, and starts a new file."""
         self._disk.make_folder(self._folder)
         numbers = self._numbers()
         self._sizes = {number: self._disk.size(self._folder / file_name(number)) for number in numbers}
@@ -127,7 +128,7 @@ class HsmLog:
         return last
 
     async def _bring(self, batch: _Batch) -> None:
-        """Writes a batch, however often that takes."""
+        """Writes a batch, retrying until it succeeds."""
         self._under_way = batch, trio.current_time()
         frame = encode_frame(batch.entries, previous=self.head, sequence=self.entries)
         while not await self._write(frame):
@@ -148,7 +149,7 @@ class HsmLog:
             await self._make_room()
         except OSError as error:
             self._report(f"the log can't be written: {error.strerror or type(error).__name__}")
-            self._begin_file()  # Nobody knows what is in this one now.
+            self._begin_file()  # The current file's contents are now unknown.
             return False
         self._report("")
         return True
@@ -164,7 +165,7 @@ class HsmLog:
             del self._sizes[oldest]
 
     async def _watch(self) -> None:
-        """Lets nobody wait for a disk that doesn't answer."""
+        """Watchdog: fails the waiting requests when a write hangs."""
         while True:
             await trio.sleep(KEPT_S_MAX / 4)
             if self._under_way is not None and trio.current_time() - self._under_way[1] > KEPT_S_MAX:

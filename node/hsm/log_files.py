@@ -1,12 +1,12 @@
-"""The files of an HSM node's own log, and how they are checked (docs/formats.md, "Log of an HSM node").
+"""The file format of an HSM node's log, and its verification (docs/formats.md, "Log of an HSM node").
 
     00000001.log = frames, one for each write
     frame        = `KCH1` ‖ length u32 ‖ previous hash 32 ‖ sequence u64 ‖ msgpack array of entries ‖ hash 32
-    hash         = SHA-256 of all that stands before it in the frame                                (big-endian)
+    hash         = SHA-256 of all the frame's preceding bytes                                       (big-endian)
 
-`length` counts what stands between itself and the hash. `sequence` is the first entry's number. Each frame has the hash
-of the one before it, over files and restarts: so nobody can change, add or take out an entry without changing all later
-hashes. That the end was cut off shows only against a hash that somebody else has kept.
+`length` counts the bytes between itself and the hash. `sequence` is the number of the first entry. Each frame includes
+the hash of the previous one, across files and restarts, so changing, adding or removing an entry changes all later
+hashes. Truncation can be detected only by comparison with a hash that is kept elsewhere.
 """
 
 import hashlib
@@ -21,30 +21,30 @@ from msgspec import Struct
 MAGIC: Final = b"KCH1"
 HASH_BYTES: Final = 32
 BEGINNING: Final = bytes(HASH_BYTES)
-"""In the place of the hash before the first frame of all."""
+"""The previous hash of the very first frame."""
 FRAME_BYTES_MAX: Final = 64 << 20
 SUFFIX: Final = ".log"
 _HEAD: Final = struct.Struct(f">4sI{HASH_BYTES}sQ")
 _COUNTED: Final = HASH_BYTES + 8
-"""What `length` counts of the head."""
+"""The header bytes that `length` includes."""
 
 
 class LogEntry(Struct, frozen=True, array_like=True, gc=False):
-    """What somebody asked for, and what came of it. It never has content, passwords or keys."""
+    """A request and its outcome. Never contains payloads, passwords or keys."""
 
     at: int
-    """Nanoseconds since 1970, by the node's clock."""
+    """Nanoseconds since the epoch, by the node's clock."""
     client: str
-    """The name in its certificate."""
+    """The name in the client's certificate."""
     address: str
     user: str
     operation: str
     subject: str
-    """A key's name in hex, a user or a member. Empty if the operation is about nothing."""
+    """A key name in hex, a user or a member. Empty if the operation has no subject."""
     request_id: str
-    """Of the KMS request that it was for, as the region's audit trail shows it. Empty if there was none."""
+    """Id of the KMS request that caused this one, as in the region's audit trail. Empty if there was none."""
     outcome: str
-    """Empty if it was done, else the refusal's code."""
+    """The error code, or empty on success."""
 
 
 _DECODER: Final = msgspec.msgpack.Decoder(list[LogEntry])
@@ -59,7 +59,7 @@ class LogFrame:
 
 
 class LogDamaged(Exception):
-    """The log isn't what a node wrote. The text says where."""
+    """The log was modified or truncated. The message says where."""
 
 
 def file_name(number: int) -> str:
@@ -67,7 +67,7 @@ def file_name(number: int) -> str:
 
 
 def parse_file_name(name: str) -> int | None:
-    """The file's number, or None for another file's name."""
+    """Returns a log file's number, or None if the name isn't a log file's."""
     number = name.removesuffix(SUFFIX)
     return int(number) if name.endswith(SUFFIX) and number.isdecimal() and name == file_name(int(number)) else None
 
@@ -79,7 +79,7 @@ def encode_frame(entries: list[LogEntry], *, previous: bytes, sequence: int) -> 
 
 
 def read_frames(content: bytes) -> Iterator[LogFrame]:
-    """The whole frames of a file, up to the first place where there is none."""
+    """Yields a file's frames, and stops at the first incomplete or invalid one."""
     position = 0
     while (found := _frame_at(content, position)) is not None:
         frame, position = found
@@ -104,25 +104,26 @@ def _frame_at(content: bytes, position: int) -> tuple[LogFrame, int] | None:
 
 
 class LogChecker:
-    """Follows the chain through the log's files, given in order.
+    """Verifies the hash chain across the log's files, which must be passed in order.
 
-    A file may end in the middle of a frame: a crash cut off the write, and no answer has left for it.
+    A file may end with a partial frame: a crash interrupted the write, and no response was sent for its entries.
     """
 
     def __init__(self, *, known: tuple[int, bytes] | None = None) -> None:
-        """`known`: how many entries the log had at an earlier time, and the hash it had come to."""
+        """`known` is a checkpoint from an earlier check: the number of entries, and the chain's hash at that point."""
         self._known = known
         self.head: bytes | None = None
-        """The hash that the chain has come to."""
+        """The hash of the last verified frame."""
         self.entries = 0
         """The number of the next entry."""
         self.first: int | None = None
-        """The oldest entry that is still there. Older ones were deleted for lack of room if it isn't 0."""
+        """Number of the oldest remaining entry. If it isn't 0, older entries were deleted to stay within the size
+        limit."""
 
     def take(self, name: str, content: bytes) -> Iterator[LogEntry]:
-        """The file's entries. Raises `LogDamaged`."""
+        """Verifies a file and yields its entries. Raises `LogDamaged`."""
         for frame in read_frames(content):
-            if frame.hash == self.head:  # Written again, because the disk hadn't confirmed the first attempt.
+            if frame.hash == self.head:  # A duplicate, written because the first write reported an error.
                 continue
             if self.first is None:
                 self.first = self.entries = frame.sequence
@@ -135,7 +136,7 @@ class LogChecker:
             yield from frame.entries
 
     def finish(self) -> None:
-        """To be called after the last file. Raises `LogDamaged`."""
+        """Call after the last file. Raises `LogDamaged` if the log ends before the checkpoint."""
         if self._known is not None and self.entries < self._known[0]:
             raise LogDamaged(
                 f"the log ends at entry {self.entries}, and had {self._known[0]} before: its end is missing"

@@ -14,7 +14,7 @@ from keycluster.node.hsm.facts import FactId, is_kmip_object, merge, supersedes
 from keycluster.node.hsm_link import HsmLink
 
 PAGE_S_MAX: Final = 60.0
-"""A member of link version 1 sends pages of 512 KiB, and the officer's connection may be slow."""
+"""Timeout per page. A member with link version 1 sends 512 KiB pages, and the officer's connection may be slow."""
 _NOUNS: Final = {
     FactKind.MEMBER: "member records",
     FactKind.USER: "user records",
@@ -26,7 +26,7 @@ _NOUNS: Final = {
 
 
 class MemberRecords:
-    """The records of one member, or the newest of each that any of several members has."""
+    """A copy of one member's records, or the merged records of several members."""
 
     def __init__(self, facts: Iterable[Fact] = ()) -> None:
         self.facts: dict[FactId, Fact] = {}
@@ -34,7 +34,7 @@ class MemberRecords:
         merge(self.facts, facts)
 
     async def read(self, link: HsmLink, *, without_objects: bool = False) -> None:
-        """Reads the records that the member has got since the last call. Raises `LinkLost` or `HsmRefusal`."""
+        """Fetches the records that the member has stored since the last call. Raises `LinkLost` or `HsmRefusal`."""
         while True:
             deadline = trio.current_time() + PAGE_S_MAX
             page = await link.ask(ReadFacts(self._place, without_objects), Facts, deadline=deadline)
@@ -47,15 +47,15 @@ class MemberRecords:
         return self.facts.get((kind, name))
 
     def lacks(self, fact: Fact) -> bool:
-        """Whether something would be lost if `fact` were dropped and this replica kept."""
+        """Whether `fact` has information that this replica lacks, and that would be lost without it."""
         if fact.kind is FactKind.OBJECT and fact.name.startswith(member_reports.PREFIX):
-            return False  # Its member writes it again.
+            return False  # Each member rewrites its own report.
         if fact.kind is FactKind.KEY and self.get(FactKind.KEY_DELETED, fact.name[:KEY_NAME_BYTES]) is not None:
             return False
         return supersedes(fact, self.get(fact.kind, fact.name))
 
 
 def summary(facts: Iterable[Fact]) -> str:
-    """Counts records by their kinds, as in `KMIP objects: 96, keys: 1`."""
+    """Counts records by kind, as in `KMIP objects: 96, keys: 1`."""
     counts = Counter("KMIP objects" if is_kmip_object(fact) else _NOUNS[fact.kind] for fact in facts)
     return ", ".join(f"{noun}: {count:,}" for noun, count in counts.most_common())

@@ -1,6 +1,6 @@
-"""Each member's record of its own link version, from which the others know what it can enforce even while it is down.
+"""Each member's report of its link version, which tells the others which features it enforces, even while it is down.
 
-The record is of kind `OBJECT`, so members of link version 1 store it without reading it.
+The record is of kind `OBJECT`, so members with link version 1 store it without parsing it.
 """
 
 from typing import Final
@@ -35,9 +35,9 @@ def reported_version(sharing: ReplicatedState, node: NodeId) -> int:
 
 
 async def members_older_than(version: int, sharing: ReplicatedState, others: PeerConnections) -> list[NodeId]:
-    """Lists the living members that aren't known to have this link version.
+    """Lists the current members that aren't known to have at least this link version.
 
-    A member's own response outranks its report: it may have been downgraded since.
+    A member's live response takes precedence over its stored report, because it may have been downgraded since.
     """
     responses = await others.ask(TakeFacts((await write_report(sharing),)), Taken)
     return [

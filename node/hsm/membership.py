@@ -1,4 +1,4 @@
-"""What the officer and other members ask about the cluster itself."""
+"""Handlers for requests about the cluster itself: status, membership and replication."""
 
 from typing import Final
 
@@ -35,11 +35,11 @@ from keycluster.node.hsm.replicated_state import MemberIdentity, ReplicatedState
 from keycluster.node.hsm.token.interface import Token
 
 FACT_OVERHEAD_BYTES: Final = 512
-"""Counted for each fact beside its content."""
+"""Size charged for each record in a page, in addition to its content."""
 
 
 class MembershipCommands:
-    """All methods may raise `HsmRefusal` or `TokenError`."""
+    """Handles status, membership and replication requests. All methods may raise `HsmRefusal` or `TokenError`."""
 
     def __init__(self, sharing: ReplicatedState, others: PeerConnections, *, token: Token, log: HsmLog) -> None:
         self.me: MemberIdentity = sharing.me
@@ -53,7 +53,7 @@ class MembershipCommands:
         return self._sharing.is_removed
 
     def trouble(self) -> str:
-        """Why this member doesn't serve. Empty if it does."""
+        """Returns the reason why this member isn't serving, or "" if it is."""
         if self.is_removed:
             return "the officer has removed this member, and its keys are destroyed"
         if not self._others.has_caught_up:
@@ -61,11 +61,11 @@ class MembershipCommands:
         return ""
 
     def knows(self, public_key: bytes) -> bool:
-        """Whether this is the key of a member, or of one that was removed."""
+        """Whether this is the identity key of a current or removed member."""
         return any(member.identity_key == public_key for _, member in self._sharing.members().values())
 
     def greet(self, public_key: bytes) -> None:
-        """A member has connected."""
+        """Notes that a member has connected, so that this node dials it back without delay."""
         for node, member in self._sharing.others().items():
             if member.identity_key == public_key:
                 self._others.has_dialled(node)
@@ -73,7 +73,7 @@ class MembershipCommands:
     def is_living(self, public_key: bytes) -> bool:
         return any(member.identity_key == public_key for member in self._sharing.others().values())
 
-    # The officer's.
+    # Requests from the officer.
 
     async def status(self, users: tuple[UserStatus, ...]) -> HsmStatus:
         token, reached = await self._token.status(), self._others.reached | {self.me.node}
@@ -110,13 +110,13 @@ class MembershipCommands:
         )
 
     async def change(self, fact: Fact) -> Spread:
-        """Learns and spreads the officer's fact about a member."""
+        """Stores and replicates a member record that the officer has signed."""
         if fact.kind is not FactKind.MEMBER:
             raise HsmRefusal(HsmCode.INVALID, "this says nothing about a member")
         is_new = NodeId(fact.name.decode(errors="replace")) not in self._sharing.members()
         if is_new and not content_of(fact, MemberFact).is_removed:
             self._check_limits()
-        others = self._sharing.others()  # Before the change: the others must learn that one of them is removed.
+        others = self._sharing.others()  # Read before the change, which may remove one of them.
         learnt = await self._sharing.learn([fact])
         if learnt.refused:
             raise HsmRefusal(HsmCode.INVALID, learnt.refused[0])
@@ -131,9 +131,10 @@ class MembershipCommands:
             raise HsmRefusal(HsmCode.INVALID, f"the cluster has had {MEMBERS_EVER_MAX:,} members and can admit no more")
 
     async def wrap_masking_key(self, node: NodeId) -> HsmMessage:
-        """A member that hasn't caught up does it only for the one member that it waits for, whose join was cut off.
+        """Wraps the masking key for a new member.
 
-        Any other new member would answer it, and it would serve without what the older ones know.
+        A member that hasn't caught up does this only if `node` is its only peer, whose join was interrupted. Otherwise
+        it could catch up from the new member, and then serve without the older members' records.
         """
         if not self._others.has_caught_up and self._sharing.others().keys() != {node}:
             raise HsmRefusal(HsmCode.NOT_READY, self.trouble())
@@ -145,10 +146,13 @@ class MembershipCommands:
     async def read_log(self, request: ReadLog) -> LogPart:
         return LogPart(*await self._log.read(request.file, request.offset))
 
-    # Other members'.
+    # Requests from other members.
 
     async def introduce(self, public_key: bytes, record: Fact) -> Done:
-        """Without this, a member that was down during a join would never accept the new one once the rest are lost."""
+        """Accepts a member's own officer-signed record.
+
+        Without this, a member that was down during a join would never accept the new member if the rest were lost.
+        """
         if record.kind is not FactKind.MEMBER or content_of(record, MemberFact).identity_key != public_key:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, "this is not the caller's own record")
         learnt = await self._sharing.learn([record])
@@ -182,7 +186,7 @@ class MembershipCommands:
             self._others.note_lacking(NodeId(request.facts[0].origin), learnt.postponed[0])
         return Taken((*learnt.refused, *learnt.postponed), HSM_LINK_VERSION)
 
-    # A region's.
+    # Requests from a region.
 
     async def read_members(self, request: ReadMembers) -> Members:
         members = self._sharing.members().items()

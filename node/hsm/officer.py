@@ -1,4 +1,4 @@
-"""What the officer does with a cluster that runs, from wherever the tenant's folder is."""
+"""The officer's operations on a running cluster, from any machine that has the tenant directory."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -30,16 +30,16 @@ from keycluster.node.identity.pki import public_key_of
 
 STATUS_S_MAX: Final = 5.0
 PATIENCE_S: Final = 20.0
-"""How long a removal waits without progress. Members poll each other every 5 s, and give up on one after 10 s more."""
+"""Time that a removal waits without progress. Members poll each other every 5 s, with a timeout of 10 s."""
 POLL_S: Final = 0.25
 REMOVAL_LEAP: Final = 1 << 20
-"""Added to a record's version by a removal, so that it outlasts moves that the members who respond have missed."""
+"""Version increment of a removal, so that it supersedes address changes that the responding members have missed."""
 
 T = TypeVar("T")
 
 
 class OfficerFailed(Exception):
-    """The cluster can't do it. The text is one line for the officer."""
+    """An operation of the officer failed. The message is one line for the officer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class Responses(Generic[T]):
 
 
 class Officer:
-    """The officer, at members' links."""
+    """The officer's client for an HSM cluster."""
 
     def __init__(self, tenant: Tenant, members: Sequence[HsmMember], *, environment: Environment) -> None:
         self.tenant = tenant
@@ -64,7 +64,7 @@ class Officer:
 
     @asynccontextmanager
     async def link(self, member: HsmMember) -> AsyncIterator[HsmLink]:
-        """Raises `LinkLost`."""
+        """Connects to a member as the officer. Raises `LinkLost`."""
         async with connected(
             member, network=self._environment.network, identity=self._identity, tenant_ca=self.tenant.ca
         ) as link:
@@ -72,7 +72,7 @@ class Officer:
 
     @asynccontextmanager
     async def any_link(self, *, besides: str = "") -> AsyncIterator[HsmLink]:
-        """A connection to a member that responds, preferably one that serves and has the newest release.
+        """Connects to a responding member, preferring one that is serving and has the newest release.
 
         Raises `OfficerFailed`.
         """
@@ -92,7 +92,7 @@ class Officer:
     async def ask_each(
         self, ask: Callable[[HsmLink], Awaitable[T]], members: Sequence[HsmMember] | None = None
     ) -> Responses[T]:
-        """Runs `ask` at all members concurrently, or at these."""
+        """Runs `ask` concurrently against `members`, by default all."""
         answers: dict[NodeId, T] = {}
         missing: dict[NodeId, str] = {}
 
@@ -109,7 +109,7 @@ class Officer:
         return Responses(dict(sorted(answers.items())), dict(sorted(missing.items())))
 
     async def ask_living(self, ask: Callable[[HsmLink], Awaitable[T]]) -> Responses[T]:
-        """Updates `members`, and runs `ask` at all that respond. Raises `OfficerFailed` if none does."""
+        """Refreshes `members`, and runs `ask` against all that respond. Raises `OfficerFailed` if none does."""
         silent = await self.learn_members()
         responses = await self.ask_each(ask, [member for member in self.members if member.node not in silent])
         missing = dict(sorted((silent | responses.missing).items()))
@@ -118,12 +118,12 @@ class Officer:
         return Responses(responses.answers, missing)
 
     async def statuses(self) -> dict[NodeId, HsmStatus | str]:
-        """What each member says of itself, or why it doesn't."""
+        """Returns each member's status, or the reason why it didn't respond."""
         responses = await self.ask_each(read_status)
         return {m.node: responses.answers.get(m.node) or responses.missing[m.node] for m in self.members}
 
     async def records(self) -> tuple[MemberRecords, dict[NodeId, str]]:
-        """The newest records that any member has, except KMIP objects, and the members that didn't respond.
+        """Returns the merged records of all members, except KMIP objects, and the members that didn't respond.
 
         Raises `OfficerFailed` if none responds.
         """
@@ -138,7 +138,7 @@ class Officer:
         return MemberRecords(facts), responses.missing
 
     async def keys(self, link: HsmLink) -> list[KeyDescribed]:
-        """All keys that a member has."""
+        """Lists all keys on a member."""
         keys: list[KeyDescribed] = []
         while True:
             page = await link.ask(DescribeKeys(keys[-1].key if keys else b""), KeysDescribed)
@@ -165,7 +165,7 @@ class Officer:
         return {member.node: silent[member.node] for member in self.members if member.node not in answered}
 
     def note_members(self, facts: Sequence[Fact]) -> None:
-        """Updates `members` by those of the records that are new and bear the officer's signature."""
+        """Updates `members` from the records that are new and signed by the officer."""
         keys = {OFFICER: public_key_of(self.tenant.ca)}
         for fact in facts:
             node = NodeId(fact.name.decode(errors="replace"))
@@ -175,7 +175,7 @@ class Officer:
                     self.member_records[node] = fact
         unrecorded = [member for member in self.members if member.node not in self.member_records]
         living = [*living_members(list(self.member_records.values())), *unrecorded]
-        # After `zeroise` none is living, and `status` still shows the last ones.
+        # After `zeroise` all members are removed. Keep the last list, so that `status` can still show them.
         self.members = tuple(sorted(living, key=lambda member: member.node)) or self.members
 
     # Removal.
@@ -190,7 +190,7 @@ class Officer:
     ) -> Spread:
         """Removes a member permanently. If it responds, it destroys its keys. Raises `OfficerFailed` or `LinkLost`.
 
-        Unless `force` is set, this first waits until all other members that respond have every record of it.
+        Unless `force` is set, first waits until every other responding member has all of its records.
         """
         silent = await self.learn_members()
         removed = next((member for member in self.members if member.node == node), None)
@@ -214,14 +214,14 @@ class Officer:
         return Spread(tuple(sorted(missing)))
 
     async def zeroise(self) -> dict[NodeId, bool]:
-        """Destroys all keys of the cluster. Says of each member whether it has done so."""
+        """Destroys all keys in the cluster. Returns for each member whether it confirmed that."""
         await self.learn_members()
         return {member.node: await self._tell_removed(member, self._removal(member)) for member in self.members}
 
     async def _comes_back(self, removed: HsmMember, survivors: Sequence[HsmMember], patience_s: float) -> bool:
-        """Waits until a silent member responds (True), or no other member reaches it either (False).
+        """Waits until an unresponsive member responds (True), or no other member reaches it either (False).
 
-        Raises `OfficerFailed` if only the officer can't reach it: it isn't lost, and would destroy what it has.
+        Raises `OfficerFailed` if only the officer can't reach it: it isn't lost, and removal would destroy its data.
         """
         until = trio.current_time() + patience_s
         while True:
@@ -246,9 +246,9 @@ class Officer:
     async def _until_copied(
         self, removed: HsmMember, survivors: Sequence[HsmMember], patience_s: float, progress: Callable[[str], None]
     ) -> None:
-        """Returns once each survivor has all records of the member. Raises `OfficerFailed` if one makes no progress.
+        """Waits until each survivor has all of the member's records. Raises `OfficerFailed` if one makes no progress.
 
-        A key or object that is acknowledged after this has read the member is on another member's disk too.
+        A key or object that is acknowledged after the member was read is already on another member's disk.
         """
         source, reading = MemberRecords(), removed
         try:
@@ -270,7 +270,7 @@ class Officer:
             raise OfficerFailed(f"the records of {reading.node} can't be read ({error}): nothing was removed") from None
 
     def _removal(self, member: HsmMember) -> Fact:
-        """Also works for a member of which only the tenant's directory knows."""
+        """Signs the record that removes a member, even one that is listed only in the tenant directory."""
         known = self.member_records.get(member.node)
         token = "" if known is None else content_of(known, MemberFact).token
         removed = MemberFact(member.az, member.address, member.identity_key, token, is_removed=True)
@@ -278,7 +278,7 @@ class Officer:
         return self.tenant.signer.say(FactKind.MEMBER, member.node.encode(), removed, version=version)
 
     async def _tell_removed(self, member: HsmMember, fact: Fact) -> bool:
-        """Returns whether the member has destroyed its keys."""
+        """Sends a member its removal record. Returns whether it has destroyed its keys."""
         try:
             async with self.link(member) as link:
                 await link.ask(ChangeMember(fact), Spread)

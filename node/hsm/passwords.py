@@ -1,6 +1,6 @@
-"""Makes and checks what is kept of passwords: Argon2id's output.
+"""Password hashing and verification with Argon2id.
 
-Each takes 64 MiB and about 0.1 s, so they are computed off the event loop, one after the other.
+Each hash takes 64 MiB and about 0.1 s, so hashes are computed off the event loop, one at a time.
 """
 
 import hmac
@@ -20,15 +20,15 @@ HASH_BYTES: Final = 32
 
 
 class Passwords:
-    """Has them computed by `answer`."""
+    """Hashes and verifies passwords, by running `answer` off the event loop."""
 
     def __init__(self, entropy: Entropy, helpers: Helpers) -> None:
         self._entropy = entropy
         self._helpers = helpers
-        self._turn = trio.Lock()  # More at once would only wait in their threads (`_ALONE`).
+        self._turn = trio.Lock()  # Concurrent calls would only block their threads on `_ALONE`.
 
     async def hash(self, password: str) -> PasswordHash:
-        """For a new password. Raises `HsmRefusal` if it is too short or too long."""
+        """Hashes a new password with a fresh salt. Raises `HsmRefusal` if it is too short or too long."""
         if not PASSWORD_CHARS_MIN <= len(password) <= PASSWORD_CHARS_MAX:
             raise HsmRefusal(HsmCode.INVALID, f"a password has {PASSWORD_CHARS_MIN} to {PASSWORD_CHARS_MAX} characters")
         salt = self._entropy.random_bytes(SALT_BYTES)
@@ -39,18 +39,18 @@ class Passwords:
 
     async def _derive(self, password: str, salt: bytes) -> bytes:
         async with self._turn:
-            with trio.CancelScope(shield=True):  # Else clients that leave could fill all threads.
+            with trio.CancelScope(shield=True):  # Otherwise clients that disconnect could tie up every thread.
                 derived = await self._helpers.run(__name__, salt + password.encode())
         return derived
 
 
 _ALONE: Final = threading.Lock()
-"""OpenSSL computes the lanes in threads whose number is set for the whole process. Two computations at once lack memory
-or wait for ever (seen with `cryptography` 50)."""
+"""Serialises hashing. OpenSSL computes the lanes in threads whose number is set for the whole process, and two
+concurrent computations run out of memory or hang (seen with `cryptography` 50)."""
 
 
 def answer(question: bytes) -> bytes:
-    """The hash of a password, given its salt and itself."""
+    """Returns the Argon2id hash for `question`, which is salt ‖ password."""
     salt, password = question[:SALT_BYTES], question[SALT_BYTES:]
     derivation = Argon2id(
         salt=salt, length=HASH_BYTES, iterations=ARGON2_ITERATIONS, lanes=ARGON2_LANES, memory_cost=ARGON2_MEMORY_KIB

@@ -1,11 +1,11 @@
 """This HSM node's connections to the cluster's other members.
 
-Each member keeps one to every other, tells news there at once, and asks every few seconds what it may have missed. So a
-change reaches all members that run, whatever was lost on the way.
+Each member connects to every other. It pushes new records immediately, and polls every few seconds for any that it
+missed (anti-entropy), so every update reaches all running members even if messages are lost.
 
-A member that starts serves once another one has told it everything, and all others have had their chance. If nobody
-answers, it waits: it could accept a user that was locked, or use a key that was deleted. If the others are lost for
-good, the officer removes them, and it serves alone.
+After a start, a member serves only once it has caught up from at least one other member and has tried all of them. If
+none responds it waits, because it might otherwise accept a locked user or use a deleted key. If the others are
+permanently lost, the officer removes them and it serves alone.
 """
 
 from collections.abc import Collection, Sequence
@@ -35,9 +35,9 @@ from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost, connected
 
 ASK_AGAIN_S: Final = 5.0
 LACKING_AGAIN_S: Final = 60.0
-"""If the token couldn't take all keys. Each attempt may be as slow as making one."""
+"""Polling interval while the token can't import some keys. Each attempt may take as long as generating one."""
 ANSWER_S_MAX: Final = 5.0
-"""For news. A member that takes longer is taken for hung, and nobody waits for it until it answers again."""
+"""Timeout for requests to a member. One that takes longer is disconnected, and skipped until it responds again."""
 DIAL_AGAIN_FIRST_S: Final = 0.05
 DIAL_AGAIN_LONGEST_S: Final = 2.0
 OUTDATED_TEXT: Final = "the cluster has revoked certificates, which a member of release 0.2.0 would accept: upgrade it"
@@ -48,7 +48,7 @@ log = structlog.get_logger(__name__)
 
 
 class PeerConnections:
-    """The connections, kept by `run`."""
+    """The connections to the other members. `run` maintains them."""
 
     def __init__(
         self, sharing: ReplicatedState, *, network: Network, identity: TlsIdentity, tenant_ca: bytes, entropy: Entropy
@@ -63,7 +63,7 @@ class PeerConnections:
         self._tried: set[NodeId] = set()
         self._heard: set[NodeId] = set()
         self._lacking: dict[NodeId, str] = {}
-        """Why the token hasn't got all keys that another member has."""
+        """The reason why the token couldn't import a member's keys, by member."""
         self.has_caught_up = False
 
     @property
@@ -71,7 +71,7 @@ class PeerConnections:
         return set(self._links)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keeps a connection to every other member, until cancelled."""
+        """Maintains a connection to every other member until cancelled."""
         task_status.started()
         kept: dict[HsmMember, trio.CancelScope] = {}
         async with trio.open_nursery() as nursery:
@@ -93,34 +93,34 @@ class PeerConnections:
 
     @property
     def lacking(self) -> str:
-        """Why other members may have keys that this one's token hasn't. Empty if they haven't."""
+        """The reason why this token lacks keys that other members have, or "" if it lacks none."""
         others = self._sharing.others() if self._lacking else {}
         return next((reason for node, reason in self._lacking.items() if node in others), "")
 
     def note_lacking(self, node: NodeId, reason: str) -> None:
-        """The token couldn't take a key. It is asked for again when this member's facts are read next."""
+        """Notes that the token couldn't import a key. It is retried at the next poll of that member."""
         self._lacking[node] = reason
 
     def has_dialled(self, node: NodeId) -> None:
-        """This member has just connected to us, so it is up: dials it without waiting."""
+        """Skips the backoff for a member that has just connected to this node, and so must be up."""
         if node in self._dial_now:
             self._dial_now[node].set()
 
-    # What others are told and asked.
+    # Requests to the other members.
 
     async def tell(self, facts: Sequence[Fact], *, only: Collection[NodeId] | None = None) -> set[NodeId]:
-        """Sends the records to the other members, or `only` to some. Returns those that have them on disk."""
+        """Sends the records to the other members, or to those in `only`. Returns the members that have them on disk."""
         told = await self.ask(TakeFacts(tuple(facts)), Taken, only=only)
         return {node for node, taken in told.items() if not taken.refused}
 
     async def spread(self, fact: Fact) -> Spread:
-        """Tells the others of a change that all have to know. The answer names those that don't know it yet."""
+        """Sends a record to all other members. The result lists those that haven't acknowledged it."""
         return Spread(tuple(sorted(self._sharing.others().keys() - await self.tell([fact]))))
 
     async def ask(
         self, request: HsmRequest, answer: type[M], *, only: Collection[NodeId] | None = None
     ) -> dict[NodeId, M]:
-        """Asks all that are reached, at the same time. Leaves out those that don't answer."""
+        """Sends a request to the connected members concurrently, and returns the successful responses."""
         answers: dict[NodeId, M] = {}
 
         async def ask_one(node: NodeId, link: HsmLink) -> None:
@@ -159,18 +159,19 @@ class PeerConnections:
                 pause = min(pause * 2, DIAL_AGAIN_LONGEST_S)
 
     async def _use(self, node: NodeId, link: HsmLink) -> None:
-        """Learns what the other one knows, again and again. Raises `LinkLost` or `HsmRefusal`."""
+        """Introduces this node to a member, then polls it for new records. Raises `LinkLost` or `HsmRefusal`."""
         own, _ = self._sharing.members()[self._sharing.me.node]
         try:
             await link.ask(Introduce(own), Done)
-        except HsmRefusal as refusal:  # If this member was removed, it reads that next.
-            is_outdated = refusal.code is HsmCode.INVALID  # Link version 1 doesn't know the request.
+        except HsmRefusal as refusal:  # If this member was removed, the first poll will show that.
+            is_outdated = refusal.code is HsmCode.INVALID  # Link version 1 doesn't support the request.
             if is_outdated and self._sharing.store.has_revocations:
                 raise HsmRefusal(HsmCode.NOT_ALLOWED, OUTDATED_TEXT) from None
         try:
             while True:
                 await self._catch_up(node, link)
-                await self._get_encryptions(link)  # Each time: an older key may arrive late, through a third member.
+                # On every poll: an older key may arrive late, through a third member.
+                await self._get_encryptions(link)
                 self._links[node] = link
                 self._heard.add(node)
                 self._tried.add(node)
@@ -182,11 +183,11 @@ class PeerConnections:
                 del self._links[node]
 
     async def _catch_up(self, node: NodeId, link: HsmLink) -> None:
-        """Learns all that the other one knows. What the token can't take now is asked for again later."""
+        """Fetches all of a member's new records. Keys that the token can't import now are fetched again later."""
         after, lacking = self._sharing.store.places.get(node, 0), ""
         while True:
             answer = await link.ask(ReadFacts(after, link_version=HSM_LINK_VERSION), Facts)
-            with trio.CancelScope(shield=True):  # This connection ends if one of the facts is that the member has left.
+            with trio.CancelScope(shield=True):  # Learning of the member's removal cancels this task.
                 learnt = await self._sharing.learn([*answer.members, *answer.facts])
             if node in (others := self._sharing.others()):
                 await self._sharing.note_copies(answer.facts, others[node].az)
@@ -204,8 +205,7 @@ class PeerConnections:
             self._lacking[node] = lacking
 
     async def _get_encryptions(self, link: HsmLink) -> None:
-        """Asks for a part of what the other member may encrypt with older keys. Who joins must be able to go on
-        alone."""
+        """Requests a share of the encryption budget for older keys, so that a new member can continue alone."""
         missing = self._sharing.without_encryptions()
         for start in range(0, len(missing), MATERIALS_MAX):
             materials = tuple(missing[start : start + MATERIALS_MAX])

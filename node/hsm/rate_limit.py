@@ -1,7 +1,7 @@
-"""Limits how many uses of keys an HSM node carries out in a second.
+"""The rate limit for key operations on an HSM node.
 
-Somebody who has taken over a KMS node can use the store's keys as long as it is connected. This bounds what they can
-open before it is noticed. What isn't used of a second's share may be used up to `BURST_S` later.
+An attacker who controls a KMS node can use a store's keys while it is connected. This limits how much they can decrypt
+before they are noticed. Unused allowance accumulates for up to `BURST_S` seconds.
 """
 
 from typing import Final
@@ -13,7 +13,7 @@ BURST_S: Final = 2
 
 
 class KeyUseLimiter:
-    """A bucket that fills evenly and never holds more than `BURST_S` seconds' uses."""
+    """A token bucket that holds at most `BURST_S` seconds' worth of operations."""
 
     def __init__(self, clock: Clock, uses_per_second: int) -> None:
         self._clock = clock
@@ -23,7 +23,7 @@ class KeyUseLimiter:
         self._filled_at = clock.now()
 
     def take(self, wanted: int) -> int:
-        """Returns how many of these uses may be carried out now."""
+        """Takes up to `wanted` operations from the bucket, and returns how many are allowed."""
         now = self._clock.now()
         self._left = min(self._full, self._left + (now - self._filled_at) * self._uses_per_second)
         self._filled_at = now

@@ -1,13 +1,13 @@
-"""What this HSM node knows together with the cluster's other members.
+"""The state that this HSM node replicates with the cluster's other members, as signed records (`Fact`).
 
-A fact is learnt in this order: it is checked, a key goes into the token, and then the fact to the disk. So what is on
-the disk works, and a process that is killed in between leaves nothing that counts. A key is deleted in the reverse
-order: at a start, what the disk doesn't know any more leaves the token.
+A received record is verified, then its key (if any) is imported into the token, and then it is written to disk. So
+every record on disk is usable, and a crash in between has no effect. Deletion goes in the reverse order; at startup,
+keys whose records were deleted are removed from the token.
 
-A key counts once it is on disk in two AZs. Its maker has it there before it tells anybody.
+A key becomes usable once it is on disk in two AZs. The member that creates it stores it before sending it to others.
 
-A new object is *withheld* until a member in another AZ has it: clients don't see it, and it is sent to other AZs only.
-So every member may serve whatever object it has and doesn't withhold.
+A new KMIP object is *withheld* until a member in another AZ has it: clients can't see it, and it is sent only to other
+AZs. So any member may serve every object that it has and isn't withholding.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -39,7 +39,7 @@ from keycluster.node.hsm.token.interface import Token, TokenError
 from keycluster.node.hsm_link import HsmMember
 
 ENCRYPTIONS_MAX: Final = 2**32
-"""With one key and random nonces (NIST SP 800-38D, 8.3)."""
+"""Maximum encryptions per key with random nonces (NIST SP 800-38D, 8.3)."""
 _KEYS: Final = (FactKind.KEY, FactKind.KEY_DELETED)
 
 log = structlog.get_logger(__name__)
@@ -47,7 +47,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class MemberIdentity:
-    """Who this node is, and by what it knows the officer."""
+    """This node's identity and the officer's public key."""
 
     cluster_id: str
     node: NodeId
@@ -58,16 +58,16 @@ class MemberIdentity:
 
 @dataclass(slots=True)
 class MergeResult:
-    """What came of facts that this node was told. Those in neither list are on its disk, or outdated."""
+    """The result of merging received records. Records in neither list were stored, or were already superseded."""
 
     refused: list[str] = field(default_factory=list)
-    """Nobody may say this."""
+    """The reason for each record that was rejected as invalid or unauthorised."""
     postponed: list[str] = field(default_factory=list)
-    """The token can't take it at the moment."""
+    """The reason for each key that the token can't import or delete at the moment."""
 
 
 class ReplicatedState:
-    """Used on the event loop alone."""
+    """The replicated state: members, users, keys and objects. Use it only on the event loop."""
 
     def __init__(
         self,
@@ -83,7 +83,7 @@ class ReplicatedState:
         self.store = store
         self.members_changed = trio.Event()
         self.keys: dict[bytes, dict[bytes, Fact]] = {}
-        """Each key's materials, with the facts that they come from."""
+        """The `KEY` records, by key name and then by material name."""
         self.materials = KeyMaterialStore(token)
         self._disk = disk
         self._signer = signer
@@ -95,10 +95,10 @@ class ReplicatedState:
             self._note_key(fact)
         kept = {material for materials in self.keys.values() for material in materials}
         self._ended = set(store.keys) - kept
-        """Materials of deleted keys that are still to be taken out of the token."""
+        """Materials of deleted keys that must still be removed from the token."""
 
     async def begin(self) -> None:
-        """Has the token hold what the disk says. To be called once the token works. Raises `TokenError`."""
+        """Reconciles the token's keys with the records on disk. Call it once the token is open. Raises `TokenError`."""
         if self.is_removed:
             await self.materials.zeroise()
             return
@@ -112,7 +112,7 @@ class ReplicatedState:
     # Members.
 
     def members(self) -> dict[NodeId, tuple[Fact, MemberFact]]:
-        """All that ever were members, sorted."""
+        """Returns all current and removed members, sorted by name."""
         return self._members
 
     def _read_members(self) -> dict[NodeId, tuple[Fact, MemberFact]]:
@@ -120,7 +120,7 @@ class ReplicatedState:
         return {NodeId(fact.name.decode()): (fact, content_of(fact, MemberFact)) for fact in facts}
 
     def others(self) -> dict[NodeId, HsmMember]:
-        """The other members that aren't removed."""
+        """Returns the other current members."""
         return {
             node: HsmMember(node, member.az, member.address, member.identity_key)
             for node, (_, member) in self.members().items()
@@ -132,17 +132,17 @@ class ReplicatedState:
         known = self.members().get(self.me.node)
         return known is not None and known[1].is_removed
 
-    # Learning.
+    # Merging records.
 
     async def learn(self, facts: Sequence[Fact]) -> MergeResult:
-        """Learns what is new. Facts about members come first, because the others are checked by them.
+        """Verifies and stores new records. Member records go first, because the others are verified against them.
 
-        A member that learns of its own removal destroys all its keys. Raises `TokenError` if it can't.
+        A member that learns of its own removal destroys all its keys, or raises `TokenError` if it can't.
         """
         learnt = MergeResult()
         await self._keep(self._checked([fact for fact in facts if fact.kind is FactKind.MEMBER], learnt))
         if self.is_removed:
-            with trio.CancelScope(shield=True):  # The connection that this came by ends with the membership.
+            with trio.CancelScope(shield=True):  # Removal closes the connection that delivered this record.
                 await self.materials.zeroise()
             return learnt
         others = self._checked([fact for fact in facts if fact.kind is not FactKind.MEMBER], learnt)
@@ -161,9 +161,9 @@ class ReplicatedState:
         return learnt
 
     async def say(self, kind: FactKind, name: bytes, content: bytes, *, leap: int = 1) -> Fact:
-        """Says something that this node knows first, and remembers it. Raises `FactRefused` or `TokenError`.
+        """Signs and stores a new version of a record, as its origin. Raises `FactRefused` or `TokenError`.
 
-        `leap`: by how much the version rises. The fact outlasts whatever others say meanwhile with a smaller one.
+        `leap` is the version increment. The record supersedes concurrent updates that have a smaller one.
         """
         known = self.store.get(kind, name)
         fact = self._signer.say(kind, name, content, version=leap if known is None else known.version + leap)
@@ -182,7 +182,7 @@ class ReplicatedState:
     async def release(self, facts: Iterable[Fact]) -> None:
         """Notes that another member has these records, and releases those that are withheld.
 
-        They get a new place, because members in this AZ have read past the old one.
+        Released records get a new place, because members in this AZ have already read past the old one.
         """
         withheld = [fact for fact in facts if self.store.is_withheld(fact)]
         if not withheld:
@@ -217,9 +217,9 @@ class ReplicatedState:
         return supersedes(fact, self.store.get(fact.kind, fact.name))
 
     async def _keep(self, facts: Sequence[Fact]) -> None:
-        """Brings facts to the disk. A key and its deletion don't come together."""
+        """Writes records to disk. A key and its deletion must not be in the same call."""
         async with self._writing:
-            news = [fact for fact in facts if self._is_news(fact)]  # Others may have come while this waited.
+            news = [fact for fact in facts if self._is_news(fact)]  # Newer ones may have arrived while waiting.
             if not news:
                 return
             deleted = [fact.name for fact in news if fact.kind is FactKind.KEY_DELETED]
@@ -242,12 +242,12 @@ class ReplicatedState:
             self.members_changed = trio.Event()
 
     async def note_place(self, node: NodeId, place: int) -> None:
-        """Notes that all is known that this member had up to this place."""
+        """Saves the replication cursor: this node has all of the member's records up to `place`."""
         async with self._writing:
             await self._write(StoreUpdate(places={node: place}))
 
     async def _write(self, change: StoreUpdate) -> None:
-        """Raises `HsmRefusal` if there is no room. Any other failure ends the node."""
+        """Commits a change. Raises `HsmRefusal` if the disk is full; any other failure stops the node."""
         try:
             await self._disk.run(partial(self.store.write, change))
         except DiskFull:
@@ -257,9 +257,9 @@ class ReplicatedState:
     # Keys.
 
     async def new_key(self, key: bytes, *, request_id: bytes, made_at: int, is_additional: bool = False) -> None:
-        """Makes a key, unless there is one of this name or was one. Raises `TokenError`.
+        """Creates a key, unless one with this name exists or was deleted. Raises `TokenError`.
 
-        `is_additional`: adds this member's own material to an existing key, unless it has one.
+        With `is_additional`, adds this member's own material to an existing key, unless it already has one.
         """
         async with self._changing_keys:
             has_own = self.store.get(FactKind.KEY, key_fact_name(key, self.me.node)) is not None
@@ -274,7 +274,7 @@ class ReplicatedState:
     async def change_keys(
         self, materials: Iterable[bytes], change: Callable[[bytes, LocalKeyState], LocalKeyState]
     ) -> None:
-        """Changes what this node knows of keys, on the disk first. Leaves out those that were deleted."""
+        """Updates the local state of these materials, on disk first. Skips deleted ones."""
         async with self._writing:
             known = self.store.keys
             changes = {material: change(material, known[material]) for material in materials if material in known}
@@ -283,18 +283,18 @@ class ReplicatedState:
                 await self._write(StoreUpdate(keys=changes))
 
     async def note_azs(self, material: bytes, azs: set[str]) -> tuple[str, ...]:
-        """Notes where else a key is on disk. Returns all AZs that are known to have it."""
+        """Records further AZs that have a key on disk. Returns all AZs that are known to have it."""
         await self.change_keys([material], lambda _, old: replace(old, azs=tuple(sorted({*old.azs, *azs}))))
         state = self.store.keys.get(material)
         return () if state is None else state.azs
 
     async def note_copies(self, facts: Iterable[Fact], az: str) -> None:
-        """Notes that another member in this AZ has these facts on its disk. The one that made a key may be lost."""
+        """Records that a member in `az` has these keys on disk. The member that created them may be lost."""
         materials = [material_name(fact) for fact in facts if fact.kind is FactKind.KEY]
         await self.change_keys(materials, lambda _, old: replace(old, azs=tuple(sorted({*old.azs, az}))))
 
     def without_encryptions(self) -> list[bytes]:
-        """Keys that were made before this node was a member: others have to share their encryptions with it."""
+        """Lists the materials created before this node joined, for which it needs encryption budget from others."""
         return [material for material, state in self.store.keys.items() if not state.left and not state.used]
 
     def _note_key(self, fact: Fact) -> None:
@@ -308,7 +308,7 @@ class ReplicatedState:
         return LocalKeyState(left, tuple(sorted(azs)))
 
     async def _is_taken(self, fact: Fact, learnt: MergeResult) -> bool:
-        """Puts a key into the token. Returns whether its fact may go to the disk."""
+        """Imports a record's key, if it has one, into the token. Returns whether the record may be stored."""
         if fact.kind is FactKind.KEY and self._is_news(fact):
             try:
                 await self.materials.take(fact)
@@ -318,7 +318,7 @@ class ReplicatedState:
         return True
 
     async def _take_out_deleted(self, learnt: MergeResult | None = None) -> None:
-        """Takes keys out of the token whose facts were erased. Raises `TokenError`, or notes it in `learnt`."""
+        """Removes deleted keys from the token. Adds a `TokenError` to `learnt` if that is given, or else raises it."""
         for material in sorted(self._ended):
             try:
                 await self.materials.remove(material)

@@ -1,7 +1,7 @@
-"""Wires one HSM node and runs it.
+"""Assembles and runs an HSM node.
 
-Its parts start in the order in which they build on each other: the token, the keys in it, the log, the connections to
-other members, and at last the port. They stop in reverse.
+Its components start in dependency order: the token, the keys in it, the log, the connections to other members, and
+finally the listeners. They stop in reverse order.
 """
 
 from collections.abc import Callable
@@ -42,18 +42,18 @@ from keycluster.node.hsm.tokens import open_token
 from keycluster.node.hsm.users import Users
 
 FATAL: Final = (StoreError, InvariantBroken, TokenError)
-"""Ends the node, whichever part meets it. A token's failures while it runs are refusals, not errors."""
+"""Exceptions that stop the node if any component raises them. Token failures during requests become error responses."""
 
 log = structlog.get_logger(__name__)
 
 
 def open_facts(config: HsmConfig, secrets: HsmSecrets, *, disk: Disk, entropy: Entropy) -> FactStore:
-    """Blocking. Raises `StoreError`."""
+    """Opens the node's record store. Blocking. Raises `StoreError`."""
     return FactStore.open(config.data / FACTS_FOLDER, key=secrets.store_key, disk=disk, entropy=entropy)
 
 
 class HsmNode:
-    """One HSM node. `run` runs it until `stop` is set or one of its parts fails."""
+    """An HSM node. `run` runs it until `stop` is set or one of its components fails."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class HsmNode:
         store: FactStore,
         encryptions_max: int = ENCRYPTIONS_MAX,
     ) -> None:
-        """`encryptions_max`: with one key. Only tests change it."""
+        """`encryptions_max` is the encryption limit per key. Only tests change it."""
         self.config = config
         self._network = environment.network
         self._secrets = secrets
@@ -114,7 +114,7 @@ class HsmNode:
         )
         self.kmip = KmipOperations(kmip_host, SharedObjects(self.sharing, self.others), clock=clock, entropy=entropy)
         self.address = config.link.listen
-        """Where the link is served, once `run` has started."""
+        """The address that the link is bound to, once `run` has started."""
 
     def _actors(self) -> tuple[ActorSpec, ...]:
         def actor(name: str, run: Callable[..., object]) -> ActorSpec:

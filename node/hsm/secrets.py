@@ -1,10 +1,10 @@
-"""What an HSM node keeps under its seal, in its data folder.
+"""An HSM node's sealed secrets, and the layout of its data directory.
 
-node.sealed    `HsmSecrets`, a sealed file as a KMS node's (`identity/sealing.py`)
-facts/         what the members share (`fact_store.py`)
+node.sealed    `HsmSecrets`, sealed as on a KMS node (`identity/sealing.py`)
+facts/         the replicated records (`fact_store.py`)
 log/           the node's own log (`log_files.py`)
 token/         the software token's keys
-lock           locked by the process that uses the folder
+lock           locked by the process that uses the directory
 """
 
 from pathlib import Path
@@ -32,7 +32,7 @@ class TokenPins(Struct, frozen=True, array_like=True):
     """The PINs of a PKCS #11 token that the tenant has initialised."""
 
     officer: bytes
-    """The token's security officer (SO)."""
+    """The PIN of the token's security officer (SO)."""
     user: bytes
 
     def __repr__(self) -> str:
@@ -46,17 +46,18 @@ class HsmSecrets(Struct, frozen=True, array_like=True, tag="hsm-1"):
     node: NodeId
     az: str
     private_key: bytes
-    """The node's identity, by which others know it: EC P-256, PKCS #8, DER."""
+    """The node's identity key: EC P-256, PKCS #8, DER."""
     certificate: bytes
     tenant_ca: bytes
     token_kind: TokenKind
     token_secret: bytes
-    """From which the token's PINs come, or its files' key."""
+    """The secret from which the token's PINs are derived, or the key that seals the software token's files."""
     store_key: bytes
     is_joined: bool = False
     """Whether the token has the cluster's masking key. Until then the node can't start."""
     token_label: str = ""
-    """The PKCS #11 token that the node's PINs are for. Empty if there is none yet, or release 0.2.0 initialised it."""
+    """Label of the PKCS #11 token that the PINs are for. Empty if there is none yet, or release 0.2.0 initialised it.
+    """
     token_pins: TokenPins | None = None
     """Set if the tenant initialised the token. Otherwise the PINs are derived from `token_secret`."""
 
@@ -100,12 +101,12 @@ def new_secrets(
 
 
 def write_hsm_secrets(secrets: HsmSecrets, seal: Seal, *, data: Path, disk: Disk, entropy: Entropy) -> None:
-    """Blocking."""
+    """Seals the secrets and writes them to `node.sealed`. Blocking."""
     disk.replace(data / SEALED_NAME, seal_bytes(msgspec.msgpack.encode(secrets), seal, entropy=entropy))
 
 
 def open_hsm_secrets(seal: Seal, *, data: Path, disk: Disk) -> HsmSecrets:
-    """Blocking. Raises `SealError` if they are missing or don't open."""
+    """Reads and unseals `node.sealed`. Blocking. Raises `SealError` if it is missing or can't be decrypted."""
     try:
         return _decoder.decode(open_bytes(read_sealed(data, disk), seal))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):

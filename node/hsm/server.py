@@ -1,7 +1,8 @@
-"""Serves the link of an HSM node (`cluster/wire/hsm.py`).
+"""The server side of the HSM link protocol (`cluster/wire/hsm.py`).
 
-One task reads a connection. Uses of keys that one receive brought are carried out together and answered in one frame.
-Whatever may take longer gets a task of its own, so that no use waits for a new key or a log-in.
+One task reads each connection. The encryptions and decryptions from one receive are executed as a batch, and their
+responses sent in one frame. Other requests get their own task, so that key operations never wait behind a key creation
+or a login.
 """
 
 from collections.abc import Sequence
@@ -43,7 +44,7 @@ from keycluster.node.hsm.keys import KMIP_KEY
 LOG_IN_S_MAX: Final = 10.0
 SEND_S_MAX: Final = 5.0
 SLOW_MAX: Final = 64
-"""How many requests with a task of their own one connection may have at once."""
+"""Maximum concurrent requests with their own task, per connection."""
 READ_BYTES: Final = 256 * 1024
 
 log = structlog.get_logger(__name__)
@@ -56,11 +57,11 @@ class _PendingRequest:
     number: int
     request: HsmRequest
     request_id: bytes
-    """Of the KMS request that it is for. Empty if there is none."""
+    """Id of the KMS request that caused this one. Empty if there is none."""
 
 
 class HsmServer:
-    """The network calls `serve` for each connection."""
+    """Serves HSM link connections. The listener calls `serve` for each one."""
 
     def __init__(self, commands: CommandHandler) -> None:
         self._commands = commands
@@ -102,7 +103,7 @@ class _Connection:
             return
 
     async def _receive(self) -> bytes:
-        """What came. Empty at the end, and if nobody logs in."""
+        """Returns the received bytes, or b"" on EOF or if the client doesn't log in in time."""
         if self._client.role is not None:
             return await self._stream.receive_some(READ_BYTES)
         with trio.move_on_after(LOG_IN_S_MAX):
@@ -110,7 +111,7 @@ class _Connection:
         return b""
 
     async def _carry_out(self, requests: Sequence[Request[Raw]]) -> None:
-        """Answers uses at once. Starts a task for each other request."""
+        """Executes encryptions and decryptions inline, and starts a task for each other request."""
         uses: list[tuple[int, Encrypt | Decrypt, bytes]] = []
         replies: list[Reply[HsmMessage | Failure]] = []
         for request in requests:
@@ -121,7 +122,7 @@ class _Connection:
                 continue
             if isinstance(asked.request, Encrypt | Decrypt):
                 uses.append((asked.number, asked.request, asked.request_id))
-            elif self._client.role is None:  # Whatever comes next needs the log-in.
+            elif self._client.role is None:  # Inline, because later requests depend on the login.
                 await self._answer(asked)
             elif self._slow < SLOW_MAX:
                 self._slow += 1
@@ -136,7 +137,7 @@ class _Connection:
             await self._send(replies)
 
     def _parse(self, request: Request[Raw]) -> HsmRequest:
-        """Raises `HsmRefusal`."""
+        """Decodes and validates a request. Raises `HsmRefusal`."""
         kind = _TYPES.get(request.operation)
         if kind is None:
             raise HsmRefusal(HsmCode.INVALID, f"there is no operation {request.operation[:64]!r}")
@@ -170,7 +171,7 @@ class _Connection:
 
 
 def _encode(replies: Sequence[Reply[HsmMessage | Failure]]) -> bytes:
-    """One frame, or more if it would be too long."""
+    """Encodes the replies as one frame, or as several if they exceed the frame limit."""
     content = encode_replies(replies)
     if len(content) <= FRAME_BYTES_MAX or len(replies) == 1:
         return content

@@ -1,13 +1,13 @@
-"""The tenant's folder, which belongs to the officer and to no node.
+"""The tenant directory, which belongs to the officer and not to any node.
 
-    ca.pem            the tenant's CA, which KMS regions are told as the trust anchor
-    officer.sealed    the CA's private key, under the officer's pass phrase
-    members.json      where members are, and what their logs had come to: for convenience, rewritten by each command
+    ca.pem            the tenant's CA certificate, which KMS regions use as the trust anchor
+    officer.sealed    the CA's private key, encrypted under the officer's passphrase
+    members.json      a cache of the members' addresses and log checkpoints, rewritten by each command
     kmip-clients/     a copy of each KMIP client certificate that was issued from here, as SERIAL.pem
 
-The CA certifies the cluster's members, the officer's command line, and one client key for each region that uses the
-cluster. What a certificate's holder may do follows from its name: `officer` is the officer's, a member's is its id, and
-those of KMIP's clients begin with `kmip/`.
+The CA certifies the cluster's members, the officer's CLI, and one client key for each region that uses the cluster. A
+certificate's name determines its holder's permissions: the officer's is `officer`, a member's is its id, and KMIP
+clients' names begin with `kmip/`.
 """
 
 import json
@@ -52,15 +52,15 @@ CLIENTS_NAME: Final = "kmip-clients"
 KMIP_CLIENT: Final = "kmip/"
 CLUSTER_ID_LETTERS: Final = "abcdefghijklmnopqrstuvwxyz234567"
 CLUSTER_ID_LENGTH: Final = 11
-"""As CloudHSM's: `cluster-` and eleven of these letters."""
+"""Cluster ids have CloudHSM's format: `cluster-` followed by 11 base32 characters."""
 
 
 class TenantMissing(Exception):
-    """The folder has no tenant, or another one. The text is one line for the officer."""
+    """The tenant directory is missing, invalid or another tenant's. The message is one line for the officer."""
 
 
 class _Sealed(Struct, frozen=True, array_like=True, tag="tenant-1"):
-    """What `officer.sealed` holds."""
+    """The contents of `officer.sealed`."""
 
     cluster_id: str
     certificate: bytes
@@ -69,25 +69,25 @@ class _Sealed(Struct, frozen=True, array_like=True, tag="tenant-1"):
 
 @dataclass(frozen=True, slots=True)
 class Tenant:
-    """The CA with its private key, in memory while the officer works with it."""
+    """The tenant's CA with its private key, held in memory while the officer uses it."""
 
     cluster_id: str
     authority: Authority
 
     @property
     def ca(self) -> bytes:
-        """The CA's certificate (DER), which is all that others need."""
+        """The CA's certificate (DER), which is all that other parties need."""
         return self.authority.certificate
 
     @property
     def signer(self) -> FactSigner:
-        """Says who is a member."""
+        """The signer for member records."""
         return FactSigner(self.cluster_id, OFFICER, self.authority.private_key)
 
 
 @dataclass(frozen=True, slots=True)
 class LogPosition:
-    """What a member's log had come to when the officer last looked."""
+    """A checkpoint of a member's log, from the officer's last read: the entry count and the chain's hash."""
 
     entries: int
     head: bytes
@@ -95,7 +95,7 @@ class LogPosition:
 
 @dataclass(slots=True)
 class KnownCluster:
-    """What `members.json` says."""
+    """The contents of `members.json`."""
 
     cluster_id: str = ""
     members: tuple[HsmMember, ...] = ()
@@ -114,9 +114,9 @@ def new_tenant(*, entropy: Entropy, now: WallTime) -> Tenant:
 def certify(
     tenant: Tenant, name: str, public_key: bytes, *, entropy: Entropy, now: WallTime, hosts: tuple[str, ...] = ()
 ) -> bytes:
-    """A certificate of the tenant's CA (DER). Raises `CertificateRefused` for an unfit key.
+    """Issues a certificate (DER) from the tenant's CA. Raises `CertificateRefused` for an unsuitable key.
 
-    `hosts`: where a member is reached. Others get their own name there, because the list mustn't be empty.
+    `hosts` are a member's host names. They default to `name`, because the list must not be empty.
     """
     return issue_certificate(
         tenant.authority, node=NodeId(name), public_key=public_key, hosts=hosts or (name,), entropy=entropy, now=now
@@ -124,24 +124,26 @@ def certify(
 
 
 def new_client(tenant: Tenant, name: str, *, entropy: Entropy, now: WallTime) -> TlsIdentity:
-    """A new key with its certificate, for the officer's command line or a region."""
+    """Generates a key and certificate for the officer's CLI or a region."""
     private_key = new_private_key(entropy)
     certificate = certify(tenant, name, public_key_of_private(private_key), entropy=entropy, now=now)
     return TlsIdentity(certificate=certificate, private_key=private_key)
 
 
 def certified_name(certificate: bytes) -> str:
-    """The name in a certificate that TLS has checked."""
+    """Returns the common name in a certificate that TLS has verified."""
     [name] = x509.load_der_x509_certificate(certificate).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     return str(name.value)
 
 
-# The folder. All of this blocks.
+# The tenant directory. All these functions block.
 
 
 def write_tenant(folder: Path, tenant: Tenant, passphrase: bytes, *, disk: Disk, entropy: Entropy) -> None:
-    """Makes the folder. Raises `SealError` for a pass phrase of unfit length, and `TenantMissing` if there is a
-    tenant."""
+    """Creates the tenant directory.
+
+    Raises `SealError` if the passphrase's length is invalid, and `TenantMissing` if the directory is already in use.
+    """
     if disk.size(folder / OFFICER_NAME):
         raise TenantMissing(f"{folder} has a tenant already: choose another folder")
     if disk.size(folder / MEMBERS_NAME) or disk.size(folder / CA_NAME):
@@ -164,7 +166,7 @@ def has_tenant(folder: Path, *, disk: Disk) -> bool:
 
 
 def open_tenant(folder: Path, passphrase: bytes, *, disk: Disk) -> Tenant:
-    """Raises `TenantMissing`, also for a wrong pass phrase."""
+    """Decrypts the tenant's CA. Raises `TenantMissing` if there is none or the passphrase is wrong."""
     if not has_tenant(folder, disk=disk):
         raise TenantMissing(f"{folder} has no tenant: `keycluster hsm init` makes one")
     try:
@@ -193,7 +195,7 @@ def write_known(folder: Path, known: KnownCluster, *, disk: Disk) -> None:
 
 
 def read_known(folder: Path, *, disk: Disk) -> KnownCluster:
-    """Raises `TenantMissing`."""
+    """Reads `members.json`, if it exists. Raises `TenantMissing` if it is malformed."""
     content = disk.read(folder / MEMBERS_NAME)
     if content is None:
         return KnownCluster()

@@ -1,4 +1,4 @@
-"""The token that an HSM node's configuration names."""
+"""Initialises and opens the token that an HSM node's configuration specifies."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -27,10 +27,10 @@ async def prepare_token(
     pins: TokenPins | None = None,
     save: Callable[[HsmSecrets], Awaitable[None]] | None = None,
 ) -> HsmSecrets:
-    """Initialises a new node's PKCS #11 token, or adopts the tenant's. May be repeated. Raises `TokenFailed`.
+    """Initialises a new node's PKCS #11 token, or adopts the tenant's. Idempotent. Raises `TokenFailed`.
 
-    Tokens lock or erase themselves after a few wrong PINs. So the node's own PINs are tried only at a token that it
-    has initialised, which `save` records beforehand. Returns the secrets with that record.
+    Tokens lock or erase themselves after a few wrong PINs. So the node's own PINs are tried only on a token that it has
+    initialised, which `save` records beforehand. Returns the secrets with that record.
     """
     settings = _module(config.token)
     if pins is not None:
@@ -57,7 +57,7 @@ async def prepare_token(
 
 
 async def with_pins(config: HsmConfig, secrets: HsmSecrets, pins: TokenPins) -> HsmSecrets:
-    """Tries each of the tenant's PINs once, and returns the secrets with them. Raises `TokenFailed`."""
+    """Tries each of the tenant's PINs once, and returns the secrets with the PINs added. Raises `TokenFailed`."""
     settings = _module(config.token)
     if settings is None:
         raise TokenFailed("the software token has no PINs")
@@ -67,8 +67,10 @@ async def with_pins(config: HsmConfig, secrets: HsmSecrets, pins: TokenPins) -> 
 
 
 def open_token(config: HsmConfig, secrets: HsmSecrets, *, disk: Disk, entropy: Entropy) -> Token:
-    """The token that this node was made with. Its `run` opens it. Raises `TokenFailed` if the configuration names one
-    of another kind."""
+    """Returns this node's token, which its `run` method opens.
+
+    Raises `TokenFailed` if the configuration specifies a different token from the one that the node was created with.
+    """
     if config.token.kind is not secrets.token_kind:
         raise TokenFailed(f"this node was made with a {secrets.token_kind} token: that can't change")
     settings = _module(config.token)

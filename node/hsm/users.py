@@ -1,10 +1,11 @@
-"""The users of an HSM cluster: their passwords, log-ins and locks.
+"""The users of an HSM cluster: passwords, logins and lockouts.
 
-Five different wrong passwords in a row at one member lock the user at all of them. Sessions that are open go on: who
-guesses passwords can't stop a region. Only the officer unlocks a user, by a new password, and that ends its sessions.
+Five different wrong passwords in a row on one member lock the user on all members. Open sessions continue, so an
+attacker who guesses passwords can't stop a region. Only the officer can unlock a user, by setting a new password, which
+revokes the user's sessions.
 
-A user belongs to one client at a time, that is to one key that the tenant's CA has certified. The connections of a
-region's nodes all show the same one.
+A user can be logged in from only one client at a time. A client is a key that the tenant's CA has certified; all nodes
+of a region present the same one.
 """
 
 import hmac
@@ -28,15 +29,19 @@ from keycluster.node.hsm.tenant import KMIP_CLIENT
 
 FAILURES_MAX: Final = 5
 WAITING_MAX: Final = 64
-"""Log-ins as one user that wait for their turn."""
+"""Maximum queued logins per user."""
 PROOF_KEY_BYTES: Final = 32
 OFFICER_LEAP: Final = 1 << 24
-"""An officer's change raises the record's version by at least this much, and to at least the time in seconds times
-this. So it outlasts a lock or a password change, and an earlier change of the officer, at a member that lags."""
+"""Minimum version increment of an update by the officer, which also raises the version to at least the time in seconds
+multiplied by this.
+
+So the update supersedes a lockout, a password change or an earlier officer's update, even if it is made on a member
+that lags.
+"""
 
 
 class Users:
-    """Knows all connections' clients, too."""
+    """Manages users and logins, and tracks the clients of all connections."""
 
     def __init__(
         self, sharing: ReplicatedState, others: PeerConnections, *, entropy: Entropy, helpers: Helpers, clock: Clock
@@ -47,12 +52,14 @@ class Users:
         self._others = others
         self._passwords = Passwords(entropy, helpers)
         self._wrong: dict[str, tuple[PasswordHash, set[bytes]]] = {}
-        """The wrong passwords since the last right one, by their HMACs as below, and what they were compared with."""
+        """Per user: the password hash, and the HMACs of the wrong passwords tried against it since the last login."""
         self._turns: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
         self._proof_key = entropy.random_bytes(PROOF_KEY_BYTES)
         self._proved: dict[str, tuple[UserFact, bytes]] = {}
-        """The password that was right last, by its HMAC under a key of this process: a region's nodes come all at
-        once."""
+        """Per user: the HMAC of the last correct password, under a per-process key.
+
+        This cache skips Argon2id when all of a region's nodes log in together.
+        """
 
     def find(self, name: str) -> UserFact | None:
         fact = self._sharing.store.get(FactKind.USER, name.encode())
@@ -60,8 +67,10 @@ class Users:
         return None if user is None or user.is_deleted else user
 
     def is_shut_out(self, name: str) -> bool:
-        """Whether the officer has deleted this name. For clients that need no password, because KMIP knows them by
-        their certificates."""
+        """Whether the officer has deleted this name.
+
+        This blocks KMIP clients, which authenticate only by certificate.
+        """
         fact = self._sharing.store.get(FactKind.USER, name.encode())
         return fact is not None and content_of(fact, UserFact).is_deleted
 
@@ -72,21 +81,21 @@ class Users:
         return user
 
     def check(self, client: ClientSession) -> None:
-        """Raises `HsmRefusal` if the client's session has ended."""
+        """Raises `HsmRefusal` if the client's session has been revoked."""
         user = self.find(client.user)
         if user is None or user.epoch != client.epoch:
             client.role = None
             raise HsmRefusal(HsmCode.NOT_ALLOWED, "the officer has ended this session: log in again")
 
-    # Log-ins.
+    # Logins.
 
     async def log_in(self, client: ClientSession, request: LogIn) -> None:
-        """Raises `HsmRefusal`."""
+        """Authenticates the client as a user. Raises `HsmRefusal`."""
         self._existing(request.user)
         turn = self._turns[request.user]
         if turn.statistics().tasks_waiting >= WAITING_MAX:
             raise HsmRefusal(HsmCode.THROTTLED, "too many log-ins at once")
-        async with turn:  # One after the other: else many guesses would be under way before the first is counted.
+        async with turn:  # Serialised, so that each guess is counted before the next one starts.
             await self._log_in(client, request)
 
     async def _log_in(self, client: ClientSession, request: LogIn) -> None:
@@ -102,8 +111,11 @@ class Users:
         await self._take_over(client, request.user, user.epoch)
 
     async def _is_right(self, request: LogIn, user: UserFact) -> bool:
-        """Notes a wrong password in `_wrong`, where the same one counts once: it is no new guess, but a region's nodes
-        that haven't heard of a change."""
+        """Verifies a password, and records a wrong one in `_wrong`.
+
+        A repeated wrong password counts once: it isn't a new guess, but a region's nodes that haven't seen a password
+        change.
+        """
         proof = hmac.digest(self._proof_key, request.password.encode(), "sha256")
         proved = self._proved.get(request.user)
         if proved is not None and proved[0] == user and hmac.compare_digest(proved[1], proof):
@@ -120,9 +132,10 @@ class Users:
         return True
 
     async def _take_over(self, client: ClientSession, name: str, epoch: int) -> None:
-        """Makes the client this user, unless another one is, here or at another member.
+        """Logs the client in, unless another client is logged in as this user on any member.
 
-        It is the user first and asks then. So of two clients that come to two members at once, none or one gets in.
+        It claims the user before it asks the other members, so at most one of two concurrent logins on different
+        members succeeds.
         """
         before = client.role, client.user, client.epoch
         client.role, client.user, client.epoch = None, name, epoch
@@ -135,13 +148,13 @@ class Users:
         client.role = HsmRole.USER
 
     def logged_in(self, name: str, *, besides: ClientSession | None = None) -> bytes:
-        """The public key of the client that is this user here."""
+        """Returns the public key of the client that is logged in as this user on this member, or b""."""
         return next((c.public_key for c in self.clients if c.user == name and c is not besides), b"")
 
-    # Changes.
+    # Updates.
 
     async def change_password(self, client: ClientSession, password: str) -> Spread:
-        """By the user itself, whose sessions go on. Raises `HsmRefusal`."""
+        """Changes the logged-in user's own password. Its sessions continue. Raises `HsmRefusal`."""
         new = await self._passwords.hash(password)
         async with self._turns[client.user]:
             self.check(client)
@@ -149,7 +162,7 @@ class Users:
             return await self._change(client.user, msgspec.structs.replace(user, password=new))
 
     async def set_password(self, name: str, password: str) -> Spread:
-        """By the officer. Makes the user if there is none. Raises `HsmRefusal`."""
+        """Sets a password as the officer, creating the user if necessary. Raises `HsmRefusal`."""
         if name == OFFICER or not name.isprintable():
             raise HsmRefusal(HsmCode.INVALID, "a user can't have this name")
         new = await self._passwords.hash(password)
@@ -160,7 +173,7 @@ class Users:
             return await self._change_as_officer(name, UserFact(new, self._epoch(name) + 1))
 
     async def delete(self, name: str) -> Spread:
-        """Raises `HsmRefusal`. A client of KMIP is shut out by this, though it never was a user."""
+        """Deletes a user, or blocks a KMIP client even though it was never a user. Raises `HsmRefusal`."""
         if name.startswith(KMIP_CLIENT) and self.find(name) is None:
             return await self._change_as_officer(
                 name, UserFact(PasswordHash(b"", b""), self._epoch(name), is_deleted=True)

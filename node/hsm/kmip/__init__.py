@@ -3,15 +3,15 @@
 `Get` exports stored objects, so KMIP objects are never keys of a custom key store. They are tenant data, encrypted
 under a key that exists only in the cluster's tokens.
 
-    ttlv        the encoding
-    spec        tags and enumerations
-    messages    requests and responses
-    attributes  attribute types, and rules for changing them
-    objects     managed objects and their states
-    ciphers     Encrypt and Decrypt
-    operations  dispatches and logs operations
-    keeper      encrypts, stores and searches objects; `shared_objects` replicates them
-    host        access to the HSM node's token and log
-    clients     maps a certificate to a client identity
-    server      connections
+    ttlv          the encoding
+    spec          tags and enumerations
+    messages      requests and responses
+    attributes    attribute types, and rules for changing them
+    objects       managed objects and their states
+    ciphers       Encrypt and Decrypt
+    operations    dispatches and logs operations
+    object_store  encrypts, stores and searches objects; `shared_objects` replicates them
+    host          access to the HSM node's token and log
+    clients       maps a certificate to a client identity
+    server        connections
 """

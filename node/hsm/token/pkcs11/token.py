@@ -65,7 +65,7 @@ class ModuleSettings:
     path: str
     label: str
     variables: Mapping[str, str] = field(default_factory=dict)
-    """Environment variables for the module, such as SOFTHSM2_CONF. It doesn't inherit the node's environment."""
+    """Environment variables for the module, such as SOFTHSM2_CONF. The node passes on only its search paths."""
 
 
 @dataclass(frozen=True, slots=True)
