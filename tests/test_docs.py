@@ -26,7 +26,7 @@ def patches() -> Iterator[tuple[Path, str]]:
 
 
 def manual() -> Iterator[tuple[Path, str]]:
-    for path in (ROOT / "README.md", ROOT / "tests/README.md", *sorted((ROOT / "docs").rglob("*.md"))):
+    for path in (*sorted(ROOT.glob("*.md")), ROOT / "tests/README.md", *sorted((ROOT / "docs").rglob("*.md"))):
         yield path, path.read_text()
 
 
@@ -128,3 +128,8 @@ def test_no_section_of_the_runbook_is_left_out() -> None:
     """tests/runbook/ names each heading that has commands. It runs only in full mode, so this tells sooner."""
     tests = "".join(path.read_text() for path in (ROOT / "tests").glob("**/runbook/*.py"))
     assert set(re.findall(r'(?:section\(|blocks\("sh"\)\[)"([^"]+)"', tests)) == set(blocks("sh"))
+
+
+def test_index_lists_every_page() -> None:
+    listed = set(re.findall(r"\]\(([\w-]+\.md)\)", (ROOT / "docs/README.md").read_text()))
+    assert listed == {path.name for path in (ROOT / "docs").glob("*.md")} - {"README.md"}
