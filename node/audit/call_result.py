@@ -1,4 +1,4 @@
-"""What a server has to say to a caller, as it goes through the gate."""
+"""The result of a call, as a server passes it through the audit gate."""
 
 from enum import Enum
 from typing import Any, Final
@@ -11,70 +11,71 @@ from keycluster.cluster.wire.errors import KmsError
 
 
 class Audience(Enum):
-    """Whose audit record may list a key or role."""
+    """The accounts whose audit record may list a key or role."""
 
     BOTH = "both"
-    """The call was authorised for it, or named it by its ARN and it exists. Its owner gets a copy of the record."""
+    """The call was authorised for the resource, or named it by ARN and it exists. Its owner gets a copy of the record.
+    """
     CALLER = "caller"
-    """The request names it. It may not exist."""
+    """Only the caller: the request names the resource, which may not exist."""
     OWNER = "owner"
-    """The call was denied on it, and the caller must not learn that it exists."""
+    """Only the owner: access to the resource was denied, and the caller must not learn that it exists."""
 
 
-BOTH: Final = Audience.BOTH  # For the hot path: a global name is found ten times as fast.
+BOTH: Final = Audience.BOTH  # For the hot path: a global lookup is ten times as fast as an enum attribute.
 
 
 class CallDetails(msgspec.Struct, gc=False):
-    """Facts for a call's audit record that neither its request nor its response has. Filled while it is carried out."""
+    """Audit data that is in neither the request nor the response. It is collected while the call executes."""
 
     resources: dict[str, Audience] = {}
-    """Keys and roles, by their ARNs."""
+    """The keys and roles involved, by ARN."""
     denied_reference: str = ""
-    """The key id, ARN or alias on which the call was denied. `resources.py` looks it up."""
+    """The key id, ARN or alias to which access was denied. `resources.py` resolves it."""
     denied_key_id: str = ""
-    """The same for a key that only a ciphertext names."""
+    """The id of the key to which access was denied, if only a ciphertext identifies it."""
     command: CommandBody | None = None
-    """A write's command, unless it is an operator's."""
+    """A write's command. None for operator calls."""
     receipt: Receipt | None = None
-    """Set once a write was carried out."""
+    """The receipt of a write that has been applied."""
     web_identity: WebIdentity | None = None
     """The claims of the caller's identity token, once it is verified."""
     operation: str = ""
-    """The operation of a request whose answer names none, because its credentials were refused."""
+    """The operation's name, if the result has none because the request's credentials were rejected."""
 
 
 class CallResult(msgspec.Struct, frozen=True):
-    """The answer to one request. Either `response` or `error` is set, never both.
+    """The result of one request. Either `response` or `error` is set, never both.
 
-    The class must not have `gc=False`: an error may refer back to an object that holds the answer, and only the garbage
+    The class must not use `gc=False`: an error may refer back to an object that holds the result, and only the garbage
     collector can free such a cycle.
     """
 
     number: int
-    """The request's number on its connection: chosen by the client at the native API, counted by the AWS API."""
+    """The request's number on its connection. The native API's client chooses it; the AWS API counts requests."""
     operation: str
-    """The name in the request, which may be unknown. Empty if the request was refused before its name was read."""
+    """The operation that the request named, which may not exist. Empty if it was rejected before the name was read."""
     caller: Caller | None
-    """None if the caller wasn't authenticated."""
+    """The authenticated caller, or None if authentication failed."""
     response: msgspec.Struct | None
     error: KmsError | None
     request: Any = None
-    """None if the request wasn't decoded."""
+    """The decoded request, or None if it wasn't decoded."""
     request_id: bytes = b""
-    """Of a change, or of an operator's call."""
+    """The request id of a write or an operator call."""
     stores: tuple[str, ...] = ()
-    """The custom key stores whose HSMs were asked for it. Unless all are still connected, the answer may not leave."""
+    """The custom key stores whose HSMs served the call. The response is sent only if all are still connected."""
     logged_as: str = ""
-    """The id by which HSMs have the request in their logs. The trail shows the same."""
+    """The request id in the HSMs' logs. The audit record uses the same id."""
     details: CallDetails | None = None
 
 
 def without_trace(error: KmsError) -> KmsError:
-    """Removes the traceback and the causes from an error that becomes an answer, and returns the error.
+    """Strips the traceback and chained exceptions from an error that will be sent as a response, and returns it.
 
-    A traceback refers to stack frames, and so to the request and to the list that contains this answer. Such a cycle
-    stays in memory until the garbage collector runs. A client whose large requests are refused could fill the memory
-    faster than that.
+    A traceback refers to stack frames, and through them to the request and to the list that contains this result. Such
+    a cycle stays in memory until the garbage collector runs, and a client whose large requests are rejected could
+    exhaust memory before then.
     """
     error.__traceback__ = error.__context__ = error.__cause__ = None
     return error

@@ -1,10 +1,10 @@
-"""Audit records as CloudTrail writes them: for auditors' tools, and for people.
+"""Renders audit records in CloudTrail's JSON format.
 
-The fields are those of AWS's own examples for KMS, `eventVersion` 1.11. What is ours stands in `additionalEventData`,
-where AWS leaves room: the chain, by which a reader sees that no record is missing and none was changed.
+The fields follow AWS's examples for KMS, `eventVersion` 1.11. Our extensions go in `additionalEventData`, notably the
+hash chain that lets a reader detect missing or modified records.
 
-Records have one text: members sorted, no blanks, UTF-8. The chain's hashes are over that text, so anybody can compute
-them from a delivered file.
+The encoding is canonical: sorted keys, no whitespace, UTF-8. The chain's hashes cover this encoding, so anyone can
+recompute them from a delivered file.
 """
 
 import time
@@ -28,7 +28,7 @@ from keycluster.node.audit.user_identity import user_identity
 EVENT_VERSION: Final = "1.11"
 KMS: Final = "kms.amazonaws.com"
 OPERATORS: Final = "keycluster"
-"""The event source of operations that AWS doesn't have."""
+"""The `eventSource` of operations that AWS doesn't have."""
 UUID_BYTES: Final = 16
 CLOUDTRAIL: Final = "cloudtrail.amazonaws.com"
 FIRST_LINK: Final = "0" * 64
@@ -38,7 +38,7 @@ _EVENT_LABEL: Final = b"keycluster/audit-event/1"
 _COPY_LABEL: Final = b"keycluster/audit-copy/1"
 _UNKNOWN: Final = "Unknown"
 _READING: Final = ("List", "Describe", "Get", "Read", "NodeStatus", "DeliverAuditRecords")
-"""The names of operators' calls that change nothing begin with one of these."""
+"""Name prefixes of read-only operator calls."""
 _TAGS: Final = "tags"
 _CONSTRAINTS: Final = "constraints"
 _UNSHOWN: Final = frozenset({"GrantToken"})
@@ -65,7 +65,7 @@ _ENCODER: Final = msgspec.json.Encoder(order="sorted")
 
 @dataclass(frozen=True, slots=True)
 class CloudTrailWriter:
-    """Whose spool a record comes from."""
+    """Identifies the spool that a record came from."""
 
     region: str
     node: str
@@ -73,12 +73,15 @@ class CloudTrailWriter:
 
 
 def render(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> bytes:
-    """The record's text. `previous` is the hash of the account's record before it, or `FIRST_LINK`."""
+    """Returns the record's JSON. `previous` is the hash of the account's previous record, or `FIRST_LINK`."""
     return _ENCODER.encode(_event(record, writer, previous))
 
 
 def render_minimal(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> bytes:
-    """Who did what and when, for a record that `render` fails on. It uses typed fields only, so it can't fail."""
+    """Renders only the caller, operation and time: a fallback for when `render` fails.
+
+    It uses only typed fields, so it can't fail itself.
+    """
     identity = {"type": "Unknown", "accountId": record.shared_by or record.account, "accessKeyId": record.access_key_id}
     if record.caller is not None and not record.shared_by:
         identity["arn"] = record.caller.principal
@@ -90,7 +93,7 @@ def render_minimal(record: AuditRecord, writer: CloudTrailWriter, previous: str)
 
 
 def link(text: bytes) -> str:
-    """The hash by which the next record refers to this one."""
+    """Returns a rendered record's hash, which the next record in the chain includes."""
     return sha256(text).hexdigest()
 
 
@@ -106,7 +109,7 @@ def _event(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> dict
 
 
 def _envelope(record: AuditRecord, writer: CloudTrailWriter) -> dict[str, Any]:
-    """The fields that don't depend on the types of a request or response."""
+    """Returns the fields that don't depend on the request's or response's type."""
     origin = record.origin
     name, source, read_only = _kind(record.operation, record.version)
     event: dict[str, Any] = {
@@ -157,7 +160,7 @@ def _kind(name: str, version: int) -> tuple[str, str, bool]:
 
 
 def is_read_only(operation: Operation) -> bool:
-    """CloudTrail's `readOnly`. As at AWS, three operations have another one than their way through a node suggests."""
+    """Returns CloudTrail's `readOnly`. It follows the operation's plane, except for three where AWS differs."""
     if operation.plane is Plane.OPERATOR:
         return operation.name.startswith(_READING)
     is_exception = operation.name in ("GetParametersForImport", "ReplicateKey", "UpdatePrimaryRegion")
@@ -173,7 +176,7 @@ def _region(account: str) -> dict[str, str]:
 
 
 def event_id(record: AuditRecord, writer: CloudTrailWriter) -> str:
-    """The change's, or one of the record's own, which is the same however often it is delivered."""
+    """Returns the `eventID`: the write's event id, or one derived from the record. Stable across redeliveries."""
     if record.event and record.shared_by:
         return uuid_text(sha256(_COPY_LABEL + record.event + record.account.encode()).digest()[:UUID_BYTES])
     if record.event:
@@ -182,18 +185,18 @@ def event_id(record: AuditRecord, writer: CloudTrailWriter) -> str:
 
 
 def event_at(incarnation: str, account: str, number: int) -> bytes:
-    """The event id of a record that is about no change."""
+    """Derives the event id of a record that isn't about a write."""
     return sha256(_EVENT_LABEL + f"{incarnation}/{account}/{number}".encode()).digest()[:UUID_BYTES]
 
 
 def _inferred_key(record: AuditRecord, writer: CloudTrailWriter, parameters: dict[str, Any] | None) -> str:
-    """The key of a version 1 record, which may have it only in its parameters or its error message."""
+    """Returns the key ARN for a version 1 record, which may have it only in its parameters or error message."""
     arn = _arn(record.resource) or _named_key(record, writer, parameters) or _arn(record.message)
     return arn if arn.count(":") >= 4 else ""
 
 
 def _named_key(record: AuditRecord, writer: CloudTrailWriter, parameters: dict[str, Any] | None) -> str:
-    """The ARN of the key that the request named by its ARN or id. Which key an alias named, only responses tell."""
+    """Returns the ARN of the key that the request named by ARN or id. Only the response shows an alias's target."""
     asked = parameters or {}
     name = asked.get("keyId") or asked.get("targetKeyId") or ""
     if ":key/" in name:
@@ -202,17 +205,17 @@ def _named_key(record: AuditRecord, writer: CloudTrailWriter, parameters: dict[s
 
 
 def _arn(text: str) -> str:
-    """The ARN of a key if the text begins with it.
+    """Returns the key ARN at the start of the string, or "".
 
-    Some answers have a key's id alone. A refusal for a key's state begins with the ARN, and may be all that names the
-    key: Decrypt finds it by the ciphertext.
+    Some responses contain only a key id. A key state error starts with the ARN, which may be the only mention of the
+    key, since Decrypt identifies it by the ciphertext.
     """
     first = text.partition(" ")[0]
     return first if ":key/" in first else ""
 
 
 def _response(record: AuditRecord) -> Any:
-    """What AWS shows of it: the members of a change's response, with dates as AWS writes them there."""
+    """Returns `responseElements`: the fields of a write's response, with dates in AWS's format."""
     if record.is_region and record.resource:
         return {"keyId": record.resource}
     return (record.shown and _shown("", record.shown)) or None
@@ -232,7 +235,7 @@ def _shown(name: str, value: Any) -> Any:
 
 
 def _lower(name: str) -> str:
-    """KeyMetadata is keyMetadata; AWSAccountId stays as it is."""
+    """Lower-cases the first letter as CloudTrail does: KeyMetadata becomes keyMetadata, AWSAccountId is unchanged."""
     return name if name[:2].isupper() else name[:1].lower() + name[1:]
 
 
@@ -275,11 +278,14 @@ def _parameters(record: AuditRecord) -> dict[str, Any] | None:
 
 
 def _lowered(name: str, value: Any) -> Any:
-    """Tags and grants' constraints come with AWS's capitals. An encryption context is the caller's own, and stays as it
-    is."""
+    """Converts a parameter to CloudTrail's form.
+
+    Field names in tags and grant constraints get a lower-case initial. An encryption context is caller data, and is
+    unchanged.
+    """
     if name == _CONSTRAINTS and isinstance(value, Mapping):
         return {_lower(key): member for key, member in value.items()}
-    if name == "valid_to":  # That of a refused request may be any number, or not a number.
+    if name == "valid_to":  # In a rejected request it may be any number, or NaN.
         return _shown("Date", value) if 0 <= value < TIME_MAX / SECOND else f"{value}"
     if name != _TAGS:
         return value
@@ -298,18 +304,18 @@ def _time(seconds: int) -> str:
 
 
 def precise_time(cluster_time: int) -> str:
-    """ISO 8601 with nanoseconds. Such strings sort by time."""
+    """Formats a time as ISO 8601 with nanoseconds. These strings sort chronologically."""
     seconds, nanoseconds = divmod(cluster_time, SECOND)
     return f"{_time(seconds).removesuffix('Z')}.{nanoseconds:09}Z"
 
 
 def uuid_text(content: bytes) -> str:
-    """An event's or request's id of 16 bytes, as people and tools know it."""
+    """Formats a 16-byte event or request id as a UUID."""
     return _dashed(content.hex())
 
 
 def _dashed(digits: str) -> str:
-    """32 digits as a UUID. Any other text stays as it is."""
+    """Formats 32 hexadecimal digits as a UUID. Returns any other string unchanged."""
     if len(digits) != 2 * UUID_BYTES:
         return digits
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"

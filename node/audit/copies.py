@@ -1,31 +1,31 @@
-"""Rate limit on the copies of refused calls that one account can put into another's trail.
+"""Rate limit on the copies of rejected calls that one account can put into another's trail.
 
-Anybody who knows a key's ARN or a role's name can be denied on it. Without a limit they could flood its owner's trail,
-and push the owner's own records out of retention.
+Anyone who knows a key's ARN or a role's name can be denied access to it. Without a limit they could flood its owner's
+trail, and push the owner's own records out of retention.
 """
 
 from collections import Counter
 from typing import Final, NamedTuple
 
 COPIES_MAX: Final = 100
-"""For each guest and owner, in each period of `RefusalCounter` (a minute) and each process. Further calls are
-counted."""
+"""Maximum copies per calling account, owner, process and `RefusalCounter` period (a minute). The rest are only counted.
+"""
 KINDS_MAX: Final = 4_096
 """Beyond this many counters, calls are counted without their resources."""
 
 
 class OmittedCopy(NamedTuple):
-    """Refused calls that are counted together."""
+    """The key under which omitted copies are counted."""
 
     owner: str
     guest: str
-    """Empty for callers with an identity token."""
+    """The calling account. Empty for callers with an identity token."""
     resource: str
     code: str
 
 
 class CopyLimit:
-    """Counts the copies of the current period."""
+    """Counts and limits the copies in the current period."""
 
     def __init__(self) -> None:
         self._copies = Counter[tuple[str, str]]()

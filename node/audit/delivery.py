@@ -1,19 +1,17 @@
-"""Delivers what the spool holds, in the background: packs each closed segment into files, puts these into the object
-store, and only then forgets the segment.
+"""Delivers the spool in the background: packs each closed segment into files, uploads them, then deletes the segment.
 
-    audit/<incarnation>.heads    the last record that was packed for each account: the next segment's chains go on there
+    audit/<incarnation>.heads    each account's last packed record, from which the next segment's chains continue
 
-The region is told of the files before the segment is forgotten: it signs their hashes, and never what it reads from the
-store.
+The files are announced to the region before the segment is deleted. The region signs the announced hashes, never
+anything that it reads back from the store.
 
-Each step may be the last one before a crash. Packing the same segment again gives the same files, so at worst a file
-is stored twice.
+A crash is safe at every step. Packing is deterministic, so at worst a file is stored twice.
 
-Whatever fails is tried again, with longer and longer pauses. Meanwhile the spool grows, and this process holds one
-segment at most for each process of the node. Answers wait for the spool alone.
+Failures are retried with exponential backoff. Meanwhile the spool grows, and this process keeps at most one segment in
+memory for each of the node's processes. Responses wait only for the spool, never for delivery.
 
-Packing a full segment takes a core for seconds, and would delay answers. So it gets only idle time, unless the spool
-falls behind. The spools of several processes are packed side by side: one core couldn't keep up with them.
+Packing a full segment takes a core for seconds and would delay responses, so it runs at idle priority unless delivery
+falls behind. The spools of several processes are packed in parallel, because one core couldn't keep up.
 """
 
 import zlib
@@ -40,23 +38,23 @@ from keycluster.node.audit.packing import ChainHead, PackedFile, PackRequest, Pa
 from keycluster.node.audit.spool import Spool
 
 EVERY_S: Final = 300.0
-"""CloudTrail delivers about as often."""
+"""Default delivery interval, about the same as CloudTrail's."""
 LOOK_S: Final = 5.0
-"""How often it looks whether a segment is full, and how much the spool holds."""
+"""Interval for checking whether a segment is full, and for measuring the spool."""
 RETRY_FIRST_S: Final = 1.0
 RETRY_LONGEST_S: Final = 60.0
 
 PACKING_S_MAX: Final = 120.0
 IDLE_PACKING_S_MAX: Final = 30.0
 BEHIND_BYTES: Final = 64 << 20
-"""With more in the spools, packing doesn't wait for idle time. That is a quarter of what one account may have there."""
+"""Backlog above which packing stops waiting for idle time. It is a quarter of one account's share of the spool."""
 BEHIND_LOOK_S: Final = 0.5
 STORE_S_MAX: Final = 120.0
-"""For one file, whatever the store's own deadlines are."""
+"""Timeout for uploading one file, regardless of the store's own timeouts."""
 ANNOUNCE_S_MAX: Final = 60.0
 FILES_AT_ONCE: Final = 4
 NAMES_MAX: Final = 4
-"""How many names a file is given if others have them. A store that says so of each is broken."""
+"""Number of names to try for a file. A store that reports all of them as taken is broken."""
 
 HEADS_SUFFIX: Final = ".heads"
 _CHECKSUM_BYTES: Final = 4
@@ -64,10 +62,10 @@ _FRAME_HEAD_BYTES: Final = 12
 _FRAME_LENGTH: Final = slice(4, 8)
 
 Announce = Callable[[Sequence[PackedFile]], Awaitable[None]]
-"""Tells the region of files that are in the store. Returns once it knows them."""
+"""A callback that announces stored files to the region. It returns once the announcement is durable."""
 
 Segment = tuple[str, int]
-"""Its incarnation and number."""
+"""Identifies a segment by its incarnation and number."""
 
 log = structlog.get_logger(__name__)
 
@@ -78,30 +76,30 @@ async def _tell_nobody(_files: Sequence[PackedFile]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class DeliveryStatus:
-    """What operators should know of one node's delivery."""
+    """The state of a node's delivery, for operators."""
 
     spooled_bytes: int
-    """Records on this node's disk that aren't in the object store yet."""
+    """Size of the records on this node's disk that aren't in the object store yet."""
     oldest: ClusterTime | None
-    """The time of the oldest of them; None if there are none, or if it isn't known."""
+    """Time of the oldest undelivered record, or None if there is none or its time is unknown."""
     trouble: str | None
-    """What is wrong, in a line; None if nothing is."""
+    """A one-line description of the current problem, or None."""
     minimal_records: int = 0
-    """Records since the node's start that couldn't be rendered, and were delivered in a minimal form."""
+    """Number of records since startup that couldn't be rendered, and were delivered in a minimal form."""
 
 
 class _Heads(Struct, frozen=True, array_like=True):
     segment: int = 0
-    """The last one that was packed."""
+    """Number of the last packed segment."""
     heads: dict[str, ChainHead] = {}
 
 
 class _SegmentBlocked(Exception):
-    """This segment can't be delivered now, whatever the store does. The text says why."""
+    """This segment can't be delivered now, for a reason other than the store. The message says why."""
 
 
 class Delivery:
-    """One node's."""
+    """Delivers the audit spools of all of a node's processes to the object store."""
 
     def __init__(
         self,
@@ -117,16 +115,16 @@ class Delivery:
         every_s: float = EVERY_S,
         others: Callable[[], Mapping[str, int]] = dict,
     ) -> None:
-        """`folder` and `disk` are the spool's. `every_s`: the longest time that a segment stays open.
+        """`folder` and `disk` are the spool's. `every_s` is the longest time that a segment stays open.
 
-        `others`: `Spool.opened` of the node's other processes that live, by incarnation. They cut their spools
-        themselves.
+        `others` returns `Spool.opened` for each of the node's other running processes, by incarnation. They close their
+        own segments.
         """
         self._others = others
         self._others_delivered = others()
-        """What it said when the last round began."""
+        """The result of `others` at the start of the last round."""
         self._cut_at = 0, inf
-        """The spool's open segment, and when it is to be closed."""
+        """The spool's open segment, and the time at which to close it."""
         self._spool = spool
         self._region, self._node = region, node
         self._folder = folder
@@ -137,23 +135,23 @@ class Delivery:
         self._every_s = every_s
         self._turn = trio.Lock()
         self._hurry, self._round_ended = trio.Event(), trio.Event()
-        """Somebody waits for a round that hasn't begun yet, and the end of that round."""
+        """`flush` sets `_hurry` to request a round; `_round_ended` is set when that round ends."""
         self._is_hurried = False
         self._trouble: str | None = None
         self._spooled_bytes = self._minimal_records = 0
         self._begins: dict[Segment, int] = {}
-        """The first record's time in the first segment of each incarnation."""
+        """Time of the first record in each incarnation's oldest segment."""
         self._packed: dict[str, PackResult] = {}
-        """Files by their segment's name, while the store doesn't take them: packing costs more than trying again."""
+        """Packed files by segment name, cached while uploads fail, because repacking costs more than retrying."""
 
     def status(self) -> DeliveryStatus:
-        """As of a few seconds ago."""
+        """Returns the delivery status, which may be a few seconds old."""
         known = [ClusterTime(time) for time in self._begins.values() if time]
         trouble = self._trouble or self._store.warning
         return DeliveryStatus(self._spooled_bytes, min(known, default=None), trouble, self._minimal_records)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Delivers until cancelled. What earlier lives of this node left comes first."""
+        """Delivers until cancelled, starting with the segments from earlier runs of this node."""
         task_status.started()
         pause = RETRY_FIRST_S
         while True:
@@ -171,11 +169,14 @@ class Delivery:
                 pause = min(2 * pause, RETRY_LONGEST_S)
 
     async def deliver(self) -> bool:
-        """Delivers all records that are on the disk by now. Returns whether that worked."""
+        """Delivers all records that are on disk now. Returns whether that succeeded."""
         return await self._deliver_before(self._spool.cut())
 
     async def flush(self) -> bool:
-        """As `deliver`, but `run` does the work, without waiting for idle time. Cancelling doesn't stop it."""
+        """Has `run` deliver all records now, at normal priority, and returns whether that succeeded.
+
+        Cancelling this call doesn't stop the delivery.
+        """
         await self._spool.close_segment()
         self._hurry.set()
         await self._round_ended.wait()
@@ -183,11 +184,11 @@ class Delivery:
 
     @property
     def failure(self) -> str | None:
-        """Why the last round failed; None if it didn't."""
+        """The reason why the last round failed, or None if it succeeded."""
         return self._trouble
 
     async def count_records(self) -> int:
-        """The records in all spools of the node. Reads all of their segments. Raises OSError."""
+        """Counts the records in all the node's spools, by reading every segment. Raises OSError."""
 
         def count(segment: Segment) -> int:
             return records_in(self._disk.read(self._folder / segment_name(*segment)) or b"")
@@ -195,7 +196,7 @@ class Delivery:
         return sum([await self._disk.run(partial(count, segment)) for segment in await self._scan_spool()])
 
     async def _until_due(self) -> None:
-        """Returns once a segment is closed: because it is full, or here because of its age."""
+        """Waits until a segment is closed: by the spool when it is full, or here when it is old enough."""
         if self._cut_at[0] != self._spool.opened:
             self._cut_at = self._spool.opened, trio.current_time() + self._every_s
         opened, until = self._cut_at
@@ -208,17 +209,20 @@ class Delivery:
             await self._look_for(min(left, LOOK_S))
 
     async def _look_for(self, seconds: float) -> None:
-        """Waits this long or until `flush` is called, and keeps the facts for `status` up to date."""
+        """Waits this long or until `flush` is called, and refreshes the data for `status` meanwhile."""
         until = trio.current_time() + seconds
         while (left := until - trio.current_time()) > 0:
             with trio.move_on_after(min(left, LOOK_S)):
                 await self._hurry.wait()
                 return
-            with suppress(OSError):  # The next round names it.
+            with suppress(OSError):  # The next round reports it.
                 await self._scan_spool()
 
     async def _deliver_before(self, opened: int) -> bool:
-        """Delivers this spool's segments before `opened`, and all others that are closed. Returns whether it could."""
+        """Delivers this spool's segments before `opened`, and all other closed segments.
+
+        Returns whether all succeeded.
+        """
         async with self._turn:
             self._others_delivered = self._others()
             try:
@@ -231,7 +235,7 @@ class Delivery:
             return trouble is None
 
     async def _try_all(self, opened: int) -> str | None:
-        """Returns what went wrong, or None. After a failure of the store it begins no other segment."""
+        """Delivers the closed segments, and returns the first error or None. Starts no more after the store fails."""
         chains = groupby(await self._scan_spool(), key=itemgetter(0))
         left = iter([list(segments) for _, segments in chains])
         of_store, of_segments = list[str](), list[str]()
@@ -249,7 +253,7 @@ class Delivery:
                     except (_SegmentBlocked, OSError) as failure:
                         name = segment_name(incarnation, number)
                         of_segments.append(f"audit records in {name} can't be delivered: {failure}")
-                        break  # A chain goes on where it ended, so later segments have to wait.
+                        break  # Later segments continue this one's hash chains, so they must wait.
 
         async with trio.open_nursery() as nursery:
             for _ in range(self._at_once):
@@ -261,7 +265,7 @@ class Delivery:
         return 1 + len(self._others())
 
     def _report(self, trouble: str | None) -> None:
-        """Logs when trouble begins and when it is over."""
+        """Logs the start and the end of an outage."""
         if trouble is not None and self._trouble is None:
             log.warning(trouble)
         if trouble is None and self._trouble is not None:
@@ -269,7 +273,7 @@ class Delivery:
         self._trouble = trouble
 
     async def _scan_spool(self) -> list[Segment]:
-        """All segments that are left, in order. Brings the facts for `status` up to date."""
+        """Lists the remaining segments in order, and refreshes the data for `status`."""
         segments, self._begins = await self._disk.run(self._survey)
         self._spooled_bytes = sum(self._spool.room.taken_by(segment_name(*segment)) for segment in segments)
         return segments
@@ -281,15 +285,15 @@ class Delivery:
         return segments, {place: self._begins.get(place) or self._begin_of(place) for place in first.values()}
 
     def _begin_of(self, segment: Segment) -> int:
-        """The time of its first record; 0 if that isn't known."""
+        """Returns the time of a segment's first record, or 0 if it is unknown."""
         path = self._folder / segment_name(*segment)
         length = int.from_bytes(self._disk.read_at(path, 0, _FRAME_HEAD_BYTES)[_FRAME_LENGTH])
         part = next(read_segment(self._disk.read_at(path, 0, _FRAME_HEAD_BYTES + length)), None)
-        # A frame without records is the spool's trial whether its disk is well again.
+        # An empty frame is the spool's probe for whether its disk has recovered.
         return 0 if not part or isinstance(part, Damage) else part[0].time
 
     async def _deliver_one(self, incarnation: str, number: int) -> None:
-        """Raises `ObjectStoreFailed`, `_SegmentBlocked` or OSError. Then nothing is forgotten."""
+        """Delivers and deletes one segment. Keeps it if `ObjectStoreFailed`, `_SegmentBlocked` or OSError is raised."""
         run, disk = self._disk.run, self._disk
         segment = self._folder / segment_name(incarnation, number)
         place = self._folder / f"{incarnation}{HEADS_SUFFIX}"
@@ -312,7 +316,7 @@ class Delivery:
         self._spool.room.give_back(segment.name)
 
     def _forget_ended(self, living: set[str]) -> None:
-        """An earlier life's chains end with its last segment."""
+        """Deletes the chain heads of earlier incarnations that have no segments left."""
         names = self._disk.list(self._folder)
         go_on = living | {place[0] for place in map(parse_segment_name, names) if place is not None}
         for name in names:
@@ -334,14 +338,14 @@ class Delivery:
         raise _SegmentBlocked(f"packing them takes more than {PACKING_S_MAX:.0f} s")
 
     async def _pack_when_idle(self, question: bytes) -> bytes | None:
-        """None if there isn't enough idle time, or if it has failed."""
+        """Packs at idle priority. Returns None if that fails, or if there isn't enough idle time."""
         answer = None
 
         def can_wait() -> bool:
             return self._spool.room.total <= BEHIND_BYTES and not self._is_hurried and not self._hurry.is_set()
 
         async def give_up_when_behind(scope: trio.CancelScope) -> None:
-            while can_wait():  # noqa: ASYNC110  # To be told would cost each write something.
+            while can_wait():  # noqa: ASYNC110  # Polls, because a notification would slow every write.
                 await trio.sleep(BEHIND_LOOK_S)
             scope.cancel()
 
@@ -355,7 +359,7 @@ class Delivery:
         return answer
 
     async def _store_files(self, files: Sequence[PackedFile]) -> list[PackedFile]:
-        """Puts some at a time into the store. After a failure it begins no other."""
+        """Uploads the files, a few concurrently. Starts no more after a failure."""
         left, stored, failures = iter(files), list[PackedFile](), list[ObjectStoreFailed]()
 
         async def store_some() -> None:
@@ -375,7 +379,7 @@ class Delivery:
         return sorted(stored, key=attrgetter("name"))
 
     async def _store_file(self, file: PackedFile) -> PackedFile:
-        """Puts it into the store. Returns it with the name that it has there."""
+        """Uploads a file, renaming it if its name is taken. Returns it with its final name."""
         for attempt in range(NAMES_MAX):
             named = packing.renamed(file, attempt)
             try:
@@ -402,7 +406,7 @@ class Delivery:
 
 
 def _encode_heads(heads: _Heads) -> bytes:
-    """With a checksum: damage that raised the segment's number would have segments removed that were never packed."""
+    """Adds a checksum, because a corrupted segment number could cause unpacked segments to be deleted."""
     body = msgspec.msgpack.encode(heads)
     return _checksum(body) + body
 

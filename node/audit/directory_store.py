@@ -1,9 +1,9 @@
-"""A folder as an object store, for the audit trail's files.
+"""An object store in a local directory, for the audit trail's files.
 
     AWSLogs/…/NAME.json.gz                  an object
-    AWSLogs/…/NAME.json.gz.metadata.json    its metadata, if it has any: a JSON object of strings
+    AWSLogs/…/NAME.json.gz.metadata.json    its metadata, if any: a JSON object of strings
 
-Several nodes may have the same folder. An object appears whole under its name, and none replaces another.
+Several nodes may share the directory. Objects are created atomically and never overwritten.
 """
 
 import json
@@ -19,7 +19,7 @@ _FOLDERS_MAX: Final = 10_000
 
 
 class DirectoryStore:
-    """The `ObjectStore` interface."""
+    """Implements `ObjectStore` in a directory."""
 
     warning = None
 
@@ -27,7 +27,7 @@ class DirectoryStore:
         self._root = root
         self._disk = disk
         self._made: set[Path] = set()
-        """Folders that are known to be durable."""
+        """Directories that are known to be durable."""
 
     def __str__(self) -> str:
         return str(self._root)
@@ -46,7 +46,7 @@ class DirectoryStore:
             self._make_folder(path.parent)
         try:
             self._write(path, content, described)
-        except FileNotFoundError:  # Somebody has removed the folder, which was empty.
+        except FileNotFoundError:  # The directory was empty, and has been removed.
             self._make_folder(path.parent)
             self._write(path, content, described)
         except FileExistsError:
@@ -54,13 +54,13 @@ class DirectoryStore:
                 raise ObjectTaken(path.name) from None
 
     def _write(self, path: Path, content: bytes, described: bytes | None) -> None:
-        """The metadata comes first: whoever finds the object finds it too."""
+        """Writes the metadata first, so that any reader who finds the object also finds its metadata."""
         if described is not None:
             self._disk.replace(metadata_path(path), described)
         self._disk.create(path, content)
 
     def _holds(self, path: Path, content: bytes, described: bytes | None) -> bool:
-        """Whether just this object is there. Raises `ObjectTaken` if another one is."""
+        """Whether exactly this object already exists. Raises `ObjectTaken` if a different one has the name."""
         size = self._disk.size(path)
         if not size:
             return False
@@ -78,10 +78,10 @@ class DirectoryStore:
 
 
 def metadata_path(path: Path) -> Path:
-    """Where an object's metadata is."""
+    """Returns the path of an object's metadata file."""
     return path.with_name(path.name + METADATA_SUFFIX)
 
 
 def encode_metadata(metadata: Mapping[str, str]) -> bytes:
-    """The content of the file beside an object."""
+    """Returns the content of a metadata file."""
     return json.dumps(dict(sorted(metadata.items()))).encode()

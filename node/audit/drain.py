@@ -1,7 +1,7 @@
-"""Drains the spool of a node that stops or is removed, and keeps the region informed of whether it is drained.
+"""Drains the spool of a node that stops or is removed, and reports to the region whether it is drained.
 
-The region takes every node's spool for non-empty, unless the node has reported otherwise after its last response. So a
-node that dies and is then removed leaves a gap in the trail (`incidents.py`), and one that was stopped doesn't.
+The region assumes that a node's spool has records, unless the node has reported otherwise after its last response. So
+removing a node that crashed leaves a gap in the trail (`incidents.py`), and removing one that stopped cleanly doesn't.
 """
 
 from collections.abc import Callable
@@ -25,7 +25,7 @@ ATTEMPTS: Final = 3
 RETRY_S: Final = 0.5
 AGAIN_S: Final = 3.0
 REPORT_S_MAX: Final = 4.0
-"""Enough for an election, and for the lease of a dead node to run out."""
+"""Timeout for reporting the drain. Long enough for an election, and for a dead node's lease to expire."""
 QUORUM_POLL_S: Final = 0.1
 IDLE_S: Final = 3600.0
 
@@ -33,7 +33,7 @@ log = structlog.get_logger(__name__)
 
 
 class SpoolDrain:
-    """`run` is an actor. `drain` follows the node's last response."""
+    """Drains this node's spool. `run` is an actor; call `drain` after the node's last response."""
 
     def __init__(self, *, node: NodeId, consensus: Consensus, delivery: Delivery, announcements: FileAnnouncer) -> None:
         self._node = node
@@ -47,7 +47,7 @@ class SpoolDrain:
 
     @property
     def is_requested(self) -> bool:
-        """Whether the leader waits for this node's spool in order to remove the node."""
+        """Whether the leader is waiting for this node to drain, in order to remove it."""
         return load_spool(self._consensus.view, self._node).must_drain
 
     async def until_requested(self, stop: trio.Event) -> bool:
@@ -55,7 +55,7 @@ class SpoolDrain:
         return await self._until(lambda: self.is_requested, stop)
 
     async def until_released(self, stop: trio.Event) -> bool:
-        """Waits until the request is withdrawn, and the region expects records again. False if `stop` is set first."""
+        """Waits until the drain request is cancelled and records are expected again. False if `stop` is set first."""
         self._is_draining = stop.is_set()
         self._stale.ring()
         return await self._until(lambda: load_spool(self._consensus.view, self._node) == SpoolRecord(), stop)
@@ -73,7 +73,7 @@ class SpoolDrain:
         return not stop.is_set()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Withdraws the report of an earlier drain, which may also reach the log late."""
+        """Retracts the report of an earlier drain, including one that is committed late."""
         task_status.started()
         while True:
             spool = load_spool(self._consensus.view, self._node)
@@ -84,7 +84,7 @@ class SpoolDrain:
                 await self._stale.wait(IDLE_S)
 
     async def drain(self, stop: trio.Event) -> None:
-        """Delivers and announces all records. Tries again only while the leader waits and `stop` isn't set."""
+        """Delivers and announces all records. Retries only while the leader is waiting and `stop` isn't set."""
         self._is_draining = True
         while not (await self._deliver() and await self._report_soon()) and self.is_requested:
             with trio.move_on_after(AGAIN_S):
@@ -96,7 +96,8 @@ class SpoolDrain:
         async with trio.open_nursery() as nursery:
             nursery.cancel_scope.relative_deadline = REPORT_S_MAX
             nursery.start_soon(self._cancel_without_quorum, nursery.cancel_scope)
-            while not (is_reported := await self._report()):  # noqa: ASYNC110  # A retry, with nothing to wait for.
+            # A retry loop, with no event to wait for.
+            while not (is_reported := await self._report()):  # noqa: ASYNC110
                 await trio.sleep(RETRY_S)
             nursery.cancel_scope.cancel()
         return is_reported
@@ -120,7 +121,10 @@ class SpoolDrain:
         return version < SINCE
 
     async def _cancel_without_quorum(self, scope: trio.CancelScope) -> None:
-        """When a whole region stops, the last nodes have nobody to report to. They announce at their next start."""
+        """Cancels the report once there is no quorum, as when the whole region stops.
+
+        The node then announces its files at its next start.
+        """
         voters = {member.node for member in load_members(self._consensus.view) if member.role is MemberRole.VOTER}
         while 2 * len(voters & self._consensus.status().versions.keys()) > len(voters):  # noqa: ASYNC110
             await trio.sleep(QUORUM_POLL_S)

@@ -1,9 +1,9 @@
-"""The spool's files: their names, and the frames in them.
+"""The spool's file format: segment names, and the frames in a segment.
 
-    <incarnation>-00000001.spool = frames, then maybe zeros: room for more
+    <incarnation>-00000001.spool = frames, optionally followed by preallocated zeros
     frame = `KCS1` ‖ length u32 ‖ CRC-32 u32 ‖ msgpack array of records             (big-endian)
 
-A module of its own, because those who only read need nothing else of a node.
+This is a separate module so that readers needn't import the rest of the node.
 """
 
 import struct
@@ -21,7 +21,7 @@ MAGIC: Final = b"KCS1"
 _HEAD: Final = struct.Struct(">4sII")
 _ARRAY: Final = struct.Struct(">BI")
 _ARRAY_32: Final = 0xDD
-"""msgpack's mark of an array with a length of 32 bits."""
+"""msgpack's type byte for an array with a 32-bit length."""
 FRAME_BYTES_MAX: Final = 64 << 20
 SUFFIX: Final = ".spool"
 
@@ -46,27 +46,27 @@ def segment_name(incarnation: str, number: int) -> str:
 
 
 def parse_segment_name(name: str) -> tuple[str, int] | None:
-    """Incarnation and number, or None for another file's name."""
+    """Returns a segment's incarnation and number, or None if the name isn't a segment's."""
     incarnation, dash, number = name.removesuffix(SUFFIX).rpartition("-")
     return (incarnation, int(number)) if dash and name.endswith(SUFFIX) and number.isdigit() else None
 
 
 def encode_frame(records: Sequence[bytes]) -> bytes:
-    """`records`: each encoded by itself."""
+    """Builds a frame from records that are already encoded individually."""
     body = _ARRAY.pack(_ARRAY_32, len(records)) + b"".join(records)
     return _HEAD.pack(MAGIC, len(body), zlib.crc32(body)) + body
 
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """Bytes that are no frame, though frames come after them. What was lost shows by the records' numbers."""
+    """A corrupt byte range that valid frames follow. Gaps in the record numbers show which records were lost."""
 
     begin: int
     end: int
 
 
 def read_segment(content: bytes) -> Iterator[list[AuditRecord] | Damage]:
-    """The records of each write, in order. A torn tail is left out: no answer has left for it."""
+    """Yields the records of each write, in order. Ignores a torn tail, for which no response was sent."""
     position = 0
     while position < len(content):
         records, end = _frame_at(content, position)
@@ -84,7 +84,7 @@ def read_segment(content: bytes) -> Iterator[list[AuditRecord] | Damage]:
 
 
 def records_in(content: bytes) -> int:
-    """Counts a segment's records by the heads of its frames, without checking or decoding them."""
+    """Counts a segment's records from its frame headers, without verifying or decoding them."""
     count, position = 0, content.find(MAGIC)
     while 0 <= position <= len(content) - _HEAD.size - _ARRAY.size:
         count += _ARRAY.unpack_from(content, position + _HEAD.size)[1]
@@ -109,7 +109,7 @@ def _frame_at(content: bytes, position: int) -> tuple[list[AuditRecord] | None, 
 
 
 def _salvage(body: bytes) -> list[AuditRecord] | None:
-    """Decodes each record alone, and only the first fields of those that fail. None if even that fails."""
+    """Decodes records individually, keeping only the first fields of those that fail. None if even that fails."""
     try:
         return [_salvage_one(encoded) for encoded in msgspec.msgpack.decode(body, type=list[msgspec.Raw])]
     except _UNREADABLE:

@@ -1,10 +1,10 @@
-"""The gate: both APIs pass their answers through it before they send them (design.md, contract 6).
+"""The audit gate: both APIs pass their responses through it before sending them (design.md, contract 6).
 
-This is the place where answers wait until their audit records are on the disk. Answers that are ready together pass
-together: one sync serves them all. If the records can't be kept, the answers are replaced by refusals, which say that
-another node should be asked.
+Responses wait here until their audit records are on disk. Those that are ready together share one sync (group commit).
+If the records can't be written, the responses are replaced with errors that tell the client to try another node.
 
-The servers encode only answers of the type `Released`, which only the gate makes, so mypy finds a way around it.
+The servers encode only values of type `Released`, which only the gate creates, so mypy detects any code that bypasses
+it.
 """
 
 from collections import Counter
@@ -30,12 +30,12 @@ from keycluster.node.audit.spool import RecordNotDurable
 from keycluster.node.audit.spool_capacity import SpoolCapacity
 
 Released = NewType("Released", Sequence[CallResult])
-"""Answers that may leave the node now. Only `Gate.pass_out` makes them."""
+"""Results that may be sent now. Only `Gate.pass_out` creates them."""
 Leave = Callable[[Released], None]
-"""Sends answers. It neither waits nor raises."""
+"""A callback that sends responses. It must not block or raise."""
 
 STATUS: Final = "NodeStatus"
-"""Operators must be able to ask a node what is wrong with it."""
+"""The one operation that succeeds even if it can't be audited, so that operators can diagnose the node."""
 _THROTTLED: Final = ThrottlingException.code
 
 
@@ -48,7 +48,7 @@ def _no_store(store: str) -> KmsError:
 
 
 class Gate:
-    """One for each node, shared by its servers."""
+    """Holds back responses until their audit records are durable. A node's servers share one gate."""
 
     def __init__(
         self,
@@ -58,10 +58,10 @@ class Gate:
         store_refusal: Callable[[str], KmsError | None] = _no_store,
         room: SpoolCapacity | None = None,
     ) -> None:
-        """`recorded` is called with the event id of each change whose record is on the disk.
+        """`recorded` is called with the event id of each write whose record is on disk.
 
-        `store_refusal`: why nothing may leave that a custom key store's HSMs have done. None if it may.
-        `room`: the spool's. Refusals of an account that has no free space there are only counted.
+        `store_refusal` returns the error that replaces results from a disconnected custom key store, or None if it is
+        connected. `room` is the spool's capacity; rejected calls of an account that has none left are only counted.
         """
         self._room = room or SpoolCapacity()
         self._store_refusal = store_refusal
@@ -70,17 +70,17 @@ class Gate:
         self.small = RefusalCounter(trail)
         self.passed = 0
         self.refusals: Counter[str] = Counter()
-        """By error code. No client can add codes, so there are few."""
+        """Rejected calls by error code. Clients can't add codes, so the counter stays small."""
 
     def count_refusal(self, origin: RequestOrigin, refusal: KmsError) -> None:
-        """A caller was refused before anybody knew who it was."""
+        """Counts a rejection of an unauthenticated caller."""
         self.refusals[refusal.code] += 1
         self.small.count("", origin.source, refusal.code)
 
     async def record(self, event: str, caller: Caller, origin: RequestOrigin) -> None:
-        """Returns once the event is on record. Raises KMSInternalException if it can't be."""
+        """Records an event, and returns once it is on disk. Raises KMSInternalException if it can't be written."""
         if event == LOG_IN and not self._room.trouble and self._is_out_of_space(caller):
-            self.small.count(caller.account, origin.source, "")  # Operators must still get in.
+            self.small.count(caller.account, origin.source, "")  # Operators must still be able to log in.
             return
         self._trail.note(CallResult(0, event, caller, None, None), caller, origin, "")
         try:
@@ -91,9 +91,10 @@ class Gate:
     def pass_out(
         self, answers: Sequence[CallResult], origin: RequestOrigin, then: Leave, request_ids: Sequence[str] = ()
     ) -> None:
-        """Calls `then` once all of `answers` may leave: at once, or in the task that has synced their records.
+        """Calls `then` once all of `answers` may be sent: immediately, or from the task that synced their records.
 
-        `origin`: where their requests came from. `request_ids`: by which the caller will know them, if the API has any.
+        `origin` is where the requests came from. `request_ids` are the ids that the caller will see, if the API has
+        any.
         """
         self.passed += len(answers)
         events, waits = [], False
@@ -120,7 +121,10 @@ class Gate:
             then(Released(answers))
 
     def _is_only_counted(self, answer: CallResult, caller: Caller, error: KmsError) -> bool:
-        """Whether a refusal gets no record of its own. A call that was admitted and reached a key always does."""
+        """Whether a rejection is counted instead of recorded.
+
+        An admitted call that reached a key is always recorded.
+        """
         if error.code == _THROTTLED:
             return True
         return self._is_out_of_space(caller) and (answer.details is None or not answer.details.resources)
@@ -144,7 +148,7 @@ class Gate:
 
 
 def _without(store: str, answer: CallResult, refusal: KmsError) -> CallResult:
-    """Once a store was disconnected, nothing that its keys gave leaves the node. The record of the use stays."""
+    """Replaces a result from a store that has since been disconnected with an error. Its audit record remains."""
     if store not in answer.stores or answer.error is not None:
         return answer
     return replace(answer, response=None, error=refusal)
@@ -152,7 +156,7 @@ def _without(store: str, answer: CallResult, refusal: KmsError) -> CallResult:
 
 def _held_back(answer: CallResult, why: str) -> CallResult:
     if answer.error is not None or answer.operation == STATUS:
-        return answer  # A refusal says nothing that could be used, and is on record later.
+        return answer  # An error reveals nothing usable, and its record is written later.
     operation = OPERATIONS.get(answer.operation)
     unavailable = KMSInternalException if operation is None else operation.unavailable
     return replace(answer, response=None, error=unavailable(why))

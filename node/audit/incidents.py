@@ -1,6 +1,6 @@
-"""Records the incidents that affect the trail itself, and has them signed without waiting for the next digest.
+"""Records incidents that affect the trail itself, and has them signed without waiting for the next digest.
 
-`apply` notes them (`cluster/state_machine/apply_spools.py`); `audit verify` reads them
+`apply` registers them (`cluster/state_machine/apply_spools.py`), and `audit verify` reads them
 (`node/audit_tools/checking/incidents.py`).
 """
 
@@ -36,7 +36,7 @@ _LABEL: Final = b"keycluster/event/1/incident"
 
 
 class IncidentRecorder:
-    """Runs at every node, and acts at the leader. If two leaders record an incident, it has the same event id."""
+    """The actor that records incidents, on the leader. If two leaders record one, both use the same event id."""
 
     def __init__(
         self, *, node: NodeId, consensus: Consensus, trail: AuditRecorder, delivery: Delivery, signer: TrailSigner
@@ -47,7 +47,7 @@ class IncidentRecorder:
         self._delivery = delivery
         self._signer = signer
         self._noted: IncidentRecord | None = None
-        """The incident whose record is in this node's spool already."""
+        """The incident whose record is already in this node's spool."""
         self._alarm = TableWatcher(Table.AUDIT_INCIDENTS)
         consensus.subscribe(self._alarm)
 
@@ -60,7 +60,7 @@ class IncidentRecorder:
             await self._alarm.wait(IDLE_S if incident is None else RETRY_S)
 
     async def until_recorded(self, seconds_max: float) -> None:
-        """Waits until no incident is left, or the time is up."""
+        """Waits until no incident is pending, for at most `seconds_max`."""
         with trio.move_on_after(seconds_max):
             while oldest_incident(self._consensus.view) is not None:  # noqa: ASYNC110  # Rare, and brief.
                 await trio.sleep(POLL_S)

@@ -1,6 +1,6 @@
-"""The last use of each key at this node, in memory.
+"""The last use of each key on this node, in memory.
 
-Every answer notes one, so a note has only what is there already. The event id is computed when somebody wants to know.
+Every key use updates it, so an entry holds only values that already exist. The event id is computed on demand.
 """
 
 from typing import Final
@@ -13,29 +13,28 @@ from keycluster.node.audit.cloudtrail import event_at
 USES: Final = frozenset(
     name for name, operation in OPERATIONS.items() if operation.plane is Plane.DATA and operation.key_states is not None
 ) - {"GetPublicKey"}
-"""The operations that count as a key's use, as at AWS: those that calculate with its material."""
+"""The operations that count as using a key, as in AWS: those that compute with its key material."""
 
 Use = tuple[int, str, str, str, int]
-"""Cluster time, operation, request id; account and number of the audit record."""
+"""A key use: cluster time, operation, request id, and the audit record's account and number."""
 
 
 class KeyUses:
-    """One life of one node."""
+    """The key uses of this process that the region may not know about yet."""
 
     def __init__(self, incarnation: str = "") -> None:
-        """`incarnation`: the one that the audit records name."""
+        """`incarnation` is the one in this process's audit records."""
         self._incarnation = incarnation
         self.noted: dict[str, Use] = {}
-        """By the ARNs of the keys. `AuditRecorder.note` adds them, and `KeyUseReporter` removes what the region
-        knows."""
+        """The last uses by key ARN. `AuditRecorder.note` adds them; `KeyUseReporter` removes those the region knows."""
 
     def last(self, arn: str) -> KeyUseRecord | None:
-        """None if this node hasn't used the key, or has told the region since."""
+        """Returns the key's last use, or None if this node hasn't used it since its last report."""
         use = self.noted.get(arn)
         return None if use is None else self.record(use)
 
     def record(self, use: Use) -> KeyUseRecord:
-        """The use as the region keeps it."""
+        """Converts a use to the record that the region stores."""
         time, operation, request_id, account, number = use
         event = event_at(self._incarnation, account, number)
         return KeyUseRecord(ClusterTime(time), operation, event, bytes.fromhex(request_id.replace("-", "")))

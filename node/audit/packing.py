@@ -1,11 +1,11 @@
-"""Turns segments of the spool into the files that are delivered: one for each account, named as CloudTrail names them.
+"""Packs spool segments into the files that are delivered: one per account and day, named as in CloudTrail.
 
-Rendering and compressing cost far more than making records. So a node has this done by a process of its own:
+Rendering and compressing cost far more than creating records, so a node runs this in a separate process:
 
-    python -m keycluster.node.audit.packing        question on stdin, answer on stdout, both msgpack
+    python -m keycluster.node.audit.packing        request on stdin, result on stdout, both msgpack
 
-The same segment always gives the same files. If a node dies between delivering a file and forgetting its segment, the
-file is delivered again under its name, with the same content.
+Packing is deterministic. If a node crashes between delivering a file and deleting its segment, the file is delivered
+again with the same name and content.
 """
 
 import gzip
@@ -28,14 +28,14 @@ from keycluster.node.audit.record import AuditRecord
 
 DAY: Final = 86_400 * SECOND
 NOBODY: Final = "000000000000"
-"""The account in names of files with requests of nobody known."""
+"""The account id in the names of files whose records belong to no account, such as unauthenticated requests."""
 COMPRESSION: Final = 6
 _ARRAY_OF_6: Final = b"\x96"
 _BIN_32: Final = b"\xc6"
 
 
 class ChainHead(Struct, frozen=True, array_like=True):
-    """The last record of an account that was packed, of one incarnation."""
+    """The number and hash of an account's last packed record, within one incarnation."""
 
     number: int = 0
     link: str = FIRST_LINK
@@ -51,37 +51,37 @@ class PackRequest(Struct, frozen=True, array_like=True):
 
 
 class PackedFile(Struct, frozen=True, array_like=True):
-    """A file of the trail, and what a digest says of it."""
+    """A file of the trail, with the metadata that its digest entry needs."""
 
     name: str
-    """Relative to the trail's root, with `/`."""
+    """Path relative to the trail's root, with `/` as the separator."""
     content: bytes
-    """Compressed."""
+    """The gzipped JSON."""
     account: str
-    """As in `name`: `NOBODY` for requests of nobody known."""
+    """The account id in `name`; `NOBODY` for records that belong to no account."""
     sha256: str
-    """Of the uncompressed file, in hex."""
+    """Hash of the uncompressed content, in hex."""
     records: int
     oldest: int
     newest: int
-    """Cluster times of its records, in nanoseconds."""
+    """`oldest` and `newest` are the cluster times of its records, in nanoseconds."""
 
 
 _Part = tuple[str, int]
-"""An account and a day since 1970."""
+"""An account, and a day counted from the epoch."""
 
 
 class PackResult(Struct, frozen=True, array_like=True):
     files: tuple[PackedFile, ...]
     heads: dict[str, ChainHead]
-    """Of all accounts, as the next segment needs them."""
+    """The chain heads of all accounts, as input for the next segment."""
     damaged_bytes: int = 0
     minimal_records: int = 0
-    """Records that are delivered in the minimal form."""
+    """Number of records that were rendered in the minimal form."""
 
 
 def pack(question: PackRequest) -> PackResult:
-    """The files of one segment: one for each account and day, so that readers find records by the days in names."""
+    """Packs a segment into one file per account and day, so that readers can select files by the date in the name."""
     writer = CloudTrailWriter(question.region, question.node, question.incarnation)
     heads, damaged, minimal = dict(question.heads), 0, 0
     texts, times = defaultdict[_Part, list[bytes]](list), defaultdict[_Part, list[int]](list)
@@ -94,11 +94,11 @@ def pack(question: PackRequest) -> PackResult:
             account = record.account
             head = heads.get(account, ChainHead())
             if record.number <= head.number:
-                continue  # Written again, because the spool's first attempt seemed to fail.
+                continue  # A duplicate: the spool retried a write that reported an error.
             text, is_minimal = _render(record, writer, head.link)
             minimal += is_minimal
             heads[account] = ChainHead(record.number, link(text))
-            if record.time:  # A node that doesn't know the time records none. Such a record goes with the one before.
+            if record.time:  # The time is 0 if the node didn't know it. Such a record joins the previous one's day.
                 days[account] = record.time // DAY
             day = days.get(account, 0)
             texts[account, day].append(text)
@@ -108,7 +108,7 @@ def pack(question: PackRequest) -> PackResult:
 
 
 def _render(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> tuple[bytes, bool]:
-    """Returns the record's text, and whether it is the minimal form. One record must never hold up its segment."""
+    """Returns the record's JSON, and whether it is the minimal form. One record must never block its segment."""
     if not record.is_minimal:
         with suppress(Exception):
             return render(record, writer, previous), False
@@ -116,7 +116,7 @@ def _render(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> tup
 
 
 def _file(question: PackRequest, account: str, texts: list[bytes], times: list[int]) -> PackedFile:
-    """One gzip member without a time, so that it is the same each time."""
+    """Builds a file as one gzip member without a timestamp, so that the output is reproducible."""
     content = b'{"Records":[' + b",".join(texts) + b"]}"
     oldest, newest = min(times), max(times)
     return PackedFile(
@@ -140,12 +140,12 @@ def _name(question: PackRequest, account: str, newest: int) -> str:
 
 
 def _mark(place: str) -> str:
-    """Sixteen letters and digits."""
+    """Derives the 16 letters and digits that make a file name unique."""
     return b32encode(sha256(place.encode()).digest()[:10]).decode()
 
 
 def renamed(file: PackedFile, attempt: int) -> PackedFile:
-    """The file under its next name, if others have those before. The same attempt always gives the same one."""
+    """Returns the file under the alternative name for this attempt. Deterministic; attempt 0 keeps the name."""
     if not attempt:
         return file
     start = file.name.rpartition("_")[0]
@@ -153,10 +153,10 @@ def renamed(file: PackedFile, attempt: int) -> PackedFile:
 
 
 def encode_question(question: PackRequest) -> bytes:
-    """Its msgpack, made in a way that lets other threads run.
+    """Encodes the request as msgpack without blocking other threads.
 
-    msgspec would keep the interpreter while it copies the segment, for tens of milliseconds if the memory is new.
-    `join` doesn't.
+    msgspec would hold the GIL while it copies the segment, for tens of milliseconds with freshly allocated memory.
+    `join` releases it.
     """
     *before, content, heads = astuple(question)
     start = _ARRAY_OF_6 + b"".join(map(msgspec.msgpack.encode, before)) + _BIN_32 + len(content).to_bytes(4)
@@ -164,7 +164,7 @@ def encode_question(question: PackRequest) -> bytes:
 
 
 def answer(question: bytes) -> bytes:
-    """`pack`, for another process."""
+    """Runs `pack` on an encoded request; the helper process's entry point."""
     return msgspec.msgpack.encode(pack(msgspec.msgpack.decode(question, type=PackRequest)))
 
 

@@ -1,7 +1,7 @@
-"""What a node keeps of each answer until its record is delivered: all that a CloudTrail record shows, and no secret.
+"""The spooled form of an audit record: all the data that its CloudTrail record shows, and no secrets.
 
-Records are made for every request, so they hold what is there already, in the order of their fields. Names, dates and
-text are added when they are delivered (`cloudtrail.py`), in another process.
+A record is created for every request, so it holds only values that already exist, in positional fields. Field names,
+dates and JSON are produced at delivery (`cloudtrail.py`), in another process.
 """
 
 from collections.abc import Callable, Sequence
@@ -14,24 +14,24 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import ClusterTime
 
 BACKING_KEY: Final = slice(19, 35)
-"""Where a blob names its backing key (docs/formats.md). The id is public."""
+"""Position of the backing key's id in a ciphertext blob (docs/formats.md). The id is public."""
 
 VERSION: Final = 2
-"""Of the records that this release writes."""
+"""The record format version that this release writes."""
 
 LOG_IN: Final = "LogIn"
 JOIN: Final = "JoinRegion"
 REFUSALS: Final = "RefusedRequests"
-"""Events of our own, besides the operations that only operators may ask for."""
+"""Event names that AWS doesn't have, in addition to the operator-only operations."""
 MADE_UP: Final = "?"
-"""Precedes the name of an operation that isn't offered, so that a caller can't pass it off as a real event."""
+"""Prefix for the name of an unsupported operation, so that a caller can't pass it off as a real event."""
 DESCRIBE_TRAILS: Final = "DescribeTrails"
 LIST_PUBLIC_KEYS: Final = "ListPublicKeys"
-"""CloudTrail's operations that the AWS API has."""
+"""The CloudTrail operations that the AWS API serves."""
 
 
 class RequestOrigin(Struct, frozen=True, array_like=True):
-    """Where the requests of one connection come from."""
+    """The source address, user agent and TLS parameters of a connection's requests."""
 
     source: str = ""
     user_agent: str = ""
@@ -41,70 +41,73 @@ class RequestOrigin(Struct, frozen=True, array_like=True):
 
 
 class RoleSession(Struct, frozen=True, array_like=True):
-    """Where a session's rights come from."""
+    """The role from which a session gets its permissions."""
 
     role: str
-    """Its ARN."""
+    """The role's ARN."""
     begun: ClusterTime
     issuer: str = ""
-    """Of the identity token that was shown for the role, if it was one."""
+    """Issuer of the identity token with which the role was assumed, if any."""
 
 
 class RecordedCaller(Struct, frozen=True, array_like=True):
-    """Who asked, unless it was an account's root."""
+    """The identity of a caller other than an account's root."""
 
     principal: str
     identity: str
-    """As in `Caller`. So is the principal."""
+    """`principal` and `identity` are the same as in `Caller`."""
     session: RoleSession | None = None
 
 
 class AuditRecord(Struct, frozen=True, array_like=True, gc=False):
-    """One event. Of all fields only `parameters` and `shown` depend on the operation."""
+    """One audited event. Only `parameters` and `shown` have types that depend on the operation."""
 
     account: str
-    """Whose trail it belongs to. Empty for requests of nobody known."""
+    """The account whose trail gets the record. Empty for unauthenticated requests and region-wide events."""
     number: int
-    """Counted from 1 in each incarnation for each account."""
+    """Sequence number, counted from 1 for each account and incarnation."""
     time: int
-    """Cluster time in nanoseconds, or 0 where the node didn't know it."""
+    """Cluster time in nanoseconds, or 0 if the node didn't know it."""
     operation: str
     request_id: str
-    """By which the caller knows the answer: a UUID, or 32 hexadecimal digits. Empty if it has none."""
+    """The request id that the caller sees: a UUID or 32 hexadecimal digits. Empty if there is none."""
     access_key_id: str
     origin: RequestOrigin
     parameters: tuple[Any, ...] = ()
-    """The values of `Operation.recorded`. Spooled records outlive an upgrade, so that list only grows at its end."""
+    """The values of `Operation.recorded`. Spooled records outlive an upgrade, so that list is append-only."""
     resource: str = ""
     """The ARN of the first key or role that the call was authorised for or denied on."""
     material: Any = ""
-    """The key material that was used: AWS's id of it, or the id of our backing key."""
+    """The key material that was used: AWS's key material id, or the id of our backing key."""
     shown: Any = None
-    """What the record shows of the response."""
+    """The response fields that the record shows."""
     error: str = ""
     message: str = ""
     event: bytes = b""
-    """A change's event id (`state_machine/journal.py`). Without one the record has an id of its own."""
+    """A write's event id (`state_machine/journal.py`). If it is empty, an id is derived from the record."""
     count: int = 1
-    """How many requests it is about: refusals of one kind are counted for a minute."""
+    """Number of requests that the record stands for. Similar rejections are aggregated for a minute."""
     is_region: bool = False
-    """The region did it by itself."""
+    """Whether the region itself, rather than a caller, initiated the event."""
     caller: RecordedCaller | None = None
-    """None: the account's root."""
+    """The caller, or None for the account's root."""
     shared_by: str = ""
-    """In an owner's copy: the caller's account. Its own record has the number `shared_number`."""
+    """The caller's account, if this is the resource owner's copy. The caller's own record has `shared_number`."""
     shared_number: int = 0
     version: int = 1
-    """Release 0.2.0 wrote version 1, which ends here. Its records are rendered exactly as that release did: it may have
-    delivered a part of their segment already."""
+    """The record's format version.
+
+    Release 0.2.0 wrote version 1, whose fields end here. Its records are rendered exactly as that release did, because
+    it may already have delivered part of their segment.
+    """
     other_resources: tuple[str, ...] = ()
     """ARNs of keys and roles besides `resource`."""
     is_applied: bool = False
     """Whether `time` is that of the write's log entry."""
     repeat_of: bytes = b""
-    """The event id of another caller's write, whose outcome this request got by repeating its request id."""
+    """The event id of another caller's write, whose result this request received by reusing its request id."""
     truncated: tuple[str, ...] = ()
-    """The fields that were cut (`truncation.py`)."""
+    """Names of the fields that were truncated (`truncation.py`)."""
     is_minimal: bool = False
     """Whether the details are missing because they couldn't be encoded or decoded."""
 
@@ -125,4 +128,4 @@ def _getter(names: Sequence[str]) -> Callable[[Any], tuple[Any, ...]]:
 PARAMETERS: Final[dict[str, Callable[[Any], tuple[Any, ...]]]] = {
     name: _getter(operation.recorded) for name, operation in OPERATIONS.items()
 }
-"""For each operation: from a request to `AuditRecord.parameters`."""
+"""Functions that extract `AuditRecord.parameters` from a request, by operation name."""

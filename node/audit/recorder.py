@@ -1,4 +1,4 @@
-"""Creates the audit records of answers and events, and passes them to the spool (docs/audit-records.md)."""
+"""Creates the audit records for call results and events, and passes them to the spool (docs/audit-records.md)."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, Final
@@ -34,7 +34,7 @@ from keycluster.node.audit.spool import Judged, Spool
 from keycluster.node.audit.truncation import WHOLE_BYTES_MAX, truncate
 
 OPERATION_CHARS_MAX: Final = 64
-"""Of a name that nobody knows. Those that are known are shorter."""
+"""Maximum recorded length of an unknown operation's name. All real names are shorter."""
 ACCESS_DENIED: Final = "AccessDenied"
 """CloudTrail's code for AccessDeniedException."""
 
@@ -56,7 +56,7 @@ def _no_session(_caller: Caller) -> None:
 
 
 class AuditRecorder:
-    """Numbers each account's records separately, so that none shows how busy the other accounts are."""
+    """Creates audit records. Numbers them per account, so that they don't reveal how busy other accounts are."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class AuditRecorder:
         uses: KeyUses | None = None,
         session_of: Callable[[Caller], RoleSession | None] = _no_session,
     ) -> None:
-        """`uses`: where it notes the last use of each key. `session_of`: what is known of a caller that has a role."""
+        """`uses` receives each key's last use. `session_of` looks up the role session of a caller, if it has one."""
         self._spool = spool
         self._uses = (uses or KeyUses()).noted
         self._cluster_time = cluster_time
@@ -75,9 +75,10 @@ class AuditRecorder:
         self._copy_limit = CopyLimit()
 
     def note(self, answer: CallResult, caller: Caller, origin: RequestOrigin, request_id: str) -> bytes:
-        """`kept` must follow before the answer leaves. Returns the event id if the answer is to a change that was made.
+        """Spools the record of a call. Returns the event id if the call was a committed write.
 
-        `request_id`: by which the caller knows the answer. Empty: by the request's own, if it has one.
+        The response must not be sent until `kept` returns. `request_id` is the id that the caller sees; if it is empty,
+        the request's own id is used.
         """
         account, response, error, operation = caller.account, answer.response, answer.error, answer.operation
         details = answer.details or _NO_DETAILS
@@ -108,7 +109,8 @@ class AuditRecorder:
             record = _written(record, answer, caller, details)
             receipt = details.receipt
             self._put_all(record, _with(key, dict.fromkeys(receipt.resources, BOTH) if receipt else {}, resources))
-        elif len(resources) == 1 and key in resources and f":{account}:" in key:  # The hot path: one key of its own.
+        # The hot path: one key, owned by the caller.
+        elif len(resources) == 1 and key in resources and f":{account}:" in key:
             self._put(record, account)
         else:
             self._put_all(record, _with(key, resources))
@@ -119,7 +121,7 @@ class AuditRecorder:
         return record.event
 
     def note_denied_token(self, answer: CallResult, origin: RequestOrigin) -> bool:
-        """Tells a role's owner that the holder of a valid identity token was denied. Returns whether there is a record.
+        """Records, for a role's owner, that the holder of a valid identity token was denied. Returns whether it did.
 
         The caller has no account, so this is the only record of the call.
         """
@@ -143,7 +145,7 @@ class AuditRecorder:
         return True
 
     def note_change(self, event: bytes, change: ChangeRecord) -> None:
-        """Records a write from the journal, in the place of the node that answered or should have."""
+        """Records a write from the journal, on behalf of the node that responded or should have."""
         command = decode_command(change.command)
         caller, body = command.caller, command.body
         record = self._new(
@@ -164,16 +166,16 @@ class AuditRecorder:
         self._put_all(record, dict.fromkeys(resources, BOTH))
 
     def note_region_event(self, name: str, *, event: bytes, time: int, shown: dict[str, Any]) -> None:
-        """Records an event of the whole region that has no command. `shown` becomes its `responseElements`."""
+        """Records a region-wide event that has no command. `shown` becomes its `responseElements`."""
         self._put(self._new("", name, time=time, shown=shown, event=event, is_region=True), "")
 
     def note_refusals(self, account: str, source: str, code: str, count: int) -> None:
-        """Records how many requests were refused alike. Without a `code` they were logins."""
+        """Records the count of similar rejected requests, or of logins if `code` is empty."""
         name = REFUSALS if code else LOG_IN
         self._put(self._new(account, name, origin=RequestOrigin(source), error=_code(code), count=count), account)
 
     def note_omitted_copies(self) -> None:
-        """Tells owners how many refused calls they got no copy of, and begins a new period of that limit."""
+        """Records, for each owner, how many rejected calls it got no copy of, and resets that limit."""
         for (owner, guest, resource, code), count in self._copy_limit.end_period():
             record = self._new(
                 owner, REFUSALS, resource=resource, error=code, count=count, shared_by=guest or _NO_ACCOUNT
@@ -181,11 +183,11 @@ class AuditRecorder:
             self._put(record, guest)
 
     async def kept(self) -> None:
-        """Returns once all records that were noted before are on the disk. Raises `RecordNotDurable`."""
+        """Waits until all records so far are on disk. Raises `RecordNotDurable`."""
         await self._spool.kept()
 
     def when_kept(self, then: Judged) -> None:
-        """The same without waiting: see `Spool.when_kept`."""
+        """The callback form of `kept`: see `Spool.when_kept`."""
         self._spool.when_kept(then)
 
     def _recorded(self, caller: Caller) -> RecordedCaller:
@@ -229,13 +231,13 @@ class AuditRecorder:
             self._put(copy, guest)
 
     def _put(self, record: AuditRecord, charged: str) -> AuditRecord:
-        """Spools a record, cut to size, and returns it. It counts towards the share of the account `charged`."""
+        """Spools a record, truncated if necessary, and returns it. Its size counts against the account `charged`."""
         try:
             encoded = _ENCODER.encode(record)
             if len(encoded) > WHOLE_BYTES_MAX and not record.truncated:
                 record = truncate(record)
                 encoded = _ENCODER.encode(record)
-        except (OverflowError, UnicodeEncodeError):  # A number or string that JSON has and msgpack doesn't.
+        except (OverflowError, UnicodeEncodeError):  # A number or string that JSON can encode and msgpack can't.
             record = replace(record, parameters=(), shown=None, message="", is_minimal=True)
             encoded = _ENCODER.encode(record)
         self._spool.put(charged, encoded)
@@ -262,7 +264,7 @@ def _failed(record: AuditRecord, error: KmsError, details: CallDetails) -> Audit
 
 
 def _written(record: AuditRecord, answer: CallResult, caller: Caller, details: CallDetails) -> AuditRecord:
-    """Completes the record of a successful write or operator's call."""
+    """Completes the record of a successful write or operator call."""
     operation, body, parameters = OPERATIONS[record.operation], details.command, record.parameters
     if body is not None:
         parameters = writes.with_implied(operation, parameters, body)
@@ -272,9 +274,10 @@ def _written(record: AuditRecord, answer: CallResult, caller: Caller, details: C
 
 
 def _identified(record: AuditRecord, receipt: Receipt, caller: Caller) -> AuditRecord:
-    """Gives a record the write's event id and time, unless another access key or address carried the write out.
+    """Gives a record the write's event id and time, unless a different access key or address made the write.
 
-    Readers keep one record of each event id. So whoever repeats a request id must not get to say who wrote, or when.
+    Readers keep one record per event id. So a caller who reuses a request id must not be able to override the write's
+    author or time.
     """
     if (receipt.access_key_id, receipt.source) != (caller.access_key_id, caller.source):
         return replace(record, repeat_of=receipt.event)
@@ -282,7 +285,7 @@ def _identified(record: AuditRecord, receipt: Receipt, caller: Caller) -> AuditR
 
 
 def _with(key: str, *found: Resources) -> Resources:
-    """Merges resources, with the key that the response names in front."""
+    """Merges resources, putting the key that the response names first."""
     merged = {key: BOTH} if is_resource(key) else {}
     for resources in found:
         for arn, audience in resources.items():

@@ -1,7 +1,7 @@
-"""Counts refusals that anybody can cause at will: of callers whom nobody knows, and of accounts that ask too much.
+"""Aggregates the rejections that anyone can cause at will: of unauthenticated callers and of throttled accounts.
 
-Each would otherwise be a record of its own, and a stranger's bad signatures could fill the disk. So there is one record
-a minute for each network, account and error code.
+If each had its own record, an unauthenticated client's bad signatures could fill the disk. So there is one record a
+minute for each network, account and error code.
 """
 
 import ipaddress
@@ -16,26 +16,26 @@ from keycluster.node.audit.spool import RecordNotDurable
 
 EVERY_S: Final = 60.0
 KINDS_MAX: Final = 4_096
-"""In one minute. All further ones count together, by their accounts and codes."""
+"""Maximum counters per minute. Beyond this, rejections are counted by account and code only."""
 _PREFIXES: Final = {4: 24, 6: 64}
 
 
 class RefusalCounter:
-    """One node's."""
+    """Counts rejected requests, and writes the counts to the audit trail once a minute."""
 
     def __init__(self, trail: AuditRecorder) -> None:
         self._trail = trail
         self._counts = Counter[tuple[str, str, str]]()
 
     def count(self, account: str, source: str, code: str) -> None:
-        """`account`: empty if nobody knows the caller. `code`: empty for a login that isn't recorded by itself."""
+        """Counts one request. `account` is empty if it is unauthenticated; `code` is empty for a successful login."""
         kind = account, network_of(source), code
         if kind not in self._counts and len(self._counts) >= KINDS_MAX:
             kind = account, "", code
         self._counts[kind] += 1
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Records what was counted, until cancelled."""
+        """Records the counts periodically until cancelled."""
         task_status.started()
         try:
             while True:
@@ -46,7 +46,7 @@ class RefusalCounter:
                 await self.record()
 
     async def record(self) -> None:
-        """Records what was counted so far."""
+        """Records and resets the counts."""
         counts, self._counts = self._counts, Counter()
         for (account, source, code), count in sorted(counts.items()):
             self._trail.note_refusals(account, source, code, count)
@@ -54,12 +54,12 @@ class RefusalCounter:
         try:
             await self._trail.kept()
         except RecordNotDurable:
-            return  # The spool has them, and writes them as soon as it can.
+            return  # The spool keeps them, and retries the write.
 
 
 @lru_cache(maxsize=KINDS_MAX)
 def network_of(source: str) -> str:
-    """The network that the address belongs to, as much of it as one site usually has."""
+    """Returns the address's network at the size of a typical site: /24 for IPv4, /64 for IPv6."""
     try:
         address = ipaddress.ip_address(source)
     except ValueError:

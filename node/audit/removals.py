@@ -2,8 +2,8 @@
 
     removed/<region>_<node>.jsonl    one line for each removal, written before it
 
-Files are deleted in the order of the minute in their names, so one minute says which of an account's files are gone.
-Release 0.2.0 wrote the same lines without a signature, always for all accounts.
+Files are deleted in the order of the minute in their names, so one timestamp identifies all of an account's deleted
+files. Release 0.2.0 wrote the same lines without a signature, always for all accounts.
 """
 
 from base64 import b64encode
@@ -18,16 +18,16 @@ from keycluster.node.audit.digests.signing_key import DigestKey
 REMOVED: Final = "removed"
 MINUTE_FORMAT: Final = "%Y%m%dT%H%M"
 _LABEL: Final = "keycluster/removal/1"
-"""Separates these signatures from those of digests, whose first line is a time."""
+"""Domain separation from digest signatures, whose first line is a time."""
 
 
 class Removal(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One line of a node's removal notes."""
 
     time: str
-    """By the clock of the node that removed the files."""
+    """Time of the removal, by the clock of the node that removed the files."""
     reason: str
-    """The setting that required it: `keep_days` or `keep_bytes`."""
+    """The setting that required the removal: `keep_days` or `keep_bytes`."""
     files: int
     bytes: int
     first: str
@@ -35,15 +35,15 @@ class Removal(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The minutes in the names of the first and the last file, as `20260921T1004`."""
     region: str = ""
     account: str = ""
-    """Empty: all accounts."""
+    """The account whose files were removed, or empty for all accounts."""
     key: str = ""
     """The fingerprint of the digest key that signed this line."""
     signature: str = ""
-    """Base64."""
+    """The signature of `string_to_sign`, in Base64."""
 
 
 def string_to_sign(removal: Removal) -> bytes:
-    """Every field but the signature, one a line."""
+    """Returns the signed bytes: every field except the signature, one per line."""
     fields = (removal.region, removal.account, removal.first, removal.last, removal.time, removal.reason)
     return "\n".join((_LABEL, *fields, str(removal.files), str(removal.bytes), removal.key)).encode()
 

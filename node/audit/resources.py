@@ -1,11 +1,11 @@
 """Finds the keys and roles of a failed call, for its audit record.
 
-A successful call has its resources from the code that authorised it (`Invocation`, `Receipt`). A refusal may come
-before the key was looked up, and for another account's key it must (security.md, 10). So they are looked up here, after
-the decision and, for other accounts, while the refusal is held back.
+A successful call gets its resources from the code that authorised it (`Invocation`, `Receipt`). A call may be rejected
+before its key is looked up, and for another account's key it must be (security.md, 10). So resources are looked up
+here, after the decision and, for other accounts, while the error response is being delayed.
 
-The caller's own record lists only what the request spelled out, what it was authorised for, and its own account's keys.
-So it is the same whether or not another account's key or role exists.
+The caller's own record lists only resources that the request named explicitly, that it was authorised for, or that its
+account owns. So the record is the same whether or not another account's key or role exists.
 """
 
 from collections.abc import Iterator
@@ -59,7 +59,7 @@ def find_resources(
         references.append(request.alias_name)
     named = [*_named_keys(state, region, caller, references), *_named_roles(state, region, caller, request)]
     for arn in named:
-        # Writes name other accounts' resources by their ARNs only, and `apply` doesn't say how far a refusal got.
+        # Writes name other accounts' resources only by ARN, and `apply` doesn't report at which check a write failed.
         found.setdefault(arn, Audience.BOTH if is_write and _exists(state, region, arn) else Audience.CALLER)
     denied = _denied_key(state, region, caller, details)
     if denied and found.get(denied) is not Audience.BOTH:
@@ -74,13 +74,13 @@ def names_other_account(request: Any, caller: Caller, details: CallDetails) -> b
 
 
 def _key_references(request: Any, details: CallDetails) -> Iterator[str]:
-    if isinstance(details.command, RetireGrant):  # The request may have a token only.
+    if isinstance(details.command, RetireGrant):  # The request may contain only a grant token.
         return iter((details.command.key,))
     return filter(None, (getattr(request, name, None) for name in _KEY_FIELDS))
 
 
 def _named_keys(state: StateReader, region: RegionRecord, caller: Caller, references: list[str]) -> Iterator[str]:
-    """The ARNs that follow from the references and the aliases of the caller's own account."""
+    """Yields the key ARNs for the references, resolving only the aliases of the caller's own account."""
     for text in references:
         try:
             named = parse_reference(text, caller, region, aliases=True)
@@ -105,7 +105,7 @@ def _named_roles(state: StateReader, region: RegionRecord, caller: Caller, reque
 
 
 def _role_of_session(state: StateReader, caller: Caller, request: Any) -> str:
-    """The name of the role whose session the request names by its access key id, if it is the caller's account's."""
+    """Returns the role name of the session whose access key id the request names, if it is in the caller's account."""
     access_key_id = getattr(request, "access_key_id", None)
     session = load_access_key(state, access_key_id) if access_key_id else None
     if session is None or session.account != caller.account or not session.expires:
@@ -127,14 +127,14 @@ def _aliased_key(state: StateReader, region: RegionRecord, account: AccountId, n
 
 
 def _denied_key(state: StateReader, region: RegionRecord, caller: Caller, details: CallDetails) -> str:
-    """The ARN of the key that a read or a use was denied on. Empty if there is no such key."""
+    """Returns the ARN of the key to which a read or key use was denied, or "" if there is no such key."""
     if details.denied_key_id:
         row = state.get(Table.KEYS, key_row(KeyId(details.denied_key_id)))
         key = None if row is None else msgspec.msgpack.decode(row, type=_KeyOwner)
         return "" if key is None else key_arn(region, key.account, key.key_id)
     if not details.denied_reference:
         return ""
-    reference = parse_reference(details.denied_reference, caller, region, aliases=True)  # It was parsed before.
+    reference = parse_reference(details.denied_reference, caller, region, aliases=True)  # Already parsed once.
     if reference.is_alias:
         return _aliased_key(state, region, reference.account, reference.name)
     is_there = owns_key(state, reference.account, KeyId(reference.name))

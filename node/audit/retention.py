@@ -1,15 +1,15 @@
-"""Removes the oldest files of an audit trail in a folder, so that it never fills the disk.
+"""Deletes the oldest files of an audit trail in a directory, so that it never fills the disk.
 
-Files older than `keep_days` go, whoever's they are. If the rest exceeds `keep_bytes`, the largest accounts are cut down
-to a common size. So an account that has no more than an equal share never loses a file to another account's volume.
+Files older than `keep_days` are deleted for all accounts. If the rest exceed `keep_bytes`, the largest accounts are
+trimmed to a common size. So an account that uses no more than an equal share never loses a file to another's volume.
 
-A signed note is written before each removal (`removals.py`). Without the region's key nothing is removed.
+A signed note is written before each removal (`removals.py`). Without the region's digest key, nothing is removed.
 
-Age counts from the newest file, or from this machine's clock if that is behind it: a clock that is wrong removes
-nothing alone. Files of the year 1970 have records whose time wasn't known. They have no age, and are the last to go for
-want of room.
+Age is measured from the newest file, or from this machine's clock if that is earlier, so a wrong clock alone deletes
+nothing. Files dated 1970 contain records whose time was unknown. They never expire, and are the last to be deleted to
+free space.
 
-Nothing is removed whose place and name aren't just as the trail's own.
+Only files whose path and name match the trail's layout exactly are deleted.
 """
 
 import re
@@ -38,13 +38,13 @@ __all__ = ["Removal", "Retention", "SigningKey", "fair_size", "read_removals"]
 
 EVERY_S: Final = 300.0
 SHARE_OF_DISK: Final = 10
-"""Without `keep_bytes` the trail may have this part of its file system: a tenth."""
+"""If `keep_bytes` isn't set, the trail may use 1/`SHARE_OF_DISK` of its file system."""
 SPARE: Final = 20
-"""If there is too much, this part of `keep_bytes` is freed beyond it, so that files don't go one by one."""
+"""Trimming frees an extra 1/`SPARE` of `keep_bytes`, so that files aren't deleted one at a time."""
 CHANGING_DAYS: Final = 2
-"""Files may still come to the last day, and around midnight to the one before."""
+"""Number of recent days that may still get files: the last day and, around midnight, the one before."""
 LINES_MAX: Final = 1_000
-"""The removal notes that are kept as history."""
+"""Number of removal notes that are kept as history."""
 NO_KEY_S: Final = 10.0
 
 TRAIL: Final = "AWSLogs"
@@ -58,7 +58,7 @@ _FILE: Final = re.compile(
     rf"(?:{re.escape(METADATA_SUFFIX)}(?:\.new)?|\.[0-9a-f]{{16}}\.new)?",
     re.ASCII,
 )
-"""A log or a digest, its metadata, or what a killed node left of them. The group is the minute."""
+"""Matches a log file or digest, its metadata, or a temporary file left by a crash. The group is the minute."""
 
 log = structlog.get_logger(__name__)
 
@@ -95,8 +95,8 @@ class Retention:
     ) -> None:
         """`owner` names the file of removal notes, which no other node may write.
 
-        With `region`, other regions' files are neither counted nor removed: this node can't sign for them. Without
-        `signing_key` the notes are unsigned, and `audit verify` doesn't accept them.
+        With `region`, other regions' files are neither counted nor removed, because this node can't sign for them.
+        Without `signing_key` the notes are unsigned, and `audit verify` doesn't accept them.
         """
         self._region = region
         self._signing_key = signing_key
@@ -107,11 +107,11 @@ class Retention:
         self._keep_days = keep_days
         self._keep_bytes = keep_bytes
         self._sizes: dict[Path, int] = {}
-        """The bytes in each folder of a day."""
+        """Cached size of each day directory, in bytes."""
         self._fails = False
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Looks now and then, until cancelled."""
+        """Sweeps periodically until cancelled."""
         task_status.started()
         while True:
             try:
@@ -132,9 +132,9 @@ class Retention:
         self._fails = True
 
     async def sweep(self) -> None:
-        """Removes what is too old, and then the oldest of what is too much."""
+        """Deletes expired files, and then the oldest files that exceed the size limit."""
         days = await self._disk.run(self._days)
-        if not days:  # There may be no folder yet.
+        if not days:  # The directory may not exist yet.
             return
         dated = [day for day in days if day.year != TIMELESS]
         today = min([datetime.fromtimestamp(self._clock.wall() // SECOND, UTC).date(), *dated[-1:]])
@@ -156,7 +156,7 @@ class Retention:
                 await self._cut_down(account, days, size - fair)
 
     async def _cut_down(self, account: str, days: Mapping[date, Sequence[Path]], excess: int) -> None:
-        """Removes the account's oldest files that have `excess` bytes together."""
+        """Deletes the account's oldest files until `excess` bytes are freed."""
         for folders in days.values():
             if excess > 0:
                 own = [folder for folder in folders if _account_of(folder) == account]
@@ -168,7 +168,7 @@ class Retention:
         return self._keep_bytes or self._disk.capacity(self._root) // SHARE_OF_DISK
 
     def _days(self) -> dict[date, list[Path]]:
-        """The folders of each day, the oldest first and those without a time last."""
+        """Returns each day's directories, oldest first, with those dated 1970 last."""
         days: dict[date, list[Path]] = {}
         trail = self._root / TRAIL
         for account in filter(_ACCOUNT.fullmatch, self._names(trail)):
@@ -182,19 +182,22 @@ class Retention:
         for year in filter(_YEAR.fullmatch, self._names(folder)):
             for month in filter(_MONTH_OR_DAY.fullmatch, self._names(folder / year)):
                 for day in filter(_MONTH_OR_DAY.fullmatch, self._names(folder / year / month)):
-                    with suppress(ValueError):  # No such day: the folder isn't the trail's.
+                    with suppress(ValueError):  # Not a valid date, so not part of the trail.
                         yield date(int(year), int(month), int(day)), folder / year / month / day
 
     def _names(self, folder: Path) -> list[str]:
-        """What is in a folder: nothing if it is a file, which somebody else has put there."""
+        """Lists a directory. Returns nothing for a regular file, which isn't part of the trail."""
         try:
             return self._disk.list(folder)
         except NotADirectoryError:
             return []
 
     async def _measure(self, days: Mapping[date, Sequence[Path]]) -> int:
-        """The bytes of all files. Looks at folders that it doesn't know, and at those of the last days, which still
-        change: one at a time, because a trail may have a million files."""
+        """Returns the total size of all files.
+
+        Scans only uncached directories and those of the last days, one at a time, because a trail may have a million
+        files.
+        """
         present = {folder for folders in days.values() for folder in folders}
         self._sizes = {folder: size for folder, size in self._sizes.items() if folder in present}
         for day in [day for day in days if day.year != TIMELESS][-CHANGING_DAYS:]:
@@ -205,7 +208,7 @@ class Retention:
         return sum(self._sizes.values())
 
     async def _files_of(self, folders: Sequence[Path]) -> list[_File]:
-        """The trail's files in these folders, the oldest first."""
+        """Returns the trail's files in these directories, oldest first."""
         return sorted([file for folder in folders for file in await self._disk.run(partial(self._files_in, folder))])
 
     def _files_in(self, folder: Path) -> list[_File]:
@@ -218,7 +221,7 @@ class Retention:
         return files
 
     async def _remove(self, files: Sequence[_File], reason: str, account: str = "") -> None:
-        """Notes it first: no crash leaves a gap that nobody explains."""
+        """Deletes the files. Writes the removal note first, so that a crash never leaves an unexplained gap."""
         if files:
             removal = Removal(
                 time=time.strftime(TIME_FORMAT, time.gmtime(self._clock.wall() // SECOND)),
@@ -248,7 +251,7 @@ class Retention:
         self._disk.replace(self._notes, b"\n".join(lines) + b"\n")
 
     def _remove_if_empty(self, folder: Path) -> None:
-        """The day's folder, and those of its month and year."""
+        """Removes a day's directory, and those of its month and year, if they are empty."""
         for emptied in (folder, folder.parent, folder.parent.parent):
             self._disk.remove_folder(emptied)
 
@@ -258,7 +261,7 @@ def _account_of(day_folder: Path) -> str:
 
 
 def fair_size(sizes: Collection[int], total: int) -> int:
-    """The largest size to which the accounts can be cut down so that together they have at most `total` bytes."""
+    """Returns the largest per-account cap at which all accounts together take at most `total` bytes."""
     for smaller, size in enumerate(sorted(sizes)):
         share = total // (len(sizes) - smaller)
         if size > share:
@@ -268,7 +271,7 @@ def fair_size(sizes: Collection[int], total: int) -> int:
 
 
 def _trimmed(lines: Sequence[bytes]) -> list[bytes]:
-    """The last `LINES_MAX` lines, and every older one that still says how far an account's files are gone."""
+    """Returns the last `LINES_MAX` lines, plus each older one that marks the extent of an account's deleted files."""
     furthest: dict[str, tuple[str, int]] = {}
     for place, line in enumerate(lines):
         with suppress(msgspec.MsgspecError, UnicodeDecodeError):
@@ -280,7 +283,7 @@ def _trimmed(lines: Sequence[bytes]) -> list[bytes]:
 
 
 def _first(files: Sequence[_File], size: int) -> list[_File]:
-    """The first files that have this size together, or all."""
+    """Returns the shortest prefix of `files` that totals at least `size` bytes, or all of them."""
     chosen = []
     for file in files:
         if size <= 0:

@@ -1,12 +1,12 @@
-"""The spool: records on this node's disk, from the moment before an answer leaves until its record is delivered.
+"""The spool: an on-disk queue that holds each audit record from just before its response is sent until it is delivered.
 
-One incarnation is one life of one writer, and has numbered segments of its own. A writer never goes on with another
-one's file, so whatever a crash left at the end of one is a torn tail and nothing else (`frames.py`).
+An *incarnation* is one run of one writer, and has its own numbered segments. A writer never appends to another's file,
+so a crash can only leave a torn tail (`frames.py`).
 
-Answers that are ready while the disk is busy wait for the next write together: one sync serves them all. The event loop
-never waits for the disk.
+Writes use group commit: records that arrive while the disk is busy share the next sync. The event loop never blocks on
+the disk.
 
-What couldn't be written is written again, into a new segment, until the disk takes it. Until then no answer leaves.
+A failed write is retried in a new segment until it succeeds. Until then, no result is released.
 """
 
 from collections.abc import Callable, Sequence
@@ -23,41 +23,43 @@ from keycluster.node.audit.spool_capacity import SpoolCapacity
 
 SEGMENT_BYTES_MAX: Final = 16 << 20
 EARLIER: Final = "earlier lives"
-"""In the place of the account for records that this life hasn't written."""
+"""The pseudo-account that is charged for records from earlier runs."""
 KEPT_S_MAX: Final = 2.0
-"""How long an answer waits for its record. A disk that takes longer is taken for hung."""
+"""Maximum time that a response waits for its record. A disk that takes longer is considered hung."""
 AGAIN_S: Final = 1.0
 GATHERING_TURNS: Final = 6
-"""For so many turns of the event loop a write waits until it has as many records as the one before. Answers come from
-several connections, one a turn, and each write costs as much processor time as some of them."""
+"""Event loop iterations for which a write waits to collect as many records as the previous write had.
+
+Responses arrive from several connections, one per iteration, and a write costs as much CPU time as several responses.
+"""
 AHEAD_BYTES_MAX: Final = 64 << 10
-"""Of zeros behind the records, for later ones. A file that doesn't grow is synced in half the time."""
+"""Maximum zeros preallocated after the records. A sync takes half the time if the file doesn't grow."""
 FREE_LOOK_S: Final = 1.0
 FREE_BYTES_MIN: Final = 64 << 20
-"""The rest of the disk is Raft's."""
+"""Free disk space that is reserved for Raft."""
 HUNG_TEXT: Final = "The disk for this node's audit records doesn't answer. Try another node of the region."
 FAILED_TEXT: Final = "This node's audit records can't be written at the moment. Try another node of the region."
 DISK_FULL_TEXT: Final = "The disk for this node's audit records is full. Try another node of the region."
 
 Judged = Callable[[str], None]
-"""Is told why answers mustn't leave. Empty: their records are on the disk."""
+"""A callback after a sync. It receives the error message, or "" if the records are on disk."""
 
 
 class RecordNotDurable(Exception):
-    """A record isn't on the disk yet, so its answer mustn't leave. The text is for the caller."""
+    """A record couldn't be written in time, so its response must not be sent. The message is for the caller."""
 
 
 @dataclass(slots=True)
 class _Batch:
-    """What the next write brings to the disk."""
+    """The records for one write, and the callbacks that wait for it."""
 
     records: list[bytes] = field(default_factory=list)
     sizes: dict[str, int] = field(default_factory=dict)
-    """The bytes of each account's records."""
+    """Total record size by account, in bytes."""
     waiting: list[Judged] = field(default_factory=list)
     judged: trio.Event = field(default_factory=trio.Event)
     refusal: str = ""
-    """Why the answers mustn't leave. Empty if the records are on the disk."""
+    """The error message if the write failed, or "" if the records are on disk."""
 
     def judge(self, refusal: str = "") -> None:
         if not self.judged.is_set():
@@ -65,11 +67,11 @@ class _Batch:
             self.judged.set()
             self.waiting.reverse()
             while self.waiting:
-                self.waiting.pop()(refusal)  # Nothing keeps an answer once it is written.
+                self.waiting.pop()(refusal)  # Popped, so that each response is freed once it is sent.
 
 
 class Spool:
-    """The writer of one incarnation."""
+    """Writes the spool segments of one incarnation."""
 
     def __init__(
         self,
@@ -82,8 +84,11 @@ class Spool:
         segment_bytes_max: int = SEGMENT_BYTES_MAX,
         is_first: bool = True,
     ) -> None:
-        """Without `synced`, records survive the process but not the machine. The first spool of a node's processes
-        makes the folder, and counts what is there."""
+        """Without `synced`, records survive a process crash but not a machine crash.
+
+        `is_first` marks the first spool among a node's processes, which creates the directory and counts the existing
+        segments.
+        """
         self._is_first = is_first
         self.incarnation = incarnation
         self.room = room or SpoolCapacity()
@@ -92,30 +97,33 @@ class Spool:
         self._synced = synced
         self._segment_bytes_max = segment_bytes_max
         self._segment, self._offset, self._size = 0, 0, 0
-        """Where the next records go: the number of the segment, the place in its file, and how long that is."""
+        """The write position: segment number, offset in its file, and the file's size."""
         self._begin_segment()
         self._is_writing = self._is_cut = self._is_full = False
         self._looked_at = -inf
         self._batch = _Batch()
         self._under_way: tuple[_Batch, float] | None = None
-        """What is being written, and since when."""
+        """The batch that is being written, and when the write started."""
         self._comes = trio.Event()
         self._begins = trio.Event()
-        """Set once there is something to watch."""
+        """Set when a write starts, to wake the watchdog."""
 
     @property
     def opened(self) -> int:
-        """The number of the segment that is written to. All before it are closed."""
+        """The number of the open segment. All earlier segments are closed."""
         return self._segment
 
     def put(self, account: str, record: bytes) -> None:
-        """`kept` or `when_kept` must follow before the record's answer leaves."""
+        """Queues a record. The caller must use `kept` or `when_kept` before it sends the response."""
         batch = self._batch
         batch.records.append(record)
         batch.sizes[account] = batch.sizes.get(account, 0) + len(record)
 
     def when_kept(self, then: Judged) -> None:
-        """As `kept`, right after `put`, without a task that waits. The writer calls `then`, and ends if that raises."""
+        """The callback form of `kept`, which needs no waiting task. Call it right after `put`.
+
+        The writer task calls `then`, and exits if it raises.
+        """
         batch = self._batch
         if not batch.waiting:
             self._comes.set()
@@ -125,8 +133,7 @@ class Spool:
             batch.waiting.append(then)
 
     async def kept(self) -> None:
-        """Returns once all records that were put before are on the disk. Raises `RecordNotDurable` if they can't be
-        soon."""
+        """Waits until all queued records are on disk. Raises `RecordNotDurable` if the write fails or times out."""
         batch = self._batch
         if not batch.records:
             return
@@ -136,14 +143,14 @@ class Spool:
             raise RecordNotDurable(batch.refusal)
 
     async def finish(self) -> None:
-        """Returns once nobody waits for a record any more."""
+        """Waits until all queued records are written or have failed."""
         under_way = None if self._under_way is None else self._under_way[0]
         for batch in (under_way, self._batch):
             if batch is not None and batch.records:
                 await batch.judged.wait()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Writes until cancelled."""
+        """Writes queued records until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch)
             if self._is_first:
@@ -163,27 +170,27 @@ class Spool:
                 self._comes = trio.Event()
                 batch, self._batch = self._batch, _Batch()
                 before = len(batch.records)
-                if batch.records or self.room.trouble:  # Without records it only tries whether the disk is well again.
+                if batch.records or self.room.trouble:  # An empty batch probes whether the disk has recovered.
                     await self._bring(batch)
 
     def _begin(self) -> None:
-        """What earlier lives left needs room until it is delivered."""
+        """Creates the directory, and counts segments from earlier runs against the spool's limit."""
         self._disk.make_folder(self._folder)
         for name in self._disk.list(self._folder):
             if parse_segment_name(name) is not None:
                 self.room.take(name, EARLIER, self._written_to(self._folder / name))
 
     def _written_to(self, segment: Path) -> int:
-        """Its size without the zeros at its end."""
+        """Returns a segment's size without its trailing zeros."""
         size = self._disk.size(segment)
         tail = max(0, size - AHEAD_BYTES_MAX)
         try:
             return tail + len(self._disk.read_at(segment, tail, size - tail).rstrip(b"\0"))
-        except OSError:  # The delivery names a file that can't be read.
+        except OSError:  # Delivery reports unreadable files.
             return size
 
     async def _bring(self, batch: _Batch) -> None:
-        """Writes a batch, however often that takes."""
+        """Writes a batch, retrying until it succeeds."""
         self._under_way = batch, trio.current_time()
         self._begins.set()
         while not await self._write(batch.records):
@@ -195,14 +202,14 @@ class Spool:
         batch.judge()
 
     async def _write(self, records: Sequence[bytes]) -> bool:
-        """Returns whether the records are on the disk. If not, the next attempt goes to a new segment."""
+        """Returns whether the records reached the disk. If not, the next attempt uses a new segment."""
         if self._is_cut or self._offset >= self._segment_bytes_max:
             self._begin_segment()
         path, offset = self._path, self._offset
         frame = encode_frame(records)
         length = len(frame)
         if offset + length > self._size:
-            frame += bytes(min(offset, AHEAD_BYTES_MAX))  # None for the first records: most segments stay small.
+            frame += bytes(min(offset, AHEAD_BYTES_MAX))  # No preallocation at first: most segments stay small.
             self._size = offset + len(frame)
 
         def write_and_look() -> int:
@@ -216,7 +223,7 @@ class Spool:
             else:
                 await self._disk.run_append(path, offset, frame, synced=self._synced)
         except OSError as error:
-            self._offset, self._is_cut = max(1, offset), True  # Whatever came of it, the segment has begun.
+            self._offset, self._is_cut = max(1, offset), True  # The file may exist now, so treat the segment as used.
             self.room.report(f"{FAILED_TEXT} ({error.strerror or type(error).__name__})")
             return False
         finally:
@@ -229,7 +236,7 @@ class Spool:
         return True
 
     async def _watch(self) -> None:
-        """Lets nobody wait for a disk that doesn't answer."""
+        """Watchdog: fails the waiting responses when a write hangs."""
         while True:
             if self._under_way is None:
                 self._begins = trio.Event()
@@ -242,7 +249,8 @@ class Spool:
                 self._batch.judge(self.room.trouble)
 
     def cut(self) -> int:
-        """Closes the present segment, at the next write if one is under way. Returns the first that isn't closed."""
+        """Closes the current segment, after the write in flight if there is one. Returns the first open segment's
+        number."""
         if self._offset:
             self._is_cut = True
             if not self._is_writing:
@@ -250,7 +258,7 @@ class Spool:
         return self._segment
 
     async def close_segment(self) -> None:
-        """Returns once all records that were on the disk before are in closed segments, unless the disk hangs."""
+        """Waits until all records that were already on disk are in closed segments, unless the disk hangs."""
         opened = self.cut()
         if self._is_writing and self._under_way is not None:
             await self._under_way[0].judged.wait()

@@ -1,10 +1,10 @@
-"""The room that undelivered records take on this node's disk, and who may still add to it.
+"""Accounts for the disk space of undelivered records, and decides which requests may add more.
 
-An answer leaves only once its record is on the disk, so a node without room for records can't answer. No account fills
-more than its share, and the last tenth is for changes and for what happens to the region itself.
+A response is sent only once its record is on disk, so a node with a full spool can't serve. No account may exceed its
+share, and the last tenth is reserved for writes and the region's own events.
 
-Each process of a node has a spool, and the member's process delivers them all. So it counts for the whole node: the
-others hand over what they have written, and are told the sums.
+Each of a node's processes has a spool, and the member process delivers them all. So it does the accounting for the
+whole node: the other processes report their usage to it, and receive the totals.
 """
 
 from collections import Counter
@@ -13,7 +13,7 @@ from typing import Final
 
 SPOOL_BYTES_MAX: Final = 1 << 30
 ACCOUNT_PART: Final = 4
-"""An account may have a quarter, whether or not the others need theirs."""
+"""An account may use 1/`ACCOUNT_PART` of the spool, even if the other accounts use none."""
 CONTROL_PART: Final = 10
 
 FULL_TEXT: Final = "This node has no room for more audit records at the moment. Try another node of the region."
@@ -24,7 +24,7 @@ _SMALL: Final = "accounts within their shares"
 
 
 class SpoolCapacity:
-    """One process's."""
+    """One process's view of spool usage, by segment and account."""
 
     __slots__ = ("_account_max", "_bytes_max", "_data_max", "_held", "_segments", "is_tight", "total", "trouble")
 
@@ -36,17 +36,17 @@ class SpoolCapacity:
         self._segments: dict[str, Counter[str]] = {}
         self.total = 0
         self.trouble = ""
-        """Why no record can be kept at the moment, whoever asks. Empty: all is well."""
+        """The reason why no record can be written for any account, or ""."""
         self.is_tight = False
-        """Whether `refusal` has to be asked at all."""
+        """Whether any limit may apply. If not, callers can skip `refusal`."""
 
     @property
     def data_max(self) -> int:
-        """With more bytes than this, only changes are answered."""
+        """The spool size above which only writes are accepted."""
         return self._data_max
 
     def take(self, segment: str, account: str, size: int) -> None:
-        """Records go to this segment of the spool."""
+        """Charges `size` bytes in a segment to an account."""
         held = self._segments.get(segment)
         if held is None:
             held = self._segments[segment] = Counter()
@@ -57,12 +57,12 @@ class SpoolCapacity:
             self.is_tight = True
 
     def taken_by(self, segment: str) -> int:
-        """The bytes of its records. Its file is longer: it ends with zeros for later ones."""
+        """Returns the size of a segment's records, excluding the preallocated zeros in its file."""
         held = self._segments.get(segment)
         return 0 if held is None else held.total()
 
     def give_back(self, segment: str) -> None:
-        """All records of the segment are delivered."""
+        """Releases the space of a segment that has been delivered."""
         for account, size in self._segments.pop(segment, {}).items():
             self.total -= size
             self._held[account] -= size
@@ -71,14 +71,14 @@ class SpoolCapacity:
         self._update()
 
     def hand_over(self) -> dict[str, dict[str, int]]:
-        """What this process has taken, by segment and account. It is forgotten here."""
+        """Returns and clears this process's usage, by segment and account, for the member process."""
         taken = {segment: dict(held) for segment, held in self._segments.items() if segment != _TOLD}
         for segment in taken:
             self.give_back(segment)
         return taken
 
     def sums(self) -> dict[str, int]:
-        """What another process needs to refuse as this one does, for `be_told`. Empty while there is much room."""
+        """Returns the totals that another process needs (in `be_told`) to enforce the limits. Empty if usage is low."""
         if self.total <= self._account_max:
             return {}
         large = {account: size for account, size in self._held.items() if size > self._account_max}
@@ -90,12 +90,11 @@ class SpoolCapacity:
             self.take(_TOLD, account, size)
 
     def report(self, trouble: str) -> None:
-        """Sets `trouble`."""
         self.trouble = trouble
         self._update()
 
     def refusal(self, account: str, *, is_change: bool) -> str:
-        """Why a request can't be answered, before anything is done for it. Empty if it can."""
+        """Returns the reason to reject a request before it executes, or "" if there is space for its record."""
         if self.trouble:
             return self.trouble
         if self.total > (self._bytes_max if is_change else self._data_max):

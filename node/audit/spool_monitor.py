@@ -1,4 +1,4 @@
-"""Tells operators when this node can't keep audit records, and hands over leadership: others can go on then."""
+"""Warns operators when this node can't write audit records, and transfers leadership so that other nodes can serve."""
 
 from typing import Final
 
@@ -17,7 +17,7 @@ log = structlog.get_logger(__name__)
 
 
 class SpoolMonitor:
-    """One node's."""
+    """Polls the spool, and gives up leadership while it fails."""
 
     def __init__(self, *, node: NodeId, consensus: Consensus, room: SpoolCapacity) -> None:
         self._node = node
@@ -26,7 +26,7 @@ class SpoolMonitor:
         self._known = ""
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Looks every second, until cancelled."""
+        """Polls every second until cancelled."""
         task_status.started()
         while True:
             await trio.sleep_until(next_look(LOOK_EVERY_S))
@@ -44,4 +44,4 @@ class SpoolMonitor:
             try:
                 self._consensus.transfer_leadership(None)
             except KmsError:
-                return  # Nobody can take over at the moment.
+                return  # No other node can take over at the moment.

@@ -1,4 +1,4 @@
-"""Where a node's records go: to the folder or bucket of its configuration."""
+"""Opens the object store for a node's audit records: the directory or bucket in its configuration."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ OBJECTS_FOLDER = "objects"
 
 
 def place_of(objects: Path | Bucket | None) -> TrailPlace:
-    """How digests name the store."""
+    """Returns the bucket name and prefix by which digests refer to the store."""
     if not isinstance(objects, Bucket):
         return FOLDERS
     return TrailPlace(objects.name, f"{objects.prefix}/" if objects.prefix else "")
@@ -22,7 +22,7 @@ def place_of(objects: Path | Bucket | None) -> TrailPlace:
 def object_store(
     config: NodeConfig, environment: Environment, *, signing_key: SigningKey | None = None
 ) -> tuple[ObjectStore, list[ActorSpec]]:
-    """The store, and the actors that keep it in order. Raises `ObjectStoreUnfit`."""
+    """Returns the store and its maintenance actors. Raises `ObjectStoreUnfit`."""
     audit = config.audit
     if isinstance(audit.objects, Bucket):
         return environment.open_bucket(audit.objects), []

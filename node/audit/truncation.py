@@ -11,13 +11,14 @@ from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.node.audit.record import AuditRecord
 
 WHOLE_BYTES_MAX: Final = 3_072
-"""A record that takes no more than this in the spool is never cut."""
+"""A record whose spooled size is at most this is never truncated."""
 FAILED_PARAMETER_BYTES_MAX: Final = 512
 MESSAGE_BYTES_MAX: Final = 1_024
 READ_PARAMETER_BYTES_MAX: Final = 10_240
-"""More than the largest valid encryption context."""
+"""Limit for a parameter of a read or key use. It exceeds the largest valid encryption context."""
 WRITE_PARAMETER_BYTES_MAX: Final = COMMAND_BYTES_MAX
-"""Whatever fits into a command is recorded whole: a restore repeats revocations from their records."""
+"""Any parameter that fits in a command is recorded in full, because a restore replays revocations from their records.
+"""
 ELLIPSIS: Final = "…"
 _ENTRY_BYTES_MIN: Final = 16
 
@@ -25,7 +26,7 @@ _ENCODER: Final = msgspec.msgpack.Encoder()
 
 
 def truncate(record: AuditRecord) -> AuditRecord:
-    """Cuts the parameters and the error message that exceed their limits, and lists them in `truncated`."""
+    """Truncates the parameters and the error message that exceed their limits, and lists them in `truncated`."""
     operation = OPERATIONS.get(record.operation)
     names = () if operation is None else operation.recorded
     if record.error:
@@ -50,7 +51,7 @@ def _size(value: Any) -> int:
 
 
 def _cut(value: Any, limit: int) -> Any:
-    """The start of a value, in about `limit` bytes. Strings stay strings, lists lists and maps maps."""
+    """Truncates a value to about `limit` bytes. Strings, lists and maps keep their type."""
     if isinstance(value, str):
         start = value[: limit + 1].encode()
         return value if len(start) <= limit else start[:limit].decode(errors="ignore") + ELLIPSIS

@@ -1,10 +1,10 @@
-"""Tells the region when this node has last used keys, so that GetKeyLastUsage answers the same at every node.
+"""Reports this node's key uses to the region, so that GetKeyLastUsage returns the same result on every node.
 
-A key's row is renewed at most once a period, however many nodes use the key. So 100,000 keys in constant use cost the
-region 28 small rows a second with a period of an hour. A key without a row, and one that wasn't used for longer, is
-reported at the next look, of which a period has sixty.
+A key's row is updated at most once per period, however many nodes use the key. With a period of an hour, 100,000 keys
+in constant use cost the region 28 small rows a second. A key with no row, or with one older than a period, is reported
+at the next poll; there are 60 polls per period.
 
-A killed node takes along what it hasn't reported yet. The audit trail has every use.
+A node that is killed loses the uses that it hasn't reported. The audit trail still has every use.
 """
 
 from collections.abc import Awaitable, Callable
@@ -24,19 +24,19 @@ from keycluster.node.consensus.proposing import carry_out
 
 LOOKS_PER_PERIOD: Final = 60
 PAUSE_S: Final = 0.5
-"""After each full command: a node reports at most 128 keys a second, which takes each node's store a few percent."""
+"""Pause after each full command. It limits a node to 128 keys a second, a few percent of each node's store capacity."""
 LAST_REPORT_S: Final = 0.5
-"""How long a stopping node reports."""
+"""Time limit for the final report of a stopping node."""
 AT_ONCE_MAX: Final = 16
-"""Commands of a stopping node. One sync of the log serves them all."""
+"""Maximum concurrent commands from a stopping node. They share one sync of the Raft log."""
 HELD_MAX: Final = 100_000
-"""Uses that stay noted after a look, some 400 bytes each. The region knows nearly as well when those keys were used."""
+"""Maximum uses kept after a poll, about 400 bytes each. The region already has a recent time for those keys."""
 KEYS_A_STEP: Final = 64
-"""Keys between two steps of the event loop. For each a row may have to be read."""
+"""Number of keys to check before yielding to other tasks. Each may need a row read."""
 
 
 class KeyUseReporter:
-    """One node's. Restarting it loses nothing."""
+    """The actor that reports this node's key uses. It is safe to restart."""
 
     def __init__(self, uses: KeyUses, *, node: NodeId, consensus: ServerConsensus, spool: Spool, period_s: int) -> None:
         self._uses = uses
@@ -45,7 +45,7 @@ class KeyUseReporter:
         self._spool = spool
         self._period_s = period_s
         self._known: dict[str, int] = {}
-        """For noted keys that aren't due: the time of the last use that the region knows of."""
+        """The last use that the region knows of, for keys that have been used but aren't due for a report."""
         self._at_once = trio.CapacityLimiter(AT_ONCE_MAX)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -62,7 +62,7 @@ class KeyUseReporter:
             self._forget(arn)
 
     async def finish(self) -> None:
-        """Reports all that the region doesn't know, as far as there is time: the node is about to stop."""
+        """Reports as many unreported uses as time allows. Called when the node stops."""
         with trio.move_on_after(LAST_REPORT_S):
             async with trio.open_nursery() as nursery:
 
@@ -73,11 +73,11 @@ class KeyUseReporter:
                 await self._report(tell_soon, older_than_s=0)
 
     async def _report(self, tell: Callable[[dict[str, Use]], Awaitable[bool]], *, older_than_s: int) -> None:
-        """Tells of all keys whose rows are older than that, until `tell` returns False."""
+        """Reports the keys whose rows are older than `older_than_s`, until `tell` returns False."""
         noted = self._uses.noted.copy()
         if not noted:
             return
-        await self._spool.finish()  # The region must not name an event that no trail has.
+        await self._spool.finish()  # The region must not refer to an event that is in no trail.
         now = self._consensus.cluster_time()
         if now is None or self._spool.room.trouble or region_version(self._consensus.view) < NoteKeyUses.since:
             return
@@ -95,10 +95,10 @@ class KeyUseReporter:
             await tell(due)
 
     def _is_due(self, arn: str, use: Use, *, until: int) -> bool:
-        """Whether the last use that the region knows of was at `until` or before, and this one is newer."""
+        """Whether the region's last known use of the key is at or before `until`, and this use is newer."""
         if self._known.get(arn, 0) > until:
             return False
-        row = load_key_use(self._consensus.view, _key_id(arn))  # Another node may have renewed it.
+        row = load_key_use(self._consensus.view, _key_id(arn))  # Another node may have updated it.
         known = 0 if row is None else row.time
         if use[0] <= known:
             self._is_known(arn, use, known)
@@ -113,7 +113,7 @@ class KeyUseReporter:
         return is_told
 
     async def _tell(self, uses: dict[str, Use]) -> bool:
-        """Returns whether the region knows of these uses."""
+        """Proposes the uses, and returns whether they were committed."""
         command = NoteKeyUses(tuple((_key_id(arn), self._uses.record(use)) for arn, use in uses.items()))
         async with self._at_once:
             if not await carry_out(self._consensus, self._node, command):
@@ -123,7 +123,7 @@ class KeyUseReporter:
         return True
 
     def _is_known(self, arn: str, use: Use, time: int) -> None:
-        """The region knows of this use, or of one at `time` that is newer."""
+        """Notes that the region knows of this use, or of a newer one at `time`."""
         if self._uses.noted.get(arn) is use:
             self._forget(arn)
         else:

@@ -1,13 +1,13 @@
-"""Who called, as CloudTrail's `userIdentity` says it.
+"""Renders the caller as CloudTrail's `userIdentity` element.
 
-| type | who |
+| type | caller |
 | --- | --- |
 | `Root` | an account's root |
 | `IAMUser` | a user |
-| `AssumedRole` | a role's session; with `invokedBy` if a service acts for the account |
-| `WebIdentityUser` | whoever showed an identity token and asked for a role |
-| `AWSAccount` | somebody of another account, in the trail of the account that has the key |
-| `Unknown` | nobody known; with `accountId` for requests of an account that are counted together |
+| `AssumedRole` | a role session; with `invokedBy` if a service acts for the account |
+| `WebIdentityUser` | a caller that presented an identity token to assume a role |
+| `AWSAccount` | a principal of another account, in the trail of the account that owns the key |
+| `Unknown` | unauthenticated; or, with `accountId`, an account's requests that are counted together |
 
 Source: CloudTrail user guide, "CloudTrail userIdentity element"; IAM User Guide, "Logging IAM and AWS STS API calls".
 """
@@ -24,12 +24,12 @@ _PARTITION = "aws"
 
 
 def user_identity(record: AuditRecord) -> dict[str, Any]:
-    """Of a record that is about a caller."""
+    """Returns the `userIdentity` for the record of a caller's request."""
     caller, account = record.caller, record.account
     if record.shared_by:
         principal_id = record.shared_by if caller is None else _principal_id(caller)
         return {"type": "AWSAccount", "principalId": principal_id, "accountId": record.shared_by}
-    is_counted = caller is None and not record.access_key_id and record.version > 1  # They may be any principal's.
+    is_counted = caller is None and not record.access_key_id and record.version > 1  # Counts cover any principal.
     if not account or is_counted:
         return {"type": "Unknown", "accountId": account} if account else {"type": "Unknown"}
     if caller is not None and not record.access_key_id:
@@ -53,10 +53,10 @@ def _is_session(caller: RecordedCaller) -> bool:
 
 
 def _of_role(caller: RecordedCaller, account: str) -> dict[str, Any]:
-    """What is known of the role behind a session, and the service that it belongs to."""
+    """Returns the `sessionContext` of a role session, and `invokedBy` for a service-linked role."""
     if caller.session is None:
         return {}
-    path = caller.session.role.partition(":role")[2]  # Tenants may put LINKED_PATH anywhere but at a path's start.
+    path = caller.session.role.partition(":role")[2]  # Tenants may use LINKED_PATH anywhere except at a path's start.
     service = path.split("/")[2] if path.startswith(LINKED_PATH) else ""
     invoked = {"invokedBy": service} if service else {}
     return {"sessionContext": _session_context(caller, caller.session, account), **invoked}
@@ -83,7 +83,7 @@ def _session_context(caller: RecordedCaller, session: RoleSession, account: str)
 
 
 def _web_identity(caller: RecordedCaller, account: str) -> dict[str, Any]:
-    """`Caller.identity` has the issuer, the audience and the subject, one a line."""
+    """Renders a web identity. `Caller.identity` holds its issuer, audience and subject, one per line."""
     issuer, *claims = caller.identity.split("\n", 2)
     provider = issuer_arn(_PARTITION, AccountId(account), issuer)
     return {

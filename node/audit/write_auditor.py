@@ -1,8 +1,8 @@
-"""Sees to it that every committed change has its audit record, whatever became of the node that should have written it.
+"""Ensures that every committed write has an audit record, even if the node that should have recorded it fails.
 
-A change stays in the region's state until its record is on a disk (`cluster/state_machine/journal.py`). The node that
-answered the caller has written one, and says so. For a change that nobody speaks up for, the leader writes it. Both
-records have the same event id, so it does no harm if both nodes do.
+A write stays in the region's journal until its record is on a disk (`cluster/state_machine/journal.py`). Normally the
+node that responded to the caller writes the record and reports that. If no node reports a write, the leader records it.
+Both records would have the same event id, so a duplicate is harmless.
 """
 
 from collections.abc import Iterable, Iterator
@@ -22,20 +22,21 @@ from keycluster.node.consensus.interface import Consensus
 
 LOOK_EVERY_S: Final = 5.0
 STAND_IN_AFTER_S: Final = 30.0
-"""Longer than a node takes to answer and to say that it did."""
+"""Time after which the leader records an unreported write. Longer than a node needs to respond and report."""
 PROPOSAL_S: Final = 5.0
 SCANNED: Final = 64
-"""Changes that are read in one turn of the event loop."""
+"""Number of journal entries to read before yielding to other tasks."""
 BYTES_AT_ONCE: Final = 1 << 20
-"""Of the changes in one command. Each may have brought 200 kB along, and whoever changes something meanwhile waits."""
+"""Maximum total size of the entries that one command removes. Each can be 200 kB, and other writes wait meanwhile."""
 
 log = structlog.get_logger(__name__)
 
 
 class WriteAuditor:
-    """Runs at every node. It finds in the state what is left to do, so a restart or a snapshot changes nothing.
+    """The actor that clears the journal of audited writes. It runs on every node.
 
-    Changes are read and forgotten in the order of their rows. Those that share a page then cost one read and one write.
+    It derives its work from the state, so restarts and snapshots don't affect it. Entries are read and removed in row
+    order, so those that share a page cost one read and one write.
     """
 
     def __init__(self, *, node: NodeId, consensus: Consensus, trail: AuditRecorder) -> None:
@@ -43,35 +44,35 @@ class WriteAuditor:
         self._consensus = consensus
         self._trail = trail
         self._seen_at: dict[bytes, float] = {}
-        """Changes in the state, by event id, and since when this node knows of them."""
+        """The time at which this node first saw each journal entry, by event id."""
         self._recorded: set[bytes] = set()
-        """Events whose records are on this node's disk, and that the region wasn't told of."""
+        """Events whose records are on this node's disk but haven't been reported to the region."""
 
     def recorded(self, event: bytes) -> None:
-        """This node has the change's record on its disk."""
+        """Notes that a write's record is on this node's disk."""
         self._recorded.add(event)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Looks now and then, until cancelled."""
+        """Polls the journal until cancelled."""
         task_status.started()
         while True:
             await trio.sleep(LOOK_EVERY_S)
             await self.look()
 
     async def look(self) -> None:
-        """Reports what this node has recorded. The leader records what nobody has reported for too long."""
+        """Reports the writes that this node has recorded. On the leader, also records overdue writes."""
         recorded, self._recorded = self._recorded, set()
         if region_version(self._consensus.view) < ForgetChanges.since:
             return
         sizes, now = await self._find(), trio.current_time()
         self._seen_at = {event: self._seen_at.get(event, now) for event in sizes}
-        done = [event for event in sizes if event in recorded]  # An operator's call may have changed nothing.
+        done = [event for event in sizes if event in recorded]  # An operator call may not have written anything.
         if await self._report(done, sizes):
             late = now - STAND_IN_AFTER_S
             await self._stand_in((event for event, seen_at in self._seen_at.items() if seen_at <= late), sizes)
 
     async def _find(self) -> dict[bytes, int]:
-        """The changes in the state, each with its size."""
+        """Returns the size of each journal entry, by event id."""
         sizes: dict[bytes, int] = {}
         after: bytes | None = None
         while rows := self._consensus.view.scan(Table.CHANGES, after=after, limit=SCANNED):
@@ -95,7 +96,7 @@ class WriteAuditor:
                 return
 
     async def _report(self, events: list[bytes], sizes: dict[bytes, int]) -> bool:
-        """Returns whether the region knows that these are on record. If not, the next look tries again."""
+        """Reports these writes as audited, and returns whether that was committed. If not, the next poll retries."""
         self._recorded.update(events)
         for some in _in_commands(events, sizes):
             if not await self._forget(some):
@@ -117,7 +118,7 @@ class WriteAuditor:
 
 
 def _in_commands(events: Iterable[bytes], sizes: dict[bytes, int]) -> Iterator[list[bytes]]:
-    """The events in parts, each as large as one command may be."""
+    """Splits the events into batches that each fit in one command."""
     some, size = list[bytes](), 0
     for event in events:
         if some and (len(some) == FORGOTTEN_MAX or size + sizes[event] > BYTES_AT_ONCE):

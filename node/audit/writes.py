@@ -1,7 +1,7 @@
-"""The parameters and the response in a write's audit record.
+"""Extracts the parameters and response fields for a write's audit record.
 
-The node that answers has the request. A node that records the write from the journal has only the command, whose fields
-have other names. Both must show enough to repeat the write, and no secret.
+The node that responds has the request. A node that records the write from the journal has only the command, whose
+fields have different names. Both records must contain enough to repeat the write, and no secrets.
 """
 
 from base64 import urlsafe_b64decode
@@ -26,7 +26,7 @@ _EVENT_NAMES: Final = {
     "AdmitMember": "AdmitNode",
     "BeginRemoveMember": "RemoveNode",
 }
-"""Commands whose events have other names."""
+"""Event names for the commands whose own names differ."""
 
 _COMMAND_FIELDS: Final = {
     "key_id": "key",
@@ -48,7 +48,7 @@ _COMMAND_FIELDS: Final = {
     "duration_seconds": "seconds",
     "aws_service_name": "service",
 }
-"""Fields of requests that have other names in commands."""
+"""Maps request fields to the command fields that have different names."""
 
 _CONVERTED: Final[dict[str, Callable[[Any], Any]]] = {
     "tags": lambda body: [{"TagKey": key, "TagValue": value} for key, value in body.tags] or None,
@@ -57,10 +57,11 @@ _CONVERTED: Final[dict[str, Callable[[Any], Any]]] = {
     "token_id": lambda body: body.token_id.hex(),
     "external_id": lambda body: body.external_id or None,
 }
-"""Fields of requests that have another form in commands."""
+"""Converters for request fields that have a different form in commands."""
 
 _IMPLIED: Final = frozenset({"key_id", "grant_id", "user_name"})
-"""Fields that a request may leave out although they say what is changed: a grant token or the caller implies them."""
+"""Fields that identify a write's target, but that a request may omit because a grant token or the caller implies them.
+"""
 
 _UNSHOWN: Final = frozenset(name.title().replace("_", "") for name in SECRET_TEXTS | GRANT_TOKENS)
 
@@ -72,23 +73,23 @@ OPERATOR_RESPONSES: Final[dict[str, tuple[str, ...]]] = {
     "ReplayRevocation": ("Changed", "Resource"),
     "SetAccountQuota": ("Account", "KeysMax", "AliasesMax", "BytesMax"),
 }
-"""The fields of operators' responses that records show. Others may be secret, such as a join token."""
+"""The fields of operator responses that records show. Others may be secret, such as a join token."""
 
 
 def event_name(body: CommandBody) -> str:
-    """The name of a command's operation, or of its event if no caller asks for it."""
+    """Returns the name of a command's operation, or of its event if the region itself issues it."""
     name: str = getattr(body, "operation", type(body).__name__)
     return _EVENT_NAMES.get(name, name)
 
 
 def parameters_of_command(body: CommandBody) -> tuple[Any, ...]:
-    """`AuditRecord.parameters` of the request that the command came from, with its defaults filled in."""
+    """Reconstructs `AuditRecord.parameters` from a command, with the request's defaults filled in."""
     operation = OPERATIONS.get(event_name(body))
     return () if operation is None else tuple(_field(body, name) for name in operation.recorded)
 
 
 def with_implied(operation: Operation, parameters: tuple[Any, ...], body: CommandBody) -> tuple[Any, ...]:
-    """A request's parameters, completed from its command."""
+    """Returns a request's parameters, with the implied ones filled in from its command."""
     named = zip(operation.recorded, parameters, strict=True)
     return tuple(_field(body, name) if value is None and name in _IMPLIED else value for name, value in named)
 
@@ -102,7 +103,7 @@ def _field(body: CommandBody, name: str) -> Any:
 
 
 def shown_of_answer(operation: Operation, request: Any, response: Any, body: CommandBody | None) -> Any:
-    """`AuditRecord.shown` of a successful write or operator's call."""
+    """Returns `AuditRecord.shown` for a successful write or operator call."""
     if operation.plane is Plane.WRITE:
         fields = msgspec.to_builtins(response, builtin_types=(bytes,))
         return _public(operation, fields) | ({} if body is None else _effects(body))
@@ -118,7 +119,7 @@ def shown_of_answer(operation: Operation, request: Any, response: Any, body: Com
 
 
 def shown_of_command(command: Command, response: bytes) -> dict[str, Any]:
-    """The same from the journal. `response` is empty in rows of version 2."""
+    """Returns `AuditRecord.shown` for a journal entry. `response` is empty in rows from region version 2."""
     operation, shown = OPERATIONS.get(event_name(command.body)), _effects(command.body)
     if operation is not None and operation.plane is Plane.WRITE and response:
         return _public(operation, msgspec.msgpack.decode(response) or {}) | shown
@@ -128,7 +129,8 @@ def shown_of_command(command: Command, response: bytes) -> dict[str, Any]:
 
 
 def _public(operation: Operation, response: Mapping[str, Any]) -> dict[str, Any]:
-    """As at AWS, the response of GetParametersForImport isn't shown: it is an import token."""
+    """Returns the response without secrets. As in AWS, none of GetParametersForImport's is shown: it is an import
+    token."""
     return {} if operation.name == "GetParametersForImport" else _without_secrets(response)
 
 
@@ -138,7 +140,7 @@ def _without_secrets(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _effects(body: CommandBody) -> dict[str, Any]:
-    """What a command created or changed, beyond the parameters and the response of a tenant's call."""
+    """Describes a command's effects beyond the parameters and response of a tenant's call."""
     describe = _EFFECTS.get(type(body))
     return {} if describe is None else describe(body)
 
@@ -148,7 +150,7 @@ def _access_key(body: Any) -> dict[str, Any]:
 
 
 def _join_token_id(token: str) -> str:
-    """The public start of a join token (docs/formats.md). Its secret follows."""
+    """Returns the public id at the start of a join token (docs/formats.md), without the secret that follows."""
     return urlsafe_b64decode(token.partition(".")[2][:24])[: commands.TOKEN_ID_BYTES].hex()
 
 

@@ -1,1 +1,1 @@
-"""Signed digests of the audit trail: made by the leader, of files that the nodes announce."""
+"""Signed digests of the audit trail. Nodes announce the files that they deliver, and the leader signs lists of them."""

@@ -1,9 +1,9 @@
-"""Tells the region of the files that this node has delivered, so that the next digests name them.
+"""Announces this node's delivered files to the region, so that the next digests list them.
 
-    audit/<hash of the content>.files    files that are in the store, and that the region may not know yet
+    audit/<hash of the content>.files    stored files that may not have been announced yet
 
-An announcement is on the disk before delivery forgets the records. So the region learns of every file, also if it has
-no leader now, or stays in version 1 until all nodes are upgraded. One that is made twice does no harm.
+An announcement is written to disk before delivery deletes the records. So the region learns of every file, even if it
+has no leader at the moment or stays at version 1 until all nodes are upgraded. Duplicate announcements are harmless.
 """
 
 from collections.abc import Sequence
@@ -36,7 +36,7 @@ log = structlog.get_logger(__name__)
 
 
 class FileAnnouncer:
-    """One node's. `folder` is the spool's."""
+    """A durable outbox for this node's announcements. `folder` is the spool's directory."""
 
     def __init__(self, *, folder: Path, disk: Disk, place: TrailPlace, node: NodeId, consensus: Consensus) -> None:
         self._folder = folder
@@ -47,10 +47,10 @@ class FileAnnouncer:
         self._comes = trio.Event()
         self._turn = trio.Lock()
         self._told: Path | None = None
-        """An announcement that the region knows, until it is removed. Told again, it would name its files twice."""
+        """An announcement that is committed but not yet deleted. Proposing it again would list its files twice."""
 
     async def announce(self, files: Sequence[PackedFile]) -> None:
-        """Returns once it is sure that the region will learn of these files."""
+        """Writes an announcement to disk, which guarantees that the region will learn of these files."""
         if not files:
             return
         content = _ENCODER.encode(tuple(map(self._announced, files)))
@@ -59,7 +59,7 @@ class FileAnnouncer:
         self._comes.set()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Tells the region of what is announced, until cancelled."""
+        """Proposes pending announcements until cancelled."""
         task_status.started()
         while True:
             self._comes = trio.Event()
@@ -74,7 +74,7 @@ class FileAnnouncer:
                 await trio.sleep(TRY_AGAIN_S)
 
     async def tell(self) -> bool:
-        """Returns whether the region knows all files by now. Raises OSError."""
+        """Proposes all pending announcements, and returns whether all were committed. Raises OSError."""
         if region_version(self._consensus.view) < AnnounceFiles.since:
             return False
         async with self._turn:
@@ -88,7 +88,7 @@ class FileAnnouncer:
         try:
             files = _DECODER.decode(content or b"")
         except (msgspec.DecodeError, UnicodeDecodeError):
-            # The files are in the store all the same, and whoever checks the trail sees that no digest names them.
+            # The files are still in the store, and verification will report that no digest lists them.
             log.warning("an announcement of audit files is damaged", file=path.name)
             files = ()
         if path == self._told:

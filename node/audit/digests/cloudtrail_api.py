@@ -1,4 +1,4 @@
-"""The two operations of CloudTrail that `aws cloudtrail validate-logs` calls: their names and answers.
+"""Names and response types of the two CloudTrail operations that `aws cloudtrail validate-logs` calls.
 
 Source: CloudTrail's API model in botocore (2013-11-01, JSON 1.1).
 """
@@ -43,7 +43,7 @@ def trail_arn(region: str, account: str, *, partition: str = "aws") -> str:
 
 
 def trail_of(region: str, account: str, place: TrailPlace, *, partition: str = "aws") -> Trail:
-    """An account's trail, as DescribeTrails has it."""
+    """Returns an account's trail in the form that DescribeTrails uses."""
     return Trail(
         name=TRAIL,
         s3_bucket_name=place.bucket,
@@ -54,5 +54,5 @@ def trail_of(region: str, account: str, place: TrailPlace, *, partition: str = "
 
 
 def public_key_of(public_key: bytes) -> PublicKey:
-    """A public key (PKCS #1, DER), as ListPublicKeys has it."""
+    """Converts a public key (PKCS #1, DER) to the form that ListPublicKeys uses."""
     return PublicKey(b64encode(public_key).decode(), fingerprint_of(public_key))

@@ -1,10 +1,10 @@
-"""Digests as CloudTrail writes them: what files an account's trail has, with their hashes, signed.
+"""Builds digests in CloudTrail's format: signed lists of an account's trail files and their hashes.
 
-`aws cloudtrail validate-logs` reads them. Each digest has the hash and the signature of the one before, so a reader who
-has the newest one sees whether any other was changed or removed.
+`aws cloudtrail validate-logs` can read them. Each digest includes the hash and signature of the previous one, so a
+reader who has the newest can detect that any other was modified or removed.
 
-All that is made here follows from rows of the region's state. Whoever leads has to make the same bytes, also during an
-upgrade. So a change of these bytes waits for a new version of the region, like one of `apply`.
+A digest is a deterministic function of the region's state. Every leader must produce the same bytes, even during an
+upgrade, so a format change needs a new region version, like a change to `apply`.
 """
 
 import struct
@@ -22,7 +22,7 @@ from keycluster.cluster.types import SECOND, AccountId
 from keycluster.node.audit.digests.signing_key import DigestKey
 
 TRAIL: Final = "keycluster"
-"""The trail's name, in digests' names and in its ARN."""
+"""The trail's name, used in digest file names and in the trail's ARN."""
 SIGNATURE_ALGORITHM: Final = "SHA256withRSA"
 HASH_ALGORITHM: Final = "SHA-256"
 SIGNATURE_MEMBER: Final = "signature"
@@ -39,14 +39,14 @@ _BLOCK_BYTES_MAX: Final = 0xFFFF
 
 @dataclass(frozen=True, slots=True)
 class TrailPlace:
-    """Where the trail is. In a bucket, all names begin with `prefix`, which ends with `/` or is empty."""
+    """The location of a trail. All object names in the bucket begin with `prefix`, which is empty or ends in `/`."""
 
     bucket: str
     prefix: str = ""
 
 
 FOLDERS: Final = TrailPlace("keycluster")
-"""A trail in folders has a bucket only by name, because CloudTrail's digests want one."""
+"""The nominal location of a trail stored in directories. CloudTrail's digest format requires a bucket name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,10 +54,10 @@ class Digest:
     """A digest, ready to be stored."""
 
     name: str
-    """In the store, without the bucket's prefix."""
+    """The object's name in the store, without the bucket's prefix."""
     content: bytes
     sha256: bytes
-    """Of the content before it was packed."""
+    """Hash of the content before it was gzipped."""
     signature: bytes
 
     @property
@@ -78,7 +78,7 @@ def make_digest(
     previous: DigestRecord | None,
     key: DigestKey,
 ) -> Digest:
-    """Makes the digest that `digest` fixes."""
+    """Builds and signs the digest that the record `digest` specifies."""
     content = msgspec.json.encode(_members(region, account, digest, files, previous=previous, key=key))
     name, end = digest_name(region, account, digest), iso_time(digest.end)
     before = None if previous is None else previous.signature.hex()
@@ -87,7 +87,7 @@ def make_digest(
 
 
 def digest_name(region: str, account: AccountId, digest: DigestRecord) -> str:
-    """The digest's name without the bucket's prefix."""
+    """Returns the digest's object name, without the bucket's prefix."""
     moment = time.gmtime(digest.end // SECOND)
     day, second = time.strftime("%Y/%m/%d", moment), time.strftime("%Y%m%dT%H%M%SZ", moment)
     name = f"{account}_CloudTrail-Digest_{region}_{TRAIL}_{region}_{second}.json.gz"
@@ -95,7 +95,7 @@ def digest_name(region: str, account: AccountId, digest: DigestRecord) -> str:
 
 
 def string_to_sign(end: str, place: str, content: bytes, previous_signature: str | None) -> bytes:
-    """What CloudTrail signs of a digest. `place` is bucket and name, `content` the digest before it was packed."""
+    """Returns CloudTrail's string to sign. `place` is bucket/name, and `content` is the digest before gzip."""
     return f"{end}\n{place}\n{sha256(content).hexdigest()}\n{previous_signature or 'null'}".encode()
 
 
@@ -104,7 +104,7 @@ def iso_time(cluster_time: int) -> str:
 
 
 def pack_stored(content: bytes) -> bytes:
-    """One gzip member (RFC 1952) without compression. What zlib makes of a content differs between its versions."""
+    """Wraps the content as one uncompressed gzip member (RFC 1952), because zlib's output varies between versions."""
     blocks = []
     for begin in range(0, len(content), _BLOCK_BYTES_MAX):
         block = content[begin : begin + _BLOCK_BYTES_MAX]
@@ -122,7 +122,7 @@ def _members(
     previous: DigestRecord | None,
     key: DigestKey,
 ) -> dict[str, Any]:
-    """A file that was announced twice is named once."""
+    """Returns the digest's JSON fields. A file that was announced twice is listed once."""
     named = {(file.bucket, file.name): file for file in files}.values()
     members: dict[str, Any] = {
         "awsAccountId": account,

@@ -1,4 +1,4 @@
-"""When the region last signed its audit trail, over all accounts: for operators."""
+"""Tracks when the region last signed a digest for any account, for operators."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -11,7 +11,7 @@ SAMPLED: Final = 64
 
 
 class NewestDigest:
-    """A `StateCache`: there may be thousands of accounts, too many to look at for each question."""
+    """A `StateCache` of the newest digest's time. There may be thousands of accounts, too many to scan per request."""
 
     def __init__(self, view: StateReader) -> None:
         self._view = view
@@ -27,7 +27,7 @@ class NewestDigest:
         self._end, self._is_known = None, False
 
     def end(self) -> ClusterTime | None:
-        """Digests name all files that were announced until then. None if there is no digest yet."""
+        """Returns the end time of the newest digest, or None. Digests list all files announced before that time."""
         after: bytes | None = None
         while not self._is_known:
             rows = self._view.scan(Table.AUDIT_CHAINS, after=after, limit=SCANNED)
@@ -38,9 +38,9 @@ class NewestDigest:
         return self._end
 
     def waiting_since(self) -> ClusterTime | None:
-        """When the oldest file that waits for a digest was announced. None if no file waits.
+        """Returns the announcement time of the oldest file that awaits a digest, or None if there is none.
 
-        Only the first rows are read. Accounts are signed in the order of their rows, so these wait as long as any.
+        Reads only the first rows. Accounts are signed in row order, so these have waited as long as any.
         """
         rows = self._view.scan(Table.AUDIT_FILES, limit=SAMPLED)
         return min((decode_record(file, AuditFileRecord).announced for _, file in rows), default=None)

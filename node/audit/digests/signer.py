@@ -1,4 +1,4 @@
-"""A node's part in signing the audit trail: it announces its own files, and makes digests of all files if it leads."""
+"""A node's part in signing the audit trail: it announces its own files and, as the leader, writes the digests."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ from keycluster.node.consensus.interface import Consensus
 
 
 class TrailSigner:
-    """One node's. Restarting it loses nothing."""
+    """The actor that runs a node's `FileAnnouncer` and `DigestWriter`. It is safe to restart."""
 
     def __init__(
         self,
@@ -28,7 +28,7 @@ class TrailSigner:
         environment: Environment,
         every_s: int,
     ) -> None:
-        """`folder`: the spool's. `store` is what `place` names."""
+        """`folder` is the spool's directory. `store` is the store that `place` refers to."""
         disk = environment.audit_disk
         self.announcements = FileAnnouncer(folder=folder, disk=disk, place=place, node=node, consensus=consensus)
         self.digests = DigestWriter(
@@ -43,7 +43,7 @@ class TrailSigner:
         )
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Runs until cancelled. Neither part waits for the other: the store may hang."""
+        """Runs both until cancelled, in separate tasks because the store may hang."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.announcements.run)
             nursery.start_soon(self.digests.run)

@@ -1,7 +1,7 @@
-"""The RSA key that signs a region's digests: RSASSA-PKCS1-v1_5 with SHA-256, as CloudTrail does.
+"""The RSA key that signs a region's digests: RSASSA-PKCS1-v1_5 with SHA-256, as in CloudTrail.
 
-It is made once, by the node that leads when the first digest is due. The region's state has its private half sealed
-under the domain key, so every node can sign, and nobody without a node's seal.
+It is generated once, when it is first needed. The region's state holds the private key encrypted under the domain key,
+so every unsealed node can sign, and nothing else can.
 """
 
 from hashlib import sha256
@@ -26,18 +26,18 @@ from keycluster.cluster.schema.records import DigestKeyRecord
 from keycluster.cluster.wire.errors import KMSInternalException
 
 PUBLIC_KEYS: Final = "keycluster/digest-keys"
-"""The folder of public keys beside `AWSLogs`, for readers who can't ask the region."""
+"""The directory of public keys, next to `AWSLogs`, for readers without access to the region."""
 
 SPEC: Final = KEY_SPECS["RSA_3072"]
 """128 bits of security (NIST SP 800-57, part 1): signatures must hold for as long as records are kept."""
 
 
 class DigestKey:
-    """The key pair, open."""
+    """The decrypted key pair that signs digests."""
 
     def __init__(self, private_key: bytes) -> None:
         """`private_key`: PKCS #8, DER."""
-        # Without a test of its primes, which takes up to a second: the region has made the key and sealed it.
+        # Skips the primality test, which takes up to a second: the region itself generated and sealed the key.
         loaded = load_der_private_key(private_key, password=None, unsafe_skip_rsa_key_validation=True)
         self._private = cast(RSAPrivateKey, loaded)
         self.public_key = encode_public_key(self._private.public_key())
@@ -51,7 +51,7 @@ class DigestKey:
 
 
 def encode_public_key(key: RSAPublicKey) -> bytes:
-    """PKCS #1, DER: the form that CloudTrail's ListPublicKeys returns."""
+    """Encodes a public key as PKCS #1 DER, the form that CloudTrail's ListPublicKeys returns."""
     return key.public_bytes(Encoding.DER, PublicFormat.PKCS1)
 
 
@@ -60,17 +60,17 @@ def fingerprint_of(public_key: bytes) -> str:
 
 
 def to_pem(public_key: bytes) -> bytes:
-    """The public key as `openssl` reads it."""
+    """Converts the public key to PEM, as `openssl` reads it."""
     return load_der_public_key(public_key).public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
 
 
 def public_key_name(region: str, fingerprint: str) -> str:
-    """Where the trail has the public key."""
+    """Returns the public key's object name in the trail."""
     return f"{PUBLIC_KEYS}/{region}/{fingerprint}.pem"
 
 
 def new_digest_key(keyring: Keyring, generation: int, entropy: Entropy) -> CreateDigestKey:
-    """Makes a key pair. Blocking."""
+    """Generates a key pair, and returns the command that stores it. Blocking."""
     private_key = entropy.new_private_key(SPEC)
     public_key = DigestKey(private_key).public_key
     sealed = seal_secret(

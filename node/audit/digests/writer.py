@@ -1,10 +1,10 @@
-"""Makes the digests of all accounts, one after the other, at the node that leads.
+"""Writes the digests of all accounts, one at a time, on the leader.
 
-A digest is due when a new period has begun since the first of its files was announced. An account without new files
-gets none. `cluster/state_machine/apply_audit.py` has the steps, and why another node can go on after each of them.
+A digest is due once a new period has begun since its first file was announced. An account without new files gets none.
+`cluster/state_machine/apply_audit.py` describes the steps, and why another leader can resume after any of them.
 
-CloudTrail keeps a digest's signature in the object's metadata, which `aws s3 sync` doesn't copy. So a bucket also gets
-it as an object beside the digest, as a folder does.
+CloudTrail keeps a digest's signature in the object's metadata, which `aws s3 sync` doesn't copy. So the signature is
+also stored as an object next to the digest, in buckets as well as directories.
 """
 
 from contextlib import suppress
@@ -46,21 +46,21 @@ from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
 
 EVERY_S: Final = 3600
-"""As CloudTrail."""
+"""Default digest interval, the same as CloudTrail's."""
 LOOK_EVERY_S: Final = 10.0
 STORE_S: Final = 60.0
 _LAST_ROW: Final = b"\xff" * 10
-"""Behind an account, it comes after all rows of its files."""
+"""Appended to an account's prefix, this sorts after all of its file rows."""
 
 log = structlog.get_logger(__name__)
 
 
 class _RetryLater(Exception):
-    """No digest can be made now. The next look tries again."""
+    """No digest can be written now. The next poll retries."""
 
 
 class DigestWriter:
-    """Runs at every node, acts at the leader. It keeps no state but the open key, so restarting it loses nothing."""
+    """The actor that writes digests. It runs on every node, acts only on the leader, and is safe to restart."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class DigestWriter:
         place: TrailPlace,
         every_s: int = EVERY_S,
     ) -> None:
-        """`store` is what `place` names. `disk` does the work that takes long."""
+        """`store` is the store that `place` refers to. Slow work runs in `disk`'s threads."""
         self._node = node
         self._consensus = consensus
         self._keyring = keyring
@@ -88,17 +88,17 @@ class DigestWriter:
         self._turn = trio.Lock()
         self._key_turn = trio.Lock()
         self._heads_copied_to: bytes | None = None
-        """The last account whose newest digest is known to have its signature beside it."""
+        """The last account whose newest digest is known to have a signature object."""
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Makes what is due, until cancelled."""
+        """Writes due digests periodically until cancelled."""
         task_status.started()
         while True:
             await trio.sleep(LOOK_EVERY_S)
             await self.look()
 
     async def look(self) -> None:
-        """Makes all digests that are due. Does nothing on a follower."""
+        """Writes all digests that are due. Does nothing on a follower."""
         account = self._next_account(None)
         try:
             while account is not None and self._leads():
@@ -111,7 +111,7 @@ class DigestWriter:
             log.info("digests of the audit trail have to wait", reason=str(reason))
 
     async def sign_now(self, account: AccountId) -> bool:
-        """Makes digests of the account's waiting files before they are due. Returns whether none is left."""
+        """Writes digests for the account's pending files even if they aren't due. Returns whether none remain."""
         try:
             async with self._turn:
                 while self._leads() and self._oldest_waiting(account) is not None and await self._make(account):
@@ -121,7 +121,10 @@ class DigestWriter:
         return self._oldest_waiting(account) is None
 
     async def signing_key(self) -> DigestKey | None:
-        """The region's key, which is created if there is none. None if that isn't possible now. Works at any node."""
+        """Returns the region's digest key, creating it if necessary, or None if it is unavailable.
+
+        Works on any node.
+        """
         try:
             return await self._open_key()
         except (_RetryLater, KMSInternalException):
@@ -131,7 +134,7 @@ class DigestWriter:
         return self._consensus.leader == self._node
 
     def _next_account(self, after: AccountId | None) -> AccountId | None:
-        """The next one with files that wait for a digest."""
+        """Returns the next account with files that await a digest."""
         last = None if after is None else account_row(after) + _LAST_ROW
         waiting = self._consensus.view.scan(Table.AUDIT_FILES, after=last, limit=1)
         return parse_audit_file_row(waiting[0][0])[0] if waiting else None
@@ -148,7 +151,7 @@ class DigestWriter:
         return file.announced // self._every_ns < now // self._every_ns or is_begun
 
     async def _make(self, account: AccountId) -> bool:
-        """Makes one digest, or goes on with the one that was begun. Returns False if its name is taken."""
+        """Writes one digest, or resumes one that was begun. Returns False if its name is taken."""
         key = await self._open_key()
         await self._store_key(key)
         await self._begin(account)
@@ -188,13 +191,13 @@ class DigestWriter:
             raise _RetryLater(str(failure) or "the store doesn't answer") from None
 
     async def _put_signature(self, name: str, signature: bytes) -> None:
-        if self._place != FOLDERS:  # A folder writes this file by itself.
+        if self._place != FOLDERS:  # `DirectoryStore` writes this file itself.
             await self._put(name + METADATA_SUFFIX, encode_metadata(signature_metadata(signature)), {})
 
     async def _copy_head_signatures(self) -> None:
-        """Puts the signature beside each account's newest digest, once in a process's life.
+        """Stores a signature object next to each account's newest digest, once per process.
 
-        Release 0.2.0 didn't, and an idle account gets no later digest that would carry the signature.
+        Release 0.2.0 didn't write these, and an idle account gets no later digest that would carry the signature.
         """
         while self._place != FOLDERS and self._leads():
             rows = self._consensus.view.scan(Table.AUDIT_CHAINS, after=self._heads_copied_to, limit=1)
@@ -203,7 +206,7 @@ class DigestWriter:
             row, newest = rows[0][0], decode_record(rows[0][1], AuditChainRecord).newest
             if newest is not None and TrailPlace(newest.bucket, newest.prefix) == self._place:
                 name = digest_name(self._region().region, AccountId(row.decode()), newest)
-                with suppress(ObjectTaken):  # `audit verify` reports what is there instead.
+                with suppress(ObjectTaken):  # `audit verify` reports the conflicting object.
                     await self._put_signature(name, newest.signature)
             self._heads_copied_to = row
             await trio.lowlevel.checkpoint()
@@ -227,7 +230,7 @@ class DigestWriter:
             return self._key
 
     async def _store_key(self, key: DigestKey) -> None:
-        """The public key is in the store before any digest."""
+        """Stores the public key, which must be in the store before any digest."""
         if not self._is_key_stored:
             name = public_key_name(self._region().region, key.fingerprint)
             try:
