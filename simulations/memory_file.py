@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from keycluster.simulations.sqlite_vfs import SECTOR_BYTES
+SECTOR_BYTES = 512
 
 
 @dataclass(frozen=True, slots=True)

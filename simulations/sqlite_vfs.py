@@ -10,22 +10,37 @@ import errno
 import random
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import apsw
 
-if TYPE_CHECKING:  # Imported for types only: the modules refer to each other.
-    from keycluster.simulations.disk import CrashDisk
-    from keycluster.simulations.memory_file import MemoryFile
+from keycluster.simulations.memory_file import SECTOR_BYTES, MemoryFile
 
-SECTOR_BYTES = 512
+
+class VfsDisk(Protocol):
+    """The part of `CrashDisk` that SQLite uses."""
+
+    epoch: int
+
+    @property
+    def is_gone(self) -> bool: ...
+    def exists(self, path: Path) -> bool: ...
+    def open_file(self, path: Path) -> MemoryFile: ...
+    def nameless_file(self) -> MemoryFile: ...
+    def write_file(self, file: MemoryFile, offset: int, content: bytes) -> None: ...
+    def truncate_file(self, file: MemoryFile, size: int) -> None: ...
+    def sync_file(self, file: MemoryFile) -> None: ...
+    def remove_file(self, path: Path, *, synced: bool) -> None: ...
+    def anchor(self, path: Path) -> Path: ...
+    def random_bytes(self, number: int) -> bytes: ...
+    def time_ms(self) -> int: ...
 
 
 class CrashVfs(apsw.VFS):
     """Gives SQLite access to the simulated disk's files, and inherits only the support for shared memory. Each boot of
     the machine gets its own instance."""
 
-    def __init__(self, disk: "CrashDisk", name: str) -> None:
+    def __init__(self, disk: VfsDisk, name: str) -> None:
         self._disk = disk
         self._epoch = disk.epoch
         self.name = name
@@ -99,7 +114,7 @@ class _Operations:
     SQLite reads (such as at the end of a copy).
     """
 
-    def __init__(self, disk: "CrashDisk", file: "MemoryFile") -> None:
+    def __init__(self, disk: VfsDisk, file: MemoryFile) -> None:
         self._disk = disk
         self._file = file
         self._epoch = disk.epoch
@@ -132,7 +147,7 @@ class _Operations:
 class _PlainFile:
     """A WAL, a journal or a temporary file."""
 
-    def __init__(self, disk: "CrashDisk", file: "MemoryFile") -> None:
+    def __init__(self, disk: VfsDisk, file: MemoryFile) -> None:
         self._operations = _Operations(disk, file)
 
     def xRead(self, amount: int, offset: int) -> bytes:  # noqa: N802
@@ -176,7 +191,7 @@ class _DatabaseFile(apsw.VFSFile):
     """A database file. Its content is on the simulated disk. Its locks and shared memory are SQLite's own, on the empty
     anchor file."""
 
-    def __init__(self, disk: "CrashDisk", file: "MemoryFile", path: Path, flags: list[int]) -> None:
+    def __init__(self, disk: VfsDisk, file: MemoryFile, path: Path, flags: list[int]) -> None:
         self._operations = _Operations(disk, file)
         anchored = [apsw.SQLITE_OPEN_MAIN_DB | apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE, 0]
         super().__init__("", str(disk.anchor(path)), anchored)

@@ -1,6 +1,7 @@
 """Rules for imports that the contracts in `pyproject.toml` can't express."""
 
 import ast
+from graphlib import TopologicalSorter
 from itertools import permutations
 
 import grimp
@@ -14,6 +15,11 @@ from tests.support.paths import TESTS
 def graph():
     """Includes imports inside functions and under `TYPE_CHECKING`."""
     return grimp.build_graph("keycluster", cache_dir=None)
+
+
+def test_no_import_cycles(graph):
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
+    TopologicalSorter(imports).prepare()  # Raises CycleError, which lists the modules of a cycle.
 
 
 def test_no_command_imports_another_command(graph):

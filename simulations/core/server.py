@@ -13,7 +13,7 @@ This module also has the checks that need the log, which verify that each call s
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 import msgspec
 
@@ -26,10 +26,8 @@ from keycluster.cluster.raft.ready import ReadAnswer, ReadState
 from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId, WallTime
 from keycluster.simulations.core.checks.findings import demand
 from keycluster.simulations.core.checks.safety import RaftSafety
+from keycluster.simulations.core.replica_process import Disk, ReplicaProcess
 from keycluster.simulations.core.state import STAMP_BYTES
-
-if TYPE_CHECKING:
-    from keycluster.simulations.core.machine import Machine
 
 _FULL = Mark("a change is refused: too much is uncommitted", within=("core",))
 _UNCONFIRMED = Mark("a read by ReadIndex fails", within=("core",))
@@ -85,6 +83,18 @@ class AcknowledgedWrites:
     count: int = 0
 
 
+class ServerHost(Protocol):
+    """The part of `Machine` that its request server reads."""
+
+    node: NodeId
+    disk: Disk
+    member: ReplicaProcess | None
+    tick_due: Instant
+
+    @property
+    def still_leads(self) -> bool: ...
+
+
 class SimRequestServer:
     """The request server of one incarnation of a node."""
 
@@ -100,7 +110,7 @@ class SimRequestServer:
         "unsettled",
     )
 
-    def __init__(self, machine: "Machine", safety: RaftSafety, acknowledged: AcknowledgedWrites) -> None:
+    def __init__(self, machine: ServerHost, safety: RaftSafety, acknowledged: AcknowledgedWrites) -> None:
         self._machine = machine
         self._safety = safety
         self._acknowledged = acknowledged

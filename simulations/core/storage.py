@@ -6,23 +6,23 @@ earlier writes and batches.
 """
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final, Protocol
 
 from keycluster.cluster.group_commit import merge_writes
 from keycluster.cluster.raft.messages import Entry, SnapshotMeta, entry_bytes
 from keycluster.cluster.raft.ready import IncomingChunk, SnapshotRead
 from keycluster.cluster.replica import ReplicaPersist, ReplicaReady
 from keycluster.cluster.types import MILLISECOND, Instant, LogIndex, NodeId
+from keycluster.simulations.core.checks.contract import Contract
 from keycluster.simulations.core.checks.electable import require_unelectable
 from keycluster.simulations.core.checks.findings import demand
-from keycluster.simulations.core.machine import ANY_LIFE, WRITE_NS, Machine, TrapKind
+from keycluster.simulations.core.checks.membership_checks import MembershipChecks
+from keycluster.simulations.core.checks.safety import RaftSafety
+from keycluster.simulations.core.machine import ANY_LIFE, WRITE_NS, Give, Machine, TrapKind
 from keycluster.simulations.core.replica_process import ReplicaProcess
 from keycluster.simulations.core.state import AppliedState
 from keycluster.simulations.faults import FaultKind
-from keycluster.simulations.trace import EventKind
-
-if TYPE_CHECKING:
-    from keycluster.simulations.core.world import World
+from keycluster.simulations.trace import EventKind, Trace
 
 SNAPSHOT_BYTES: Final = 300_000  # Two chunks.
 INSTALL_WRITES: Final = 100
@@ -32,8 +32,28 @@ CHUNKS: Final = "snapshot-chunks"
 APPLYING: Final = "applying"
 
 
+class StorageWorld(Protocol):
+    """The part of `World` that disks use: its clock, event heap and checkers."""
+
+    t: int
+    draw: Callable[[], float]
+    trace: Trace
+    machines: dict[NodeId, Machine]
+    safety: RaftSafety
+    contract: Contract
+    memberships: MembershipChecks
+
+    def push(  # noqa: PLR0917
+        self, t: int, machine: Machine | None, life: int, give: Callable[..., None], a: Any, b: Any
+    ) -> None: ...
+    def take(self, machine: Machine, give: Give, a: Any, b: Any) -> None: ...
+    def crash(self, node: NodeId) -> None: ...
+    def applied(self, machine: Machine, entries: Sequence[Entry]) -> None: ...
+    def state_replaced(self, machine: Machine) -> None: ...
+
+
 class Storage:
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: StorageWorld) -> None:
         self._world = world
         self.writes_lost = 0  # Writes that were incomplete at a crash.
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from keycluster.cluster.environment import Disk, FolderInUse
 from keycluster.simulations.disk import CrashDisk, DiskGone
-from keycluster.simulations.sqlite_vfs import SECTOR_BYTES
+from keycluster.simulations.memory_file import SECTOR_BYTES
 
 FILE = Path("/d/file")
 

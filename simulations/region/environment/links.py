@@ -12,10 +12,10 @@ import random
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TypeVarTuple, Unpack
+from enum import StrEnum
+from typing import Protocol, TypeVarTuple, Unpack
 
 from keycluster.cluster.types import MILLISECOND
-from keycluster.simulations.region.environment.pipes import RETRANSMISSION_NS, Connection, Effect, Pipe
 from keycluster.simulations.region.environment.wire import Wire
 
 Args = TypeVarTuple("Args")
@@ -27,10 +27,43 @@ LATENCY_NEAR_NS = (100 * MICROSECOND, 300 * MICROSECOND)
 LATENCY_FAR_NS = (300 * MICROSECOND, 900 * MICROSECOND)
 """The range of the one-way latency between groups. The round trip between AZs of a region takes about a millisecond."""
 
+RETRANSMISSION_NS = 200 * MILLISECOND
+"""Linux's minimum retransmission timeout (TCP_RTO_MIN). It doubles each time (RFC 6298, 5.5)."""
+
 LOST_AT_ONCE_MAX = 3
 """The most random losses of one segment. They add up to 1.4 s, less than the timeout of a stream between nodes."""
 
 UNCLOG_NS_MAX = 2 * MILLISECOND
+
+
+class Effect(StrEnum):
+    """The effects that links can have on segments and connections."""
+
+    LOST = "lost"
+    DELAYED = "delayed"
+    REORDERED = "reordered"  # Held back, so that others may overtake it.
+    OVERTAKEN = "overtaken"  # A held-back segment was overtaken by one of another stream.
+    CUT = "cut"  # Dropped by a cut, or because the target machine is down.
+    CLOGGED = "clogged"
+    RESET = "reset"
+    TIMED_OUT = "timed out"
+    PIECES = "pieces"
+
+
+class LinkUser(Protocol):
+    """One direction of a connection (`Pipe`), as its link sees it."""
+
+    def release(self) -> None: ...
+
+
+class LinkedConnection(Protocol):
+    """A connection, as the links between its two ends see it."""
+
+    names: tuple[str, str]
+
+    def reset(self) -> None: ...
+    def lose(self, name: str, *, silently: bool) -> None: ...
+    def round_trip_blocked(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +106,7 @@ class Link:
     """Whether nothing gets through, because the link is cut or clogged or its target is down."""
     blocked_ns: int = 0
     """The time at which the link became blocked, if it is."""
-    held: dict[Pipe, None] = field(default_factory=dict)
+    held: dict[LinkUser, None] = field(default_factory=dict)
     """Pipes that wait for the end of the clog."""
     held_back: bool = False
     """Whether the newest segment was held back, so that others may overtake it."""
@@ -102,7 +135,7 @@ class Link:
             extra += int(rng.random() * conditions.reorder_ns_max)
         return extra
 
-    def sent(self, stream: Pipe, at_ns: int) -> None:
+    def sent(self, stream: LinkUser, at_ns: int) -> None:
         """Records a segment that was sent and will arrive at `at_ns`."""
         if self.conditions is not FAIR:
             self.links.sent(self, stream, at_ns)
@@ -133,7 +166,7 @@ class Links:
         """Called with sender, receiver and bytes of everything that is sent, whether it arrives or not."""
         self.felt: Callable[[Effect, Link], object] = _no_matter
         """Called when an effect begins on a link, and while it lasts."""
-        self._late: tuple[Pipe | None, int] = (
+        self._late: tuple[LinkUser | None, int] = (
             None,
             0,
         )  # The stream and arrival time of the last segment that was held back.
@@ -141,7 +174,7 @@ class Links:
         self._groups: dict[str, str] = {}
         self._conditions = FAIR
         self._down: dict[str, None] = {}
-        self._connections: dict[tuple[str, str], dict[Connection, None]] = {}
+        self._connections: dict[tuple[str, str], dict[LinkedConnection, None]] = {}
 
     # Called by the nemesis
 
@@ -226,7 +259,7 @@ class Links:
         self.counts[effect] += times
         self.felt(effect, link)
 
-    def sent(self, link: Link, stream: Pipe, at_ns: int) -> None:
+    def sent(self, link: Link, stream: LinkUser, at_ns: int) -> None:
         """Detects reordering. Called under bad link conditions for each segment, with its arrival time."""
         late_stream, late_ns = self._late
         if at_ns < late_ns and stream is not late_stream:
@@ -262,15 +295,15 @@ class Links:
 
         self.wire.after(link.delay_ns(), arrive, retry_ns)
 
-    def add(self, connection: Connection) -> None:
+    def add(self, connection: LinkedConnection) -> None:
         """Registers a connection to be notified of changes to its links."""
         self._connections.setdefault(connection.names, {})[connection] = None
 
-    def forget(self, connection: Connection) -> None:
+    def forget(self, connection: LinkedConnection) -> None:
         """Unregisters a connection whose ends are both gone."""
         self._connections[connection.names].pop(connection, None)
 
-    def _between(self, one: str, other: str) -> dict[Connection, None]:
+    def _between(self, one: str, other: str) -> dict[LinkedConnection, None]:
         return {**self._connections.get((one, other), {}), **self._connections.get((other, one), {})}
 
     def _new_link(self, source: str, target: str) -> Link:

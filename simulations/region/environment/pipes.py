@@ -5,18 +5,12 @@ Without bad link conditions, a send costs one entry in the wire's heap and no ta
 """
 
 from collections import deque
-from enum import StrEnum
-from typing import TYPE_CHECKING
 
 from keycluster.cluster.types import MILLISECOND, SECOND
 from keycluster.node.system.network import PEER_UNANSWERED_SECONDS
+from keycluster.simulations.region.environment.links import RETRANSMISSION_NS, Effect, Link, Links
 from keycluster.simulations.region.environment.sim_stream import RESET_LOSES_CHANCE, SimStream
 
-if TYPE_CHECKING:
-    from keycluster.simulations.region.environment.links import Link, Links
-
-RETRANSMISSION_NS = 200 * MILLISECOND
-"""Linux's minimum retransmission timeout (TCP_RTO_MIN). It doubles each time (RFC 6298, 5.5)."""
 RETRANSMISSION_NS_MAX = 120 * SECOND
 """Linux's maximum retransmission timeout, as RFC 6298, 2.5 allows."""
 
@@ -30,20 +24,6 @@ PIECE_NS_MAX = 2 * MILLISECOND
 _END = b""
 
 
-class Effect(StrEnum):
-    """The effects that links can have on segments and connections."""
-
-    LOST = "lost"
-    DELAYED = "delayed"
-    REORDERED = "reordered"  # Held back, so that others may overtake it.
-    OVERTAKEN = "overtaken"  # A held-back segment was overtaken by one of another stream.
-    CUT = "cut"  # Dropped by a cut, or because the target machine is down.
-    CLOGGED = "clogged"
-    RESET = "reset"
-    TIMED_OUT = "timed out"
-    PIECES = "pieces"
-
-
 class Pipe:
     """One direction of a connection, holding the data that was sent and not yet read."""
 
@@ -51,7 +31,7 @@ class Pipe:
                  "_unacked_since", "_wire",
                  "back", "link", "receiver", "sender", "unanswered_ns", "unread")  # fmt: skip
 
-    def __init__(self, links: "Links", sender: SimStream, receiver: SimStream, unanswered_ns: int | None) -> None:
+    def __init__(self, links: Links, sender: SimStream, receiver: SimStream, unanswered_ns: int | None) -> None:
         self.link: Link = links.link(sender.name, receiver.name)
         self.back: Link = self.link.back
         self.sender = sender
@@ -223,14 +203,14 @@ class Connection:
     __slots__ = ("_links", "_unanswered_ns", "dialler", "listener", "names")
 
     def __init__(
-        self, links: "Links", *, dialler: tuple[str, str], listener: tuple[str, str], between_nodes: bool
+        self, links: Links, *, dialler: tuple[str, str], listener: tuple[str, str], between_nodes: bool
     ) -> None:
         """`dialler` and `listener` are each a pair of name and address."""
         self._links = links
         self._unanswered_ns = UNANSWERED_NS if between_nodes else None
         self.names = (dialler[0], listener[0])
-        self.dialler = SimStream(dialler[0], self, listener[1])
-        self.listener = SimStream(listener[0], self, dialler[1])
+        self.dialler = SimStream(dialler[0], self.end_gone, listener[1])
+        self.listener = SimStream(listener[0], self.end_gone, dialler[1])
         there = Pipe(links, self.dialler, self.listener, self._unanswered_ns)
         back = Pipe(links, self.listener, self.dialler, self._unanswered_ns)
         self.dialler.outgoing, self.dialler.incoming = there, back

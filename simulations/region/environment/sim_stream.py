@@ -11,15 +11,14 @@ is closed, dead or broken responds to segments with a reset.
 """
 
 from collections import deque
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import trio
 
 from keycluster.cluster.environment import Receiver, SendRest
-
-if TYPE_CHECKING:
-    from keycluster.simulations.region.environment.pipes import Connection, Pipe
+from keycluster.simulations.region.environment.links import Link
 
 UNREAD_BYTES_MAX = 512 * 1024
 """The combined size of both sides' socket buffers. The sender blocks once this much is unread."""
@@ -31,18 +30,34 @@ RESET_LOSES_CHANCE = 0.5
 """Chance that a reset overtakes the data in flight."""
 
 
+class Direction(Protocol):
+    """One direction of a connection (`Pipe`), as its two ends see it."""
+
+    link: Link
+    unread: int
+
+    @property
+    def under_way(self) -> bool: ...
+    def send(self, content: bytes) -> None: ...
+    def finish(self) -> None: ...
+    def reset(self) -> None: ...
+    def drop(self) -> None: ...
+    def orphan(self) -> None: ...
+    def was_read(self, count: int) -> None: ...
+
+
 class SimStream:
     """One end of a connection."""
 
-    __slots__ = ("_arrived", "_connection", "_reader", "_room_waiter", "_sending", "_torn", "broken", "closed",
+    __slots__ = ("_arrived", "_on_gone", "_reader", "_room_waiter", "_sending", "_torn", "broken", "closed",
                  "ended", "gone", "heard_ns", "incoming", "name", "outgoing", "peer_address", "peer_certificate",
                  "peer_public_key")  # fmt: skip
 
     tls = "", ""
-    incoming: "Pipe"
-    outgoing: "Pipe"
+    incoming: Direction
+    outgoing: Direction
 
-    def __init__(self, name: str, connection: "Connection", peer_address: str) -> None:
+    def __init__(self, name: str, on_gone: Callable[[], None], peer_address: str) -> None:
         self.name = name
         self.peer_address = peer_address
         self.peer_certificate: bytes | None = None
@@ -51,7 +66,7 @@ class SimStream:
         self.broken: str | None = None  # The reason why the stream broke, if it did.
         self.gone = False  # Whether the socket no longer exists. Segments then get a reset.
         self.heard_ns = 0  # The time at which something last arrived.
-        self._connection = connection
+        self._on_gone = on_gone
         self._arrived: deque[bytes] = deque()
         self.ended = False  # Whether EOF has been received.
         self._torn = False  # A cancelled send left half a message behind.
@@ -142,7 +157,7 @@ class SimStream:
             self.broken = reason
             self.outgoing.drop()
             self._wake()
-            self._connection.end_gone()
+            self._on_gone()
 
     def made_room(self) -> None:
         """Wakes a blocked sender because the other side has read some bytes."""
@@ -160,7 +175,7 @@ class SimStream:
         else:
             self.gone = True
             self.outgoing.orphan()
-            self._connection.end_gone()
+            self._on_gone()
         self._wake()
 
     def _leave(self, *, unread: bool) -> None:
@@ -170,7 +185,7 @@ class SimStream:
             self.outgoing.reset()
         else:
             self.outgoing.finish()
-        self._connection.end_gone()
+        self._on_gone()
 
     def _wake(self) -> None:
         if self._reader is not None:

@@ -7,8 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 
-from keycluster.simulations.region.environment.links import FAIR, Link, LinkConditions, Links
-from keycluster.simulations.region.environment.pipes import Effect
+from keycluster.simulations.region.environment.links import FAIR, Effect, Link, LinkConditions, Links
 
 LinkName = tuple[str, str]
 """Sender and receiver."""

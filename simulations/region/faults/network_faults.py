@@ -9,8 +9,7 @@ from functools import partial
 
 from keycluster.cluster.types import MILLISECOND, SECOND
 from keycluster.simulations.faults import Fault, FaultKind
-from keycluster.simulations.region.environment.links import FAIR, LinkConditions
-from keycluster.simulations.region.environment.pipes import Effect
+from keycluster.simulations.region.environment.links import FAIR, Effect, LinkConditions
 from keycluster.simulations.region.faults.link_faults import LinkName
 from keycluster.simulations.region.faults.nemesis import Nemesis, Strike, names
 from keycluster.simulations.sides import draw_sides, links_between
