@@ -1,6 +1,8 @@
 """Rules for imports that the contracts in `pyproject.toml` can't express."""
 
 import ast
+import re
+import runpy
 from graphlib import TopologicalSorter
 from itertools import permutations
 
@@ -38,3 +40,20 @@ def test_no_test_is_imported():
                     if parts[0] == "tests" and any(part.startswith("test_") or part == "conftest" for part in parts):
                         found.append(f"{path.relative_to(TESTS)}:{node.lineno}")
     assert found == []
+
+
+def test_measurements_can_be_imported():
+    """Test runs don't collect them, so nothing else notices if a helper that they use is renamed."""
+    paths = sorted((TESTS.parent / "simulations/benchmarks/measurements").glob("*.py"))
+    assert paths
+    for path in paths:
+        runpy.run_path(str(path))
+
+
+def test_installed_package_needs_no_tests():
+    package = TESTS.parent / "keycluster"
+    paths = [path for entry in package.iterdir() for path in (entry, *entry.rglob("*")) if path.suffix == ".py"]
+    importers = {
+        path.parent.name for path in paths if re.search(r"^ *(from|import) (tests|pytest)\b", path.read_text(), re.M)
+    }
+    assert importers == {"measurements"}

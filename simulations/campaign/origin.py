@@ -67,6 +67,8 @@ def tree_sha256(root: Path) -> str:
     for layer in LAYERS:
         folder = (root / layer).resolve()
         for path in sorted(folder.rglob("*.py")):
+            if path.parent.name == "measurements":  # A checkout has them, and an installed package doesn't.
+                continue
             content = hashlib.sha256(path.read_bytes()).hexdigest()
             total.update(f"{layer}/{path.relative_to(folder).as_posix()} {content}\n".encode())
     return total.hexdigest()
