@@ -1,7 +1,8 @@
 """Narrows a restored policy by the policy that replaced it after the backup.
 
-Replacing a policy can grant and revoke at once. Only the revocation may be repeated. So the result allows what both
-policies allow, and denies what either denies. The one exception keeps a key from becoming unmanageable: `_manageable`.
+Replacing a policy can both grant and revoke access, and only the revocation may be replayed. So the result allows a
+request only if both policies allow it, and denies it if either denies it. The one exception, `_manageable`, keeps a key
+from becoming unmanageable.
 """
 
 import json
@@ -25,7 +26,7 @@ from keycluster.cluster.wire.errors import KmsError, LimitExceededException, Mal
 from keycluster.node.policy_narrowing.statements import EVERYBODY, Statement
 
 STATEMENTS_MAX: Final = 1_000
-"""More than fit into any policy."""
+"""Limit on the statements in a result. It is more than fit in any policy."""
 PUT_KEY_POLICY: Final = "kms:PutKeyPolicy"
 NO_POLICY: Final = ""
 
@@ -33,7 +34,7 @@ _ADMINISTRATOR: Final = (
     '{"Version":"2012-10-17","Statement":{"Effect":"Allow","Action":"kms:PutKeyPolicy","Resource":"*"}}'
 )
 _NOTHING: Final = {PolicyKind.KEY: "kms:ListKeys", PolicyKind.TRUST: "sts:AssumeRole"}
-"""A policy needs a statement. Denying these actions changes nothing in one that allows nothing."""
+"""Actions for a placeholder Deny. A policy needs a statement, and this one has no effect if nothing is allowed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,13 +44,15 @@ class Narrowing:
     kind: PolicyKind
     partition: str
     key_arn: str = ""
-    """The key that a key policy belongs to."""
+    """The ARN of the key, for a key policy."""
 
     def narrow(self, restored: str, later: str, *, deleted: Collection[str] = ()) -> str:
-        """The narrowed policy, or `restored` itself if `later` revokes nothing. `NO_POLICY` stands for an absent one.
+        """Returns the narrowed policy, or `restored` itself if `later` revokes nothing. `NO_POLICY` means an absent
+        one.
 
-        `deleted`: the ARNs in `restored` of users and roles that no longer exist; a namesake must not get their
-        permissions. Raises LimitExceededException or MalformedPolicyDocumentException if there is no such policy.
+        `deleted` lists the ARNs in `restored` of users and roles that no longer exist; a new identity with the same
+        name must not get their permissions. Raises LimitExceededException or MalformedPolicyDocumentException if the
+        result can't be written as a policy.
         """
         old = list(_without(self._read(restored), deleted))
         new = self._read(later)
@@ -66,10 +69,10 @@ class Narrowing:
         return self._write(statements)
 
     def _manageable(self, statements: list[Statement], later: Sequence[Statement]) -> list[Statement]:
-        """Makes sure that somebody can replace the key policy, since not even an operator could.
+        """Ensures that some principal can replace the key policy, since not even an operator could otherwise.
 
-        If the two policies have no administrator in common, those of the later one get kms:PutKeyPolicy, but only
-        together with an identity policy, which their account has to give them.
+        If the two policies have no administrator in common, those of the later one get kms:PutKeyPolicy, but only in
+        combination with an identity policy that their account must give them.
         """
         if self._has_administrator(statements):
             return statements
@@ -83,7 +86,10 @@ class Narrowing:
         return kept + _new_denies(later, kept)
 
     def _has_administrator(self, statements: Sequence[Statement]) -> bool:
-        """Whether the key's account can certainly replace this policy. Its root can act as any user or role."""
+        """Whether the key's account is certain to be able to replace this policy.
+
+        Its root can act as any user or role.
+        """
         document = read_policy(self._write(statements), self.kind)
         limited_to = (arn for one in statements for values in one.conditions.values() for arn in values)
         arns = sorted({*(named.arn for named in document.names), *limited_to})
@@ -173,7 +179,7 @@ def _common_allows(old: Sequence[Statement], new: Sequence[Statement]) -> list[S
 
 
 def _distinct(allows: Sequence[Statement]) -> list[Statement]:
-    """The statements without those that another one includes."""
+    """Returns the statements that no other one subsumes."""
     kept: list[Statement] = []
     for statement in allows:
         if not any(map(statement.is_within, kept)):

@@ -1,7 +1,7 @@
-"""Policy statements as sets, so that two can be intersected.
+"""Policy statements as sets of requests, so that two can be intersected.
 
-An intersection never applies to a request that one of the two statements doesn't apply to. If the policy language can't
-express it exactly, as for two resource patterns that overlap in part, it applies to fewer requests.
+An intersection applies only to requests that both statements apply to. If the policy language can't express it exactly,
+as with two resource patterns that partly overlap, it applies to fewer requests.
 """
 
 import re
@@ -27,16 +27,16 @@ _USER_OR_ROLE: Final = re.compile(r"(arn:[^:]+:iam::[0-9]{12}:)(?:user|role)/[^$
 Principals = frozenset[tuple[str, str]]
 """Pairs such as ("AWS", ARN). An account is named by the ARN of its root."""
 Conditions = dict[tuple[str, str], frozenset[str]]
-"""The values by operator and condition key."""
+"""Condition values by operator and condition key."""
 
 
 @dataclass(frozen=True, slots=True)
 class Statement:
-    """A statement of a valid policy. Two are equal if they say the same, whatever their layout."""
+    """A statement of a valid policy. Two are equal if they have the same content, regardless of layout."""
 
     effect: str
     principals: Principals
-    """`EVERYBODY` in an identity policy."""
+    """The statement's principals; `EVERYBODY` in an identity policy."""
     excludes_principals: bool
     actions: frozenset[str]
     resources: frozenset[str]
@@ -68,7 +68,7 @@ class Statement:
         )
 
     def write(self, *, has_principal: bool, has_resource: bool) -> dict[str, Any]:
-        """The statement as JSON values."""
+        """Returns the statement as JSON values."""
         written: dict[str, Any] = {"Sid": self.sid} if self.sid else {}
         written["Effect"] = self.effect
         if has_principal:
@@ -90,7 +90,7 @@ class Statement:
         return self in self.intersect(other)
 
     def intersect(self, other: "Statement") -> Iterator["Statement"]:
-        """Statements that apply only where both do. Neither may have NotPrincipal, which an Allow never has."""
+        """Yields statements that apply only where both do. Neither may have NotPrincipal, which an Allow never has."""
         actions = self.actions & other.actions
         if not actions:
             return
@@ -110,8 +110,8 @@ class Statement:
         principals = _common_principals(self.principals, other.principals)
         if principals:
             yield replace(common, principals=principals)
-        # Naming an account leaves the decision to identity policies. Naming one of its users allows that user without
-        # any. Both together are the account, with a condition on the user.
+        # Naming an account delegates the decision to identity policies. Naming one of its users allows that user
+        # without any. The intersection is the account, with a condition on the user.
         for root, arns in _members(self.principals, other.principals, principals).items():
             limited = _both(conditions, {PRINCIPAL_ARN: frozenset(arns)})
             if limited is not None:
@@ -126,14 +126,14 @@ def _principals(element: str | dict[str, Any], partition: str) -> Principals:
 
 
 def _common_principals(first: Principals, second: Principals) -> Principals:
-    """In an Allow, `*` includes neither services nor the holders of identity tokens."""
+    """Intersects two sets of principals. In an Allow, `*` includes neither services nor web identities."""
     if EVERYBODY in second:
         return frozenset(principal for principal in first if principal[0] == "AWS" or principal in second)
     return _common_principals(second, first) if EVERYBODY in first else first & second
 
 
 def _members(first: Principals, second: Principals, common: Principals) -> dict[str, set[str]]:
-    """The users and roles that one side names while the other names their account, by the ARN of its root."""
+    """Returns the users and roles that one side names while the other names their account, by the root's ARN."""
     members: dict[str, set[str]] = {}
     if EVERYBODY in first or EVERYBODY in second:
         return members
@@ -146,7 +146,7 @@ def _members(first: Principals, second: Principals, common: Principals) -> dict[
 
 
 def _common_resources(first: Statement, second: Statement) -> tuple[frozenset[str], bool]:
-    """The patterns, and whether they are a NotResource."""
+    """Intersects two statements' resources. Returns the patterns, and whether they are a NotResource."""
     if first.excludes_resources and second.excludes_resources:
         return first.resources | second.resources, True
     if first.excludes_resources or second.excludes_resources:
@@ -162,12 +162,12 @@ def _common_resources(first: Statement, second: Statement) -> tuple[frozenset[st
 
 
 def _covers(pattern: str, arn: str) -> bool:
-    """Whether the pattern matches all that `arn`, itself a pattern, matches."""
+    """Whether `pattern` matches everything that `arn`, itself a pattern, matches."""
     if pattern in ("*", arn):
         return True
     if arn == "*" or "$" in pattern or ("?" in pattern and not _is_literal(arn)):
         return False
-    if "$" in arn:  # A variable stands in the last part only.
+    if "$" in arn:  # Variables occur only in the last part.
         arn = f"{arn.partition('$')[0]}*"
     return all(_matches(part, wanted) for part, wanted in zip(_parts(arn), _parts(pattern), strict=True))
 
@@ -190,7 +190,7 @@ def _matches(text: str, pattern: str) -> bool:
 
 
 def _both(first: Conditions, second: Conditions) -> Conditions | None:
-    """Conditions that hold only if both do. None if no request could meet them."""
+    """Returns conditions that hold only if both sets do, or None if no request could meet them."""
     merged = dict(first)
     for (operator, key), values in second.items():
         present = merged.setdefault((operator, key), values)
@@ -200,14 +200,15 @@ def _both(first: Conditions, second: Conditions) -> Conditions | None:
         elif present <= values or values <= present or not _may_overlap(operator):
             merged[operator, key] = present & values
         elif merged.setdefault(twin, values) != values:
-            # A statement has each operator once for a key. The form with IfExists is a second place for it, and means
-            # the same here because the first needs the key to exist. If that is taken too, only common values are safe.
+            # A statement can use each operator only once per key. The IfExists form gives a second slot, and is
+            # equivalent here because the first requires the key to exist. If that slot is taken too, only common values
+            # are safe.
             merged[operator, key] = present & values
     return merged if all(merged.values()) else None
 
 
 def _may_overlap(operator: str) -> bool:
-    """Whether different values, such as two networks, can match one request, and a form with IfExists is free."""
+    """Whether different values, such as two networks, can match one request, and an IfExists form is available."""
     return operator not in ("StringEquals", "Bool", "Null") and not operator.endswith(IF_EXISTS)
 
 

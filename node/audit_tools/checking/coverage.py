@@ -1,4 +1,4 @@
-"""Tells which files of a period can be trusted, and which times the trail doesn't cover: for `confirm-restore`."""
+"""Determines which files of a period can be trusted and which times the trail doesn't cover, for `confirm-restore`."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -16,12 +16,12 @@ from keycluster.node.audit_tools.reading.sources import Source
 from keycluster.node.config import DELIVER_SECONDS_DEFAULT
 
 SPOOLED: Final = timedelta(seconds=DELIVER_SECONDS_DEFAULT)
-"""When one node delivers its last file, another one's spool may hold records that are this much older."""
+"""Maximum age of another node's undelivered records at the time when one node delivers its last file."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Gap:
-    """A period of which the trail may lack records."""
+    """A period for which the trail may lack records."""
 
     begin: datetime
     end: datetime
@@ -30,14 +30,14 @@ class Gap:
 
 @dataclass(slots=True)
 class Coverage:
-    """The files with records of a period, by how far they can be trusted."""
+    """The log files of a period, grouped by how far they can be trusted."""
 
     verified: dict[str, str] = field(default_factory=dict)
-    """Files that a digest with a valid signature names, each with the SHA-256 (hex) of its unpacked content."""
+    """The files listed in a validly signed digest, each with the SHA-256 (hex) of its uncompressed content."""
     unsigned: list[str] = field(default_factory=list)
-    """Readable files that no such digest names. Anybody who can write to the store could have made them."""
+    """Readable files that no valid digest lists. Anyone with write access to the store could have created them."""
     findings: list[Finding] = field(default_factory=list)
-    """Everything else that is wrong, such as changed and missing files."""
+    """All other problems, such as modified and missing files."""
     gaps: list[Gap] = field(default_factory=list)
 
 
@@ -50,9 +50,10 @@ def check_coverage(
     until: datetime,
     progress: Callable[[int, int], object] = lambda done, total: None,
 ) -> Coverage:
-    """Checks the region's files from the minute of `since` on. Gaps lie between `since` and `until`. Raises OSError.
+    """Verifies the region's files from the minute of `since` on, and finds gaps between `since` and `until`.
 
-    The fork of a restore is no finding here: the old region's last digests are the evidence that is wanted.
+    A fork caused by a restore isn't a finding here: the old region's last digests are the evidence that is needed.
+    Raises OSError.
     """
     coverage = Coverage()
 
@@ -66,7 +67,7 @@ def check_coverage(
     minute = since.replace(second=0, microsecond=0)
     report = check_trail(files, keys=keys, since=minute, region=region, checked=checked, progress=progress)
     coverage.findings = [finding for finding in report.findings if not finding.problem.startswith(AFTER_RESTORE)]
-    # A file of the minute of `until` may be the restored region's.
+    # A file from the same minute as `until` may belong to the restored region.
     last_minute = until.replace(second=0, microsecond=0)
     times = filter(None, map(time_of, [*coverage.verified, *coverage.unsigned]))
     delivered = max((time for time in times if time < last_minute), default=since)

@@ -1,4 +1,4 @@
-"""Checks the digests of one account: their signatures, and that each follows on the one before."""
+"""Verifies one account's digests: their signatures, and the link from each to its predecessor."""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -34,7 +34,7 @@ NO_SIGNATURE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class _Follower:
-    """A digest's reference to the one before it."""
+    """A digest's link to its predecessor."""
 
     name: str
     sha256: str | None
@@ -44,15 +44,15 @@ class _Follower:
 
 @dataclass(slots=True)
 class DigestChain:
-    """The result for one account."""
+    """The result of verifying one account's digests."""
 
     trusted: dict[str, DigestFile] = field(default_factory=dict)
     """The digests with valid signatures, by name."""
     findings: list[Finding] = field(default_factory=list)
     missing: list[Finding] = field(default_factory=list)
-    """Digests that are referred to and absent. Retention may explain them."""
+    """Findings for digests that are referenced but absent. Retention may explain them."""
     dead_ends: list[tuple[str, str]] = field(default_factory=list)
-    """Each trusted digest that no later one follows on, with the next digest in time. A restore may explain them."""
+    """Each trusted digest that has no successor, with the next digest in time. A restore may explain them."""
 
 
 def check_digests(
@@ -63,13 +63,16 @@ def check_digests(
     keys: Mapping[str, RSAPublicKey],
     noted: NotedDigest | None,
 ) -> DigestChain:
-    """`names`: oldest first. `read` returns an unpacked file, or raises `FileDamaged`. Raises OSError."""
+    """Verifies the digests in `names`, which are sorted oldest first. Raises OSError.
+
+    `read` returns a file's uncompressed content, or raises `FileDamaged`.
+    """
     chain = DigestChain()
     head = "" if noted is None else name_in_trail(noted.name)
     if head and head not in files:
         chain.missing.append(Finding(head, "is missing: it was the newest digest when the head was noted"))
     followers: dict[str, list[_Follower]] = {}
-    breaks: list[str] = []  # Digests that are absent or unreadable. Each accounts for one older one without a follower.
+    breaks: list[str] = []  # Absent or unreadable digests. Each explains one older digest without a successor.
     files.expect(names[::-1])
     for place in reversed(range(len(names))):
         name = names[place]
@@ -83,7 +86,7 @@ def check_digests(
             breaks.append(name)
             continue
         witness = noted if name == head else None
-        # The signature is checked here, so it doesn't matter who supplies it.
+        # The signature is verified here, so its source needn't be trusted.
         supplied = [files.metadata(name).get(SIGNATURE_MEMBER), *(link.signature for link in following)]
         signature = next(filter(None, supplied), None if witness is None else witness.signature)
         problem = _signature_problem(name, content, digest, signature, keys) or _link_problem(
@@ -117,7 +120,7 @@ def _take_later(breaks: list[str], name: str) -> bool:
 def _signature_problem(
     name: str, content: bytes, digest: DigestFile, signature: str | None, keys: Mapping[str, RSAPublicKey]
 ) -> str:
-    """Empty if the region has signed this digest under this name."""
+    """Returns the problem with a digest's signature, or "" if the region signed it under this name."""
     key = keys.get(digest.digest_public_key_fingerprint)
     if name_in_trail(digest.digest_s3_object) != name:
         return f"was moved here from {digest.digest_s3_object}"
@@ -129,7 +132,7 @@ def _signature_problem(
 
 
 def _link_problem(actual: tuple[str, str | None], followers: Sequence[_Follower], noted: NotedDigest | None) -> str:
-    """Empty if the head and the later digests refer to this hash and signature."""
+    """Returns "" if the head and the successors agree with this hash and signature, or else the problem."""
     if noted is not None and (noted.sha256, noted.signature) != actual:
         return "was signed anew: it isn't the digest that was noted as head"
     for follower in followers:
@@ -143,7 +146,10 @@ def short(name: str) -> str:
 
 
 def time_of(name: str) -> datetime | None:
-    """When a digest ends, or the minute of a file's newest record. None if the name doesn't tell."""
+    """Returns the time in a file's name: a digest's end, or the minute of a log file's newest record.
+
+    None if absent.
+    """
     digest, log = DIGEST.fullmatch(name), _LOG_TIME.search(short(name))
     try:
         if digest is not None:

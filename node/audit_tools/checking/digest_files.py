@@ -1,6 +1,6 @@
-"""Reads digests of an audit trail, and checks their signatures.
+"""Parses the digests of an audit trail, and verifies their signatures.
 
-Whoever can write to the store can put anything there, so nothing in these files is trusted before it is checked.
+Anyone with write access to the store can put anything there, so these files are untrusted until verified.
 """
 
 import zlib
@@ -21,27 +21,27 @@ from keycluster.node.audit.digests.signing_key import encode_public_key, fingerp
 from keycluster.node.audit_tools.reading.sources import ROOT
 
 FILE_BYTES_MAX: Final = 1 << 30
-"""Of a file, both packed and unpacked."""
+"""Maximum size of a file, both compressed and uncompressed."""
 _GZIP: Final = zlib.MAX_WBITS | 16
 
 
 class FileDamaged(Exception):
-    """The file isn't what was delivered. The text says what it is or has instead."""
+    """The file differs from the one that was delivered. The message describes how."""
 
 
 class InvalidPublicKey(Exception):
-    """This is no public key that could have signed digests."""
+    """The file isn't a public key that could have signed digests."""
 
 
 class NamedLog(Struct, rename="camel", frozen=True, gc=False):
-    """A file with records, as a digest names it."""
+    """A digest's entry for one log file."""
 
     s3_object: str
     hash_value: str
 
 
 class DigestFile(Struct, rename="camel", frozen=True):
-    """What a digest says."""
+    """A parsed digest."""
 
     aws_account_id: str
     digest_start_time: str
@@ -56,7 +56,7 @@ class DigestFile(Struct, rename="camel", frozen=True):
 
     @property
     def previous(self) -> str | None:
-        """The name of the digest before, relative to the trail's root."""
+        """The name of the previous digest, relative to the trail's root."""
         return None if self.previous_digest_s3_object is None else name_in_trail(self.previous_digest_s3_object)
 
 
@@ -64,12 +64,12 @@ _DIGEST: Final = msgspec.json.Decoder(DigestFile)
 
 
 def name_in_trail(name: str) -> str:
-    """An object's name without the prefix that all names in the bucket have."""
+    """Strips the bucket's prefix from an object name."""
     return name[max(0, name.rfind(ROOT)) :]
 
 
 def unpack(content: bytes) -> bytes:
-    """The one gzip member that the file consists of. Raises `FileDamaged`."""
+    """Decompresses a file, which must be exactly one gzip member. Raises `FileDamaged`."""
     member = zlib.decompressobj(_GZIP)
     try:
         unpacked = member.decompress(content, FILE_BYTES_MAX + 1)
@@ -85,7 +85,7 @@ def unpack(content: bytes) -> bytes:
 
 
 def decode_digest(content: bytes) -> DigestFile:
-    """Decodes an unpacked digest. Raises `FileDamaged`."""
+    """Decodes an uncompressed digest. Raises `FileDamaged`."""
     try:
         return _DIGEST.decode(content)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -93,7 +93,7 @@ def decode_digest(content: bytes) -> DigestFile:
 
 
 def load_public_keys(files: Iterable[bytes]) -> dict[str, RSAPublicKey]:
-    """The RSA keys in PEM files, by their fingerprints. Raises `InvalidPublicKey`."""
+    """Loads RSA public keys from PEM files, and returns them by fingerprint. Raises `InvalidPublicKey`."""
     keys = {}
     for content in files:
         try:
@@ -107,7 +107,7 @@ def load_public_keys(files: Iterable[bytes]) -> dict[str, RSAPublicKey]:
 
 
 def is_signed(digest: DigestFile, content: bytes, signature: str, key: RSAPublicKey) -> bool:
-    """Whether `signature` is the key's for this digest at its place. `content` is the unpacked file."""
+    """Whether `signature` is valid for this digest at its stated location. `content` is the uncompressed file."""
     place = f"{digest.digest_s3_bucket}/{digest.digest_s3_object}"
     signed = string_to_sign(digest.digest_end_time, place, content, digest.previous_digest_signature)
     try:

@@ -1,7 +1,7 @@
-"""The files of an audit trail from all places that it was delivered to, read as one.
+"""A merged view of an audit trail's files from all the locations that it was delivered to.
 
-By default each node delivers to a folder of its own. So an account's files, and its digests, lie in several: all of
-them together are the trail.
+By default each node delivers to its own directory. So an account's log files and digests are spread over several
+directories, which together form the trail.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -16,20 +16,20 @@ KEY_BYTES_MAX: Final = 65_536
 
 
 class TrailFiles:
-    """All digests and files with records, by their names. These are relative to the trail's root, as in a bucket."""
+    """All digests and log files of a trail, by their names relative to the trail's root."""
 
     def __init__(
         self, sources: Sequence[Source], *, since: date | None = None, listed: Callable[[int], object] = lambda _: None
     ) -> None:
-        """Lists the files, with `since` only those of that day and later. Raises OSError.
+        """Lists the files; with `since`, only those from that day on. Raises OSError.
 
-        `listed` is told how many there are so far.
+        `listed` is a progress callback that receives the number of files so far.
         """
         self._places = sources
         self._sources: dict[str, tuple[Source, ...]] = {}
         self.notes: list[Note] = []
         for source in sources:
-            only = (source,)  # One for all names: there may be millions.
+            only = (source,)  # Shared by all names, because there may be millions.
             for kind in (DIGESTS, RECORDS):
                 for name in source.names(spans_of(source, kind, first=since)):
                     before = self._sources.get(name)
@@ -40,23 +40,23 @@ class TrailFiles:
 
     @property
     def removed_until(self) -> dict[str, datetime]:
-        """By region: the latest time that any removal note claims, signed or not."""
+        """The latest time that any removal note claims, signed or not, by region."""
         return {note.region: note.until for note in sorted(self.notes, key=lambda note: note.until)}
 
     def __contains__(self, name: str) -> bool:
         return name in self._sources
 
     def expect(self, names: Sequence[str]) -> None:
-        """Tells which files will be read next. Names that aren't here don't matter."""
+        """Hints which files will be read next, for prefetching. Unknown names are ignored."""
         for source in self._places:
             source.expect([name for name in names if source in self._sources.get(name, ())])
 
     def read(self, name: str, *, bytes_max: int) -> bytes:
-        """The content. Raises `FileTooLarge` or OSError."""
+        """Returns a file's content. Raises `FileTooLarge` or OSError."""
         return self._sources[name][0].read(name, bytes_max)
 
     def others(self, name: str, content: bytes) -> Iterator[str]:
-        """Where further copies of the file are that have another content than the first one. Raises OSError."""
+        """Yields the locations of other copies of the file that differ from `content`. Raises OSError."""
         for source in self._sources[name][1:]:
             try:
                 is_same = source.read(name, len(content)) == content
@@ -66,12 +66,12 @@ class TrailFiles:
                 yield source.place(name)
 
     def metadata(self, name: str) -> Mapping[str, str]:
-        """What was stored with the file. It is at hand for the file that was read last."""
+        """Returns a file's object metadata. It is cached for the file that was read last."""
         return self._sources[name][0].metadata(name)
 
 
 def public_keys(sources: Iterable[Source]) -> Iterator[tuple[str, bytes]]:
-    """The files with public keys that a trail brings along: names and contents. Raises OSError."""
+    """Yields the name and content of each public key file that is stored with the trail. Raises OSError."""
     for source in sources:
         for name in source.names([Span(f"{PUBLIC_KEYS}/")]):
             if name.endswith(".pem"):

@@ -1,6 +1,6 @@
-"""The head of an audit trail: its newest digests, as a witness outside the region notes them.
+"""The head of an audit trail: its newest digests, saved by a party outside the region.
 
-Whoever has root on every node can sign a new history. He can't make it fit a head that somebody else has kept.
+An attacker with root on every node can sign a new history, but can't make it match a head that someone else has saved.
 """
 
 from typing import Final
@@ -12,7 +12,7 @@ HEAD_BYTES_MAX: Final = 1 << 28
 
 
 class HeadMalformed(Exception):
-    """This isn't what `keycluster audit head` prints."""
+    """The input isn't output of `keycluster audit head`."""
 
 
 class NotedDigest(Struct, frozen=True):
@@ -20,18 +20,18 @@ class NotedDigest(Struct, frozen=True):
 
     account: str
     name: str
-    """In the bucket."""
+    """The object's name in the bucket, including the prefix."""
     end: str
     sha256: str
     signature: str
 
 
 class TrailHead(Struct, frozen=True, rename="camel"):
-    """What `keycluster audit head` prints."""
+    """The output of `keycluster audit head`: the public key and each account's newest digest."""
 
     region: str
     public_key: str
-    """PEM. Empty if nothing was signed yet."""
+    """The digest key in PEM. Empty if nothing has been signed yet."""
     digests: tuple[NotedDigest, ...]
 
 
@@ -39,7 +39,7 @@ _DECODER: Final = msgspec.json.Decoder(TrailHead)
 
 
 def decode_head(content: bytes) -> TrailHead:
-    """Raises `HeadMalformed`."""
+    """Parses the output of `keycluster audit head`. Raises `HeadMalformed`."""
     try:
         return _DECODER.decode(content)
     except (msgspec.DecodeError, UnicodeDecodeError):

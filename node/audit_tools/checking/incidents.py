@@ -32,7 +32,7 @@ class Incidents:
     """The incidents of one region."""
 
     lost: dict[str, tuple[datetime, str]] = field(default_factory=dict)
-    """Nodes that left without draining their spools: when each was removed, and the file that says so."""
+    """The nodes that left without draining their spools, each with its removal time and the file that records it."""
     restores: set[datetime] = field(default_factory=set)
     confirmed_until: datetime | None = None
     """An operator has confirmed all restores up to this time."""
@@ -41,7 +41,10 @@ class Incidents:
         return self.confirmed_until is not None and restore <= self.confirmed_until
 
     def read(self, name: str, content: bytes, *, is_signed: bool) -> None:
-        """Adds the incidents in an unpacked file of records. A restore excuses findings, so it needs a signed file."""
+        """Adds the incidents in an uncompressed log file.
+
+        Restores excuse findings, so they count only if it is signed.
+        """
         if _WANTED.search(content) is None:
             return
         for text in msgspec.json.decode(content, type=_File).records:
@@ -57,7 +60,7 @@ class Incidents:
         elif event.event_name == FORK:
             self.restores.add(restored := _time(details["restoredAt"]))
             self._confirm(restored)
-        elif event.event_name == _RESTORE:  # This and the next are all that release 0.2.0 recorded.
+        elif event.event_name == _RESTORE:  # Release 0.2.0 recorded only this event and the next.
             self.restores.add(_time(event.event_time))
         elif event.event_name == _CONFIRM:
             self._confirm(_time(event.event_time))

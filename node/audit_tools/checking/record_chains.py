@@ -1,7 +1,8 @@
-"""The chains that records form: each has its number and the hash of the record before (`node/audit/cloudtrail.py`).
+"""Verifies the hash chains of records. Each record has a number and its predecessor's hash
+(`node/audit/cloudtrail.py`).
 
-Every life of a node's spool writer has a chain for each account, which begins at number 1. A delivered file has one
-piece of one chain. So it is enough to keep the ends of each piece, however many records there are.
+Each incarnation of a spool writer has one chain per account, starting at number 1. A delivered file holds one
+contiguous segment of one chain. So it is enough to keep the ends of each segment, however many records there are.
 """
 
 from collections.abc import Iterable, Iterator
@@ -43,23 +44,23 @@ _RECORD: Final = msgspec.json.Decoder(_Record)
 
 
 class ChainSegment(NamedTuple):
-    """Records of one chain that follow each other in one file. Pieces sort by their place in the chain."""
+    """Consecutive records of one chain within one file. Segments sort by their position in the chain."""
 
     incarnation: str
     first: int
     last: int
     previous: str
-    """The hash of the record before the first one, as that says."""
+    """The predecessor hash that the first record states."""
     link: str
-    """The hash of the last one."""
+    """The hash of the last record."""
     node: str
     file: str
 
 
 def pieces_in(name: str, content: bytes) -> tuple[list[ChainSegment], int]:
-    """The pieces in an unpacked file, and the number of its records. Raises `FileDamaged`.
+    """Returns the chain segments in an uncompressed file, and its number of records. Raises `FileDamaged`.
 
-    A file that was delivered whole has one piece.
+    An intact file has one segment.
     """
     pieces: list[ChainSegment] = []
     try:
@@ -82,7 +83,7 @@ def pieces_in(name: str, content: bytes) -> tuple[list[ChainSegment], int]:
 
 
 def is_timeless(content: bytes) -> bool:
-    """Whether all records of a readable file were made by a node that didn't know the time."""
+    """Whether all of a file's records come from a node that didn't know the time."""
     try:
         dated = (msgspec.json.decode(text, type=_Dated) for text in _FILE.decode(content).records)
         return all(record.time == "1970-01-01T00:00:00Z" for record in dated)
@@ -91,9 +92,9 @@ def is_timeless(content: bytes) -> bool:
 
 
 def breaks_in(pieces: Iterable[ChainSegment], *, is_whole: bool = True) -> Iterator[tuple[str, str]]:
-    """What is wrong in one account's chains: the file at whose beginning it shows, and a text.
+    """Yields the breaks in one account's chains: the file where each shows, and a description.
 
-    Without `is_whole` older files are left out, so a chain may begin at any number.
+    If `is_whole` is false, older files are excluded, so a chain may start at any number.
     """
     before: ChainSegment | None = None
     for piece in sorted(set(pieces)):
@@ -101,7 +102,7 @@ def breaks_in(pieces: Iterable[ChainSegment], *, is_whole: bool = True) -> Itera
             last, link = (0, FIRST_LINK) if is_whole else (piece.first - 1, piece.previous)
             before = ChainSegment(piece.incarnation, last, last, "", link, piece.node, "")
         elif piece.last <= before.last:
-            # The same file under two names, or delivered to two folders.
+            # The same file under two names, or delivered to two directories.
             if (piece.first, piece.last, piece.link) != (before.first, before.last, before.link):
                 yield piece.file, f"{_records(piece.first, piece.last, piece.node)} there twice, and differ"
             continue

@@ -1,4 +1,4 @@
-"""Reads the removal notes of a trail, and separates the signed ones from those that anybody could have written."""
+"""Reads a trail's removal notes, and separates the signed ones from those that anyone could have written."""
 
 from base64 import b64decode
 from collections.abc import Iterable, Iterator, Mapping
@@ -18,7 +18,7 @@ from keycluster.node.audit_tools.reading.sources import FileTooLarge, Source, Sp
 
 EARLIEST: Final = datetime.min.replace(tzinfo=UTC)
 NOTES_BYTES_MAX: Final = 64 << 20
-"""A file keeps the newest note of every account: this is enough for 80,000 accounts."""
+"""Maximum size of a notes file. It keeps every account's newest note, and this is enough for 80,000 accounts."""
 ALL_ACCOUNTS: Final = ""
 _MINUTE: Final = timedelta(minutes=1)
 
@@ -29,7 +29,7 @@ class _Claim(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """One line of a file of removal notes. Nothing in it is checked yet."""
+    """One unverified line of a file of removal notes."""
 
     file: str
     until: datetime
@@ -44,12 +44,12 @@ class Note:
 
 @dataclass(slots=True)
 class Removals:
-    """The notes of a trail, checked."""
+    """The result of verifying a trail's removal notes."""
 
     signed: dict[tuple[str, str], datetime] = field(default_factory=dict)
-    """By region and account, or `ALL_ACCOUNTS`: retention has removed files that are older than this."""
+    """The time before which retention has removed files, by region and account (or `ALL_ACCOUNTS`)."""
     unsigned: dict[str, Note] = field(default_factory=dict)
-    """By region: the furthest-reaching note without a valid signature, unless a signed one covers it."""
+    """The furthest-reaching note without a valid signature, by region, unless a signed note covers it."""
     fingerprints: set[str] = field(default_factory=set)
 
     def signed_until(self, region: str, account: str) -> datetime:
@@ -61,7 +61,7 @@ class Removals:
 
 
 def notes_in(source: Source) -> Iterator[Note]:
-    """Skips lines that can't be read: they excuse no missing file. Raises OSError."""
+    """Yields a source's removal notes. Skips unreadable lines, which excuse nothing. Raises OSError."""
     for name in source.names([Span(f"{REMOVED}/")]):
         if not name.endswith(".jsonl"):
             continue
@@ -81,7 +81,7 @@ def check_notes(notes: Iterable[Note], keys: Mapping[str, RSAPublicKey]) -> Remo
         if removal is None:
             unsigned.append(note)
             continue
-        # A file with a name from the future must not get a node to excuse files that don't exist yet.
+        # A planted file with a future date must not trick a node into excusing files that don't exist yet.
         until = min(note.until, _time(removal.time, TIME_FORMAT).replace(second=0) + _MINUTE)
         whose = removal.region, removal.account
         removals.signed[whose] = max(until, removals.signed.get(whose, until))

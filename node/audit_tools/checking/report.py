@@ -6,12 +6,12 @@ from datetime import datetime
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One thing that is wrong."""
+    """One problem that verification found."""
 
     file: str
     problem: str
     is_damage: bool = True
-    """False if no file contradicts a signature, but records or the proof for them are lacking."""
+    """False if no file contradicts a signature, but records or their proof are missing."""
 
     def __str__(self) -> str:
         return f"{self.file}: {self.problem}"
@@ -25,7 +25,7 @@ class LostNode:
     node: str
     removed: datetime
     delivered: datetime | None
-    """The minute of its newest delivered file. None if no file that was checked is this node's."""
+    """The minute of its newest delivered file, or None if no checked file came from this node."""
 
 
 @dataclass(slots=True)
@@ -35,25 +35,25 @@ class ConfirmedRestore:
     region: str
     time: datetime
     forks: list[str] = field(default_factory=list)
-    """The last digest of each branch that the old region made after the backup."""
+    """The last digest of each branch that the old region wrote after the backup."""
     never_signed: list[str] = field(default_factory=list)
-    """Files that the old region delivered and didn't live to sign."""
+    """Files that the old region delivered but hadn't signed when it stopped."""
 
 
 @dataclass(slots=True)
 class Report:
-    """Everything that a check has found."""
+    """The findings and statistics from verifying a trail."""
 
     findings: list[Finding] = field(default_factory=list)
     digests: int = 0
     logs: int = 0
     records: int = 0
     unsigned: list[str] = field(default_factory=list)
-    """Files that are so new that the next digest will name them."""
+    """Files that are too recent to have a digest yet."""
     fingerprints: set[str] = field(default_factory=set)
-    """The keys whose signatures were right."""
+    """Fingerprints of the keys that made valid signatures."""
     removed: dict[tuple[str, str], datetime] = field(default_factory=dict)
-    """By region and account (empty: all): signed notes say that retention has removed older files."""
+    """The time before which signed notes say that files were removed, by region and account (empty for all)."""
     left_out: list[str] = field(default_factory=list)
     """Files that can't be checked, because retention has removed their digests."""
     lost: list[LostNode] = field(default_factory=list)

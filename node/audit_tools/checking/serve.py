@@ -1,11 +1,11 @@
-"""Answers what `aws cloudtrail validate-logs` asks, from a trail's files alone.
+"""A local server that lets `aws cloudtrail validate-logs` verify a trail from its files alone.
 
-The AWS CLI asks CloudTrail for the trail and its public keys, and S3 for the files. It has one set of credentials for
-both, and can't read folders. So this server is both services. It listens on loopback, changes nothing, and answers one
-request after the other, each on a connection of its own.
+The AWS CLI gets the trail and its public keys from CloudTrail, and the files from S3. It uses one set of credentials
+for both, and can't read directories, so this server emulates both services. It listens on loopback, is read-only, and
+handles one request at a time, each on its own connection.
 
-Other users of the machine can connect too. So the access key id is random: who doesn't know it gets nothing. Signatures
-would prove no more than that, and aren't checked.
+Other users of the machine can connect too, so the access key id is random and acts as a bearer secret. Request
+signatures would prove nothing more, and aren't checked.
 """
 
 import hmac
@@ -43,13 +43,13 @@ from keycluster.node.audit_tools.reading.sources import DIGESTS, ROOT, Source, S
 
 HOST: Final = "127.0.0.1"
 IDLE_S: Final = 10.0
-"""A client that is silent for so long loses its connection, because others wait."""
+"""Idle timeout. It is short because other clients wait meanwhile."""
 BODY_BYTES_MAX: Final = 65_536
 KEYS_PER_PAGE: Final = 1_000
-"""As in S3."""
+"""The same page size as S3."""
 
 UNREADABLE: Final = "ServiceUnavailable"
-"""S3's code for what may pass. The AWS CLI tries again a few times, and then prints our message."""
+"""S3's code for a transient error. The AWS CLI retries a few times, and then prints our message."""
 
 SIGNED_WITH: Final = (SIGNATURE_MEMBER, ALGORITHM_MEMBER)
 
@@ -60,7 +60,7 @@ _XML: Final = '<?xml version="1.0" encoding="UTF-8"?>\n'
 
 
 class TrailServer(HTTPServer):
-    """Serves a trail. What is there is looked up for each request, so a region may go on writing it."""
+    """Serves a trail. Files are looked up for each request, so a region may keep writing to it."""
 
     def __init__(
         self, sources: Sequence[Source], *, public_keys: Iterable[bytes], access_key_id: str, port: int
@@ -72,7 +72,7 @@ class TrailServer(HTTPServer):
         super().__init__((HOST, port), _Handler)
 
     def trails(self) -> Iterator[Trail]:
-        """One for each account and region that has digests. Raises OSError."""
+        """Yields a trail for each account and region that has digests. Raises OSError."""
         newest: dict[tuple[str, ...], str] = {}
         for source in self._sources:
             for name in source.names(spans_of(source, DIGESTS)):
@@ -82,7 +82,7 @@ class TrailServer(HTTPServer):
             yield trail_of(region, account, self._place_in(name))
 
     def _place_in(self, name: str) -> TrailPlace:
-        """The bucket and prefix that a digest says it is in: validate-logs wants to find it there."""
+        """Returns the bucket and prefix that a digest states, which is where validate-logs expects to find it."""
         try:
             digest = decode_digest(unpack(self.read(name)[0]))
         except FileDamaged:
@@ -90,7 +90,7 @@ class TrailServer(HTTPServer):
         return TrailPlace(digest.digest_s3_bucket, digest.digest_s3_object.removesuffix(name))
 
     def names(self, prefix: str, after: str) -> Iterator[str]:
-        """All names of files that begin with `prefix` and come after `after`, in order. Raises OSError."""
+        """Returns, in order, the file names that begin with `prefix` and sort after `after`. Raises OSError."""
         if not _is_inside(prefix):
             return iter(())
         folder = prefix[: prefix.rfind("/") + 1]
@@ -99,7 +99,7 @@ class TrailServer(HTTPServer):
         return takewhile(lambda name: name.startswith(prefix), (name for name in found if name >= prefix))
 
     def read(self, name: str) -> tuple[bytes, Mapping[str, str]]:
-        """A file and its metadata. Raises OSError, FileNotFoundError if nobody has it."""
+        """Returns a file's content and metadata. Raises OSError, or FileNotFoundError if no source has it."""
         for source in self._sources if _is_inside(name) else ():
             with suppress(FileNotFoundError):
                 return source.read(name, FILE_BYTES_MAX), source.metadata(name)
@@ -111,27 +111,27 @@ def _reason(error: Exception) -> str:
 
 
 def _is_inside(name: str) -> bool:
-    """Whether this can be a name in the trail. Others could lead out of a folder."""
+    """Whether this is a valid name within the trail. Guards against path traversal."""
     return name.startswith(ROOT) and name.isprintable() and not {".", ".."} & set(name.split("/"))
 
 
 class _Handler(BaseHTTPRequestHandler):
-    """One request. The base class speaks HTTP/1.0 and closes the connection after the answer."""
+    """Handles one request. The base class uses HTTP/1.0, and closes the connection after the response."""
 
     server: TrailServer
     timeout = IDLE_S
 
     def do_POST(self) -> None:
-        """CloudTrail."""
+        """Handles a CloudTrail request."""
         try:
             self._answer_cloudtrail()
-        except ConnectionError:  # The client has gone.
+        except ConnectionError:  # The client has disconnected.
             return
         except (OSError, SourceFailed) as error:
             self._answer_json(HTTPStatus.SERVICE_UNAVAILABLE, {"__type": UNREADABLE, "message": _reason(error)})
 
     def do_GET(self) -> None:
-        """S3."""
+        """Handles an S3 request."""
         try:
             self._answer_s3()
         except ConnectionError:
@@ -157,7 +157,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._answer_json(HTTPStatus.BAD_REQUEST, {"__type": "UnknownOperationException"})
 
     def _answer_s3(self) -> None:
-        """Whatever the bucket, its content is the trail: a digest names the bucket that it was delivered to."""
+        """Serves the trail under any bucket name, because a digest names the bucket that it was delivered to."""
         asked = urlsplit(self.path)
         _, _, key = asked.path.removeprefix("/").partition("/")
         query = {name: values[-1] for name, values in parse_qs(asked.query, keep_blank_values=True).items()}
@@ -177,14 +177,14 @@ class _Handler(BaseHTTPRequestHandler):
         except FileNotFoundError:
             self._answer_error(HTTPStatus.NOT_FOUND, "NoSuchKey")
             return
-        # No others: what stands in a file could be anything, line ends included.
+        # Only these, and only if alphanumeric: the file is untrusted, and could inject headers.
         metadata = {
             f"x-amz-meta-{member}": known[member] for member in SIGNED_WITH if _WORD.fullmatch(known.get(member, ""))
         }
         self._answer(HTTPStatus.OK, content, "application/octet-stream", metadata)
 
     def _list_objects(self, prefix: str, marker: str) -> None:
-        """The names that begin with `prefix` and come after `marker`. Both may begin with the bucket's prefix."""
+        """Lists the names that begin with `prefix` and sort after `marker`. Both may include the bucket's prefix."""
         name = name_in_trail(prefix)
         outer = prefix.removesuffix(name)
         page = list(islice(self.server.names(name, marker.removeprefix(outer)), KEYS_PER_PAGE))
@@ -217,4 +217,4 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(content)
 
     def log_message(self, format: str, *args: object) -> None:
-        """Says nothing: an auditor reads what the AWS CLI prints."""
+        """Suppresses the request log: the auditor reads the AWS CLI's output."""

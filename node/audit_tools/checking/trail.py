@@ -1,11 +1,11 @@
-"""Checks a whole audit trail and lists what is wrong with it.
+"""Verifies a whole audit trail and lists its problems.
 
-`aws cloudtrail validate-logs` checks each digest's signature and the files that it names. This also sees
+`aws cloudtrail validate-logs` checks each digest's signature and the files that it lists. This also detects:
 
-- that the newest digest is gone, if somebody has noted it (`head.py`);
-- a file that no digest names;
-- a history that was signed anew: a digest that isn't the one which the next digest follows on;
-- records that are missing inside a chain, also those that were lost before delivery;
+- a missing newest digest, if the head was saved (`head.py`);
+- a file that no digest lists;
+- a re-signed history: a digest that doesn't match its successor's link;
+- records missing from a chain, including those lost before delivery;
 - a node that left the region without draining its spool.
 
 Only signed evidence excuses a finding: a removal note excuses absent files, and a confirmed restore excuses a fork.
@@ -42,23 +42,23 @@ from keycluster.node.audit_tools.reading.sources import FileTooLarge
 __all__ = ["AFTER_RESTORE", "DELIVERED_WITHIN", "EARLIEST", "SIGNED_WITHIN", "Finding", "Report", "check_trail"]
 
 DELIVERED_WITHIN: Final = timedelta(minutes=15)
-"""A file whose records are older than this when a digest is made is named by it, unless its node was cut off."""
+"""A digest lists every file whose records are at least this old, unless the file's node was partitioned."""
 SIGNED_WITHIN: Final = timedelta(hours=2)
-"""Digests are made each hour."""
+"""Time within which a file must get a digest. Digests are written hourly."""
 
 _UNNAMED: Final = "no digest names it"
 _DEAD_END: Final = "no later digest follows on it"
 AFTER_RESTORE: Final = (_UNNAMED, _DEAD_END)
-"""The beginnings of the findings that a restore causes until it is confirmed."""
+"""Prefixes of the findings that a restore causes until it is confirmed."""
 
 _LOG: Final = re.compile(r"AWSLogs/([0-9]{12})/CloudTrail/([a-z0-9-]+)/.+", re.DOTALL)
 _UNFINISHED: Final = ".new"
-"""The end of a file's name while it is written. A crash may leave one."""
+"""Suffix of a file that is being written. A crash may leave one behind."""
 _PACKED: Final = ".json.gz"
 _LATEST: Final = datetime.max.replace(tzinfo=UTC)
 
 Checked = Callable[[str, str | None], object]
-"""Callback for each readable file of records: gets its name, and its SHA-256 if a trusted digest names it."""
+"""Callback for each readable log file. It receives the name, and the SHA-256 if a trusted digest lists the file."""
 
 
 @dataclass(slots=True)
@@ -71,9 +71,9 @@ class _Chain:
     logs: list[str] = field(default_factory=list)
     noted: NotedDigest | None = None
 
-    # The rest is judged after all chains are read, because another account's records may tell of a restore.
+    # The rest is evaluated after all chains are read, because another account's records may reveal a restore.
     signed_at: list[datetime] = field(default_factory=list)
-    """The ends of the trusted digests, and of the noted head, in order."""
+    """The end times of the trusted digests and of the saved head, in order."""
     digest_findings: list[Finding] = field(default_factory=list)
     dead_ends: list[tuple[str, str]] = field(default_factory=list)
     unnamed: list[str] = field(default_factory=list)
@@ -89,10 +89,10 @@ def check_trail(
     region: str | None = None,
     checked: Checked = lambda name, sha256: None,
 ) -> Report:
-    """Checks all files, or those of one region. Raises OSError.
+    """Verifies all files, or those of one region. Raises OSError.
 
-    `keys`: those that may have signed, by fingerprint. `since`: older files are left out, and all later ones must be
-    there, whatever retention has removed. `progress` gets the number of files that are done, and of all files.
+    `keys` are the trusted public keys, by fingerprint. With `since`, older files are skipped and all later ones must be
+    present, regardless of removal notes. `progress` receives the number of files done and the total.
     """
     chains, strays = _chains_in(files, head, since or EARLIEST)
     chains = [chain for chain in chains if region in (None, chain.region)]
@@ -112,7 +112,7 @@ def check_trail(
 
 
 def _chains_in(files: TrailFiles, head: TrailHead | None, since: datetime) -> tuple[list[_Chain], list[str]]:
-    """All chains, and the files that belong to none although readers of the trail may take them for records."""
+    """Groups the files into chains. Also returns stray files, which readers could mistake for log files."""
     chains: dict[tuple[str, str], _Chain] = {}
     strays = []
 
@@ -135,7 +135,7 @@ def _chains_in(files: TrailFiles, head: TrailHead | None, since: datetime) -> tu
 
 
 class _Check:
-    """Reads one chain after the other, and then judges what the trail's own records may explain."""
+    """One verification run: reads each chain, then decides which findings the trail's own records explain."""
 
     def __init__(
         self,
@@ -157,11 +157,11 @@ class _Check:
         self._incidents = defaultdict[str, Incidents](Incidents)
         self._restores: dict[tuple[str, datetime], ConfirmedRestore] = {}
         self._timeless: set[str] = set()
-        """Unsigned files of 1970. Nothing tells whether their digest is overdue."""
+        """Unsigned files dated 1970. There is no way to tell whether their digest is overdue."""
         self._claimed = Counter[str]()
-        """By region: the absent files that only an unsigned note accounts for."""
+        """Number of absent files that only an unsigned note explains, by region."""
         self._delivered: dict[tuple[str, str], datetime] = {}
-        """By region and node: the minute of its newest file."""
+        """The minute of each node's newest file, by region and node."""
 
     def read_chain(self, chain: _Chain) -> None:
         digests = check_digests(
@@ -180,7 +180,7 @@ class _Check:
         self._read_logs(chain, named)
 
     def _unexcused(self, chain: _Chain, absent: Iterable[Finding]) -> list[Finding]:
-        """Drops the findings about files that retention has removed, or that are older than the check."""
+        """Drops the findings about files that retention has removed, or that predate the checked period."""
         excused = max(self._since, self._removals.signed_until(chain.region, chain.account))
         left = [finding for finding in absent if not _is_before(finding.file, excused)]
         claimed = self._removals.claimed_until(chain.region)
@@ -208,7 +208,10 @@ class _Check:
             self._find(name, problem)
 
     def _read_log(self, region: str, name: str, expected: str | None) -> list[ChainSegment]:
-        """`expected`: its hash, if a trusted digest names it. Raises `FileDamaged` or OSError."""
+        """Verifies a log file.
+
+        `expected` is its hash, if a trusted digest lists it. Raises `FileDamaged` or OSError.
+        """
         content = self._read(name)
         if expected is not None and hash_of(content) != expected:
             raise FileDamaged("was changed: it isn't the file that was signed")
@@ -224,7 +227,7 @@ class _Check:
         return pieces
 
     def judge_chain(self, chain: _Chain, times: Sequence[datetime]) -> None:
-        """`times`: those in the names of all files of the trail, in order."""
+        """Classifies a chain's forks and unlisted files. `times` are the sorted times in all the trail's file names."""
         incidents = self._incidents[chain.region]
         for name, later in chain.dead_ends:
             end, following = time_of(name) or EARLIEST, time_of(later) or EARLIEST
@@ -252,7 +255,7 @@ class _Check:
         return self._restores.setdefault((region, time), ConfirmedRestore(region, time))
 
     def _tell_unproven(self, names: Sequence[str], causes: Sequence[Finding]) -> None:
-        """`causes`: what is wrong with the chain's digests."""
+        """Reports files that no trusted digest lists. `causes` are the findings about the chain's digests."""
         if not causes:
             for name in names:
                 self._find(name, _UNNAMED)
@@ -262,7 +265,7 @@ class _Check:
             self._find(names[0], f"no digest that can be trusted names it{others}", is_damage=is_damage)
 
     def finish(self) -> None:
-        """Reports what concerns whole regions."""
+        """Reports the findings that concern whole regions."""
         for region, note in sorted(self._removals.unsigned.items()):
             problem = (
                 f"has an unsigned note, as release 0.2.0 wrote them, that files before {note.until:%Y-%m-%d %H:%M} "
@@ -286,7 +289,7 @@ class _Check:
         return self._read(name)
 
     def _read(self, name: str) -> bytes:
-        """The unpacked file. Raises `FileDamaged` or OSError."""
+        """Returns a file's uncompressed content. Raises `FileDamaged` or OSError."""
         self._progress(self.report.digests + self.report.logs)
         try:
             content = self._files.read(name, bytes_max=FILE_BYTES_MAX)
@@ -301,11 +304,11 @@ class _Check:
 
 
 def _awaited_digest(name: str, chain: _Chain, times: Sequence[datetime], *, at: datetime) -> bool:
-    """Whether the file existed at that time, and was so new that only a later digest would have named it."""
+    """Whether the file existed at time `at`, and was too recent for any digest to list it yet."""
     time = time_of(name)
     if time is None or time > at:
         return False
-    newest = _latest(times, at - timedelta(minutes=1))  # A file of a restore's own minute may be the new region's.
+    newest = _latest(times, at - timedelta(minutes=1))  # A file from the minute of a restore may be the new region's.
     return _latest(chain.signed_at, at) - time < DELIVERED_WITHIN and newest - time < SIGNED_WITHIN
 
 

@@ -1,7 +1,7 @@
 """A bucket as a source of the trail's files.
 
-An answer takes long, and many at a time take hardly longer. So several requests are on their way while the first answer
-is used. They run in an event loop of their own, because what reads a trail is plain synchronous code.
+Each request has high latency, and concurrent ones take hardly longer, so files are prefetched. The requests run in a
+separate event loop, because the code that reads a trail is synchronous.
 """
 
 import os
@@ -22,18 +22,18 @@ from keycluster.node.audit_tools.reading.sources import FileTooLarge, SourceFail
 T = TypeVar("T")
 
 AHEAD: Final = 8
-"""How many requests are on their way."""
+"""Number of requests in flight."""
 AHEAD_BYTES_MAX: Final = 8 << 20
-"""A larger file is read only when it is its turn. So files that wait take at most 64 MiB of memory."""
+"""Maximum size of a prefetched file; larger ones are read on demand. This limits prefetch memory to 64 MiB."""
 NAMES_PER_PAGE: Final = 1_000
-"""S3 lists no more at a time."""
+"""S3's maximum page size."""
 FAILURES_MAX: Final = 5
-"""When so many files in a row can't be read, it isn't the files."""
+"""Number of consecutive read failures after which the bucket itself is considered to have failed."""
 
 
 @contextmanager
 def event_loop() -> Iterator[BlockingPortal]:
-    """For the requests of `BucketSource`. Those that are left at the end are cancelled."""
+    """Runs an event loop for `BucketSource`'s requests. Cancels the remaining ones on exit."""
     with start_blocking_portal("trio") as loop:
         try:
             yield loop
@@ -42,14 +42,14 @@ def event_loop() -> Iterator[BlockingPortal]:
 
 
 class BucketSource:
-    """The `Source` interface."""
+    """Implements `Source` for a bucket."""
 
     def __init__(self, bucket: ObjectReader, loop: BlockingPortal) -> None:
         self._bucket = bucket
         self._loop = loop
         self._expected: Iterator[str] = iter(())
         self._begun: dict[str, Future[StoredObject | None]] = {}
-        """The next of the expected files, in order."""
+        """The prefetches in flight, by file name, in order."""
         self._last: tuple[str, Mapping[str, str]] = "", NO_METADATA
         """The name of the file that was read last, and its metadata."""
         self._failures = 0
@@ -82,7 +82,7 @@ class BucketSource:
     def read(self, name: str, bytes_max: int) -> bytes:
         begun = self._take(name)
         if begun is not None:
-            with suppress(FileTooLarge):  # Too large to be read ahead.
+            with suppress(FileTooLarge):  # Too large to prefetch.
                 return self._content(name, begun, bytes_max)
         return self._content(name, self._begin(name, bytes_max), bytes_max)
 
@@ -102,7 +102,7 @@ class BucketSource:
             self._begun[name] = self._begin(name, AHEAD_BYTES_MAX)
 
     def _take(self, name: str) -> "Future[StoredObject | None] | None":
-        """The read that was begun ahead, if there is one. Then those before it aren't wanted any more."""
+        """Returns the file's prefetch, if there is one, and cancels the earlier prefetches."""
         found = self._begun.get(name)
         if found is not None:
             for skipped in list(takewhile(lambda begun: begun != name, self._begun)):
@@ -128,7 +128,7 @@ class BucketSource:
         return found.content
 
     def _each(self, requests: Iterable[Callable[[], Awaitable[T]]]) -> Iterator[T]:
-        """The answers, in the requests' order."""
+        """Runs up to `AHEAD` requests concurrently, and yields their results in order."""
         waiting = deque[Future[T]]()
         try:
             for request in requests:
@@ -142,7 +142,7 @@ class BucketSource:
                 unwanted.cancel()
 
     def _answer(self, request: "Future[T]", name: str = "") -> T:
-        """Waits for it: every request ends by itself. Raises OSError."""
+        """Waits for a request, which has its own timeout. Raises OSError."""
         try:
             return request.result()
         except ObjectTooLarge:

@@ -1,6 +1,6 @@
-"""The event names that a trail can have, and which of them are writes.
+"""The event names that can occur in a trail, and which of them are writes.
 
-Names are those of `OPERATIONS`, such as `iam:CreateUser`. A record has only the part after the colon.
+Names are those in `OPERATIONS`, such as `iam:CreateUser`. A record has only the part after the colon.
 """
 
 from typing import Final
@@ -22,7 +22,7 @@ REGION_WRITES: Final = frozenset(
         "ActivateAuthorities",
     }
 )
-"""Writes that the region makes by itself."""
+"""Writes that the region itself initiates."""
 
 OTHER_EVENTS: Final = frozenset(
     {
@@ -39,7 +39,7 @@ OTHER_EVENTS: Final = frozenset(
 """Events that are neither operations of the catalogue nor writes."""
 
 UNLOGGED_WRITES: Final = frozenset({"TransferLeadership", "CreateBackup"})
-"""Operators' actions without a command in the Raft log. Nothing remembers their request ids."""
+"""Operator actions that have no command in the Raft log, so their request ids aren't deduplicated."""
 
 
 def _is_write(operation: Operation) -> bool:
@@ -53,11 +53,14 @@ EVENT_NAMES: Final = REGION_WRITES | OTHER_EVENTS | OPERATIONS.keys()
 
 
 def title_of(name: str) -> str:
-    """The `eventName` of an operation's records."""
+    """Returns the `eventName` of an operation's records."""
     return name.rpartition(":")[2]
 
 
 def name_of(title: str, event_source: str) -> str:
-    """The catalogue's name for a record's `eventName`. IAM and operators both have a CreateAccessKey."""
+    """Returns the catalogue name for an `eventName`.
+
+    The source matters: IAM and operators both have CreateAccessKey.
+    """
     qualified = f"{event_source.partition('.')[0]}:{title}"
     return qualified if qualified in OPERATIONS else title

@@ -1,6 +1,7 @@
-"""Records as they are searched and counted: the members that matter for that, with their types.
+"""Typed views of the record fields that searches and usage counts need.
 
-Decoding only these costs less than half of decoding whole records. Whoever wants the rest has the record's text.
+Decoding only these fields costs less than half as much as decoding whole records. The rest is available in the record's
+JSON.
 """
 
 import re
@@ -16,10 +17,10 @@ from keycluster.node.audit_tools.reading.catalogue import REGION_WRITES, UNLOGGE
 from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile
 
 CALL: Final = "AwsApiCall"
-"""The `type` of records that somebody asked for. The others tell what the region did by itself."""
+"""The `eventType` of a caller's request. Other records describe the region's own actions."""
 KEY: Final = "AWS::KMS::Key"
 RETRIES_WITHIN: Final = timedelta(minutes=3)
-"""The region remembers a request id for at least this long, and makes no second write under it."""
+"""The region deduplicates writes by request id for at least this long."""
 
 Time = Annotated[datetime, Meta(tz=True)]
 
@@ -44,7 +45,7 @@ class Identity(Struct, rename="camel", frozen=True, gc=False):
 
     @property
     def unique_id(self) -> str:
-        """The user's or role's unique id, without a session's name."""
+        """The user's or role's unique id, without the session name."""
         return self.principal_id.partition(":")[0]
 
 
@@ -57,7 +58,7 @@ class Resource(Struct, frozen=True, gc=False):
 
 
 class Parameters(Struct, rename="camel", frozen=True, gc=False):
-    """Wherever a request names a key."""
+    """The `requestParameters` that readers need, mostly those that name a key."""
 
     key_id: str | None = None
     source_key_id: str | None = None
@@ -65,7 +66,7 @@ class Parameters(Struct, rename="camel", frozen=True, gc=False):
     target_key_id: str | None = None
     alias_name: str | None = None
     kind: str | None = None
-    """The revocation that a ReplayRevocation repeats."""
+    """The kind of revocation that a ReplayRevocation repeats."""
     dry_run: bool | None = None
 
 
@@ -90,12 +91,12 @@ class Response(Struct, rename="camel", frozen=True, gc=False):
 
 
 class Chain(Struct, rename="camel", frozen=True, gc=False):
-    """A record's place among those of its writer and account."""
+    """A record's position in the hash chain of its writer and account."""
 
     incarnation: str = ""
     number: int = 0
     applied_at: Time | None = None
-    """The time of a successful write in the Raft log. Regions in version 2 don't record it."""
+    """The time of a successful write in the Raft log. Regions at version 2 don't record it."""
     repeat_of: str = ""
     """The event id of the write that this call repeated, without effect."""
 
@@ -103,7 +104,7 @@ class Chain(Struct, rename="camel", frozen=True, gc=False):
 class Additional(Struct, frozen=True, gc=False):
     keycluster: Chain = Chain()
     count: int = 1
-    """How many calls a record of `RefusedRequests` is about."""
+    """The number of calls that a `RefusedRequests` record stands for."""
 
 
 class ServiceDetails(Struct, rename="camel", frozen=True, gc=False):
@@ -111,7 +112,7 @@ class ServiceDetails(Struct, rename="camel", frozen=True, gc=False):
 
 
 class Event(Struct, rename="camel", frozen=True, gc=False):
-    """One record."""
+    """The decoded fields of one audit record."""
 
     event_id: str = msgspec.field(name="eventID")
     event_time: Time
@@ -132,12 +133,12 @@ class Event(Struct, rename="camel", frozen=True, gc=False):
 
     @property
     def operation(self) -> str:
-        """The name in the catalogue, such as `iam:CreateUser`."""
+        """The operation's name in the catalogue, such as `iam:CreateUser`."""
         return name_of(self.event_name, self.event_source)
 
     @property
     def is_copy(self) -> bool:
-        """Whether it is an owner's copy of a record in another account's trail."""
+        """Whether this is the resource owner's copy of a record in another account's trail."""
         return self.user_identity.type == "AWSAccount"
 
     @property
@@ -150,7 +151,7 @@ class Event(Struct, rename="camel", frozen=True, gc=False):
 
     @property
     def key(self) -> str:
-        """The key that was used, made or changed, by its id or ARN. Empty if the call came to none."""
+        """The id or ARN of the key that was used, created or modified. Empty if the call didn't reach a key."""
         for resource in self.resources or ():
             if resource.type == KEY:
                 return resource.arn
@@ -162,7 +163,7 @@ class Event(Struct, rename="camel", frozen=True, gc=False):
         return response.key_id or ""
 
     def key_names(self) -> Iterator[str]:
-        """All names of keys in the record: ids, ARNs and aliases."""
+        """Yields every reference to a key in the record: ids, ARNs and aliases."""
         for resource in self.resources or ():
             if resource.type == KEY:
                 yield resource.arn
@@ -188,7 +189,7 @@ _NO_REQUEST_ID: Final = "00000000-0000-0000-0000-000000000000"
 _WITH_REQUEST_ID: Final = REGION_WRITES | {
     operation.title for operation in OPERATIONS.values() if operation.plane in (Plane.WRITE, Plane.OPERATOR)
 }
-"""Events whose ids may repeat. All other ids are hashes of the record's place in its chain."""
+"""Events whose ids may repeat. All other ids are hashes of the record's position in its chain."""
 
 _EVENTS: Final = msgspec.json.Decoder(_Events)
 _TEXTS: Final = msgspec.json.Decoder(_Texts)
@@ -196,7 +197,7 @@ _EVENT: Final = msgspec.json.Decoder(Event)
 
 
 def decode_events(content: bytes) -> list[Event]:
-    """All records of an unpacked file. Raises `DamagedFile`."""
+    """Decodes all records of an uncompressed file. Raises `DamagedFile`."""
     try:
         return _EVENTS.decode(content).records
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
@@ -204,7 +205,7 @@ def decode_events(content: bytes) -> list[Event]:
 
 
 def split_records(content: bytes) -> list[Raw]:
-    """The texts of a file's records. They keep `content` in memory. Raises `DamagedFile`."""
+    """Returns the raw JSON of each record in a file. They keep `content` in memory. Raises `DamagedFile`."""
     try:
         return _TEXTS.decode(content).records
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
@@ -212,7 +213,7 @@ def split_records(content: bytes) -> list[Raw]:
 
 
 def decode_event(text: bytes) -> Event:
-    """One record. Raises `DamagedFile`."""
+    """Decodes one record. Raises `DamagedFile`."""
     try:
         return _EVENT.decode(text)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
@@ -220,21 +221,21 @@ def decode_event(text: bytes) -> Event:
 
 
 def is_plain(content: bytes) -> bool:
-    """Whether a word that isn't in the text isn't in its records either.
+    """Whether a substring search of the raw JSON finds every string that is in its records.
 
-    JSON has several forms for each character. Nodes write `\\u` for control characters alone, and never `\\/`.
+    JSON can escape a character in several ways. Nodes write `\\u` only for control characters, and never write `\\/`.
     """
     return b"\\" not in content or _OTHER_FORMS.search(content) is None
 
 
 class SeenEvents:
-    """Tells which records were there before, in files that are read in order of time, forwards or backwards.
+    """Deduplicates records across files that are read in time order, forwards or backwards.
 
-    Ids are forgotten once no other file can have them (`FILE_SPAN`), so memory doesn't grow with the trail.
+    Ids are dropped once no other file can contain them (`FILE_SPAN`), so memory doesn't grow with the trail.
     """
 
     DAYS = 3
-    """Copies of a record may be in files of two days that follow each other. The third is for midnight between them."""
+    """Days of ids to keep. A record's copies may be in files of two consecutive days; the third covers midnight."""
 
     def __init__(self) -> None:
         self._days: dict[date, set[str]] = {}
@@ -243,7 +244,7 @@ class SeenEvents:
         self._write_times_today: dict[str, list[datetime]] = {}
 
     def turn_to(self, file: TrailFile) -> None:
-        """Must be called before the file's records."""
+        """Call this before passing a file's records."""
         self._today = self._days.setdefault(file.newest.date(), set())
         self._write_times_today = self._write_times.setdefault(file.newest.date(), {})
         if len(self._days) > self.DAYS:
@@ -251,10 +252,10 @@ class SeenEvents:
             del self._days[oldest], self._write_times[oldest]
 
     def is_first(self, event: Event) -> bool:
-        """Whether no earlier record was about the same event.
+        """Whether this is the first record of its event.
 
-        An id alone doesn't tell. In a region in version 2 it follows from the request id, which a caller may reuse. And
-        a restored region repeats the log indexes, from which other ids follow.
+        The event id alone isn't enough. At region version 2 it is derived from the request id, which a caller may
+        reuse. And a restored region reuses log indexes, from which other ids are derived.
         """
         if event.event_name not in _WITH_REQUEST_ID:
             return self.is_new(event.event_id)
@@ -271,8 +272,8 @@ class SeenEvents:
         return True
 
     def is_new(self, event_id: str) -> bool:
-        """Whether no record had this id. From now on, one has."""
-        for ids in self._days.values():  # Not by any(): that takes twice as long.
+        """Whether this id is new. Also marks it as seen."""
+        for ids in self._days.values():  # any() would take twice as long.
             if event_id in ids:
                 return False
         self._today.add(event_id)

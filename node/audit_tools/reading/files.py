@@ -1,9 +1,9 @@
-"""The trail's files: which there are, and what is in one.
+"""Lists and decompresses the trail's log files.
 
     AWSLogs/<account>/CloudTrail/<region>/<year>/<month>/<day>/<account>_CloudTrail_<region>_<minute>_<mark>.json.gz
 
-The minute is that of the file's newest record. So a file's name tells whether it can have records of a given time, and
-most files need not be opened.
+The minute is that of the file's newest record. So the name shows whether a file can contain records from a given time,
+and most files needn't be opened.
 """
 
 import re
@@ -18,27 +18,27 @@ from keycluster.node.audit_tools.reading.sources import RECORDS, Source, spans_o
 T = TypeVar("T")
 
 FILE_BYTES_MAX: Final = 1 << 30
-"""Of a file, both compressed and unpacked. A node's segments have 16 MiB, and become about five times as long."""
+"""Maximum size of a file, compressed or not. A 16 MiB spool segment renders to about five times that size."""
 
 FILE_SPAN: Final = timedelta(days=1)
-"""No file's oldest and newest record lie further apart. A node packs what it has every few minutes. A day leaves
-room for a store that hangs."""
+"""Maximum time between a file's oldest and newest record. Nodes pack every few minutes; a day allows for a store that
+hangs."""
 
 DATED: Final = datetime(1971, 1, 1, tzinfo=UTC)
-"""All times that a node knew are later. Records of one that didn't know the time are of 1970."""
+"""All real timestamps are later than this. A node that didn't know the time dates its records 1970."""
 
 _NAME: Final = re.compile(r"\d{12}_CloudTrail_[a-z0-9-]+_(\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)Z_[^_/]+", re.ASCII)
 _SUFFIX: Final = ".json.gz"
-_GZIP: Final = zlib.MAX_WBITS | 16  # zlib then checks the sum at the end, too.
+_GZIP: Final = zlib.MAX_WBITS | 16  # zlib then also verifies the trailing checksum.
 
 
 class DamagedFile(Exception):
-    """The file can't be read as what a node delivered. The text says why."""
+    """The file can't be parsed as a log file of the trail. The message says why."""
 
 
 @dataclass(frozen=True, slots=True)
 class Period:
-    """From `begin` on, and before `end`."""
+    """A time interval that includes `begin` and excludes `end`."""
 
     begin: datetime
     end: datetime
@@ -52,52 +52,52 @@ ALWAYS: Final = Period(datetime.min.replace(tzinfo=UTC), datetime.max.replace(tz
 
 @dataclass(frozen=True, slots=True)
 class TrailFile:
-    """A delivered file that wasn't opened yet."""
+    """A delivered log file, known only by its name so far."""
 
     source: Source
     name: str
     newest: datetime
-    """No record in it is newer."""
+    """Upper bound for the times of its records."""
 
     @property
     def oldest(self) -> datetime:
-        """No record in it is older."""
+        """Lower bound for the times of its records."""
         return self.newest - FILE_SPAN
 
     def may_have(self, period: Period) -> bool:
-        """Whether it can have records of this time."""
+        """Whether the file can contain records from this period."""
         return period.begin <= self.newest and self.oldest < period.end
 
     @property
     def place(self) -> str:
-        """Where people find it."""
+        """The file's path or URL, for messages."""
         return self.source.place(self.name)
 
     def time_of(self, event_time: datetime) -> datetime:
-        """A record's time. If its node didn't know the time, the file's, which is minutes off."""
+        """Returns a record's time, or the file's (accurate to minutes) if its node didn't know the time."""
         return event_time if event_time >= DATED else self.newest
 
     def read(self) -> bytes:
-        """The file's JSON text. Raises OSError and `DamagedFile`."""
+        """Returns the file's uncompressed JSON. Raises OSError and `DamagedFile`."""
         return unpack(self.source.read(self.name, FILE_BYTES_MAX))
 
 
 class Reporter(Protocol):
-    """Hears how the reading of many files goes on."""
+    """Receives progress and errors while files are read."""
 
     def reads(self, file: TrailFile) -> None:
-        """This file comes next."""
+        """Called before each file is read."""
         ...
 
     def cannot_read(self, file: TrailFile, why: str) -> None:
-        """This file is damaged, or the system refuses it. The others are read."""
+        """Called for a file that is damaged or unreadable. Reading continues with the others."""
         ...
 
 
 def read_each(
     files: Sequence[TrailFile], decode: Callable[[TrailFile, bytes], T], reporter: Reporter
 ) -> Iterator[tuple[TrailFile, T]]:
-    """Yields all files that can be read, with what `decode` makes of their JSON text."""
+    """Yields each readable file with the result of calling `decode` on its JSON."""
     for source in {file.source for file in files}:
         source.expect([file.name for file in files if file.source is source])
     for file in files:
@@ -119,10 +119,10 @@ def list_files(
     period: Period = ALWAYS,
     listed: Callable[[int], object] = lambda _count: None,
 ) -> Sequence[TrailFile]:
-    """The files that can have records of `period`, those with the newest records last. Raises OSError.
+    """Lists the files that can contain records from `period`, oldest first. Raises OSError.
 
-    With `account`, only that account's files. The same file in two sources is there twice. `listed` is told how many
-    names were looked at.
+    With `account`, lists only that account's files. A file that is in two sources is listed twice. `listed` is a
+    progress callback that receives the number of names scanned.
     """
     first = None if period.begin == ALWAYS.begin else period.begin.date()
     last = None if period.end > ALWAYS.end - FILE_SPAN else (period.end + FILE_SPAN).date()
@@ -141,7 +141,7 @@ def list_files(
 
 
 def newest_in(name: str) -> datetime | None:
-    """The last second of the minute in a file's name, or None if it isn't the name of a file with records."""
+    """Returns the end of the minute in a log file's name, or None if it isn't a log file's name."""
     if not name.endswith(_SUFFIX):
         return None
     parts = _NAME.fullmatch(name.removesuffix(_SUFFIX).rpartition("/")[2])
@@ -156,9 +156,9 @@ def newest_in(name: str) -> datetime | None:
 
 
 def unpack(content: bytes) -> bytes:
-    """What was compressed by gzip. Raises `DamagedFile`.
+    """Decompresses gzip data. Raises `DamagedFile`.
 
-    Nodes write one member a file. Tools that copy or compress files anew may write several.
+    Nodes write one gzip member per file, but tools that recompress files may write several.
     """
     parts: list[bytes] = []
     room = FILE_BYTES_MAX

@@ -1,4 +1,4 @@
-"""Parses the names that a search takes: operations, error codes, callers and keys, in any letter case.
+"""Parses search filters: operations, error codes, callers and keys, all case-insensitive.
 
 Each parser raises `NeverMatches` for a name that no record can have, so that a typo doesn't look like an empty result.
 """
@@ -33,11 +33,12 @@ _KEY_ARN: Final = re.compile(r"arn:aws[a-z-]*:kms:[a-z0-9-]+:[0-9]{12}:(?:key/(.
 
 
 class NeverMatches(ValueError):
-    """No record can have this name. The message says what is expected instead."""
+    """No record can have this name. The message describes the expected form."""
 
 
 def operations_named(text: str) -> frozenset[str]:
-    """The catalogue's names for `Decrypt`, `kms:decrypt`, a policy's action, or a pattern such as `kms:Generate*`."""
+    """Returns the catalogue names that match `Decrypt`, `kms:decrypt`, a policy action, or a pattern like
+    `kms:List*`."""
     pattern = text.lower().replace("[", "[[]")
     found = frozenset(name for name in EVENT_NAMES if any(fnmatchcase(one, pattern) for one in _spellings(name)))
     if not found:
@@ -56,7 +57,7 @@ def _spellings(name: str) -> list[str]:
 
 
 def error_codes_named(text: str) -> frozenset[str]:
-    """An error's code with and without `Exception`: a denial is `AccessDenied` or, in older records, the other."""
+    """Returns an error code with and without `Exception`: a denial is `AccessDenied`, but older records add it."""
     known = {code.removesuffix("Exception").lower(): code for code in _error_codes()}
     code = known.get(text.lower().removesuffix("exception"))
     if code is None:
@@ -71,7 +72,7 @@ def _error_codes() -> set[str]:
 
 
 def check_key_name(text: str) -> None:
-    """Raises `NeverMatches` unless the text is a key id, an alias, or the ARN of either."""
+    """Raises `NeverMatches` unless the string is a key id, an alias, or the ARN of either."""
     arn = _KEY_ARN.fullmatch(text.lower())
     name = text.lower() if arn is None else arn[1] or arn[2]
     if not is_key_id(name) and _ALIAS.fullmatch(name) is None:
@@ -84,11 +85,11 @@ class CallerFilter:
 
     account: str = ""
     principals: tuple[str, ...] = ()
-    """Values of `Identity.name`. One that ends with `/` stands for all sessions of a role."""
+    """Values of `Identity.name`. One that ends in `/` matches all sessions of a role."""
     identifier: str = ""
     """An access key id, or the unique id of a user or role."""
     word: str = ""
-    """A string that each matching record contains, in some letter case."""
+    """A string that every matching record contains, ignoring case. Used as a prefilter."""
 
     def matches(self, who: Identity) -> bool:
         if self.account and who.account_id != self.account:
@@ -102,12 +103,12 @@ class CallerFilter:
 
     @property
     def access_key_id(self) -> str:
-        """The identifier if it may be an access key's, else empty."""
+        """The identifier if it could be an access key id, or else ""."""
         return self.identifier if _ACCESS_KEY_ID.fullmatch(self.identifier) else ""
 
 
 def caller_named(text: str) -> CallerFilter:
-    """Parses one of `CALLER_FORMS`, or the bare name of a user or role. Only an ARN limits the account."""
+    """Parses one of `CALLER_FORMS`, or the bare name of a user or role. Only an ARN also restricts the account."""
     name = text.lower()
     if ACCOUNT_PATTERN.fullmatch(name):
         return CallerFilter(account=name, word=name)

@@ -1,13 +1,13 @@
-"""For how many hours of a month a key is charged, by AWS's rules:
+"""Computes a key's billable hours in a month, by AWS's rules:
 
-- a key counts from its creation on, and so does each of its first two rotations;
-- a key that is pending deletion doesn't count. If the deletion is cancelled, it counts as if it had never been planned;
-- keys that AWS, or here the region, made for itself are free.
+- a key is billed from its creation, and so is each of its first two rotations;
+- a key that is pending deletion isn't billed, but if the deletion is cancelled it is billed as if never scheduled;
+- keys that AWS (here, the region) created for itself are free.
 
-Hours are those of the clock, in UTC. One in which a key counted at any time counts whole. So a month's hours never
-depend on when they are counted, and those of all months add up.
+Hours are clock hours in UTC, and a partial hour is billed in full. So a month's total doesn't depend on when it is
+computed, and the totals of all months add up.
 
-A restore undoes the writes made after its backup. Until the restore they count; from then on they don't.
+A restore undoes the writes made after its backup. They count until the restore, and not afterwards.
 """
 
 from collections.abc import Sequence
@@ -24,7 +24,7 @@ ROTATIONS_MAX: Final = 2
 """Further rotations of a key are free."""
 
 YEAR_MIN: Final = 1971
-"""Records of 1970 are from nodes that didn't know the time."""
+"""Records dated 1970 come from nodes that didn't know the time."""
 YEAR_MAX: Final = 9998
 
 HOUR: Final = timedelta(hours=1)
@@ -32,15 +32,15 @@ HOUR: Final = timedelta(hours=1)
 EVENTS: Final = frozenset(
     {"CreateKey", "RotateKey", "RotateKeyOnDemand", "ScheduleKeyDeletion", "CancelKeyDeletion", "DeleteKey"}
 )
-"""The operations that decide whether a key counts."""
+"""The operations that determine whether a key is billed."""
 REPLAY: Final = "ReplayRevocation"
-"""Schedules or cancels a deletion again after a restore."""
+"""The operation that schedules or cancels a deletion again after a restore."""
 
 _NEVER: Final = datetime.min.replace(tzinfo=UTC)
 _OPEN: Final = datetime.max.replace(tzinfo=UTC)
 _ON_DEMAND: Final = "ON_DEMAND"
 _MANAGED: Final = "AWS"
-"""The manager of a key that isn't the customer's."""
+"""The `KeyManager` of a key that isn't customer managed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class Month:
 
     @classmethod
     def parse(cls, text: str) -> "Month":
-        """From `2026-12`. Raises ValueError."""
+        """Parses a month such as `2026-12`. Raises ValueError."""
         begin = datetime.strptime(text, "%Y-%m").replace(tzinfo=UTC)
         if not YEAR_MIN <= begin.year <= YEAR_MAX:
             raise ValueError(f"not from {YEAR_MIN} to {YEAR_MAX}")
@@ -75,10 +75,10 @@ class Month:
 
 @dataclass(slots=True)
 class Lifecycle:
-    """What the records say of one key's life."""
+    """A key's creation, rotations and deletion, according to its records."""
 
     created: datetime | None = None
-    """None if no record has it: the key is older than the trail."""
+    """Creation time, or None if the key is older than the trail."""
     rotated: list[datetime] = field(default_factory=list)
     planned: list[datetime] = field(default_factory=list)
     cancelled: list[datetime] = field(default_factory=list)
@@ -86,7 +86,7 @@ class Lifecycle:
     is_managed: bool = False
 
     def note(self, event: Event) -> None:
-        """Takes one record of `EVENTS`, in any order, if its call was carried out."""
+        """Adds the record of a successful call in `EVENTS`. Records may come in any order."""
         details, shown = event.service_event_details, event.response_elements
         match event.event_name:
             case "CreateKey":
@@ -96,7 +96,7 @@ class Lifecycle:
             case "RotateKeyOnDemand":
                 self.rotated.append(event.event_time)
             case "RotateKey":
-                # AWS records a rotation on demand twice: the call, and what the service then did.
+                # AWS records an on-demand rotation twice: the call, and the service's action.
                 if details is None or details.rotation_type != _ON_DEMAND:
                     self.rotated.append(event.event_time)
             case "ScheduleKeyDeletion":
@@ -109,7 +109,8 @@ class Lifecycle:
                 self._note_replay(event)
 
     def _note_replay(self, event: Event) -> None:
-        """Must come after the key's earlier records: a replay may just move the date of a deletion that is pending."""
+        """Adds a replay, which must follow the key's earlier records: it may only move the date of a pending
+        deletion."""
         asked, shown = event.request_parameters, event.response_elements
         if asked is None or asked.dry_run or (shown is not None and shown.changed is False):
             return
@@ -119,20 +120,20 @@ class Lifecycle:
             self.cancelled.append(event.event_time)
 
     def _end(self) -> datetime:
-        """When the key ceased to count.
+        """Returns the time at which billing for the key stopped.
 
-        Plans and cancellations take turns. So their numbers tell whether the last plan stands, even if records of the
-        same second come in the wrong order.
+        Scheduling and cancelling alternate, so their counts show whether the last scheduled deletion stands, even if
+        records from the same second are out of order.
         """
         cancelled = sorted(self.cancelled)
         if cancelled and (not self.planned or cancelled[0] < min(self.planned)):
-            del cancelled[0]  # What it cancelled was planned before the oldest record.
+            del cancelled[0]  # It cancelled a deletion scheduled before the oldest record.
         if len(self.planned) > len(cancelled):
             return next_hour(max(self.planned))
-        return _NEVER if self.is_deleted else _OPEN  # A deletion without a plan was planned before the oldest record.
+        return _NEVER if self.is_deleted else _OPEN  # If deleted, that was scheduled before the oldest record.
 
     def hours(self, begin: datetime, end: datetime) -> int:
-        """The hours that are charged between two full hours. A key that no record shows made is there at `begin`."""
+        """Returns the billable hours between two full hours. A key with no creation record exists from `begin`."""
         if self.is_managed:
             return 0
         starts = [self.created or begin, *sorted(self.rotated)[:ROTATIONS_MAX]]
@@ -142,22 +143,22 @@ class Lifecycle:
 
 @dataclass(slots=True)
 class KeyHistory:
-    """All writes that decide whether one key counts, including those that a restore undid."""
+    """All writes that determine whether a key is billed, including those that a restore undid."""
 
     events: list[Event] = field(default_factory=list)
     is_managed: bool = False
 
     def note(self, event: Event) -> None:
-        """Takes a successful write of `EVENTS` or `REPLAY`, in any order."""
+        """Adds a successful write in `EVENTS` or `REPLAY`. Writes may come in any order."""
         self.events.append(event)
 
     @property
     def created(self) -> datetime | None:
-        """None if the key is older than the trail."""
+        """Creation time, or None if the key is older than the trail."""
         return next((event.event_time for event in self.events if event.event_name == "CreateKey"), None)
 
     def hours(self, begin: datetime, end: datetime, restores: Sequence[Restore]) -> int:
-        """The hours that are charged between two full hours. The hour of a restore counts once."""
+        """Returns the billable hours between two full hours. The hour of a restore counts once."""
         lives = [self._lifecycle(restores, count) for count in range(len(restores) + 1)]
         starts = [_NEVER, *(full_hour(restore.time) for restore in restores)]
         ends = [*(next_hour(restore.time) for restore in restores), _OPEN]
@@ -171,12 +172,13 @@ class KeyHistory:
         )
 
     def rotations(self, before: datetime, restores: Sequence[Restore]) -> int:
-        """The number of rotations that the key has at this time."""
+        """Returns the number of rotations that the key had at time `before`."""
         life = self._lifecycle(restores, sum(restore.time < before for restore in restores))
         return 0 if life is None else sum(moment < before for moment in life.rotated)
 
     def _lifecycle(self, restores: Sequence[Restore], count: int) -> Lifecycle | None:
-        """The key's life as the region knew it after `count` restores. None if it didn't have the key."""
+        """Returns the key's lifecycle as the region knew it after `count` restores, or None if it didn't have the
+        key."""
         events = self.events
         if count < len(restores):
             events = [event for event in events if not is_after(event, restores[count])]
@@ -187,11 +189,11 @@ class KeyHistory:
 
 
 def full_hour(moment: datetime) -> datetime:
-    """The last one that isn't after `moment`."""
+    """Rounds down to a full hour."""
     return moment.replace(minute=0, second=0, microsecond=0)
 
 
 def next_hour(moment: datetime) -> datetime:
-    """The first full hour that isn't before `moment`."""
+    """Rounds up to a full hour."""
     full = full_hour(moment)
     return full if full == moment else full + HOUR

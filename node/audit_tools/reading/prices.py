@@ -1,10 +1,10 @@
-"""What usage costs, by the operator's price file.
+"""Turns usage into a bill, using the operator's price file.
 
     currency = "USD"
-    key_month = 1.00            # a key that counts for the whole month
+    key_month = 1.00            # a key that is billed for the whole month
 
     [families.symmetric]        # any name
-    operations = ["*"]          # all that no other family has
+    operations = ["*"]          # all operations that no other family has
     price = 0.03
     per = 10_000                # calls
     free = 20_000               # calls a month
@@ -37,19 +37,19 @@ DECIMALS_MAX: Final = 6
 
 
 REST: Final = "*"
-"""Stands for all operations that no family names."""
+"""The wildcard for all operations that no family names."""
 COUNTED: Final = frozenset(
     {REFUSALS, NO_OPERATION, *(name for name, operation in OPERATIONS.items() if operation.service is Service.KMS)}
 )
-"""The operations that usage counts."""
+"""The operations that count as usage."""
 
 
 class PricesMalformed(Exception):
-    """The price file is refused. The text says where, and what to write instead."""
+    """The price file is invalid. The message says where, and how to fix it."""
 
 
 class Family(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Operations with one price."""
+    """A group of operations with one price."""
 
     price: Decimal
     per: int = 1
@@ -58,14 +58,14 @@ class Family(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
 
 class Prices(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """A checked price file."""
+    """A validated price file."""
 
     currency: str
     decimals: int = 2
-    """Of amounts on the bill."""
+    """Decimal places of the amounts on the bill."""
     key_month: Decimal = Decimal(0)
     refused_calls: bool = False
-    """Whether calls that were refused are charged too."""
+    """Whether rejected calls are charged too."""
     families: dict[str, Family] = {}
 
 
@@ -77,19 +77,19 @@ class Line:
     quantity: int
     unit: str
     free: int
-    """So much of the quantity is free."""
+    """The part of the quantity that is free."""
     price: str
     amount: Decimal
 
 
 @dataclass(frozen=True, slots=True)
 class Bill:
-    """What a month's usage costs."""
+    """The cost of a month's usage."""
 
     currency: str
     lines: Sequence[Line]
     without_price: int
-    """Calls of operations that no family has."""
+    """Number of calls whose operation is in no family."""
 
     @property
     def total(self) -> Decimal:
@@ -97,7 +97,7 @@ class Bill:
 
 
 def load_prices(path: Path) -> Prices:
-    """Reads and checks the file. Raises OSError and `PricesMalformed`."""
+    """Reads and validates a price file. Raises OSError and `PricesMalformed`."""
     with path.open("rb") as file:
         content = file.read(PRICES_BYTES_MAX + 1)
     try:
@@ -107,11 +107,11 @@ def load_prices(path: Path) -> Prices:
 
 
 def parse_prices(content: bytes) -> Prices:
-    """Raises `PricesMalformed`, without the file's name."""
+    """Parses a price file's content. Raises `PricesMalformed`, whose message doesn't name the file."""
     if len(content) > PRICES_BYTES_MAX:
         raise PricesMalformed(f"longer than {PRICES_BYTES_MAX:,} bytes")
     try:
-        # Numbers with a point stay as they are written: 0.1 has no exact value as a float.
+        # Parse as Decimal: 0.1 has no exact value as a float.
         table = tomllib.loads(read_text(content), parse_float=Decimal)
         prices = msgspec.convert(table, Prices)
     except (ValueError, ArithmeticError, RecursionError) as error:  # msgspec's and tomllib's errors are ValueErrors.
@@ -150,7 +150,7 @@ def _troubles(prices: Prices) -> Iterator[str]:
 
 
 def _operations_of(family: Family) -> set[str]:
-    """The operations that the family's entries stand for, and `REST`. Raises `NeverMatches`."""
+    """Expands a family's entries to operation names, keeping `REST`. Raises `NeverMatches`."""
     found: set[str] = set()
     for entry in family.operations:
         named = {REST} if entry == REST else operations_named(entry) & COUNTED
@@ -164,13 +164,12 @@ _PRICE_TEXT: Final = f"a price from 0 to {PRICE_MAX:,}, with at most {PRICE_DECI
 
 
 def _is_price(price: Decimal) -> bool:
-    """Looks at the exponent first: the exact value of 1e-999999999 would fill the memory."""
+    """Whether the price is valid. Checks the exponent first: the exact value of 1e-999999999 would exhaust memory."""
     exponent = price.as_tuple().exponent
     return isinstance(exponent, int) and exponent >= -PRICE_DECIMALS_MAX and 0 <= price <= PRICE_MAX
 
 
 def make_bill(usage: Usage, prices: Prices) -> Bill:
-    """What the usage costs."""
     calls = dict.fromkeys(prices.families, 0)
     owners = {operation: name for name, family in prices.families.items() for operation in _operations_of(family)}
     without_price = 0
@@ -199,6 +198,6 @@ def _keys_line(usage: Usage, prices: Prices) -> Line:
 
 
 def _rounded(amount: Fraction, decimals: int) -> Decimal:
-    """Half up, as on bills. Exact for any size: no context of `decimal` takes part."""
+    """Rounds half up, as bills do. Exact at any size, because no `decimal` context is involved."""
     units = int(amount * 10**decimals + Fraction(1, 2))
     return Decimal((0, tuple(map(int, str(units))), -decimals))

@@ -1,7 +1,7 @@
-"""Searches the trail: all records that a question asks for, in order of time, each of them once.
+"""Searches the trail, and returns the matching records in time order, without duplicates.
 
-Most questions name something rare. Then the text of a file is searched before anything is decoded, and of a file that
-has the words only those records that have them.
+Most queries name something rare. So a file's raw JSON is first searched for the query's strings, and only the records
+that contain them are decoded.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -32,42 +32,42 @@ from keycluster.node.audit_tools.reading.filters import (
 )
 
 CHOICES_MAX: Final = 8
-"""With more operations or sessions, decoding a file is faster than searching its text for each."""
+"""With more operations or sessions than this, decoding a file is faster than a substring search for each."""
 
 
 @dataclass(frozen=True, slots=True)
 class Query:
     """A search's filters. A record must match all that aren't empty.
 
-    Names are read as `filters.py` does, in any letter case. A name that it rejects matches only itself.
+    Names are parsed by `filters.py`, ignoring case. A name that it rejects matches only itself.
     """
 
     period: Period = ALWAYS
     key: str = ""
-    """An id, an ARN, or an alias."""
+    """A key id, an ARN or an alias."""
     caller: str = ""
     """One of `CALLER_FORMS`."""
     operation: str = ""
     error: str = ""
     refused: bool = False
-    """Only calls that were refused, whatever the error."""
+    """Match only rejected calls, with any error code."""
     writes: bool = False
-    """Only operations that change the region."""
+    """Match only writes."""
     sessions: frozenset[str] = frozenset()
-    """Access key ids that match `caller` too."""
+    """Access key ids of sessions that also count as `caller`."""
 
     @property
     def words(self) -> list[bytes]:
-        """Strings that the text of each matching record contains."""
+        """Strings that the JSON of every matching record contains."""
         return [choices[0] for choices in _Filter.of(self).words if len(choices) == 1]
 
     def matches(self, event: Event, time: datetime) -> bool:
-        """Whether the record is asked for. `time`: see `TrailFile.time_of`."""
+        """Whether the record matches. `time` is the result of `TrailFile.time_of`."""
         return _Filter.of(self).matches(event, time)
 
 
 class _Filter:
-    """A question with its names parsed."""
+    """A `Query` with its names parsed."""
 
     def __init__(self, question: Query) -> None:
         self._question = question
@@ -79,9 +79,9 @@ class _Filter:
         self._key = _fold(question.key)
         self._short_key = _short(self._key)
         self.words = list(self._exact_words())
-        """A matching record's text contains one string of each tuple."""
+        """The prefilter: a matching record's JSON contains one string from each tuple."""
         self.folded_words = list(self._folded_words())
-        """The same for its text in lower case."""
+        """Like `words`, but matched against the lower-cased JSON."""
 
     @staticmethod
     @lru_cache(maxsize=8)
@@ -104,7 +104,7 @@ class _Filter:
             yield tuple(_as_in_json(word) for word in (self._caller.word, *map(_fold, sessions)))
 
     def may_match(self, text: bytes) -> bool:
-        """Whether a file or record with this text can match."""
+        """Whether a file or record with this raw JSON can match."""
         if not _contains(text, self.words):
             return False
         return not self.folded_words or _contains(text.lower(), self.folded_words)
@@ -121,7 +121,7 @@ class _Filter:
         )
 
     def _names_key(self, event: Event) -> bool:
-        """A key's id also matches its ARN and the other way round, and so does an alias."""
+        """Whether the record refers to the key. A key id or alias also matches its ARN, and vice versa."""
         short = self._short_key
         names = set(map(_fold, event.key_names()))
         if short == self._key:
@@ -150,7 +150,7 @@ def _contains(text: bytes, words: Iterable[tuple[bytes, ...]]) -> bool:
 
 
 def _fold(text: str) -> str:
-    """Lowers ASCII letters alone, as `bytes.lower` does with a file's text."""
+    """Lower-cases only ASCII letters, as `bytes.lower` does with a file's JSON."""
     return text.lower() if text.isascii() else text.encode().lower().decode()
 
 
@@ -159,32 +159,32 @@ def _as_in_json(text: str) -> bytes:
 
 
 def _short(name: str) -> str:
-    """A key's id or alias, without the rest of its ARN."""
+    """Returns the key id or alias, without the rest of its ARN."""
     parts = name.split(":", 5)
     return parts[5].removeprefix("key/") if parts[0] == "arn" and len(parts) == 6 else name
 
 
 class MatchedRecord(NamedTuple):
-    """A record that was asked for."""
+    """A record that matches a query."""
 
     time: datetime
     """See `TrailFile.time_of`."""
     event: Event
     text: bytes
-    """As it stands in its file."""
+    """The record's JSON, exactly as in its file."""
 
 
 def search(
     files: Sequence[TrailFile], question: Query, *, newest_first: bool, reporter: Reporter
 ) -> Iterator[MatchedRecord]:
-    """Yields the records in order of time. `files` are sorted as `list_files` does.
+    """Yields the matching records in time order. `files` must be sorted as `list_files` sorts them.
 
-    Newest first, a record leaves memory as soon as the next file can have no newer ones. Oldest first, the records of a
-    day are held: a file's name doesn't tell its oldest one.
+    With `newest_first`, a record is yielded as soon as no remaining file can have a newer one. Otherwise a day's
+    records are buffered, because a file's name doesn't give the time of its oldest record.
     """
     seen = SeenEvents()
     waiting: dict[int, list[MatchedRecord]] = {}
-    """By minute since 1970."""
+    """Buffered records, by minute since the epoch."""
     ordered = files[::-1] if newest_first else files
     for file, matching in read_each(ordered, partial(matching_records, question), reporter):
         bound = _minute(file.newest if newest_first else file.oldest)
@@ -209,13 +209,13 @@ def _take(
 
 
 def _place(found: MatchedRecord) -> tuple[datetime, str, int]:
-    """Within a second, records of one writer are in the order in which it wrote them."""
+    """The sort key. Within a second, one writer's records keep the order in which it wrote them."""
     chain = found.event.chain
     return found.time, chain.incarnation, chain.number
 
 
 def matching_records(question: Query, file: TrailFile, content: bytes) -> list[MatchedRecord]:
-    """A file's records that are asked for. Raises `DamagedFile`."""
+    """Returns a file's matching records. Raises `DamagedFile`."""
     wanted = _Filter.of(question)
     has_words = bool(wanted.words or wanted.folded_words) and is_plain(content)
     if has_words and not wanted.may_match(content):

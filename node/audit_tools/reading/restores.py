@@ -11,9 +11,9 @@ from keycluster.node.audit_tools.reading.query import Query, search
 from keycluster.node.audit_tools.reading.sources import Source
 
 REGION_ACCOUNT: Final = "000000000000"
-"""The account whose directory has the region's own events."""
+"""The account whose directory holds the region's own events."""
 RESPONSE_DELAY: Final = timedelta(milliseconds=100)
-"""A record without the time of its write has that of the response, which is a little later."""
+"""Allowance for a record that lacks its write's time, and has the slightly later time of the response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,13 +23,13 @@ class Restore:
     region: str
     time: datetime
     backup_time: datetime
-    """The backup has all writes up to this time."""
+    """The backup contains all writes up to this time."""
     is_assumed: bool = False
-    """The record doesn't have the backup's time. It is that of the last backup before the restore."""
+    """Whether the record lacked `backup_time`, so that the time of the last backup before the restore is used."""
 
 
 def find_restores(sources: Sequence[Source], reporter: Reporter) -> list[Restore]:
-    """All restores, the oldest first. Raises OSError."""
+    """Returns all restores, oldest first. Raises OSError."""
     files = list_files(sources, account=REGION_ACCOUNT, period=Period(DATED, ALWAYS.end))
     records = list(search(files, Query(operation="RestoreRegion"), newest_first=False, reporter=reporter))
     restores = []
@@ -41,7 +41,10 @@ def find_restores(sources: Sequence[Source], reporter: Reporter) -> list[Restore
 
 
 def _last_backup(sources: Sequence[Source], restore: Event, reporter: Reporter) -> datetime:
-    """The time of the last backup before the restore. If there is none, a node's disk was restored: nothing is lost."""
+    """Returns the time of the last backup before the restore.
+
+    If there is none, the restore was from a node's disk and lost nothing, so its own time is returned.
+    """
     question = Query(period=Period(DATED, restore.event_time + timedelta(seconds=1)), operation="CreateBackup")
     for record in search(list_files(sources, period=question.period), question, newest_first=True, reporter=reporter):
         if record.event.aws_region == restore.aws_region and not record.event.error_code:
@@ -50,7 +53,7 @@ def _last_backup(sources: Sequence[Source], restore: Event, reporter: Reporter) 
 
 
 def history_after(restores: Sequence[Restore], events: Sequence[Event]) -> list[Event]:
-    """The writes that the region's state has after the last of `restores`, until the next restore."""
+    """Returns the writes that are in the region's state between the last of `restores` and the next restore."""
     if not restores:
         return list(events)
     last = restores[-1]
@@ -60,7 +63,7 @@ def history_after(restores: Sequence[Restore], events: Sequence[Event]) -> list[
 
 
 def is_after(event: Event, restore: Restore) -> bool:
-    """Whether the restored region made the write. A record without `appliedAt` has whole seconds."""
+    """Whether the restored region made the write. A record without `appliedAt` is accurate only to the second."""
     return event.write_time >= (restore.time if event.chain.applied_at else restore.time.replace(microsecond=0))
 
 

@@ -10,9 +10,9 @@ _ASSUME_ROLE = Query(operation="sts:AssumeRole")
 
 
 def sessions_started_by(access_key_id: str, files: Sequence[TrailFile], reporter: Reporter) -> frozenset[str]:
-    """The access key ids of the sessions. A chain has no limit in time, so `files` should go back to the trail's start.
+    """Returns the sessions' access key ids. A chain can be arbitrarily old, so `files` should cover the whole trail.
 
-    Files aren't in the order of cause and effect: another node may deliver a session's start after its first use.
+    Files aren't in causal order: another node may deliver a session's start after its first use.
     """
     first = access_key_id.upper()
     started: dict[str, set[str]] = {}

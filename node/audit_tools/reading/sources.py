@@ -1,11 +1,11 @@
-"""Where the trail's files are read from: folders, and whatever else has names and contents (`buckets.py`).
+"""Sources of the trail's files: the `Source` interface, and its implementation for directories (see also `buckets.py`).
 
-Names are relative to the trail's root, with `/`. They lie by account, kind, region and day:
+Names are relative to the trail's root, separated by `/`, and organised by account, kind, region and day:
 
-    AWSLogs/<account>/CloudTrail/<region>/<year>/<month>/<day>/…            files with records
+    AWSLogs/<account>/CloudTrail/<region>/<year>/<month>/<day>/…            log files
     AWSLogs/<account>/CloudTrail-Digest/<region>/<year>/<month>/<day>/…     digests
 
-So whoever wants some days lists only these (`spans_of`).
+So a reader can list only the days that it needs (`spans_of`).
 """
 
 import os
@@ -27,70 +27,70 @@ DIGESTS: Final = "CloudTrail-Digest"
 
 METADATA_BYTES_MAX: Final = 65_536
 PLACES: Final = ("", "objects", "data/objects", "*/data/objects", "*/*/data/objects")
-"""Where a trail is in the folder that a user names: in itself, or in that of a node or of `keycluster dev`."""
+"""Patterns for finding a trail in a user-given directory: the trail itself, a node's, or that of `keycluster dev`."""
 
 _METADATA: Final = msgspec.json.Decoder(dict[str, str])
 
 
 class Span(NamedTuple):
-    """Names that begin with `prefix`, which ends with `/` or is empty."""
+    """A range of names that begin with `prefix`, which is empty or ends in `/`."""
 
     prefix: str
     after: str = ""
-    """Only greater ones."""
+    """Exclusive lower bound."""
     before: str = ""
-    """Only smaller ones, if it isn't empty."""
+    """Exclusive upper bound, or empty for none."""
 
 
 class FileTooLarge(OSError):
-    """The file has more bytes than the reader wants."""
+    """The file exceeds the reader's size limit."""
 
     def __init__(self, place: str) -> None:
         super().__init__(EFBIG, os.strerror(EFBIG), place)
 
 
 class SourceFailed(Exception):
-    """The source gives no files any more, whichever is asked for. The text says why."""
+    """The source as a whole has failed, so no more files can be read. The message says why."""
 
 
 class Source(Protocol):
-    """One place that a trail was delivered to. All methods raise OSError, and `read` also `SourceFailed`."""
+    """A location that a trail was delivered to. All methods may raise OSError, and `read` also `SourceFailed`."""
 
     def folders(self, prefixes: Iterable[str]) -> Iterator[str]:
-        """The folders in these. All names of folders end with `/`."""
+        """Yields the subdirectories of these directories. Directory names end in `/`."""
         ...
 
     def names(self, spans: Iterable[Span]) -> Iterator[str]:
-        """Those of one span after the other, each in order."""
+        """Yields the file names in each span in turn, sorted within the span."""
         ...
 
     def expect(self, names: Iterable[str]) -> None:
-        """Tells which files will be read next. A source that is far away gets some of them ahead."""
+        """Hints which files will be read next, so that a remote source can prefetch them."""
         ...
 
     def read(self, name: str, bytes_max: int) -> bytes:
-        """The content. Raises `FileTooLarge`, and FileNotFoundError if there is none."""
+        """Returns a file's content. Raises `FileTooLarge` or FileNotFoundError."""
         ...
 
     def metadata(self, name: str) -> Mapping[str, str]:
-        """What was stored with the file, such as a digest's signature. It is at hand for the one that was read last."""
+        """Returns a file's metadata, such as a digest's signature. It may be cached for the file that was read last."""
         ...
 
     def place(self, name: str) -> str:
-        """Where people find the file."""
+        """Returns the file's path or URL, for messages."""
         ...
 
 
 def spans_of(
     source: Source, kind: str, *, account: str = "", first: date | None = None, last: date | None = None
 ) -> list[Span]:
-    """Where files of this kind are, `RECORDS` or `DIGESTS`: those of one account or of all, of these days or of all."""
+    """Returns the spans for files of one kind (`RECORDS` or `DIGESTS`), optionally limited by account and days."""
     accounts = [f"{ROOT}{account}/"] if account else source.folders([ROOT])
     return [
         Span(
             region,
             after="" if first is None else f"{region}{_folder_of(first)}",
-            before="" if last is None else f"{region}{_folder_of(last)}0",  # "0" is what follows on "/".
+            before="" if last is None else f"{region}{_folder_of(last)}0",  # "0" sorts right after "/".
         )
         for region in source.folders(f"{inner}{kind}/" for inner in accounts)
     ]
@@ -102,7 +102,7 @@ def _folder_of(day: date) -> str:
 
 @dataclass(frozen=True, slots=True)
 class DirectorySource:
-    """A folder, with the trail's root in it or as it was copied from a bucket."""
+    """A directory that contains a trail's root, as a node writes it or as copied from a bucket."""
 
     root: Path
 
@@ -115,7 +115,7 @@ class DirectorySource:
             yield from self._walk(span.prefix, span)
 
     def expect(self, names: Iterable[str]) -> None:
-        """The system reads ahead."""
+        """Does nothing: the operating system reads ahead."""
 
     def read(self, name: str, bytes_max: int) -> bytes:
         with (self.root / name).open("rb") as file:
@@ -141,17 +141,17 @@ class DirectorySource:
                 yield from self._walk(name, span)
 
     def _entries(self, folder: str) -> list[str]:
-        """In order of the names that are in them. A folder that isn't there has none."""
+        """Lists a directory, sorted as the full names of its files would be. A missing directory is empty."""
         try:
             with os.scandir(self.root / folder) as entries:
-                # An account's folder may be linked from elsewhere.
+                # Follows symbolic links: an account's directory may be linked from elsewhere.
                 return sorted(f"{folder}{entry.name}{'/' if entry.is_dir() else ''}" for entry in entries)
         except FileNotFoundError:
             return []
 
 
 def metadata_beside(source: Source, name: str) -> Mapping[str, str]:
-    """Where a store has no metadata, they are in a file of their own. Empty if there is none that can be read."""
+    """Reads a file's metadata from its sidecar file. Empty if that is missing or invalid."""
     try:
         return _METADATA.decode(source.read(f"{name}{METADATA_SUFFIX}", METADATA_BYTES_MAX))
     except (FileNotFoundError, FileTooLarge, msgspec.DecodeError, UnicodeDecodeError):
@@ -159,7 +159,7 @@ def metadata_beside(source: Source, name: str) -> Mapping[str, str]:
 
 
 def folders_in(place: Path) -> Sequence[DirectorySource]:
-    """The folders with a trail that are meant by the one that a user names: several if each node has its own."""
+    """Finds the trail directories within a user-given directory: several if each node has its own."""
     for pattern in PLACES:
         found = sorted(place.glob(pattern)) if pattern else [place]
         if roots := [folder for folder in found if (folder / ROOT).is_dir()]:

@@ -1,8 +1,8 @@
-"""Counts what an account used in a month: its calls, and the hours of its keys.
+"""Counts an account's usage in a month: its calls and its key-hours.
 
-A call counts for the account that made it. Operators' calls and log-ins aren't usage. Calls over the account's quota
-have one record a minute, which tells how many they were. How long a key counts depends on
-its whole life, so all files of the account are read; those of other months only if they tell of such a life.
+A call counts for the account that made it. Operator calls and logins aren't usage. Throttled calls have one record a
+minute, which gives their number. A key's billable hours depend on its whole lifecycle, so all of the account's files
+are read; those from other months are decoded only if they contain lifecycle events.
 """
 
 from collections import Counter
@@ -22,13 +22,13 @@ from keycluster.node.audit_tools.reading.restores import Restore
 
 UNKNOWN_OPERATION: Final = "UnknownOperationException"
 NO_OPERATION: Final = "Unknown"
-"""Stands for all operations that don't exist. Callers can make up any number of names."""
+"""The name under which all unknown operations are counted, since callers can invent any number of names."""
 
 OF_KEYS_THAT_EXIST: Final = frozenset({"", DisabledException.code, KMSInvalidStateException.code})
-"""What callers are told of keys that exist. Other refused calls may name any number of keys that don't."""
+"""The outcomes that prove that a key exists. Other rejected calls may name any number of nonexistent keys."""
 
 AWS_ALIAS: Final = "alias/aws/"
-"""Begins the aliases of keys that are managed for the customer, and no others."""
+"""The alias prefix that is reserved for AWS managed keys."""
 
 _TIME: Final = "%Y-%m-%d %H:%M UTC"
 
@@ -36,30 +36,30 @@ _WORDS: Final = tuple(f'"{name}"'.encode() for name in sorted({*EVENTS, REPLAY})
 
 
 class Key(NamedTuple):
-    """`key_id` is empty for calls that came to no key."""
+    """Identifies a key. `key_id` is empty for calls that didn't reach a key."""
 
     region: str
     key_id: str
 
 
 class CallCount(NamedTuple):
-    """The calls of one operation with one key."""
+    """The number of calls of one operation with one key."""
 
     key: Key
     operation: str
     calls: int
     refused: int
-    """How many of them were refused."""
+    """The number of those calls that were rejected."""
 
 
 class KeyHours(NamedTuple):
-    """How long one key is charged."""
+    """The billable hours of one key."""
 
     key: Key
     created: datetime | None
-    """None if no record tells: the key is older than the files."""
+    """Creation time, or None if the key is older than the files."""
     rotations: int
-    """Before the month's end, as far as records tell."""
+    """Number of recorded rotations before the month's end."""
     hours: int
 
 
@@ -70,7 +70,7 @@ class Usage:
     account: str
     month: Month
     until: datetime
-    """The end of the month, or of the present hour if the month isn't over."""
+    """The end of the month, or of the current hour if the month isn't over."""
     oldest: datetime | None
     """The time of the account's oldest file, if there is one."""
     calls: Sequence[CallCount]
@@ -83,7 +83,7 @@ class Usage:
         return sum(key.hours for key in self.keys)
 
     def remarks(self) -> Iterator[str]:
-        """What the files don't tell, and other reasons to read the numbers with care."""
+        """Yields caveats about the numbers, such as data that the files don't cover."""
         if self.oldest is None:
             yield f"there is no file of account {self.account}"
             return
@@ -113,9 +113,9 @@ def count_usage(
     reporter: Reporter,
     restores: Sequence[Restore] = (),
 ) -> Usage:
-    """Counts the account's month. `files` are all that it has, sorted as `list_files` does.
+    """Counts an account's usage in a month. `files` are all of its files, sorted as `list_files` sorts them.
 
-    `restores` are the result of `find_restores`: they aren't in the account's own files.
+    `restores` is the result of `find_restores`, since restores aren't recorded in the account's own files.
     """
     counter = _Counter(account, month)
     for file, events in read_each(files, counter.decode, reporter):
@@ -131,7 +131,7 @@ class _Counter:
     def __init__(self, account: str, month: Month) -> None:
         self._account = account
         self._own = f":{account}:key/"
-        """In the ARNs of the account's keys."""
+        """The substring that identifies the ARNs of the account's keys."""
         self._period = month.period
         self._seen = SeenEvents()
         self._calls = Counter[tuple[Key, str]]()
@@ -139,13 +139,13 @@ class _Counter:
         self._lives = dict[Key, KeyHistory]()
 
     def decode(self, file: TrailFile, content: bytes) -> list[Event]:
-        """The file's records, or none if they can't matter. Raises `DamagedFile`."""
+        """Decodes the file's records, or returns none if they can't affect the result. Raises `DamagedFile`."""
         if file.may_have(self._period) or any(word in content for word in _WORDS) or not is_plain(content):
             return decode_events(content)
         return []
 
     def count(self, file: TrailFile, events: Sequence[Event]) -> None:
-        """Counts the records that weren't there before."""
+        """Counts a file's records, skipping duplicates."""
         self._seen.turn_to(file)
         for event in events:
             if self._seen.is_first(event):
@@ -156,7 +156,7 @@ class _Counter:
                     self._lives.setdefault(key, KeyHistory()).note(event)
 
     def _is_own(self, event: Event) -> bool:
-        """An operator's trail has replays on keys of other accounts."""
+        """Whether the event's key belongs to the account. An operator's trail has replays on other accounts' keys."""
         return self._own in event.key or ":key/" not in event.key
 
     def _count_call(self, event: Event, key: Key) -> None:
@@ -176,11 +176,11 @@ class _Counter:
                 life.is_managed = True
 
     def calls(self) -> list[CallCount]:
-        """By key and operation."""
+        """Returns the call counts, sorted by key and operation."""
         return [CallCount(*used, calls, self._refused[used]) for used, calls in sorted(self._calls.items())]
 
     def keys(self, oldest: datetime | None, until: datetime, restores: Sequence[Restore]) -> list[KeyHours]:
-        """The keys that are charged."""
+        """Returns the keys that have billable hours."""
         begin = self._period.begin
         known = begin if oldest is None else max(begin, full_hour(oldest))
         found = []

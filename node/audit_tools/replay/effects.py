@@ -23,7 +23,7 @@ class Effect(StrEnum):
     REVOKES = "revokes"
     GRANTS = "grants"
     BOTH = "both"
-    """It replaces something that access depends on, and so may revoke as well as grant."""
+    """The write replaces something that access depends on, so it may both revoke and grant."""
     NEITHER = "neither"
     UNKNOWN = "unknown"
     """The operation is from a later release."""
@@ -43,7 +43,7 @@ class Step(NamedTuple):
     account: str = ""
     time: int | None = None
     is_undo: bool = False
-    """The write grants again what this revocation takes away. Such a step is never replayed."""
+    """Whether the write re-grants the access that this revocation removes. Such a step is never replayed."""
 
     @property
     def slot(self) -> tuple[str, ...]:
@@ -69,7 +69,7 @@ _OF_IDENTITIES: Final = frozenset(
 )
 
 Steps = Callable[[WriteRecord], Iterable[Step]]
-"""Raises `Incomplete`."""
+"""A function that turns a record into steps. It may raise `Incomplete`."""
 
 
 def _no_steps(_record: WriteRecord) -> Iterable[Step]:
@@ -83,7 +83,7 @@ class Rule:
     effect: Effect
     steps: Steps = _no_steps
     advice: str = ""
-    """What is left to people after the restore."""
+    """The manual action that remains after the restore, if any."""
 
 
 # Fields of records.
@@ -104,7 +104,7 @@ def _texts(fields: dict[str, Any], name: str) -> list[str]:
 
 
 def _key(record: WriteRecord, name: str = "keyId") -> str:
-    """The id of the key. Writes take no alias in its place."""
+    """Returns the id of the write's key. Writes don't accept an alias here."""
     named = record.parameters.get(name) or record.event.key
     if not isinstance(named, str) or not named:
         raise Incomplete(name)
@@ -139,7 +139,7 @@ def _delete_key(record: WriteRecord) -> Iterable[Step]:
 
 
 def _cancel_deletion(record: WriteRecord) -> Iterable[Step]:
-    """The key is disabled afterwards, even if the backup has it enabled."""
+    """Cancelling a deletion leaves the key disabled, even if it is enabled in the backup."""
     return [Step(Revocation.CANCEL_KEY_DELETION, _key(record)), Step(Revocation.DISABLE_KEY, _key(record))]
 
 
@@ -192,7 +192,7 @@ def _delete_alias(record: WriteRecord) -> Iterable[Step]:
 
 
 def _on_identity(kind: Revocation, owner: str, *, name: str = "", value: str = "") -> Steps:
-    """`owner`, `name` and `value` are the parameters that have the step's target, name and value."""
+    """Returns a `Steps` function. `owner`, `name` and `value` are the parameters with the target, name and value."""
 
     def steps(record: WriteRecord) -> Iterable[Step]:
         asked = record.parameters
@@ -203,7 +203,11 @@ def _on_identity(kind: Revocation, owner: str, *, name: str = "", value: str = "
 
 
 def _create_identity(kind: Revocation, noun: str) -> Steps:
-    """A namesake doesn't undo a deletion: it has another unique id. The step's value keeps it from being deleted."""
+    """Returns a `Steps` function for creating a user or role.
+
+    Reusing a name doesn't undo a deletion, because the unique id differs. The step's value, the new id, protects the
+    new identity from being deleted.
+    """
 
     def steps(record: WriteRecord) -> Iterable[Step]:
         try:
@@ -246,7 +250,7 @@ def _replace_authorities_if(parameter: str) -> Steps:
 
 
 def _replayed(record: WriteRecord) -> Iterable[Step]:
-    """A replay after an earlier restore. The trail may have lost the record that it came from."""
+    """Repeats a replay that followed an earlier restore, since the trail may have lost its original record."""
     asked = record.parameters
     try:
         kind = Revocation(_text(asked, "kind"))
@@ -259,7 +263,7 @@ def _replayed(record: WriteRecord) -> Iterable[Step]:
 
 _REVOKES, _GRANTS, _BOTH, _NEITHER = Effect.REVOKES, Effect.GRANTS, Effect.BOTH, Effect.NEITHER
 _BY_RESTORE: Final = Rule(_REVOKES)
-"""The restore itself has revoked it: all sessions, join tokens, connections to HSMs and the domain key."""
+"""The rule for things that the restore itself revokes: sessions, join tokens, HSM connections and the domain key."""
 _ROTATE_AGAIN: Final = Rule(_NEITHER, advice="the new key material is lost, and the old encrypts again: rotate the key")
 _STORE: Final = "the custom key store is disconnected: its owner must repeat this before connecting it"
 _NEW_CA: Final = "if the CAs get new keys, run `keycluster endpoints update` and give clients the new CA file"

@@ -1,6 +1,6 @@
 """Decides which revocations to replay: those that are signed, and that no later signed write superseded.
 
-Where records don't tell the order of two writes, both count. A replay then revokes too much rather than too little.
+If the records don't show the order of two writes, both count, so a replay revokes too much rather than too little.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -15,8 +15,8 @@ from keycluster.node.audit_tools.replay.effects import RULES, Effect, Incomplete
 from keycluster.node.audit_tools.replay.writes import Moment, WriteRecord
 
 MARGIN: Final = timedelta(minutes=1)
-"""Writes this long before the backup are read too: a record from a region in version 2 has the time of one node's
-response. Replaying a write that the backup has changes nothing."""
+"""Writes this long before the backup are read too, because a record from region version 2 has the time of one node's
+response. Replaying a write that is already in the backup changes nothing."""
 SAME_TIME: Final = timedelta(milliseconds=1)
 
 _DELETIONS: Final = (Revocation.DELETE_USER, Revocation.DELETE_ROLE)
@@ -26,13 +26,13 @@ _UNKNOWN: Final = Rule(Effect.UNKNOWN)
 
 
 class Status(StrEnum):
-    """What a replay does about a write. A write with several steps has the first of these that any step has."""
+    """The replay's outcome for a write. A write with several steps gets the first status that any of them has."""
 
     FAILED = "failed"
     INCOMPLETE = "incomplete"
-    """The record doesn't say enough to replay it."""
+    """The record lacks the data to replay it."""
     UNSIGNED = "unsigned"
-    """It would change the region, but no digest proves its record."""
+    """Replaying it would change the region, but no digest proves its record."""
     TO_REPLAY = "to replay"
     REPLAYED = "replayed"
     NOTHING_TO_REVOKE = "nothing to revoke"
@@ -42,7 +42,7 @@ class Status(StrEnum):
 
 
 OPEN: Final = (Status.FAILED, Status.INCOMPLETE, Status.UNSIGNED)
-"""An operator has to deal with these before confirming the restore."""
+"""The statuses that an operator must resolve before confirming the restore."""
 
 
 @dataclass(slots=True)
@@ -53,31 +53,32 @@ class Task:
     event_id: str
     status: Status
     contradicts: bool = False
-    """An unsigned step that would overwrite a signed one. It matters even if the backup agrees with it."""
+    """Whether this unsigned step would overwrite a signed one. That matters even if the backup agrees with it."""
     note: str = ""
 
     @property
     def phase(self) -> int:
-        """Users and roles are deleted before policies name them, and tags are removed before others need the room."""
+        """The replay order: users and roles are deleted before policies name them, and tags are removed before
+        added."""
         return 0 if self.step.kind in _DELETIONS else 1 if self.step.value is None else 2
 
 
 @dataclass(slots=True)
 class Write:
-    """One write, from all of its records."""
+    """One write, merged from all of its records."""
 
     record: WriteRecord
     rule: Rule
     steps: tuple[Step, ...]
     missing: str
-    """The field that its record lacks."""
+    """The name of the field that its record lacks, or ""."""
     first: Moment
     last: Moment
-    """Later than `first` if the request was repeated. A repeat may or may not have been carried out again."""
+    """Later than `first` if the request was retried. A retry may or may not have executed again."""
     is_signed: bool
     is_ignored: bool = False
     is_in_backup: bool = False
-    """Its time is in `MARGIN`, so the backup probably has it."""
+    """Whether the write precedes the backup's time (within `MARGIN`), so that the backup probably has it."""
     tasks: list[Task] = field(default_factory=list)
 
     @property
@@ -109,9 +110,9 @@ def plan_replay(
     ignored: Collection[str] = (),
     accepts_unsigned: bool = False,
 ) -> list[Write]:
-    """The writes in order of time, with their tasks.
+    """Returns the writes in time order, with their tasks. `ignored` lists event ids to skip.
 
-    Tasks that are `TO_REPLAY` or `UNSIGNED` have yet to be compared with the region's state. `ignored`: event ids.
+    Tasks that are `TO_REPLAY` or `UNSIGNED` must still be compared with the region's state.
     """
     writes = _writes_of(record for record in records if not _is_part_of_restore(record, restore_time))
     slots: dict[tuple[str, ...], list[tuple[Write, Step]]] = {}
@@ -129,14 +130,14 @@ def plan_replay(
 
 
 def _is_part_of_restore(record: WriteRecord, restore_time: datetime) -> bool:
-    """The restored region may deliver to the same trail."""
+    """Whether the restored region itself wrote this record. It may deliver to the same trail."""
     event = record.event
     is_own = event.event_type != CALL or event.operation == "ReplayRevocation"
     return is_own and event.write_time >= restore_time.replace(microsecond=0)
 
 
 def _writes_of(records: Iterable[WriteRecord]) -> list[Write]:
-    """Joins the records of each write. An event id isn't enough: in version 2 a caller can use one for several."""
+    """Merges the records of each write. The event id isn't enough: at version 2 a caller can reuse one."""
     writes: dict[tuple[object, ...], Write] = {}
     for record in records:
         event, rule = record.event, RULES.get(record.event.operation, _UNKNOWN)
@@ -149,7 +150,7 @@ def _writes_of(records: Iterable[WriteRecord]) -> list[Write]:
         write = writes.setdefault(identity, new)
         if record.is_signed and not write.is_signed:
             writes[identity] = new
-        elif record.is_signed == write.is_signed:  # An unsigned record must not move a signed write.
+        elif record.is_signed == write.is_signed:  # An unsigned record must not change a signed write's time.
             write.first, write.last = min(write.first, record.moment), max(write.last, record.moment)
     complete = {identity[:4] for identity, write in writes.items() if write.is_signed and not write.missing}
     kept = (write for identity, write in writes.items() if not (write.missing and identity[:4] in complete))
@@ -157,14 +158,14 @@ def _writes_of(records: Iterable[WriteRecord]) -> list[Write]:
 
 
 def _plan_slot(entries: Sequence[tuple[Write, Step]], *, accepts_unsigned: bool) -> None:
-    """Gives a task to each revocation in one slot. `entries` are in order of time."""
+    """Creates a task for each revocation in one slot. `entries` are in time order."""
 
     def is_trusted(write: Write) -> bool:
         return write.is_signed or accepts_unsigned
 
     namesakes = [(write, step) for write, step in entries if step.kind in _DELETIONS and step.is_undo and step.value]
     others = [write for write, step in entries if not (step.kind in _DELETIONS and step.is_undo and step.value)]
-    # Of each writer's records only the last can decide that a step is superseded.
+    # Only each writer's last record is needed to decide whether a step is superseded.
     newest = {write.first.writer: write.first for write in others}.values()
     newest_trusted = {write.first.writer: write.first for write in others if is_trusted(write)}.values()
     replayed: list[Task] = []
@@ -191,7 +192,7 @@ def _plan_slot(entries: Sequence[tuple[Write, Step]], *, accepts_unsigned: bool)
 
 
 def _keep_one(tasks: Sequence[Task]) -> None:
-    """Chooses between writes whose order is unknown: the last by best guess, but never one that destroys a key."""
+    """Chooses among writes whose order is unknown: the probable last one, but never one that destroys a key."""
     kept = next((task for task in tasks if task.step.kind is Revocation.CANCEL_KEY_DELETION), tasks[-1])
     for task in tasks:
         if task is not kept:

@@ -1,4 +1,4 @@
-"""Reads the successful writes of a period from the audit trail, and tells which of them are signed."""
+"""Reads the successful writes of a period from the audit trail, and marks those that are signed."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -26,14 +26,14 @@ _DETAILS = msgspec.json.Decoder(_Details)
 
 
 class Moment(NamedTuple):
-    """A write's place in time. It sorts by the best guess; `is_after` tells whether the order is certain."""
+    """A write's position in time. It sorts by best guess; `is_after` returns whether the order is certain."""
 
     time: datetime
     writer: str
-    """The record's chain. Empty if its numbers don't follow the order of writes."""
+    """Identifies the record's chain. Empty if the record's number doesn't reflect the order of writes."""
     number: int
     is_exact: bool
-    """Whether `time` is that of the Raft log. Otherwise it is the second of the response."""
+    """Whether `time` comes from the Raft log. Otherwise it is the response's time, to the second."""
 
     def is_after(self, other: "Moment") -> bool:
         mine, theirs = self.time, other.time
@@ -58,7 +58,10 @@ class WriteRecord:
 def read_writes(
     files: Sequence[TrailFile], coverage: Coverage, *, since: datetime, reporter: Reporter
 ) -> Iterator[WriteRecord]:
-    """Yields the writes in all files that `coverage` has as verified or unsigned. A write may have several records."""
+    """Yields the writes in all files that `coverage` lists as verified or unsigned.
+
+    A write may have several records.
+    """
     unsigned = set(coverage.unsigned)
 
     def decode(file: TrailFile, content: bytes) -> list[WriteRecord]:
@@ -74,7 +77,7 @@ def read_writes(
 
 
 def _is_write(event: Event, since: datetime) -> bool:
-    """An operation that this release doesn't know may be a write."""
+    """Whether the event is an effective write since `since`. Unknown operations are treated as writes."""
     operation, asked = event.operation, event.request_parameters
     if event.error_code or (operation not in WRITES and operation in EVENT_NAMES):
         return False
@@ -88,7 +91,7 @@ def _record(event: Event, text: bytes, *, is_signed: bool) -> WriteRecord:
     except (msgspec.MsgspecError, RecursionError) as error:
         raise DamagedFile(f"it isn't a file of the trail: {error}") from None
     chain = event.chain
-    # If the node that responded is lost, the leader records the write later, without details of the connection.
+    # If the node that responded is lost, the leader records the write later, without connection details.
     is_in_order = bool(details.user_agent or details.tls_details)
     writer = f"{chain.incarnation}/{event.recipient_account_id}" if is_in_order else ""
     moment = Moment(event.write_time, writer, chain.number, is_exact=chain.applied_at is not None)
