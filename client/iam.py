@@ -41,12 +41,12 @@ class IamOperations(ServiceCalls):
     async def create_user(
         self, *, user_name: str, path: str | None = None, timeout: float | None = None
     ) -> wire.CreateUserResponse:
-        """Makes a user."""
+        """Creates a user."""
         request = wire.CreateUserRequest(path=path, user_name=user_name)
         return await self._call(_CREATE_USER, request, timeout)
 
     async def get_user(self, *, user_name: str | None = None, timeout: float | None = None) -> wire.GetUserResponse:
-        """Describes a user: the caller if none is named."""
+        """Describes a user, by default the caller."""
         request = wire.GetUserRequest(user_name=user_name)
         return await self._call(_GET_USER, request, timeout)
 
@@ -58,12 +58,12 @@ class IamOperations(ServiceCalls):
         max_items: int | None = None,
         timeout: float | None = None,
     ) -> wire.ListUsersResponse:
-        """Lists the account's users by pages."""
+        """Lists the account's users (paginated)."""
         request = wire.ListUsersRequest(path_prefix=path_prefix, marker=marker, max_items=max_items)
         return await self._call(_LIST_USERS, request, timeout)
 
     async def delete_user(self, *, user_name: str, timeout: float | None = None) -> wire.DeleteUserResponse:
-        """Deletes a user who has neither access keys nor policies."""
+        """Deletes a user that has no access keys or policies."""
         request = wire.DeleteUserRequest(user_name=user_name)
         return await self._call(_DELETE_USER, request, timeout)
 
@@ -77,7 +77,7 @@ class IamOperations(ServiceCalls):
         max_session_duration: int | None = None,
         timeout: float | None = None,
     ) -> wire.CreateRoleResponse:
-        """Makes a role. Its trust policy says who may take it."""
+        """Creates a role. Its trust policy decides who may assume it."""
         request = wire.CreateRoleRequest(
             path=path,
             role_name=role_name,
@@ -100,33 +100,33 @@ class IamOperations(ServiceCalls):
         max_items: int | None = None,
         timeout: float | None = None,
     ) -> wire.ListRolesResponse:
-        """Lists the account's roles by pages."""
+        """Lists the account's roles (paginated)."""
         request = wire.ListRolesRequest(path_prefix=path_prefix, marker=marker, max_items=max_items)
         return await self._call(_LIST_ROLES, request, timeout)
 
     async def delete_role(self, *, role_name: str, timeout: float | None = None) -> wire.DeleteRoleResponse:
-        """Deletes a role without policies. Its temporary credentials end."""
+        """Deletes a role that has no policies, and revokes its sessions."""
         request = wire.DeleteRoleRequest(role_name=role_name)
         return await self._call(_DELETE_ROLE, request, timeout)
 
     async def create_service_linked_role(
         self, *, aws_service_name: str, description: str | None = None, timeout: float | None = None
     ) -> wire.CreateServiceLinkedRoleResponse:
-        """Lets a service in: it may use the keys that the account allows it, and gets one of its own."""
+        """Lets a service use the keys that the account allows it, and creates its AWS managed key."""
         request = wire.CreateServiceLinkedRoleRequest(aws_service_name=aws_service_name, description=description)
         return await self._call(_CREATE_SERVICE_LINKED_ROLE, request, timeout)
 
     async def delete_service_linked_role(
         self, *, role_name: str, timeout: float | None = None
     ) -> wire.DeleteServiceLinkedRoleResponse:
-        """Throws a service out. Its temporary credentials end."""
+        """Revokes a service's access to the account, and its sessions."""
         request = wire.DeleteServiceLinkedRoleRequest(role_name=role_name)
         return await self._call(_DELETE_SERVICE_LINKED_ROLE, request, timeout)
 
     async def get_service_linked_role_deletion_status(
         self, *, deletion_task_id: str, timeout: float | None = None
     ) -> wire.GetServiceLinkedRoleDeletionStatusResponse:
-        """Says whether a service is out. It is when DeleteServiceLinkedRole has returned."""
+        """Returns the status of a DeleteServiceLinkedRole, which is complete as soon as that call returns."""
         request = wire.GetServiceLinkedRoleDeletionStatusRequest(deletion_task_id=deletion_task_id)
         return await self._call(_GET_SERVICE_LINKED_ROLE_DELETION_STATUS, request, timeout)
 
@@ -149,14 +149,14 @@ class IamOperations(ServiceCalls):
     async def get_user_policy(
         self, *, user_name: str, policy_name: str, timeout: float | None = None
     ) -> wire.GetUserPolicyResponse:
-        """Returns a user's policy, as JSON text."""
+        """Returns a user's policy as a JSON string."""
         request = wire.GetUserPolicyRequest(user_name=user_name, policy_name=policy_name)
         return await self._call(_GET_USER_POLICY, request, timeout)
 
     async def list_user_policies(
         self, *, user_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
     ) -> wire.ListUserPoliciesResponse:
-        """Lists the names of a user's policies by pages."""
+        """Lists the names of a user's policies (paginated)."""
         request = wire.ListUserPoliciesRequest(user_name=user_name, marker=marker, max_items=max_items)
         return await self._call(_LIST_USER_POLICIES, request, timeout)
 
@@ -179,14 +179,14 @@ class IamOperations(ServiceCalls):
     async def get_role_policy(
         self, *, role_name: str, policy_name: str, timeout: float | None = None
     ) -> wire.GetRolePolicyResponse:
-        """Returns a role's policy, as JSON text."""
+        """Returns a role's policy as a JSON string."""
         request = wire.GetRolePolicyRequest(role_name=role_name, policy_name=policy_name)
         return await self._call(_GET_ROLE_POLICY, request, timeout)
 
     async def list_role_policies(
         self, *, role_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
     ) -> wire.ListRolePoliciesResponse:
-        """Lists the names of a role's policies by pages."""
+        """Lists the names of a role's policies (paginated)."""
         request = wire.ListRolePoliciesRequest(role_name=role_name, marker=marker, max_items=max_items)
         return await self._call(_LIST_ROLE_POLICIES, request, timeout)
 
@@ -200,7 +200,7 @@ class IamOperations(ServiceCalls):
     async def create_access_key(
         self, *, user_name: str | None = None, timeout: float | None = None
     ) -> wire.CreateAccessKeyResponse:
-        """Makes an access key for a user. Its secret is shown once."""
+        """Creates an access key for a user. Its secret is shown only once."""
         request = wire.CreateAccessKeyRequest(user_name=user_name)
         return await self._call(_CREATE_ACCESS_KEY, request, timeout)
 
@@ -219,7 +219,7 @@ class IamOperations(ServiceCalls):
     async def update_access_key(
         self, *, access_key_id: str, status: str, user_name: str | None = None, timeout: float | None = None
     ) -> wire.UpdateAccessKeyResponse:
-        """Switches a user's access key off or on again."""
+        """Activates or deactivates a user's access key."""
         request = wire.UpdateAccessKeyRequest(user_name=user_name, access_key_id=access_key_id, status=status)
         return await self._call(_UPDATE_ACCESS_KEY, request, timeout)
 

@@ -126,7 +126,7 @@ class Operations(Calls):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.EncryptResponse:
-        """Encrypts up to 4,096 bytes under a KMS key. The blob names its key, so `decrypt` needs only the blob."""
+        """Encrypts up to 4,096 bytes with a KMS key. The ciphertext identifies its key for `decrypt`."""
         request = wire.EncryptRequest(
             key_id=key_id,
             plaintext=plaintext,
@@ -150,7 +150,7 @@ class Operations(Calls):
         dry_run_modifiers: Sequence[str] | None = None,
         timeout: float | None = None,
     ) -> wire.DecryptResponse:
-        """Returns the plaintext of a blob. With `key_id`, a blob under another key is an IncorrectKeyException."""
+        """Decrypts a ciphertext. If `key_id` is given and isn't its key, raises IncorrectKeyException."""
         request = wire.DecryptRequest(
             ciphertext_blob=ciphertext_blob,
             encryption_context=encryption_context,
@@ -178,7 +178,7 @@ class Operations(Calls):
         dry_run_modifiers: Sequence[str] | None = None,
         timeout: float | None = None,
     ) -> wire.ReEncryptResponse:
-        """Moves a blob under another key or context. The plaintext never leaves the node."""
+        """Re-encrypts a ciphertext with another key or encryption context. The plaintext never leaves the node."""
         request = wire.ReEncryptRequest(
             ciphertext_blob=ciphertext_blob,
             source_encryption_context=source_encryption_context,
@@ -205,7 +205,7 @@ class Operations(Calls):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.GenerateDataKeyResponse:
-        """Makes a data key, returned in the clear and encrypted. Give `key_spec` or `number_of_bytes`."""
+        """Generates a data key and returns it in plaintext and encrypted. Pass `key_spec` or `number_of_bytes`."""
         request = wire.GenerateDataKeyRequest(
             key_id=key_id,
             encryption_context=encryption_context,
@@ -228,7 +228,7 @@ class Operations(Calls):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.GenerateDataKeyWithoutPlaintextResponse:
-        """Makes a data key and returns it encrypted only, to be decrypted where it is used."""
+        """Generates a data key and returns only its encrypted copy, to be decrypted where it is used."""
         request = wire.GenerateDataKeyWithoutPlaintextRequest(
             key_id=key_id,
             encryption_context=encryption_context,
@@ -250,7 +250,7 @@ class Operations(Calls):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.GenerateDataKeyPairResponse:
-        """Makes a key pair. The private key is returned in the clear and encrypted."""
+        """Generates a data key pair, and returns the private key in plaintext and encrypted."""
         request = wire.GenerateDataKeyPairRequest(
             encryption_context=encryption_context,
             key_id=key_id,
@@ -271,7 +271,7 @@ class Operations(Calls):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.GenerateDataKeyPairWithoutPlaintextResponse:
-        """Makes a key pair. The private key is returned encrypted only."""
+        """Generates a data key pair, and returns the private key only in encrypted form."""
         request = wire.GenerateDataKeyPairWithoutPlaintextRequest(
             encryption_context=encryption_context,
             key_id=key_id,
@@ -284,7 +284,7 @@ class Operations(Calls):
     async def get_public_key(
         self, *, key_id: str, grant_tokens: Sequence[str] | None = None, timeout: float | None = None
     ) -> wire.GetPublicKeyResponse:
-        """Returns a key pair's public key, as SubjectPublicKeyInfo in DER."""
+        """Returns an asymmetric key's public key, as DER-encoded SubjectPublicKeyInfo."""
         request = wire.GetPublicKeyRequest(key_id=key_id, grant_tokens=members(grant_tokens))
         return await self._call(_GET_PUBLIC_KEY, request, timeout)
 
@@ -322,7 +322,7 @@ class Operations(Calls):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.VerifyResponse:
-        """Checks a signature. A wrong one is a KMSInvalidSignatureException."""
+        """Verifies a signature. Raises KMSInvalidSignatureException if it is invalid."""
         request = wire.VerifyRequest(
             key_id=key_id,
             message=message,
@@ -365,7 +365,7 @@ class Operations(Calls):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.VerifyMacResponse:
-        """Checks an HMAC. A wrong one is a KMSInvalidMacException."""
+        """Verifies an HMAC. Raises KMSInvalidMacException if it is invalid."""
         request = wire.VerifyMacRequest(
             message=message,
             key_id=key_id,
@@ -387,7 +387,7 @@ class Operations(Calls):
         recipient: wire.RecipientInfo | None = None,
         timeout: float | None = None,
     ) -> wire.DeriveSharedSecretResponse:
-        """Returns the secret that ECDH gives with a peer's public key."""
+        """Derives a shared secret from a peer's public key with ECDH."""
         request = wire.DeriveSharedSecretRequest(
             key_id=key_id,
             key_agreement_algorithm=key_agreement_algorithm,
@@ -407,7 +407,7 @@ class Operations(Calls):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.EncapsulateResponse:
-        """Makes a shared secret and its ciphertext, by ML-KEM."""
+        """Generates a shared secret and its ciphertext with ML-KEM."""
         request = wire.EncapsulateRequest(
             key_id=key_id,
             encapsulation_algorithm=encapsulation_algorithm,
@@ -426,7 +426,7 @@ class Operations(Calls):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.DecapsulateResponse:
-        """Returns a ciphertext's shared secret. An altered one gives another secret, not an error."""
+        """Returns a ciphertext's shared secret. A modified ciphertext gives a different secret, not an error."""
         request = wire.DecapsulateRequest(
             key_id=key_id,
             shared_secret_ciphertext_blob=shared_secret_ciphertext_blob,
@@ -453,7 +453,7 @@ class Operations(Calls):
     async def describe_key(
         self, *, key_id: str, grant_tokens: Sequence[str] | None = None, timeout: float | None = None
     ) -> wire.DescribeKeyResponse:
-        """Describes a key, named by id, ARN, alias or alias ARN."""
+        """Describes a key, given its id, ARN, alias or alias ARN."""
         request = wire.DescribeKeyRequest(key_id=key_id, grant_tokens=members(grant_tokens))
         return await self._call(_DESCRIBE_KEY, request, timeout)
 
@@ -465,7 +465,7 @@ class Operations(Calls):
         resource_owners: Sequence[str] | None = None,
         timeout: float | None = None,
     ) -> wire.ListKeysResponse:
-        """Lists the account's keys by pages."""
+        """Lists the account's keys (paginated)."""
         request = wire.ListKeysRequest(limit=limit, marker=marker, resource_owners=members(resource_owners))
         return await self._call(_LIST_KEYS, request, timeout)
 
@@ -477,35 +477,35 @@ class Operations(Calls):
         marker: str | None = None,
         timeout: float | None = None,
     ) -> wire.ListAliasesResponse:
-        """Lists the account's aliases, or one key's, by pages."""
+        """Lists the aliases of the account or of one key (paginated)."""
         request = wire.ListAliasesRequest(key_id=key_id, limit=limit, marker=marker)
         return await self._call(_LIST_ALIASES, request, timeout)
 
     async def list_resource_tags(
         self, *, key_id: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> wire.ListResourceTagsResponse:
-        """Lists a key's tags by pages."""
+        """Lists a key's tags (paginated)."""
         request = wire.ListResourceTagsRequest(key_id=key_id, limit=limit, marker=marker)
         return await self._call(_LIST_RESOURCE_TAGS, request, timeout)
 
     async def get_key_policy(
         self, *, key_id: str, policy_name: str | None = None, timeout: float | None = None
     ) -> wire.GetKeyPolicyResponse:
-        """Returns a key's policy, as JSON text."""
+        """Returns a key's policy as a JSON string."""
         request = wire.GetKeyPolicyRequest(key_id=key_id, policy_name=policy_name)
         return await self._call(_GET_KEY_POLICY, request, timeout)
 
     async def list_key_policies(
         self, *, key_id: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> wire.ListKeyPoliciesResponse:
-        """Lists the names of a key's policies: only ever `default`."""
+        """Lists a key's policy names. The only one is `default`."""
         request = wire.ListKeyPoliciesRequest(key_id=key_id, limit=limit, marker=marker)
         return await self._call(_LIST_KEY_POLICIES, request, timeout)
 
     async def get_key_rotation_status(
         self, *, key_id: str, timeout: float | None = None
     ) -> wire.GetKeyRotationStatusResponse:
-        """Says whether and when a key is rotated."""
+        """Returns a key's automatic rotation settings."""
         request = wire.GetKeyRotationStatusRequest(key_id=key_id)
         return await self._call(_GET_KEY_ROTATION_STATUS, request, timeout)
 
@@ -518,14 +518,14 @@ class Operations(Calls):
         marker: str | None = None,
         timeout: float | None = None,
     ) -> wire.ListKeyRotationsResponse:
-        """Lists a key's rotations by pages."""
+        """Lists a key's rotations (paginated)."""
         request = wire.ListKeyRotationsRequest(
             key_id=key_id, include_key_material=include_key_material, limit=limit, marker=marker
         )
         return await self._call(_LIST_KEY_ROTATIONS, request, timeout)
 
     async def get_key_last_usage(self, *, key_id: str, timeout: float | None = None) -> wire.GetKeyLastUsageResponse:
-        """Says when and for what a key was last used, and in which event."""
+        """Returns the time, operation and event id of a key's last use."""
         request = wire.GetKeyLastUsageRequest(key_id=key_id)
         return await self._call(_GET_KEY_LAST_USAGE, request, timeout)
 
@@ -545,7 +545,7 @@ class Operations(Calls):
         xks_key_id: str | None = None,
         timeout: float | None = None,
     ) -> wire.CreateKeyResponse:
-        """Makes a KMS key. On return, every node of the region can use it."""
+        """Creates a KMS key. On return, every node of the region can use it."""
         request = wire.CreateKeyRequest(
             policy=policy,
             description=description,
@@ -562,7 +562,7 @@ class Operations(Calls):
         return await self._call(_CREATE_KEY, request, timeout)
 
     async def enable_key(self, *, key_id: str, timeout: float | None = None) -> wire.EnableKeyResponse:
-        """Lets a disabled key be used again."""
+        """Enables a disabled key."""
         request = wire.EnableKeyRequest(key_id=key_id)
         return await self._call(_ENABLE_KEY, request, timeout)
 
@@ -574,19 +574,19 @@ class Operations(Calls):
     async def schedule_key_deletion(
         self, *, key_id: str, pending_window_in_days: int | None = None, timeout: float | None = None
     ) -> wire.ScheduleKeyDeletionResponse:
-        """Makes a key unusable now and destroys it after 7 to 30 days (30 if not given)."""
+        """Makes a key unusable immediately, and deletes it after 7 to 30 days (default 30)."""
         request = wire.ScheduleKeyDeletionRequest(key_id=key_id, pending_window_in_days=pending_window_in_days)
         return await self._call(_SCHEDULE_KEY_DELETION, request, timeout)
 
     async def cancel_key_deletion(self, *, key_id: str, timeout: float | None = None) -> wire.CancelKeyDeletionResponse:
-        """Cancels a key's deletion. The key is disabled afterwards."""
+        """Cancels a key's deletion, and leaves the key disabled."""
         request = wire.CancelKeyDeletionRequest(key_id=key_id)
         return await self._call(_CANCEL_KEY_DELETION, request, timeout)
 
     async def update_key_description(
         self, *, key_id: str, description: str, timeout: float | None = None
     ) -> wire.UpdateKeyDescriptionResponse:
-        """Changes a key's description. An empty one removes it."""
+        """Changes a key's description. An empty string removes it."""
         request = wire.UpdateKeyDescriptionRequest(key_id=key_id, description=description)
         return await self._call(_UPDATE_KEY_DESCRIPTION, request, timeout)
 
@@ -611,61 +611,61 @@ class Operations(Calls):
     async def tag_resource(
         self, *, key_id: str, tags: Sequence[wire.Tag], timeout: float | None = None
     ) -> wire.TagResourceResponse:
-        """Sets tags. A tag whose key is there already is replaced."""
+        """Adds tags to a key, or overwrites their values."""
         request = wire.TagResourceRequest(key_id=key_id, tags=listed(tags))
         return await self._call(_TAG_RESOURCE, request, timeout)
 
     async def untag_resource(
         self, *, key_id: str, tag_keys: Sequence[str], timeout: float | None = None
     ) -> wire.UntagResourceResponse:
-        """Removes tags, named by their keys."""
+        """Removes the tags with the given tag keys."""
         request = wire.UntagResourceRequest(key_id=key_id, tag_keys=listed(tag_keys))
         return await self._call(_UNTAG_RESOURCE, request, timeout)
 
     async def create_alias(
         self, *, alias_name: str, target_key_id: str, timeout: float | None = None
     ) -> wire.CreateAliasResponse:
-        """Gives a key a name, `alias/…`, unique in account and region."""
+        """Creates an alias, `alias/…`, unique in the account and region."""
         request = wire.CreateAliasRequest(alias_name=alias_name, target_key_id=target_key_id)
         return await self._call(_CREATE_ALIAS, request, timeout)
 
     async def update_alias(
         self, *, alias_name: str, target_key_id: str, timeout: float | None = None
     ) -> wire.UpdateAliasResponse:
-        """Makes an alias name another key."""
+        """Points an alias at another key."""
         request = wire.UpdateAliasRequest(alias_name=alias_name, target_key_id=target_key_id)
         return await self._call(_UPDATE_ALIAS, request, timeout)
 
     async def delete_alias(self, *, alias_name: str, timeout: float | None = None) -> wire.DeleteAliasResponse:
-        """Deletes an alias. Its key stays."""
+        """Deletes an alias, but not its key."""
         request = wire.DeleteAliasRequest(alias_name=alias_name)
         return await self._call(_DELETE_ALIAS, request, timeout)
 
     async def enable_key_rotation(
         self, *, key_id: str, rotation_period_in_days: int | None = None, timeout: float | None = None
     ) -> wire.EnableKeyRotationResponse:
-        """Rotates a key every `rotation_period_in_days` (365 if not given)."""
+        """Rotates a key automatically every `rotation_period_in_days` (default 365)."""
         request = wire.EnableKeyRotationRequest(key_id=key_id, rotation_period_in_days=rotation_period_in_days)
         return await self._call(_ENABLE_KEY_ROTATION, request, timeout)
 
     async def disable_key_rotation(
         self, *, key_id: str, timeout: float | None = None
     ) -> wire.DisableKeyRotationResponse:
-        """Ends automatic rotation. Old blobs go on decrypting."""
+        """Stops automatic rotation. Existing ciphertexts still decrypt."""
         request = wire.DisableKeyRotationRequest(key_id=key_id)
         return await self._call(_DISABLE_KEY_ROTATION, request, timeout)
 
     async def rotate_key_on_demand(
         self, *, key_id: str, timeout: float | None = None
     ) -> wire.RotateKeyOnDemandResponse:
-        """Rotates a key now. Old blobs go on decrypting."""
+        """Rotates a key now. Existing ciphertexts still decrypt."""
         request = wire.RotateKeyOnDemandRequest(key_id=key_id)
         return await self._call(_ROTATE_KEY_ON_DEMAND, request, timeout)
 
     async def get_parameters_for_import(
         self, *, key_id: str, wrapping_algorithm: str, wrapping_key_spec: str, timeout: float | None = None
     ) -> wire.GetParametersForImportResponse:
-        """Returns a public key to wrap key material with, and a token. Any node takes them for 24 hours."""
+        """Returns a public key for wrapping key material, and an import token. Valid at any node for 24 hours."""
         request = wire.GetParametersForImportRequest(
             key_id=key_id, wrapping_algorithm=wrapping_algorithm, wrapping_key_spec=wrapping_key_spec
         )
@@ -684,7 +684,7 @@ class Operations(Calls):
         key_material_id: str | None = None,
         timeout: float | None = None,
     ) -> wire.ImportKeyMaterialResponse:
-        """Gives a key of origin EXTERNAL its material: for the first time, or the same again."""
+        """Imports key material into a key with origin EXTERNAL, or reimports the same material."""
         request = wire.ImportKeyMaterialRequest(
             key_id=key_id,
             import_token=import_token,
@@ -700,7 +700,7 @@ class Operations(Calls):
     async def delete_imported_key_material(
         self, *, key_id: str, key_material_id: str | None = None, timeout: float | None = None
     ) -> wire.DeleteImportedKeyMaterialResponse:
-        """Deletes imported material at once. On return, no node of the region uses it."""
+        """Deletes imported key material immediately. On return, no node of the region uses it."""
         request = wire.DeleteImportedKeyMaterialRequest(key_id=key_id, key_material_id=key_material_id)
         return await self._call(_DELETE_IMPORTED_KEY_MATERIAL, request, timeout)
 
@@ -715,7 +715,7 @@ class Operations(Calls):
         tags: Sequence[wire.Tag] | None = None,
         timeout: float | None = None,
     ) -> wire.ReplicateKeyResponse:
-        """Is refused: there are no multi-Region keys."""
+        """Always fails: multi-Region keys are not supported."""
         request = wire.ReplicateKeyRequest(
             key_id=key_id,
             replica_region=replica_region,
@@ -729,7 +729,7 @@ class Operations(Calls):
     async def update_primary_region(
         self, *, key_id: str, primary_region: str, timeout: float | None = None
     ) -> wire.UpdatePrimaryRegionResponse:
-        """Is refused: there are no multi-Region keys."""
+        """Always fails: multi-Region keys are not supported."""
         request = wire.UpdatePrimaryRegionRequest(key_id=key_id, primary_region=primary_region)
         return await self._call(_UPDATE_PRIMARY_REGION, request, timeout)
 
@@ -748,7 +748,7 @@ class Operations(Calls):
         retiring_service_principal: str | None = None,
         timeout: float | None = None,
     ) -> wire.CreateGrantResponse:
-        """Allows a principal operations on a key. On return, the grant works at every node, without its token."""
+        """Grants a principal operations on a key. On return, the grant works at every node, without its token."""
         request = wire.CreateGrantRequest(
             key_id=key_id,
             grantee_principal=grantee_principal,
@@ -774,7 +774,7 @@ class Operations(Calls):
         grantee_service_principal: str | None = None,
         timeout: float | None = None,
     ) -> wire.ListGrantsResponse:
-        """Lists a key's grants by pages: all, one, or one principal's."""
+        """Lists a key's grants (paginated), optionally by id or grantee."""
         request = wire.ListGrantsRequest(
             limit=limit,
             marker=marker,
@@ -794,7 +794,7 @@ class Operations(Calls):
         retiring_service_principal: str | None = None,
         timeout: float | None = None,
     ) -> wire.ListRetirableGrantsResponse:
-        """Lists by pages the grants that a principal may retire."""
+        """Lists the grants that a principal may retire (paginated)."""
         request = wire.ListRetirableGrantsRequest(
             limit=limit,
             marker=marker,
@@ -812,14 +812,14 @@ class Operations(Calls):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.RetireGrantResponse:
-        """Deletes a grant that is no longer needed. The grant says who may."""
+        """Deletes a grant, as its retiring principal, grantee or issuer."""
         request = wire.RetireGrantRequest(grant_token=grant_token, key_id=key_id, grant_id=grant_id, dry_run=dry_run)
         return await self._call(_RETIRE_GRANT, request, timeout)
 
     async def revoke_grant(
         self, *, key_id: str, grant_id: str, dry_run: bool | None = None, timeout: float | None = None
     ) -> wire.RevokeGrantResponse:
-        """Deletes a grant. On return, no node of the region lets it count."""
+        """Deletes a grant. On return, no node of the region honours it."""
         request = wire.RevokeGrantRequest(key_id=key_id, grant_id=grant_id, dry_run=dry_run)
         return await self._call(_REVOKE_GRANT, request, timeout)
 
@@ -839,7 +839,7 @@ class Operations(Calls):
         xks_proxy_connectivity: str | None = None,
         timeout: float | None = None,
     ) -> wire.CreateCustomKeyStoreResponse:
-        """Makes a custom key store on an HSM cluster that the account has registered. Connect it next."""
+        """Creates a custom key store on one of the account's HSM clusters. It starts disconnected."""
         request = wire.CreateCustomKeyStoreRequest(
             custom_key_store_name=custom_key_store_name,
             cloud_hsm_cluster_id=cloud_hsm_cluster_id,
@@ -888,7 +888,7 @@ class Operations(Calls):
         xks_proxy_connectivity: str | None = None,
         timeout: float | None = None,
     ) -> wire.UpdateCustomKeyStoreResponse:
-        """Changes a custom key store's name, or the password of `kmsuser` that the region has to know."""
+        """Changes a custom key store's name, or the `kmsuser` password that the region logs in with."""
         request = wire.UpdateCustomKeyStoreRequest(
             custom_key_store_id=custom_key_store_id,
             new_custom_key_store_name=new_custom_key_store_name,
@@ -906,14 +906,14 @@ class Operations(Calls):
     async def delete_custom_key_store(
         self, *, custom_key_store_id: str, timeout: float | None = None
     ) -> wire.DeleteCustomKeyStoreResponse:
-        """Deletes a custom key store without keys. Its HSMs stay."""
+        """Deletes an empty custom key store, but not its HSMs."""
         request = wire.DeleteCustomKeyStoreRequest(custom_key_store_id=custom_key_store_id)
         return await self._call(_DELETE_CUSTOM_KEY_STORE, request, timeout)
 
     async def connect_custom_key_store(
         self, *, custom_key_store_id: str, timeout: float | None = None
     ) -> wire.ConnectCustomKeyStoreResponse:
-        """Begins to connect a custom key store. `describe_custom_key_stores` shows how that ends."""
+        """Starts connecting a custom key store. Poll `describe_custom_key_stores` for the result."""
         request = wire.ConnectCustomKeyStoreRequest(custom_key_store_id=custom_key_store_id)
         return await self._call(_CONNECT_CUSTOM_KEY_STORE, request, timeout)
 
@@ -933,7 +933,7 @@ class Operations(Calls):
         client_certificate: bytes | None = None,
         timeout: float | None = None,
     ) -> hsm_clusters.RegisterHsmClusterResponse:
-        """Registers an HSM cluster for the account, or its members of today."""
+        """Registers an HSM cluster for the account, or updates its members."""
         request = hsm_clusters.RegisterHsmClusterRequest(
             cluster_id=cluster_id, trust_anchor=trust_anchor, hsms=listed(hsms), client_certificate=client_certificate
         )
@@ -942,7 +942,7 @@ class Operations(Calls):
     async def deregister_hsm_cluster(
         self, *, cluster_id: str, timeout: float | None = None
     ) -> hsm_clusters.DeregisterHsmClusterResponse:
-        """Forgets an HSM cluster that no custom key store uses."""
+        """Deregisters an HSM cluster that no custom key store uses."""
         request = hsm_clusters.DeregisterHsmClusterRequest(cluster_id=cluster_id)
         return await self._call(_DEREGISTER_HSM_CLUSTER, request, timeout)
 
@@ -962,7 +962,7 @@ class Operations(Calls):
         conditions: Sequence[access.ConditionKeyValues] | None = None,
         timeout: float | None = None,
     ) -> access.SimulateAccessResponse:
-        """Says whether a user, role or account may do something, and which statement or grant decides."""
+        """Reports whether a user, role or account may perform an action, and which statement or grant decides."""
         request = access.SimulateAccessRequest(
             principal=principal,
             web_identity_token=web_identity_token,
@@ -974,19 +974,19 @@ class Operations(Calls):
         return await self._call(_SIMULATE_ACCESS, request, timeout)
 
     async def list_nodes(self, *, timeout: float | None = None) -> nodes.ListNodesResponse:
-        """Lists the region's nodes with their addresses. `KeyClient` asks by itself."""
+        """Lists the region's nodes and their addresses. `KeyClient` calls this to discover nodes."""
         request = nodes.ListNodesRequest()
         return await self._call(_LIST_NODES, request, timeout)
 
     async def node_status(self, *, timeout: float | None = None) -> admin.NodeStatusResponse:
-        """Says how one node sees itself and the region. `client.at(node)` chooses the node."""
+        """Returns one node's view of itself and the region. `client.at(node)` selects the node."""
         request = admin.NodeStatusRequest()
         return await self._call(_NODE_STATUS, request, timeout)
 
     async def issue_join_token(
         self, *, az: str, role: str, timeout: float | None = None
     ) -> admin.IssueJoinTokenResponse:
-        """Issues a token by which one node may join, once, within the hour."""
+        """Issues a single-use token that lets one node join within an hour."""
         request = admin.IssueJoinTokenRequest(az=az, role=role)
         return await self._call(_ISSUE_JOIN_TOKEN, request, timeout)
 
@@ -998,26 +998,26 @@ class Operations(Calls):
     async def remove_node(
         self, *, node_id: str, stolen: bool | None = None, timeout: float | None = None
     ) -> admin.RemoveNodeResponse:
-        """Begins a node's removal. `node_status` shows when it is out."""
+        """Starts removing a node. Poll `node_status` to see when it has left."""
         request = admin.RemoveNodeRequest(node_id=node_id, stolen=stolen)
         return await self._call(_REMOVE_NODE, request, timeout)
 
     async def transfer_leadership(
         self, *, node_id: str | None = None, timeout: float | None = None
     ) -> admin.TransferLeadershipResponse:
-        """Has the leader hand over, to the given voter or to one of its choice."""
+        """Transfers leadership to the given voter, or to one that the leader chooses."""
         request = admin.TransferLeadershipRequest(node_id=node_id)
         return await self._call(_TRANSFER_LEADERSHIP, request, timeout)
 
     async def deliver_audit_records(self, *, timeout: float | None = None) -> admin.DeliverAuditRecordsResponse:
-        """Has one node deliver its audit spool now. `client.at(node)` chooses the node."""
+        """Delivers one node's audit spool now. `client.at(node)` selects the node."""
         request = admin.DeliverAuditRecordsRequest()
         return await self._call(_DELIVER_AUDIT_RECORDS, request, timeout)
 
     async def create_access_key(
         self, *, account: str, operator: bool | None = None, timeout: float | None = None
     ) -> admin.CreateAccessKeyResponse:
-        """Makes an access key for an account. Its secret is shown once."""
+        """Creates an access key for an account. Its secret is shown only once."""
         request = admin.CreateAccessKeyRequest(account=account, operator=operator)
         return await self._call(_CREATE_ACCESS_KEY, request, timeout)
 
@@ -1031,19 +1031,19 @@ class Operations(Calls):
     async def deactivate_access_key(
         self, *, access_key_id: str, timeout: float | None = None
     ) -> admin.DeactivateAccessKeyResponse:
-        """Withdraws an access key. On return, no node accepts it."""
+        """Permanently deactivates an access key. On return, no node accepts it."""
         request = admin.DeactivateAccessKeyRequest(access_key_id=access_key_id)
         return await self._call(_DEACTIVATE_ACCESS_KEY, request, timeout)
 
     async def list_access_keys(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListAccessKeysResponse:
-        """Lists the region's access keys by pages, without their secrets."""
+        """Lists the region's access keys, without their secrets (paginated)."""
         request = admin.ListAccessKeysRequest(limit=limit, marker=marker)
         return await self._call(_LIST_ACCESS_KEYS, request, timeout)
 
     async def describe_account(self, *, account: str, timeout: float | None = None) -> admin.DescribeAccountResponse:
-        """Says how many keys and bytes an account has, and its quota."""
+        """Returns an account's usage of keys and bytes, and its quota."""
         request = admin.DescribeAccountRequest(account=account)
         return await self._call(_DESCRIBE_ACCOUNT, request, timeout)
 
@@ -1065,26 +1065,26 @@ class Operations(Calls):
     async def list_audit_heads(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListAuditHeadsResponse:
-        """Lists the newest digest of each account's audit trail by pages, for a witness."""
+        """Lists each account's newest audit digest, for an external witness (paginated)."""
         request = admin.ListAuditHeadsRequest(limit=limit, marker=marker)
         return await self._call(_LIST_AUDIT_HEADS, request, timeout)
 
     async def confirm_time(self, *, timeout: float | None = None) -> admin.ConfirmTimeResponse:
-        """Confirms that the region's time is right, after it leapt: deletions go on."""
+        """Confirms that the region's time is right after a clock jump. Deletions resume."""
         request = admin.ConfirmTimeRequest()
         return await self._call(_CONFIRM_TIME, request, timeout)
 
     async def create_backup(
         self, *, with_region_id: bool | None = None, timeout: float | None = None
     ) -> admin.CreateBackupResponse:
-        """Has a node copy the region's state. `read_backup` fetches the copy, encrypted."""
+        """Creates an encrypted backup on one node. Download it with `read_backup`."""
         request = admin.CreateBackupRequest(with_region_id=with_region_id)
         return await self._call(_CREATE_BACKUP, request, timeout)
 
     async def read_backup(
         self, *, backup_id: str, number: int, timeout: float | None = None
     ) -> admin.ReadBackupResponse:
-        """Returns a part of a backup from the node that made it, as `client.at(node)`."""
+        """Returns part of a backup. Call it on the node that created it, with `client.at(node)`."""
         request = admin.ReadBackupRequest(backup_id=backup_id, number=number)
         return await self._call(_READ_BACKUP, request, timeout)
 
@@ -1098,7 +1098,7 @@ class Operations(Calls):
     async def set_recovery_key(
         self, *, public_key: bytes, authentication_key: bytes, replace: bool | None = None, timeout: float | None = None
     ) -> admin.SetRecoveryKeyResponse:
-        """Sets the key that backups are encrypted to."""
+        """Sets the recovery key, to which backups are encrypted."""
         request = admin.SetRecoveryKeyRequest(
             public_key=public_key, authentication_key=authentication_key, replace=replace
         )
@@ -1136,31 +1136,31 @@ class Operations(Calls):
         return await self._call(_REPLAY_REVOCATION, request, timeout)
 
     async def confirm_restore(self, *, timeout: float | None = None) -> admin.ConfirmRestoreResponse:
-        """Lets access keys from before a restore work again, and deletions go on a day later."""
+        """Confirms a restore. Older access keys work again, and deletions resume a day later."""
         request = admin.ConfirmRestoreRequest()
         return await self._call(_CONFIRM_RESTORE, request, timeout)
 
     async def rotate_domain_key(self, *, timeout: float | None = None) -> admin.RotateDomainKeyResponse:
-        """Has the region make a new domain key, and seal all its secrets under it."""
+        """Starts generating a new domain key and re-encrypting all secrets under it."""
         request = admin.RotateDomainKeyRequest()
         return await self._call(_ROTATE_DOMAIN_KEY, request, timeout)
 
     async def renew_authorities(
         self, *, new_keys: bool | None = None, timeout: float | None = None
     ) -> admin.RenewAuthoritiesResponse:
-        """Has the region extend its two certificate authorities, or give them new keys."""
+        """Starts extending the region's two CA certificates, or replacing their keys."""
         request = admin.RenewAuthoritiesRequest(new_keys=new_keys)
         return await self._call(_RENEW_AUTHORITIES, request, timeout)
 
     async def describe_rotation(self, *, timeout: float | None = None) -> admin.DescribeRotationResponse:
-        """Describes the region's domain keys and authorities, and what is left to do."""
+        """Describes the region's domain keys and CAs, and any rotation in progress."""
         request = admin.DescribeRotationRequest()
         return await self._call(_DESCRIBE_ROTATION, request, timeout)
 
     async def register_issuer(
         self, *, url: str, audiences: Sequence[str], keys: bytes, timeout: float | None = None
     ) -> admin.RegisterIssuerResponse:
-        """Lets an issuer's identity tokens take roles that trust them, or replaces its keys."""
+        """Registers an issuer whose identity tokens may assume roles, or replaces its keys."""
         request = admin.RegisterIssuerRequest(url=url, audiences=listed(audiences), keys=keys)
         return await self._call(_REGISTER_ISSUER, request, timeout)
 
@@ -1172,21 +1172,21 @@ class Operations(Calls):
     async def register_service(
         self, *, name: str, account: str | None = None, timeout: float | None = None
     ) -> admin.RegisterServiceResponse:
-        """Registers a service, which accounts may then let in."""
+        """Registers a service, to which accounts can then grant access."""
         request = admin.RegisterServiceRequest(name=name, account=account)
         return await self._call(_REGISTER_SERVICE, request, timeout)
 
     async def list_services(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListServicesResponse:
-        """Lists the services of the region by pages."""
+        """Lists the region's services (paginated)."""
         request = admin.ListServicesRequest(limit=limit, marker=marker)
         return await self._call(_LIST_SERVICES, request, timeout)
 
     async def list_issuers(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListIssuersResponse:
-        """Lists the issuers of identity tokens by pages, with the ids of their keys."""
+        """Lists the issuers of identity tokens, with their key ids (paginated)."""
         request = admin.ListIssuersRequest(limit=limit, marker=marker)
         return await self._call(_LIST_ISSUERS, request, timeout)
 
@@ -1198,13 +1198,13 @@ class Operations(Calls):
         marker: str | None = None,
         timeout: float | None = None,
     ) -> access.ListRoleSessionsResponse:
-        """Lists the sessions of one role or all, by pages."""
+        """Lists the sessions of one or all roles (paginated)."""
         request = access.ListRoleSessionsRequest(role_name=role_name, limit=limit, marker=marker)
         return await self._call(_LIST_ROLE_SESSIONS, request, timeout)
 
     async def revoke_role_sessions(
         self, *, role_name: str | None = None, access_key_id: str | None = None, timeout: float | None = None
     ) -> access.RevokeRoleSessionsResponse:
-        """Revokes one session or all of a role, and those chained from them. On return, no node accepts them."""
+        """Revokes one or all sessions of a role, and those chained from them. On return, no node accepts them."""
         request = access.RevokeRoleSessionsRequest(role_name=role_name, access_key_id=access_key_id)
         return await self._call(_REVOKE_ROLE_SESSIONS, request, timeout)

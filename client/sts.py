@@ -16,7 +16,7 @@ class StsOperations(ServiceCalls):
     """`KeyClient.sts`. Errors and `timeout` are those of the client's own methods."""
 
     async def get_caller_identity(self, *, timeout: float | None = None) -> wire.GetCallerIdentityResponse:
-        """Says whose access key the caller uses."""
+        """Returns the account and principal of the caller's access key."""
         request = wire.GetCallerIdentityRequest()
         return await self._call(_GET_CALLER_IDENTITY, request, timeout)
 
@@ -29,7 +29,7 @@ class StsOperations(ServiceCalls):
         external_id: str | None = None,
         timeout: float | None = None,
     ) -> wire.AssumeRoleResponse:
-        """Takes a role, and returns temporary credentials for it."""
+        """Assumes a role, and returns temporary credentials for it."""
         request = wire.AssumeRoleRequest(
             role_arn=role_arn,
             role_session_name=role_session_name,
@@ -47,7 +47,7 @@ class StsOperations(ServiceCalls):
         duration_seconds: int | None = None,
         timeout: float | None = None,
     ) -> wire.AssumeRoleWithWebIdentityResponse:
-        """Takes a role by an identity token: for workloads without an access key."""
+        """Assumes a role with an identity token, for workloads that have no access key."""
         request = wire.AssumeRoleWithWebIdentityRequest(
             role_arn=role_arn,
             role_session_name=role_session_name,

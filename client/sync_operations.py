@@ -29,7 +29,7 @@ class SyncOperations(BlockingMethods[Operations]):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.EncryptResponse:
-        """Encrypts up to 4,096 bytes under a KMS key. The blob names its key, so `decrypt` needs only the blob."""
+        """Encrypts up to 4,096 bytes with a KMS key. The ciphertext identifies its key for `decrypt`."""
         return self._run(
             lambda client: client.encrypt(
                 key_id=key_id,
@@ -55,7 +55,7 @@ class SyncOperations(BlockingMethods[Operations]):
         dry_run_modifiers: Sequence[str] | None = None,
         timeout: float | None = None,
     ) -> wire.DecryptResponse:
-        """Returns the plaintext of a blob. With `key_id`, a blob under another key is an IncorrectKeyException."""
+        """Decrypts a ciphertext. If `key_id` is given and isn't its key, raises IncorrectKeyException."""
         return self._run(
             lambda client: client.decrypt(
                 ciphertext_blob=ciphertext_blob,
@@ -85,7 +85,7 @@ class SyncOperations(BlockingMethods[Operations]):
         dry_run_modifiers: Sequence[str] | None = None,
         timeout: float | None = None,
     ) -> wire.ReEncryptResponse:
-        """Moves a blob under another key or context. The plaintext never leaves the node."""
+        """Re-encrypts a ciphertext with another key or encryption context. The plaintext never leaves the node."""
         return self._run(
             lambda client: client.re_encrypt(
                 destination_key_id=destination_key_id,
@@ -114,7 +114,7 @@ class SyncOperations(BlockingMethods[Operations]):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.GenerateDataKeyResponse:
-        """Makes a data key, returned in the clear and encrypted. Give `key_spec` or `number_of_bytes`."""
+        """Generates a data key and returns it in plaintext and encrypted. Pass `key_spec` or `number_of_bytes`."""
         return self._run(
             lambda client: client.generate_data_key(
                 key_id=key_id,
@@ -139,7 +139,7 @@ class SyncOperations(BlockingMethods[Operations]):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.GenerateDataKeyWithoutPlaintextResponse:
-        """Makes a data key and returns it encrypted only, to be decrypted where it is used."""
+        """Generates a data key and returns only its encrypted copy, to be decrypted where it is used."""
         return self._run(
             lambda client: client.generate_data_key_without_plaintext(
                 key_id=key_id,
@@ -163,7 +163,7 @@ class SyncOperations(BlockingMethods[Operations]):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.GenerateDataKeyPairResponse:
-        """Makes a key pair. The private key is returned in the clear and encrypted."""
+        """Generates a data key pair, and returns the private key in plaintext and encrypted."""
         return self._run(
             lambda client: client.generate_data_key_pair(
                 key_id=key_id,
@@ -186,7 +186,7 @@ class SyncOperations(BlockingMethods[Operations]):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.GenerateDataKeyPairWithoutPlaintextResponse:
-        """Makes a key pair. The private key is returned encrypted only."""
+        """Generates a data key pair, and returns the private key only in encrypted form."""
         return self._run(
             lambda client: client.generate_data_key_pair_without_plaintext(
                 key_id=key_id,
@@ -201,7 +201,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def get_public_key(
         self, *, key_id: str, grant_tokens: Sequence[str] | None = None, timeout: float | None = None
     ) -> wire.GetPublicKeyResponse:
-        """Returns a key pair's public key, as SubjectPublicKeyInfo in DER."""
+        """Returns an asymmetric key's public key, as DER-encoded SubjectPublicKeyInfo."""
         return self._run(
             lambda client: client.get_public_key(key_id=key_id, grant_tokens=grant_tokens, timeout=timeout)
         )
@@ -242,7 +242,7 @@ class SyncOperations(BlockingMethods[Operations]):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.VerifyResponse:
-        """Checks a signature. A wrong one is a KMSInvalidSignatureException."""
+        """Verifies a signature. Raises KMSInvalidSignatureException if it is invalid."""
         return self._run(
             lambda client: client.verify(
                 key_id=key_id,
@@ -289,7 +289,7 @@ class SyncOperations(BlockingMethods[Operations]):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.VerifyMacResponse:
-        """Checks an HMAC. A wrong one is a KMSInvalidMacException."""
+        """Verifies an HMAC. Raises KMSInvalidMacException if it is invalid."""
         return self._run(
             lambda client: client.verify_mac(
                 message=message,
@@ -313,7 +313,7 @@ class SyncOperations(BlockingMethods[Operations]):
         recipient: wire.RecipientInfo | None = None,
         timeout: float | None = None,
     ) -> wire.DeriveSharedSecretResponse:
-        """Returns the secret that ECDH gives with a peer's public key."""
+        """Derives a shared secret from a peer's public key with ECDH."""
         return self._run(
             lambda client: client.derive_shared_secret(
                 key_id=key_id,
@@ -335,7 +335,7 @@ class SyncOperations(BlockingMethods[Operations]):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.EncapsulateResponse:
-        """Makes a shared secret and its ciphertext, by ML-KEM."""
+        """Generates a shared secret and its ciphertext with ML-KEM."""
         return self._run(
             lambda client: client.encapsulate(
                 key_id=key_id,
@@ -356,7 +356,7 @@ class SyncOperations(BlockingMethods[Operations]):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.DecapsulateResponse:
-        """Returns a ciphertext's shared secret. An altered one gives another secret, not an error."""
+        """Returns a ciphertext's shared secret. A modified ciphertext gives a different secret, not an error."""
         return self._run(
             lambda client: client.decapsulate(
                 key_id=key_id,
@@ -389,7 +389,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def describe_key(
         self, *, key_id: str, grant_tokens: Sequence[str] | None = None, timeout: float | None = None
     ) -> wire.DescribeKeyResponse:
-        """Describes a key, named by id, ARN, alias or alias ARN."""
+        """Describes a key, given its id, ARN, alias or alias ARN."""
         return self._run(lambda client: client.describe_key(key_id=key_id, grant_tokens=grant_tokens, timeout=timeout))
 
     def list_keys(
@@ -400,7 +400,7 @@ class SyncOperations(BlockingMethods[Operations]):
         resource_owners: Sequence[str] | None = None,
         timeout: float | None = None,
     ) -> wire.ListKeysResponse:
-        """Lists the account's keys by pages."""
+        """Lists the account's keys (paginated)."""
         return self._run(
             lambda client: client.list_keys(
                 limit=limit, marker=marker, resource_owners=resource_owners, timeout=timeout
@@ -415,13 +415,13 @@ class SyncOperations(BlockingMethods[Operations]):
         marker: str | None = None,
         timeout: float | None = None,
     ) -> wire.ListAliasesResponse:
-        """Lists the account's aliases, or one key's, by pages."""
+        """Lists the aliases of the account or of one key (paginated)."""
         return self._run(lambda client: client.list_aliases(key_id=key_id, limit=limit, marker=marker, timeout=timeout))
 
     def list_resource_tags(
         self, *, key_id: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> wire.ListResourceTagsResponse:
-        """Lists a key's tags by pages."""
+        """Lists a key's tags (paginated)."""
         return self._run(
             lambda client: client.list_resource_tags(key_id=key_id, limit=limit, marker=marker, timeout=timeout)
         )
@@ -429,13 +429,13 @@ class SyncOperations(BlockingMethods[Operations]):
     def get_key_policy(
         self, *, key_id: str, policy_name: str | None = None, timeout: float | None = None
     ) -> wire.GetKeyPolicyResponse:
-        """Returns a key's policy, as JSON text."""
+        """Returns a key's policy as a JSON string."""
         return self._run(lambda client: client.get_key_policy(key_id=key_id, policy_name=policy_name, timeout=timeout))
 
     def list_key_policies(
         self, *, key_id: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> wire.ListKeyPoliciesResponse:
-        """Lists the names of a key's policies: only ever `default`."""
+        """Lists a key's policy names. The only one is `default`."""
         return self._run(
             lambda client: client.list_key_policies(key_id=key_id, limit=limit, marker=marker, timeout=timeout)
         )
@@ -443,7 +443,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def get_key_rotation_status(
         self, *, key_id: str, timeout: float | None = None
     ) -> wire.GetKeyRotationStatusResponse:
-        """Says whether and when a key is rotated."""
+        """Returns a key's automatic rotation settings."""
         return self._run(lambda client: client.get_key_rotation_status(key_id=key_id, timeout=timeout))
 
     def list_key_rotations(
@@ -455,7 +455,7 @@ class SyncOperations(BlockingMethods[Operations]):
         marker: str | None = None,
         timeout: float | None = None,
     ) -> wire.ListKeyRotationsResponse:
-        """Lists a key's rotations by pages."""
+        """Lists a key's rotations (paginated)."""
         return self._run(
             lambda client: client.list_key_rotations(
                 key_id=key_id, include_key_material=include_key_material, limit=limit, marker=marker, timeout=timeout
@@ -463,7 +463,7 @@ class SyncOperations(BlockingMethods[Operations]):
         )
 
     def get_key_last_usage(self, *, key_id: str, timeout: float | None = None) -> wire.GetKeyLastUsageResponse:
-        """Says when and for what a key was last used, and in which event."""
+        """Returns the time, operation and event id of a key's last use."""
         return self._run(lambda client: client.get_key_last_usage(key_id=key_id, timeout=timeout))
 
     def create_key(
@@ -482,7 +482,7 @@ class SyncOperations(BlockingMethods[Operations]):
         xks_key_id: str | None = None,
         timeout: float | None = None,
     ) -> wire.CreateKeyResponse:
-        """Makes a KMS key. On return, every node of the region can use it."""
+        """Creates a KMS key. On return, every node of the region can use it."""
         return self._run(
             lambda client: client.create_key(
                 policy=policy,
@@ -501,7 +501,7 @@ class SyncOperations(BlockingMethods[Operations]):
         )
 
     def enable_key(self, *, key_id: str, timeout: float | None = None) -> wire.EnableKeyResponse:
-        """Lets a disabled key be used again."""
+        """Enables a disabled key."""
         return self._run(lambda client: client.enable_key(key_id=key_id, timeout=timeout))
 
     def disable_key(self, *, key_id: str, timeout: float | None = None) -> wire.DisableKeyResponse:
@@ -511,7 +511,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def schedule_key_deletion(
         self, *, key_id: str, pending_window_in_days: int | None = None, timeout: float | None = None
     ) -> wire.ScheduleKeyDeletionResponse:
-        """Makes a key unusable now and destroys it after 7 to 30 days (30 if not given)."""
+        """Makes a key unusable immediately, and deletes it after 7 to 30 days (default 30)."""
         return self._run(
             lambda client: client.schedule_key_deletion(
                 key_id=key_id, pending_window_in_days=pending_window_in_days, timeout=timeout
@@ -519,13 +519,13 @@ class SyncOperations(BlockingMethods[Operations]):
         )
 
     def cancel_key_deletion(self, *, key_id: str, timeout: float | None = None) -> wire.CancelKeyDeletionResponse:
-        """Cancels a key's deletion. The key is disabled afterwards."""
+        """Cancels a key's deletion, and leaves the key disabled."""
         return self._run(lambda client: client.cancel_key_deletion(key_id=key_id, timeout=timeout))
 
     def update_key_description(
         self, *, key_id: str, description: str, timeout: float | None = None
     ) -> wire.UpdateKeyDescriptionResponse:
-        """Changes a key's description. An empty one removes it."""
+        """Changes a key's description. An empty string removes it."""
         return self._run(
             lambda client: client.update_key_description(key_id=key_id, description=description, timeout=timeout)
         )
@@ -553,19 +553,19 @@ class SyncOperations(BlockingMethods[Operations]):
     def tag_resource(
         self, *, key_id: str, tags: Sequence[wire.Tag], timeout: float | None = None
     ) -> wire.TagResourceResponse:
-        """Sets tags. A tag whose key is there already is replaced."""
+        """Adds tags to a key, or overwrites their values."""
         return self._run(lambda client: client.tag_resource(key_id=key_id, tags=tags, timeout=timeout))
 
     def untag_resource(
         self, *, key_id: str, tag_keys: Sequence[str], timeout: float | None = None
     ) -> wire.UntagResourceResponse:
-        """Removes tags, named by their keys."""
+        """Removes the tags with the given tag keys."""
         return self._run(lambda client: client.untag_resource(key_id=key_id, tag_keys=tag_keys, timeout=timeout))
 
     def create_alias(
         self, *, alias_name: str, target_key_id: str, timeout: float | None = None
     ) -> wire.CreateAliasResponse:
-        """Gives a key a name, `alias/…`, unique in account and region."""
+        """Creates an alias, `alias/…`, unique in the account and region."""
         return self._run(
             lambda client: client.create_alias(alias_name=alias_name, target_key_id=target_key_id, timeout=timeout)
         )
@@ -573,19 +573,19 @@ class SyncOperations(BlockingMethods[Operations]):
     def update_alias(
         self, *, alias_name: str, target_key_id: str, timeout: float | None = None
     ) -> wire.UpdateAliasResponse:
-        """Makes an alias name another key."""
+        """Points an alias at another key."""
         return self._run(
             lambda client: client.update_alias(alias_name=alias_name, target_key_id=target_key_id, timeout=timeout)
         )
 
     def delete_alias(self, *, alias_name: str, timeout: float | None = None) -> wire.DeleteAliasResponse:
-        """Deletes an alias. Its key stays."""
+        """Deletes an alias, but not its key."""
         return self._run(lambda client: client.delete_alias(alias_name=alias_name, timeout=timeout))
 
     def enable_key_rotation(
         self, *, key_id: str, rotation_period_in_days: int | None = None, timeout: float | None = None
     ) -> wire.EnableKeyRotationResponse:
-        """Rotates a key every `rotation_period_in_days` (365 if not given)."""
+        """Rotates a key automatically every `rotation_period_in_days` (default 365)."""
         return self._run(
             lambda client: client.enable_key_rotation(
                 key_id=key_id, rotation_period_in_days=rotation_period_in_days, timeout=timeout
@@ -593,17 +593,17 @@ class SyncOperations(BlockingMethods[Operations]):
         )
 
     def disable_key_rotation(self, *, key_id: str, timeout: float | None = None) -> wire.DisableKeyRotationResponse:
-        """Ends automatic rotation. Old blobs go on decrypting."""
+        """Stops automatic rotation. Existing ciphertexts still decrypt."""
         return self._run(lambda client: client.disable_key_rotation(key_id=key_id, timeout=timeout))
 
     def rotate_key_on_demand(self, *, key_id: str, timeout: float | None = None) -> wire.RotateKeyOnDemandResponse:
-        """Rotates a key now. Old blobs go on decrypting."""
+        """Rotates a key now. Existing ciphertexts still decrypt."""
         return self._run(lambda client: client.rotate_key_on_demand(key_id=key_id, timeout=timeout))
 
     def get_parameters_for_import(
         self, *, key_id: str, wrapping_algorithm: str, wrapping_key_spec: str, timeout: float | None = None
     ) -> wire.GetParametersForImportResponse:
-        """Returns a public key to wrap key material with, and a token. Any node takes them for 24 hours."""
+        """Returns a public key for wrapping key material, and an import token. Valid at any node for 24 hours."""
         return self._run(
             lambda client: client.get_parameters_for_import(
                 key_id=key_id,
@@ -626,7 +626,7 @@ class SyncOperations(BlockingMethods[Operations]):
         key_material_id: str | None = None,
         timeout: float | None = None,
     ) -> wire.ImportKeyMaterialResponse:
-        """Gives a key of origin EXTERNAL its material: for the first time, or the same again."""
+        """Imports key material into a key with origin EXTERNAL, or reimports the same material."""
         return self._run(
             lambda client: client.import_key_material(
                 key_id=key_id,
@@ -644,7 +644,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def delete_imported_key_material(
         self, *, key_id: str, key_material_id: str | None = None, timeout: float | None = None
     ) -> wire.DeleteImportedKeyMaterialResponse:
-        """Deletes imported material at once. On return, no node of the region uses it."""
+        """Deletes imported key material immediately. On return, no node of the region uses it."""
         return self._run(
             lambda client: client.delete_imported_key_material(
                 key_id=key_id, key_material_id=key_material_id, timeout=timeout
@@ -662,7 +662,7 @@ class SyncOperations(BlockingMethods[Operations]):
         tags: Sequence[wire.Tag] | None = None,
         timeout: float | None = None,
     ) -> wire.ReplicateKeyResponse:
-        """Is refused: there are no multi-Region keys."""
+        """Always fails: multi-Region keys are not supported."""
         return self._run(
             lambda client: client.replicate_key(
                 key_id=key_id,
@@ -678,7 +678,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def update_primary_region(
         self, *, key_id: str, primary_region: str, timeout: float | None = None
     ) -> wire.UpdatePrimaryRegionResponse:
-        """Is refused: there are no multi-Region keys."""
+        """Always fails: multi-Region keys are not supported."""
         return self._run(
             lambda client: client.update_primary_region(key_id=key_id, primary_region=primary_region, timeout=timeout)
         )
@@ -698,7 +698,7 @@ class SyncOperations(BlockingMethods[Operations]):
         retiring_service_principal: str | None = None,
         timeout: float | None = None,
     ) -> wire.CreateGrantResponse:
-        """Allows a principal operations on a key. On return, the grant works at every node, without its token."""
+        """Grants a principal operations on a key. On return, the grant works at every node, without its token."""
         return self._run(
             lambda client: client.create_grant(
                 key_id=key_id,
@@ -726,7 +726,7 @@ class SyncOperations(BlockingMethods[Operations]):
         grantee_service_principal: str | None = None,
         timeout: float | None = None,
     ) -> wire.ListGrantsResponse:
-        """Lists a key's grants by pages: all, one, or one principal's."""
+        """Lists a key's grants (paginated), optionally by id or grantee."""
         return self._run(
             lambda client: client.list_grants(
                 key_id=key_id,
@@ -748,7 +748,7 @@ class SyncOperations(BlockingMethods[Operations]):
         retiring_service_principal: str | None = None,
         timeout: float | None = None,
     ) -> wire.ListRetirableGrantsResponse:
-        """Lists by pages the grants that a principal may retire."""
+        """Lists the grants that a principal may retire (paginated)."""
         return self._run(
             lambda client: client.list_retirable_grants(
                 limit=limit,
@@ -768,7 +768,7 @@ class SyncOperations(BlockingMethods[Operations]):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.RetireGrantResponse:
-        """Deletes a grant that is no longer needed. The grant says who may."""
+        """Deletes a grant, as its retiring principal, grantee or issuer."""
         return self._run(
             lambda client: client.retire_grant(
                 grant_token=grant_token, key_id=key_id, grant_id=grant_id, dry_run=dry_run, timeout=timeout
@@ -778,7 +778,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def revoke_grant(
         self, *, key_id: str, grant_id: str, dry_run: bool | None = None, timeout: float | None = None
     ) -> wire.RevokeGrantResponse:
-        """Deletes a grant. On return, no node of the region lets it count."""
+        """Deletes a grant. On return, no node of the region honours it."""
         return self._run(
             lambda client: client.revoke_grant(key_id=key_id, grant_id=grant_id, dry_run=dry_run, timeout=timeout)
         )
@@ -799,7 +799,7 @@ class SyncOperations(BlockingMethods[Operations]):
         xks_proxy_connectivity: str | None = None,
         timeout: float | None = None,
     ) -> wire.CreateCustomKeyStoreResponse:
-        """Makes a custom key store on an HSM cluster that the account has registered. Connect it next."""
+        """Creates a custom key store on one of the account's HSM clusters. It starts disconnected."""
         return self._run(
             lambda client: client.create_custom_key_store(
                 custom_key_store_name=custom_key_store_name,
@@ -852,7 +852,7 @@ class SyncOperations(BlockingMethods[Operations]):
         xks_proxy_connectivity: str | None = None,
         timeout: float | None = None,
     ) -> wire.UpdateCustomKeyStoreResponse:
-        """Changes a custom key store's name, or the password of `kmsuser` that the region has to know."""
+        """Changes a custom key store's name, or the `kmsuser` password that the region logs in with."""
         return self._run(
             lambda client: client.update_custom_key_store(
                 custom_key_store_id=custom_key_store_id,
@@ -872,7 +872,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def delete_custom_key_store(
         self, *, custom_key_store_id: str, timeout: float | None = None
     ) -> wire.DeleteCustomKeyStoreResponse:
-        """Deletes a custom key store without keys. Its HSMs stay."""
+        """Deletes an empty custom key store, but not its HSMs."""
         return self._run(
             lambda client: client.delete_custom_key_store(custom_key_store_id=custom_key_store_id, timeout=timeout)
         )
@@ -880,7 +880,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def connect_custom_key_store(
         self, *, custom_key_store_id: str, timeout: float | None = None
     ) -> wire.ConnectCustomKeyStoreResponse:
-        """Begins to connect a custom key store. `describe_custom_key_stores` shows how that ends."""
+        """Starts connecting a custom key store. Poll `describe_custom_key_stores` for the result."""
         return self._run(
             lambda client: client.connect_custom_key_store(custom_key_store_id=custom_key_store_id, timeout=timeout)
         )
@@ -902,7 +902,7 @@ class SyncOperations(BlockingMethods[Operations]):
         client_certificate: bytes | None = None,
         timeout: float | None = None,
     ) -> hsm_clusters.RegisterHsmClusterResponse:
-        """Registers an HSM cluster for the account, or its members of today."""
+        """Registers an HSM cluster for the account, or updates its members."""
         return self._run(
             lambda client: client.register_hsm_cluster(
                 cluster_id=cluster_id,
@@ -916,7 +916,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def deregister_hsm_cluster(
         self, *, cluster_id: str, timeout: float | None = None
     ) -> hsm_clusters.DeregisterHsmClusterResponse:
-        """Forgets an HSM cluster that no custom key store uses."""
+        """Deregisters an HSM cluster that no custom key store uses."""
         return self._run(lambda client: client.deregister_hsm_cluster(cluster_id=cluster_id, timeout=timeout))
 
     def list_hsm_clusters(self, *, timeout: float | None = None) -> hsm_clusters.ListHsmClustersResponse:
@@ -934,7 +934,7 @@ class SyncOperations(BlockingMethods[Operations]):
         conditions: Sequence[access.ConditionKeyValues] | None = None,
         timeout: float | None = None,
     ) -> access.SimulateAccessResponse:
-        """Says whether a user, role or account may do something, and which statement or grant decides."""
+        """Reports whether a user, role or account may perform an action, and which statement or grant decides."""
         return self._run(
             lambda client: client.simulate_access(
                 action_name=action_name,
@@ -948,15 +948,15 @@ class SyncOperations(BlockingMethods[Operations]):
         )
 
     def list_nodes(self, *, timeout: float | None = None) -> nodes.ListNodesResponse:
-        """Lists the region's nodes with their addresses. `KeyClient` asks by itself."""
+        """Lists the region's nodes and their addresses. `KeyClient` calls this to discover nodes."""
         return self._run(lambda client: client.list_nodes(timeout=timeout))
 
     def node_status(self, *, timeout: float | None = None) -> admin.NodeStatusResponse:
-        """Says how one node sees itself and the region. `client.at(node)` chooses the node."""
+        """Returns one node's view of itself and the region. `client.at(node)` selects the node."""
         return self._run(lambda client: client.node_status(timeout=timeout))
 
     def issue_join_token(self, *, az: str, role: str, timeout: float | None = None) -> admin.IssueJoinTokenResponse:
-        """Issues a token by which one node may join, once, within the hour."""
+        """Issues a single-use token that lets one node join within an hour."""
         return self._run(lambda client: client.issue_join_token(az=az, role=role, timeout=timeout))
 
     def revoke_join_token(self, *, token_id: str, timeout: float | None = None) -> admin.RevokeJoinTokenResponse:
@@ -966,23 +966,23 @@ class SyncOperations(BlockingMethods[Operations]):
     def remove_node(
         self, *, node_id: str, stolen: bool | None = None, timeout: float | None = None
     ) -> admin.RemoveNodeResponse:
-        """Begins a node's removal. `node_status` shows when it is out."""
+        """Starts removing a node. Poll `node_status` to see when it has left."""
         return self._run(lambda client: client.remove_node(node_id=node_id, stolen=stolen, timeout=timeout))
 
     def transfer_leadership(
         self, *, node_id: str | None = None, timeout: float | None = None
     ) -> admin.TransferLeadershipResponse:
-        """Has the leader hand over, to the given voter or to one of its choice."""
+        """Transfers leadership to the given voter, or to one that the leader chooses."""
         return self._run(lambda client: client.transfer_leadership(node_id=node_id, timeout=timeout))
 
     def deliver_audit_records(self, *, timeout: float | None = None) -> admin.DeliverAuditRecordsResponse:
-        """Has one node deliver its audit spool now. `client.at(node)` chooses the node."""
+        """Delivers one node's audit spool now. `client.at(node)` selects the node."""
         return self._run(lambda client: client.deliver_audit_records(timeout=timeout))
 
     def create_access_key(
         self, *, account: str, operator: bool | None = None, timeout: float | None = None
     ) -> admin.CreateAccessKeyResponse:
-        """Makes an access key for an account. Its secret is shown once."""
+        """Creates an access key for an account. Its secret is shown only once."""
         return self._run(lambda client: client.create_access_key(account=account, operator=operator, timeout=timeout))
 
     def create_scoped_access_key(
@@ -994,17 +994,17 @@ class SyncOperations(BlockingMethods[Operations]):
     def deactivate_access_key(
         self, *, access_key_id: str, timeout: float | None = None
     ) -> admin.DeactivateAccessKeyResponse:
-        """Withdraws an access key. On return, no node accepts it."""
+        """Permanently deactivates an access key. On return, no node accepts it."""
         return self._run(lambda client: client.deactivate_access_key(access_key_id=access_key_id, timeout=timeout))
 
     def list_access_keys(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListAccessKeysResponse:
-        """Lists the region's access keys by pages, without their secrets."""
+        """Lists the region's access keys, without their secrets (paginated)."""
         return self._run(lambda client: client.list_access_keys(limit=limit, marker=marker, timeout=timeout))
 
     def describe_account(self, *, account: str, timeout: float | None = None) -> admin.DescribeAccountResponse:
-        """Says how many keys and bytes an account has, and its quota."""
+        """Returns an account's usage of keys and bytes, and its quota."""
         return self._run(lambda client: client.describe_account(account=account, timeout=timeout))
 
     def set_account_quota(
@@ -1026,21 +1026,21 @@ class SyncOperations(BlockingMethods[Operations]):
     def list_audit_heads(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListAuditHeadsResponse:
-        """Lists the newest digest of each account's audit trail by pages, for a witness."""
+        """Lists each account's newest audit digest, for an external witness (paginated)."""
         return self._run(lambda client: client.list_audit_heads(limit=limit, marker=marker, timeout=timeout))
 
     def confirm_time(self, *, timeout: float | None = None) -> admin.ConfirmTimeResponse:
-        """Confirms that the region's time is right, after it leapt: deletions go on."""
+        """Confirms that the region's time is right after a clock jump. Deletions resume."""
         return self._run(lambda client: client.confirm_time(timeout=timeout))
 
     def create_backup(
         self, *, with_region_id: bool | None = None, timeout: float | None = None
     ) -> admin.CreateBackupResponse:
-        """Has a node copy the region's state. `read_backup` fetches the copy, encrypted."""
+        """Creates an encrypted backup on one node. Download it with `read_backup`."""
         return self._run(lambda client: client.create_backup(with_region_id=with_region_id, timeout=timeout))
 
     def read_backup(self, *, backup_id: str, number: int, timeout: float | None = None) -> admin.ReadBackupResponse:
-        """Returns a part of a backup from the node that made it, as `client.at(node)`."""
+        """Returns part of a backup. Call it on the node that created it, with `client.at(node)`."""
         return self._run(lambda client: client.read_backup(backup_id=backup_id, number=number, timeout=timeout))
 
     def record_backup(
@@ -1052,7 +1052,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def set_recovery_key(
         self, *, public_key: bytes, authentication_key: bytes, replace: bool | None = None, timeout: float | None = None
     ) -> admin.SetRecoveryKeyResponse:
-        """Sets the key that backups are encrypted to."""
+        """Sets the recovery key, to which backups are encrypted."""
         return self._run(
             lambda client: client.set_recovery_key(
                 public_key=public_key, authentication_key=authentication_key, replace=replace, timeout=timeout
@@ -1092,27 +1092,27 @@ class SyncOperations(BlockingMethods[Operations]):
         )
 
     def confirm_restore(self, *, timeout: float | None = None) -> admin.ConfirmRestoreResponse:
-        """Lets access keys from before a restore work again, and deletions go on a day later."""
+        """Confirms a restore. Older access keys work again, and deletions resume a day later."""
         return self._run(lambda client: client.confirm_restore(timeout=timeout))
 
     def rotate_domain_key(self, *, timeout: float | None = None) -> admin.RotateDomainKeyResponse:
-        """Has the region make a new domain key, and seal all its secrets under it."""
+        """Starts generating a new domain key and re-encrypting all secrets under it."""
         return self._run(lambda client: client.rotate_domain_key(timeout=timeout))
 
     def renew_authorities(
         self, *, new_keys: bool | None = None, timeout: float | None = None
     ) -> admin.RenewAuthoritiesResponse:
-        """Has the region extend its two certificate authorities, or give them new keys."""
+        """Starts extending the region's two CA certificates, or replacing their keys."""
         return self._run(lambda client: client.renew_authorities(new_keys=new_keys, timeout=timeout))
 
     def describe_rotation(self, *, timeout: float | None = None) -> admin.DescribeRotationResponse:
-        """Describes the region's domain keys and authorities, and what is left to do."""
+        """Describes the region's domain keys and CAs, and any rotation in progress."""
         return self._run(lambda client: client.describe_rotation(timeout=timeout))
 
     def register_issuer(
         self, *, url: str, audiences: Sequence[str], keys: bytes, timeout: float | None = None
     ) -> admin.RegisterIssuerResponse:
-        """Lets an issuer's identity tokens take roles that trust them, or replaces its keys."""
+        """Registers an issuer whose identity tokens may assume roles, or replaces its keys."""
         return self._run(
             lambda client: client.register_issuer(url=url, audiences=audiences, keys=keys, timeout=timeout)
         )
@@ -1124,19 +1124,19 @@ class SyncOperations(BlockingMethods[Operations]):
     def register_service(
         self, *, name: str, account: str | None = None, timeout: float | None = None
     ) -> admin.RegisterServiceResponse:
-        """Registers a service, which accounts may then let in."""
+        """Registers a service, to which accounts can then grant access."""
         return self._run(lambda client: client.register_service(name=name, account=account, timeout=timeout))
 
     def list_services(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListServicesResponse:
-        """Lists the services of the region by pages."""
+        """Lists the region's services (paginated)."""
         return self._run(lambda client: client.list_services(limit=limit, marker=marker, timeout=timeout))
 
     def list_issuers(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListIssuersResponse:
-        """Lists the issuers of identity tokens by pages, with the ids of their keys."""
+        """Lists the issuers of identity tokens, with their key ids (paginated)."""
         return self._run(lambda client: client.list_issuers(limit=limit, marker=marker, timeout=timeout))
 
     def list_role_sessions(
@@ -1147,7 +1147,7 @@ class SyncOperations(BlockingMethods[Operations]):
         marker: str | None = None,
         timeout: float | None = None,
     ) -> access.ListRoleSessionsResponse:
-        """Lists the sessions of one role or all, by pages."""
+        """Lists the sessions of one or all roles (paginated)."""
         return self._run(
             lambda client: client.list_role_sessions(role_name=role_name, limit=limit, marker=marker, timeout=timeout)
         )
@@ -1155,7 +1155,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def revoke_role_sessions(
         self, *, role_name: str | None = None, access_key_id: str | None = None, timeout: float | None = None
     ) -> access.RevokeRoleSessionsResponse:
-        """Revokes one session or all of a role, and those chained from them. On return, no node accepts them."""
+        """Revokes one or all sessions of a role, and those chained from them. On return, no node accepts them."""
         return self._run(
             lambda client: client.revoke_role_sessions(
                 role_name=role_name, access_key_id=access_key_id, timeout=timeout
@@ -1169,11 +1169,11 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def create_user(
         self, *, user_name: str, path: str | None = None, timeout: float | None = None
     ) -> iam.CreateUserResponse:
-        """Makes a user."""
+        """Creates a user."""
         return self._run(lambda client: client.create_user(user_name=user_name, path=path, timeout=timeout))
 
     def get_user(self, *, user_name: str | None = None, timeout: float | None = None) -> iam.GetUserResponse:
-        """Describes a user: the caller if none is named."""
+        """Describes a user, by default the caller."""
         return self._run(lambda client: client.get_user(user_name=user_name, timeout=timeout))
 
     def list_users(
@@ -1184,7 +1184,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         max_items: int | None = None,
         timeout: float | None = None,
     ) -> iam.ListUsersResponse:
-        """Lists the account's users by pages."""
+        """Lists the account's users (paginated)."""
         return self._run(
             lambda client: client.list_users(
                 path_prefix=path_prefix, marker=marker, max_items=max_items, timeout=timeout
@@ -1192,7 +1192,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         )
 
     def delete_user(self, *, user_name: str, timeout: float | None = None) -> iam.DeleteUserResponse:
-        """Deletes a user who has neither access keys nor policies."""
+        """Deletes a user that has no access keys or policies."""
         return self._run(lambda client: client.delete_user(user_name=user_name, timeout=timeout))
 
     def create_role(
@@ -1205,7 +1205,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         max_session_duration: int | None = None,
         timeout: float | None = None,
     ) -> iam.CreateRoleResponse:
-        """Makes a role. Its trust policy says who may take it."""
+        """Creates a role. Its trust policy decides who may assume it."""
         return self._run(
             lambda client: client.create_role(
                 role_name=role_name,
@@ -1229,7 +1229,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         max_items: int | None = None,
         timeout: float | None = None,
     ) -> iam.ListRolesResponse:
-        """Lists the account's roles by pages."""
+        """Lists the account's roles (paginated)."""
         return self._run(
             lambda client: client.list_roles(
                 path_prefix=path_prefix, marker=marker, max_items=max_items, timeout=timeout
@@ -1237,13 +1237,13 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         )
 
     def delete_role(self, *, role_name: str, timeout: float | None = None) -> iam.DeleteRoleResponse:
-        """Deletes a role without policies. Its temporary credentials end."""
+        """Deletes a role that has no policies, and revokes its sessions."""
         return self._run(lambda client: client.delete_role(role_name=role_name, timeout=timeout))
 
     def create_service_linked_role(
         self, *, aws_service_name: str, description: str | None = None, timeout: float | None = None
     ) -> iam.CreateServiceLinkedRoleResponse:
-        """Lets a service in: it may use the keys that the account allows it, and gets one of its own."""
+        """Lets a service use the keys that the account allows it, and creates its AWS managed key."""
         return self._run(
             lambda client: client.create_service_linked_role(
                 aws_service_name=aws_service_name, description=description, timeout=timeout
@@ -1253,13 +1253,13 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def delete_service_linked_role(
         self, *, role_name: str, timeout: float | None = None
     ) -> iam.DeleteServiceLinkedRoleResponse:
-        """Throws a service out. Its temporary credentials end."""
+        """Revokes a service's access to the account, and its sessions."""
         return self._run(lambda client: client.delete_service_linked_role(role_name=role_name, timeout=timeout))
 
     def get_service_linked_role_deletion_status(
         self, *, deletion_task_id: str, timeout: float | None = None
     ) -> iam.GetServiceLinkedRoleDeletionStatusResponse:
-        """Says whether a service is out. It is when DeleteServiceLinkedRole has returned."""
+        """Returns the status of a DeleteServiceLinkedRole, which is complete as soon as that call returns."""
         return self._run(
             lambda client: client.get_service_linked_role_deletion_status(
                 deletion_task_id=deletion_task_id, timeout=timeout
@@ -1289,7 +1289,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def get_user_policy(
         self, *, user_name: str, policy_name: str, timeout: float | None = None
     ) -> iam.GetUserPolicyResponse:
-        """Returns a user's policy, as JSON text."""
+        """Returns a user's policy as a JSON string."""
         return self._run(
             lambda client: client.get_user_policy(user_name=user_name, policy_name=policy_name, timeout=timeout)
         )
@@ -1297,7 +1297,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def list_user_policies(
         self, *, user_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
     ) -> iam.ListUserPoliciesResponse:
-        """Lists the names of a user's policies by pages."""
+        """Lists the names of a user's policies (paginated)."""
         return self._run(
             lambda client: client.list_user_policies(
                 user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
@@ -1325,7 +1325,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def get_role_policy(
         self, *, role_name: str, policy_name: str, timeout: float | None = None
     ) -> iam.GetRolePolicyResponse:
-        """Returns a role's policy, as JSON text."""
+        """Returns a role's policy as a JSON string."""
         return self._run(
             lambda client: client.get_role_policy(role_name=role_name, policy_name=policy_name, timeout=timeout)
         )
@@ -1333,7 +1333,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def list_role_policies(
         self, *, role_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
     ) -> iam.ListRolePoliciesResponse:
-        """Lists the names of a role's policies by pages."""
+        """Lists the names of a role's policies (paginated)."""
         return self._run(
             lambda client: client.list_role_policies(
                 role_name=role_name, marker=marker, max_items=max_items, timeout=timeout
@@ -1351,7 +1351,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def create_access_key(
         self, *, user_name: str | None = None, timeout: float | None = None
     ) -> iam.CreateAccessKeyResponse:
-        """Makes an access key for a user. Its secret is shown once."""
+        """Creates an access key for a user. Its secret is shown only once."""
         return self._run(lambda client: client.create_access_key(user_name=user_name, timeout=timeout))
 
     def list_access_keys(
@@ -1372,7 +1372,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def update_access_key(
         self, *, access_key_id: str, status: str, user_name: str | None = None, timeout: float | None = None
     ) -> iam.UpdateAccessKeyResponse:
-        """Switches a user's access key off or on again."""
+        """Activates or deactivates a user's access key."""
         return self._run(
             lambda client: client.update_access_key(
                 access_key_id=access_key_id, status=status, user_name=user_name, timeout=timeout
@@ -1392,7 +1392,7 @@ class SyncStsOperations(BlockingMethods[StsOperations]):
     """The methods of `StsOperations`, blocking."""
 
     def get_caller_identity(self, *, timeout: float | None = None) -> sts.GetCallerIdentityResponse:
-        """Says whose access key the caller uses."""
+        """Returns the account and principal of the caller's access key."""
         return self._run(lambda client: client.get_caller_identity(timeout=timeout))
 
     def assume_role(
@@ -1404,7 +1404,7 @@ class SyncStsOperations(BlockingMethods[StsOperations]):
         external_id: str | None = None,
         timeout: float | None = None,
     ) -> sts.AssumeRoleResponse:
-        """Takes a role, and returns temporary credentials for it."""
+        """Assumes a role, and returns temporary credentials for it."""
         return self._run(
             lambda client: client.assume_role(
                 role_arn=role_arn,
@@ -1424,7 +1424,7 @@ class SyncStsOperations(BlockingMethods[StsOperations]):
         duration_seconds: int | None = None,
         timeout: float | None = None,
     ) -> sts.AssumeRoleWithWebIdentityResponse:
-        """Takes a role by an identity token: for workloads without an access key."""
+        """Assumes a role with an identity token, for workloads that have no access key."""
         return self._run(
             lambda client: client.assume_role_with_web_identity(
                 role_arn=role_arn,
