@@ -1,7 +1,7 @@
-"""Checks a private key that somebody wants to import, in a process of its own.
+"""Validates a private key that is being imported, in a separate process.
 
-`cryptography` lets no other thread run while it parses a key and tests its primes. For RSA-4096 that takes 0.4 s, which
-would cost a leader its office, and a key made for the purpose takes far longer.
+`cryptography` holds the GIL while it parses a key and tests its primes. For RSA-4096 that takes 0.4 s, which is long
+enough for a leader to lose leadership, and a maliciously crafted key takes far longer.
 """
 
 import sys
@@ -18,7 +18,7 @@ from keycluster.cluster.key_specs import KEY_SPECS, Family, KeySpec
 from keycluster.node.system.hardening import harden
 
 RSA_EXPONENT_BITS_MAX: Final = 33
-"""The public key's work grows with it, and the event loop does that work."""
+"""Limits the cost of public-key operations, which grows with the exponent and is paid on the event loop."""
 PRIMES_DIFFER_WITHIN_BITS: Final = 100
 
 
@@ -27,10 +27,10 @@ def question(spec: KeySpec, material: bytes) -> bytes:
 
 
 def answer(asked: bytes) -> bytes:
-    """The key in the one encoding that it is kept in. Empty unless it is a sound key of the spec, as PKCS #8."""
+    """Returns the key in its canonical encoding, or empty bytes unless it is a valid PKCS #8 key of the given spec."""
     name, _, material = asked.partition(b" ")
     spec, label = KEY_SPECS[name.decode()], b"PRIVATE KEY-----\n"
-    # As DER the library would take other formats too, which AWS refuses.
+    # Given DER, the library would also accept formats other than PKCS #8, which AWS rejects.
     pem = b"-----BEGIN " + label + encodebytes(material) + b"-----END " + label
     try:
         key = load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)
@@ -40,7 +40,7 @@ def answer(asked: bytes) -> bytes:
 
 
 def _rebuilt(spec: KeySpec, key: PrivateKeyTypes) -> PrivateKeyTypes:
-    """Made anew of its numbers, which the library checks against each other. Raises ValueError."""
+    """Rebuilds the key from its numbers, so that the library checks their consistency. Raises ValueError."""
     match spec.family, key:
         case Family.RSA, rsa.RSAPrivateKey() if key.key_size == spec.size and _is_strong(key):
             return key.private_numbers().private_key()
@@ -52,7 +52,7 @@ def _rebuilt(spec: KeySpec, key: PrivateKeyTypes) -> PrivateKeyTypes:
 
 
 def _is_strong(key: rsa.RSAPrivateKey) -> bool:
-    """By FIPS 186-5, A.1.1: primes of one size that aren't close, and no small exponent."""
+    """Whether the key meets FIPS 186-5, A.1.1: primes of equal size that aren't close, and no small exponent."""
     numbers, half = key.private_numbers(), key.key_size // 2
     return (
         RSA_EXPONENT <= numbers.public_numbers.e < 1 << RSA_EXPONENT_BITS_MAX

@@ -1,7 +1,7 @@
-"""Finds the handler and the types of each operation by its name.
+"""Finds the handler and the wire types of each operation by its name.
 
-`CreateKey` takes a `CreateKeyRequest` and is carried out by the function `create_key` in a module of its plane.
-What operators ask of the region is in `handlers/admin.py`. IAM and STS are in `IDENTITY_HANDLERS`.
+`CreateKey` takes a `CreateKeyRequest`, and is handled by the function `create_key` in one of its plane's modules.
+Operator requests are handled in `handlers/admin.py`, and IAM and STS requests by `IDENTITY_HANDLERS`.
 """
 
 from typing import Final
@@ -39,7 +39,7 @@ IDENTITY_HANDLERS: Final[dict[str, Handler]] = {
     **identity_writes.HANDLERS,
     **service_roles.HANDLERS,
 }
-"""By the operations' names. Those of the catalogue that are missing here are refused as not offered."""
+"""The IAM and STS handlers, keyed by operation name. Catalogue entries without one are rejected as unsupported."""
 
 
 def _handler(operation: Operation) -> Handler:
@@ -54,7 +54,7 @@ HANDLERS: Final = {
     for operation in OPERATIONS.values()
     if operation.plane is not Plane.OPERATOR and operation.service not in _IDENTITY
 } | IDENTITY_HANDLERS
-"""The handlers of all that an account may ask for, by the operations' names."""
+"""The handlers of all operations that accounts may call, keyed by operation name."""
 
 
 def request_type(operation: Operation) -> type[wire.Shape]:

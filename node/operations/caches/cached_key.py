@@ -1,4 +1,4 @@
-"""A KMS key ready for use."""
+"""The cached form of a KMS key: its record, with its key material and policy prepared on first use."""
 
 from itertools import count
 from typing import Final, NoReturn
@@ -21,15 +21,15 @@ from keycluster.node.consensus.interface import NotSettledYet, ServerConsensus
 _numbers: Final = count(1)
 
 _NAME_BYTES: Final = 600
-"""Memory for a tag, alias, account or import token in a key's record, beyond its characters. Measured."""
+"""The measured memory overhead of one tag, alias, account or import token in a key's record."""
 
 
 class CachedKey(msgspec.Struct, eq=False, gc=False):
     """A key's record and ARN, and its backing keys, each unwrapped when it is first needed.
 
-    The material of a key in a custom key store is in HSMs, so it has no backing key here
-    (`node/operations/handlers/store_keys.py`). The garbage collector doesn't know these objects: `row_cache.py` says
-    why, and what follows.
+    A key in a custom key store has no backing key here, because its material is in HSMs
+    (`node/operations/handlers/store_keys.py`). The garbage collector doesn't track these objects: `row_cache.py`
+    explains why, and the rule that follows from it.
     """
 
     record: KeyRecord
@@ -37,10 +37,10 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
     _keyring: Keyring
     _consensus: ServerConsensus
     number: int = msgspec.field(default_factory=_numbers.__next__)
-    """Of this object alone: what is kept under it is out of date as soon as another one stands for the key."""
+    """A number unique to this object. Entries cached under it are obsolete once another object represents the key."""
     store: str = ""
-    """Empty for a key whose material is in the region."""
-    _current: BlobKey | None = None  # Set once every node has it.
+    """The id of the key's custom key store, or empty if its material is in the region."""
+    _current: BlobKey | None = None  # The backing key that encrypts. Set once every node has it.
     _blob_keys: dict[bytes, BlobKey] = {}
     _store_header: bytes = b""
     _secret: bytes = b""
@@ -61,9 +61,9 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
 
     @property
     def extra_bytes(self) -> int:
-        """The most memory that the policy and the record's lists take, beyond what the row's length stands for.
+        """An upper bound on the memory of the policy and the record's lists, beyond the estimate from the row's size.
 
-        Compiles the policy, if the key has one of its own.
+        Compiles the policy, unless the key has the default one.
         """
         record = self.record
         names = len(record.tags) + len(record.aliases) + len(record.policy_names) + len(record.shared_with)
@@ -73,7 +73,7 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
 
     @property
     def values(self) -> Values:
-        """What conditions may ask of the key."""
+        """The condition values that derive from the key."""
         if self._values is None:
             self._values = values_of_key(self.record)
         return self._values
@@ -84,7 +84,7 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
 
     @property
     def public(self) -> PublicKey:
-        """Of a key pair. Nothing is opened for it."""
+        """The public half of a key pair, which needs no unwrapping."""
         if self._public is None:
             self._public = PublicKey(self.spec, self.record.public_key)
         return self._public
@@ -97,7 +97,7 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
 
     @property
     def secret(self) -> bytes:
-        """The material of an HMAC key or a key pair, which is never rotated. Raises as `blob_key` does."""
+        """The material of an HMAC key or a key pair, which is never rotated. Raises the same errors as `blob_key`."""
         if not self._secret:
             backing = self.record.current
             self._secret = self.open(backing.token, token_meta(self.record, backing.id))
@@ -105,7 +105,7 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
 
     @property
     def store_header(self) -> bytes:
-        """What the blobs of a key in a custom key store begin with."""
+        """The header of the ciphertext blobs of a key in a custom key store."""
         if not self._store_header:
             self._store_header = store_blob_header(self.record.key_id, self.record.current.id)
         return self._store_header
@@ -114,12 +114,12 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
     def current(self) -> BlobKey:
         """The backing key that encrypts.
 
-        Raises `NotSettledYet` until every node has it: what one node encrypts, every other one must be able to decrypt.
-        Otherwise raises as `blob_key` does.
+        Raises `NotSettledYet` until every node has it, because every node must be able to decrypt a new ciphertext.
+        Otherwise raises the same errors as `blob_key`.
         """
         if self._current is None:
             newest = self.record.current
-            # Every node has a key's first one: callers learn the key's id only after CreateKey was applied everywhere.
+            # Every node has the first backing key: callers learn a key's id only after CreateKey is applied everywhere.
             came_later = len(self.record.backing_keys) > 1 or self.record.imported is not None
             if came_later and newest.index > self._consensus.settled_index:
                 raise NotSettledYet(newest.index)
@@ -144,7 +144,7 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
         return ready
 
     def open(self, token: bytes, meta: TokenMeta) -> bytes:
-        """One of the tokens in the key's record. Raises as `blob_key` does."""
+        """Unwraps one of the key tokens in the key's record. Raises the same errors as `blob_key`."""
         try:
             return open_backing_key(self._keyring, token, meta)
         except (GenerationUnknown, TokenInvalid) as error:
@@ -154,15 +154,15 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
         return f"HotKey({self.arn})"
 
     def __rich_repr__(self) -> list[tuple[str, object]]:
-        """msgspec's has every field."""
+        """Overrides msgspec's version, which would show every field, including key material."""
         return [("arn", self.arn)]
 
 
 def raise_unavailable(error: GenerationUnknown | TokenInvalid, what: str) -> NoReturn:
-    """Raises the error that the caller gets if a sealed secret doesn't open. `what` names the secret in the log.
+    """Raises the caller's error for a sealed secret that can't be unsealed. `what` names the secret in the log.
 
-    If this node lacks the generation, another node may have it. If the secret doesn't open although its row was
-    verified, the node that proposed it made it wrongly. All nodes have the same row, so none of them stops for it.
+    If this node lacks the generation, another node may have it. If decryption fails although the row was authenticated,
+    the proposer sealed the secret incorrectly. All nodes have the same row, so this must not stop the node.
     """
     if isinstance(error, GenerationUnknown):
         raise KeyUnavailableException("", detail=f"{what}: {error}") from None

@@ -1,4 +1,4 @@
-"""An access key with its secret, as callers prove it."""
+"""The cached form of an access key, with its unsealed secret, for authenticating requests."""
 
 from dataclasses import dataclass
 
@@ -12,8 +12,8 @@ from keycluster.node.identity.session_token import is_temporary, session_token
 class Credential:
     """An access key with its secret.
 
-    `NodeContext.credential` returns the same object as long as the row is the same. What is derived from the
-    secret may be cached beside the credential, and is out of date once another object is returned.
+    `NodeContext.credential` returns the same object as long as the row is unchanged. Values derived from the secret may
+    be cached with the credential, and are obsolete once a different object is returned.
     """
 
     record: AccessKeyRecord
@@ -21,7 +21,7 @@ class Credential:
 
     @property
     def operator(self) -> str:
-        """The access key's id if it is an operator's, else empty. By it quotas know who may use their reserve."""
+        """The access key's id if it is an operator's, else empty. Quotas use it to grant the operators' reserve."""
         return self.record.access_key_id if self.record.operator else ""
 
     @property
@@ -31,13 +31,13 @@ class Credential:
 
     @property
     def session_token(self) -> str:
-        """What requests to the AWS API must bring along. Empty if the access key lasts."""
+        """The session token that requests to the AWS API must include. Empty for a long-term access key."""
         return session_token(self.secret) if is_temporary(self.record.access_key_id) else ""
 
     def caller(self, source: str, *, secure: bool = False) -> Caller:
-        """The caller that a command or audit record names.
+        """Returns the caller's identity, for commands and audit records.
 
-        `source`: the address that the request came from. `secure`: whether it came by TLS.
+        `source` is the request's source address, and `secure` is true if it arrived over TLS.
         """
         record = self.record
         return Caller(

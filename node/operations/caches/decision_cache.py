@@ -1,15 +1,15 @@
-"""What policies said, kept together with all that it rests on.
+"""Caches policy decisions, keyed by the condition values that they depend on.
 
-A verdict rests on key, identity, principal and action, by which `node/operations/framework/authoriser.py` finds a
-`DecisionCache`, and on what conditions asked of the request. Most ask nothing, and a few for the caller's address or
-for some pair of the encryption context. So a verdict is kept under just these facts, and is good for every request that
-has the same.
+A decision depends on the key, identity, principal and action, by which `node/operations/framework/authoriser.py` finds
+a `DecisionCache`, and on the request values that conditions tested. Most policies test none, and a few test the
+caller's address or a pair of the encryption context. A decision is cached under just those values, and applies to every
+request that has the same ones.
 
-Facts are kept as the request has them, not in the words in which conditions compare them: that is where the time would
-go. Conditions ignore the case of names in an encryption context, so all its names together say which pairs a condition
-means. Requests of one kind mostly have the same names.
+Values are stored as the request has them, because converting them to the form that conditions compare is the expensive
+part. Conditions ignore the case of encryption context names, so the full tuple of names determines which pairs a
+condition refers to. Requests of one kind usually have the same names.
 
-A verdict is that of the policies alone. Where they neither allow nor deny, grants are asked for every single request.
+Only the policies' decision is cached. If they neither allow nor deny a request, grants are checked every time.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -31,20 +31,20 @@ from keycluster.cluster.types import SECOND, ClusterTime
 
 Now = Callable[[], ClusterTime]
 Asked = Iterable[tuple[str, str]]
-"""Condition keys with their parts, as `Context` gets them."""
+"""The condition keys that were tested, each with its suffix, as passed to a `Context`."""
 
 ASKED_MAX: Final = 16
 CHARACTERS_MAX: Final = 512
-"""Of the encryption context behind one verdict: its names, and the values that count."""
+"""The most encryption context characters cached for one decision: all names, and the values that were tested."""
 
-# Memory, measured and rounded up.
+# Memory estimates, measured and rounded up.
 _VERDICT_BYTES: Final = 2_500
 _STRING_BYTES: Final = 200
 _CHARACTER_BYTES: Final = 4
 
 
 class DecisionCache:
-    """What policies say to one principal about one action on one key."""
+    """The cached policy decisions for one principal and one action on one key."""
 
     __slots__ = ("_action", "_asked", "_asks_more", "_asks_time", "_by_names", "_context", "_of_caller", "_of_request")
 
@@ -52,17 +52,17 @@ class DecisionCache:
         self._action = action
         self._asked: frozenset[tuple[str, str]] = frozenset()
         self._context = ""
-        """The request's member with the encryption context, if a condition asks for that."""
+        """The name of the request field that holds the encryption context, if a condition tests it."""
         self._asks_more = False
-        """Whether any asks for more than that. Then the next three say what."""
+        """Whether a condition tests anything besides the encryption context. The next three attributes specify it."""
         self._of_caller: Callable[[Caller], Any] = _nothing
         self._of_request: tuple[str, ...] = ()
         self._asks_time = False
         self._by_names: dict[tuple[str, ...], tuple[Callable[[Any], Any], dict[Any, bool]]] = {}
-        """By the encryption context's names: what takes out the values that count, and the verdicts by facts."""
+        """Maps an encryption context's names to a getter for the tested values, and the decisions by those values."""
 
     def find(self, caller: Caller, request: Any, now: Now) -> bool | None:
-        """Whether policies allow it. False: only a grant can. None: it isn't known."""
+        """Returns True if policies allow the request, False if only a grant can, and None on a cache miss."""
         context = getattr(request, self._context, None) if self._context else None
         known = self._by_names.get(tuple(context) if context else ())
         if known is None:
@@ -72,9 +72,9 @@ class DecisionCache:
         return verdicts.get(self._with_more(facts, caller, request, now) if self._asks_more else facts)
 
     def keep(self, asked: Asked, caller: Caller, request: Any, now: Now, *, allowed: bool) -> int:
-        """Keeps a verdict. Returns the most bytes that it takes, or 0 if it isn't kept.
+        """Caches a decision. Returns an upper bound on the bytes that it takes, or 0 if it can't be cached.
 
-        `asked`: what conditions asked for.
+        `asked` has the condition keys that the evaluation tested.
         """
         if not self._ask(self._asked.union(asked)):
             return 0
@@ -99,9 +99,9 @@ class DecisionCache:
         return (facts, self._of_caller(caller), second, *[getattr(request, name, None) for name in self._of_request])
 
     def _ask(self, asked: frozenset[tuple[str, str]]) -> bool:
-        """Makes it all count that conditions asked for. What was kept under fewer facts is forgotten.
+        """Sets the condition keys that decisions are cached under. If they change, existing entries are dropped.
 
-        Returns False if that can't be kept, or is too much.
+        Returns False if there are too many, or if one of them can't be cached.
         """
         if asked == self._asked:
             return True
@@ -122,4 +122,4 @@ class DecisionCache:
 
 
 def _nothing(_: object) -> None:
-    """Takes nothing out."""
+    """The getter for the case that no value is tested."""

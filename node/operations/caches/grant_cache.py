@@ -1,8 +1,8 @@
-"""A node's cache of who has grants on which key, beside its other cached rows.
+"""Caches grantees' rows, and the results of grant lookups.
 
-The step that moves the view drops what was made of rows that changed (`NodeContext.invalidate`). Every new and every
-deleted grant changes its grantee's row, so no answer is ever older than the view. What was found for a grantee is
-remembered under a number that is never given again: whoever's row changes gets another one.
+The event loop step that advances the state view also evicts the rows that changed (`NodeContext.invalidate`). Creating
+or deleting a grant always changes its grantee's row, so no result is ever older than the view. Results are cached under
+a grantee number that is never reused, and a grantee whose row changes gets a new one.
 """
 
 from collections.abc import Mapping
@@ -16,7 +16,7 @@ from keycluster.cluster.schema.records import StateReader, Table, decode_record
 from keycluster.cluster.types import KeyId
 from keycluster.node.operations.caches.row_cache import RowCache
 
-# What a grantee takes in memory, measured and rounded up: see `node/operations/framework/node_context.py`.
+# Memory estimates for a grantee, measured and rounded up: see `node/operations/framework/node_context.py`.
 _ENTRY_BYTES: Final = 1_500
 _BYTES_PER_ROW_BYTE: Final = 4
 _STRING_BYTES: Final = 150
@@ -24,15 +24,15 @@ _FORM_BYTES: Final = 400
 _ANSWER_BYTES: Final = 400
 
 ANSWER_BYTES_MAX: Final = 10 << 20
-"""Once the remembered answers take this much, all are forgotten."""
+"""When the cached results reach this size, all of them are dropped."""
 CHARACTERS_MAX: Final = 512
-"""Of an encryption context whose answer is remembered."""
+"""The size of the largest encryption context for which a result is cached."""
 
-_GRANTEES: Final = Table.GRANTEES  # A global name is found ten times as fast.
+_GRANTEES: Final = Table.GRANTEES  # Looking up a global name is ten times as fast as an enum member.
 _numbers: Final = count(1)
 
 _Question = tuple[int, str, tuple[tuple[str, str], ...] | None]
-"""The grantee's number, the action, and the encryption context if it can matter."""
+"""The cache key of a result: the grantee's number, the action, and the encryption context if it can matter."""
 
 
 class _CachedGrantee(NamedTuple):
@@ -41,7 +41,7 @@ class _CachedGrantee(NamedTuple):
 
 
 class GrantCache:
-    """One node's."""
+    """Finds the grant that allows a request, with caching. Grantees' rows are kept in the shared `RowCache`."""
 
     def __init__(self, cache: RowCache) -> None:
         self._cache = cache
@@ -51,7 +51,7 @@ class GrantCache:
     def allowing(
         self, state: StateReader, key_id: KeyId, principal: Principal, action: str, context: Mapping[str, str] | None
     ) -> str:
-        """As `allowing_grant`: the id of a grant by which the principal may use the key like this, or an empty text."""
+        """Returns the id of a grant that allows the principal this use of the key, or "". A cached `allowing_grant`."""
         for identity in grantee_names(principal):
             row = grantee_row(key_id, identity)
             known = self._cache.get((_GRANTEES, row)) or self._load(state, row)

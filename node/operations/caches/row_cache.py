@@ -1,9 +1,9 @@
-"""An LRU cache of decoded rows, bounded in bytes because rows differ in size, with a share for each account.
+"""An LRU cache of decoded rows. It is bounded in bytes, because rows differ in size, and limits each account's share.
 
-Python's garbage collector stops the node while it visits every object that could be part of a cycle. With 100,000 keys
-that would take longer than an election. So the cache consists of what it doesn't visit: plain dictionaries, whose keys
-are bytes and whose values are structures with `gc=False`. In return, nothing that is cached may refer back to the
-cache: that cycle would never be freed.
+Python's garbage collector pauses the node while it visits every object that could be part of a cycle. With 100,000 keys
+that would take longer than an election timeout. The cache therefore consists of objects that the collector doesn't
+track: plain dictionaries, whose keys are bytes and whose values are structs with `gc=False`. In return, no cached
+object may refer back to the cache, because that cycle would never be freed.
 """
 
 from collections.abc import Mapping
@@ -18,18 +18,18 @@ from keycluster.cluster.types import AccountId
 K = TypeVar("K")
 
 Row = tuple[int, bytes]
-"""Table and key."""
+"""A row's table and key."""
 
 _NAME: Final = b"%c%b"
-"""Makes one string of bytes of a row's table and key."""
+"""The format that combines a row's table and key into one byte string."""
 _NEWEST_PART: Final = 8
-"""A row among the newest eighth stays where it is when it is used. So nothing moves while nothing is loaded."""
+"""A hit doesn't move a row that is among the newest eighth, so the order is left alone while nothing is loaded."""
 _OLDEST_PART: Final = 2_048
 
 
 @dataclass(frozen=True, slots=True)
 class CacheStatistics:
-    """For metrics and tests. `bytes_kept` is an estimate, never too low."""
+    """The cache's size, for metrics and tests. `bytes_kept` is an upper bound."""
 
     entries: int
     bytes_kept: int
@@ -40,11 +40,11 @@ class _Entry(msgspec.Struct, gc=False):
     weight: int
     account: AccountId
     moves_at: int
-    """From this count of loads on, its next use takes it to the end of the order."""
+    """Once `RowCache.loads` reaches this, the next hit moves the entry to the most recently used end."""
 
 
 class _Share:
-    """One account's rows in the cache, in order of use, and their weight."""
+    """One account's rows in the cache, in order of use, and their total size."""
 
     __slots__ = ("bytes_kept", "names")
 
@@ -54,25 +54,24 @@ class _Share:
 
 
 class RowCache:
-    """Caches objects that were made from rows. When the cache is full, the least recently used ones are dropped.
+    """Caches objects that were decoded from rows. When the cache is full, the least recently used ones are evicted.
 
-    If an account holds more than half of a full cache, its own objects are dropped first. So half of the cache is left
-    to the other accounts, however many keys one account uses. While they don't need it, one account may fill it all.
-
-    Callers cache nothing for rows that don't exist: requests for random keys must not push out real ones.
+    If an account holds more than half of a full cache, its own objects are evicted first. Half of the cache is thus
+    available to the other accounts, however many keys one account uses. While they don't need it, one account may fill
+    the whole cache. Callers don't cache missing rows, so that requests for random keys can't evict real ones.
     """
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self.loads = 0
-        """How often something was cached, because it wasn't there."""
+        """The number of insertions so far, each of which follows a cache miss."""
         self._bytes_kept = 0
         self._kept: dict[bytes, _Entry] = {}
         self._shares: dict[AccountId, _Share] = {}
         self._largest: AccountId | None = None  # The last account that held more than half. It may hold less by now.
 
     def get(self, row: Row) -> Any:
-        """Returns None if nothing is kept for the row."""
+        """Returns the object cached for the row, or None."""
         name = _NAME % row
         kept = self._kept.get(name)
         if kept is None:
@@ -141,5 +140,8 @@ class RowCache:
 
 
 def oldest_of(entries: Mapping[K, object]) -> list[K]:
-    """The first key, and of a large dictionary some more: to find its first, Python passes all that were deleted."""
+    """Returns the oldest key or, for a large dictionary, a batch of the oldest keys.
+
+    Evicting in batches is faster, because Python scans past all deleted entries to find a dictionary's first key.
+    """
     return list(islice(entries, 1 + len(entries) // _OLDEST_PART))

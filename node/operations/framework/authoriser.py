@@ -1,11 +1,11 @@
-"""What callers of one node may do. `apply` decides by the same functions (`cluster/authorisation/`).
+"""Authorises requests at the node that receives them. `apply` uses the same functions (`cluster/authorisation/`).
 
-Users and roles are kept with their policies compiled, each beside its row in the node's cache. So are keys.
+Users, roles and keys are held in the row cache with their policies compiled.
 
-What policies say is kept too (`node/operations/caches/decision_cache.py`). A kept verdict names key and identity by
-numbers that are never given again. Whoever's row is written, or read once more, is another object from that step on. So
-no verdict can outlive what it rests on. What a grant allows isn't kept: each request looks for the grant, in rows that
-are cached like others (`node/operations/caches/grant_cache.py`). Nor are refusals.
+Policy decisions are cached too (`node/operations/caches/decision_cache.py`). A cached decision refers to its key and
+identity by numbers that are never reused. When a row is rewritten or reloaded, it becomes a new object with a new
+number, so no decision can outlive its inputs. Denials aren't cached here, and neither are permissions from grants: each
+request looks up its grant in `node/operations/caches/grant_cache.py`.
 """
 
 from contextlib import suppress
@@ -42,25 +42,25 @@ from keycluster.node.operations.caches.grant_cache import GrantCache
 from keycluster.node.operations.caches.row_cache import Row, RowCache
 
 Permission = tuple[int, int, str, str]
-"""The numbers of key and identity, the principal, and the action."""
+"""The key of a `DecisionCache`: the numbers of the key and the identity, the principal, and the action."""
 
 VERDICT_BYTES_MAX: Final = 40 << 20
-"""Once the kept verdicts take this much, all are forgotten: that costs one decision each."""
+"""When the cached decisions reach this size, all of them are dropped, which costs one evaluation each."""
 ROWS_MAX: Final = 4_096
-"""Principals whose users' or roles' rows are known."""
+"""The size of the cache that maps a principal to the row of its user or role."""
 PRINCIPALS_MAX: Final = 4_096
-"""Users and sessions whose principals are cached. One takes 2 kB at most."""
+"""The size of the cache of users' and sessions' principals. One takes at most 2 kB."""
 SESSIONS_MAX: Final = 4_096
-"""Sessions whose beginnings are known."""
+"""The size of the cache of sessions' roles and start times."""
 GONE_TEXT: Final = "The security token included in the request is invalid."
 
 _numbers: Final = count(1)
 _ROOT: Final = 0
-"""In the place of a user's or role's number: an account's root has no policies of its own."""
+"""The identity number used for an account's root, which has no identity policies."""
 
 
 class CachedIdentity:
-    """A user or role, ready to be asked for."""
+    """A user or role with its compiled policies."""
 
     __slots__ = ("number", "policies", "record")
 
@@ -71,7 +71,7 @@ class CachedIdentity:
 
     @property
     def policy_bytes(self) -> int:
-        """The most memory that the compiled policies take."""
+        """An upper bound on the memory of the compiled policies."""
         return sum(policy.memory_bytes for policy in self.policies)
 
 
@@ -95,7 +95,7 @@ class NodeState(Protocol):
 
 
 class Authoriser:
-    """One node's."""
+    """Checks callers' permissions against the applied state, and caches the decisions."""
 
     def __init__(self, node: NodeState) -> None:
         self._node = node
@@ -107,9 +107,9 @@ class Authoriser:
         self._sessions: dict[str, RoleSession] = {}
 
     def check(self, caller: Caller, action: str, key: CachedKey, request: Any) -> None:
-        """Raises AccessDeniedException unless the caller may carry out `action` on `key`.
+        """Raises AccessDeniedException unless the caller may perform `action` on `key`.
 
-        `request` is what it asks for, as a wire type: conditions may ask what it says.
+        `request` is the request's wire type, which supplies condition values.
         """
         identity = self.identity(caller) if caller.identity else None
         permission = (key.number, _ROOT if identity is None else identity.number, caller.principal, action)
@@ -140,21 +140,24 @@ class Authoriser:
     def _granted(
         self, caller: Caller, identity: CachedIdentity | None, action: str, key: CachedKey, request: Any
     ) -> str:
-        """The id of a grant that allows it, or an empty text."""
+        """Returns the id of a grant that allows the request, or "" if there is none."""
         principal = self._principal(caller, identity)
         context = encryption_context_of(action, request)
         return self._grants.allowing(self._node.view, key.record.key_id, principal, action, context)
 
     def check_on(self, caller: Caller, action: str, resource: str, request: Any) -> None:
-        """The same for what the ARN `resource` names in the caller's account. `*` stands for nothing in particular."""
-        if not caller.is_root:  # Who may do everything there.
+        """Raises AccessDeniedException unless the caller may perform `action` on `resource`, which has no policy.
+
+        `resource` is an ARN in the caller's account, or `*`.
+        """
+        if not caller.is_root:  # An account's root may do everything with such resources.
             subject = self._subject(caller, self.identity(caller))
             authorise_on(subject, action, resource, self._context(caller, action, request, None))
 
     def check_command(self, caller: Caller, action: str, key: CachedKey | None, body: Body) -> None:
-        """Raises what `apply` would in this node's state, for a command that no grant can allow.
+        """Raises the error that `apply` would raise in this node's state, for a command that no grant can allow.
 
-        It only saves slow work for those who may not ask for it. `apply` decides.
+        This only avoids slow work for unauthorised callers. `apply` makes the real decision.
         """
         subject = self._subject(caller, self.identity(caller) if caller.identity else None)
         of_key = NO_VALUES if key is None else key.values
@@ -168,21 +171,24 @@ class Authoriser:
             )
 
     def check_credential(self, access_key: AccessKeyRecord) -> None:
-        """Raises UnrecognizedClientException if the user or role is gone that the access key acts for, and
-        ExpiredTokenException after a session's end."""
+        """Raises UnrecognizedClientException if the access key's user or role is deleted, and ExpiredTokenException if
+        it belongs to an expired session."""
         self.identity(access_key)
         if access_key.expires:
             check_end(access_key, self._now())
 
     def identity(self, caller: Caller | AccessKeyRecord) -> CachedIdentity:
-        """The user or role that somebody acts for. Raises UnrecognizedClientException if it is gone."""
+        """Returns the caller's user or role. Raises UnrecognizedClientException if it has been deleted."""
         identity = self._node.identity(_row_of(caller.account, caller.principal, caller.identity))
         if identity is None or identity.record.unique_id != caller.identity:
             raise UnrecognizedClientException(GONE_TEXT)
         return identity
 
     def session(self, caller: Caller) -> RoleSession | None:
-        """What records show of a role's session. It stays the same as long as there is the access key."""
+        """Returns the details of the caller's role session for audit records, or None if it isn't a session.
+
+        They never change while the access key exists, so they are cached.
+        """
         known = self._sessions.get(caller.access_key_id)
         if known is not None or not caller.identity.startswith(IdentityKind.ROLE.value):
             return known
@@ -221,7 +227,7 @@ class Authoriser:
         return values
 
     def _other_key(self, caller: Caller, action: str, request: ReEncryptRequest) -> KeyId | None:
-        """The second of the two keys that ReEncrypt is about. A dry run may name the first without a ciphertext."""
+        """Returns the id of ReEncrypt's other key. A dry run may name the source key without giving a ciphertext."""
         name: str | None = request.destination_key_id
         if action == "kms:ReEncryptTo":
             name = request.source_key_id
@@ -243,7 +249,7 @@ class Authoriser:
 
 
 def _noting(context: Context, asked: set[tuple[str, str]]) -> Context:
-    """The same, and notes what it is asked for."""
+    """Wraps a context so that every condition key that is looked up is added to `asked`."""
 
     def noting(name: str, part: str) -> tuple[str, ...]:
         asked.add((name, part))
@@ -254,7 +260,7 @@ def _noting(context: Context, asked: set[tuple[str, str]]) -> Context:
 
 @lru_cache(maxsize=ROWS_MAX)
 def _row_of(account: AccountId, principal: str, unique_id: str) -> Row:
-    """The row of the user or role that a principal's ARN names. Neither is ever renamed."""
+    """Returns the row of the user or role in a principal's ARN. Users and roles are never renamed."""
     names = principal.split("/")
     if kind_of(unique_id) is IdentityKind.ROLE:
         return Table.ROLES, role_row(account, names[1])

@@ -1,8 +1,8 @@
-"""One call being carried out: it gives a handler the keys that its caller may use.
+"""The context of one request, through which a handler gets the keys that its caller may use.
 
-The catalogue says what a policy must allow and in which state a key allows the operation. `carry_out` returns no
-response of a handler that hasn't checked both, for each key that it uses: a forgotten check refuses, it doesn't let
-through. Writes get an invocation too, but `apply` makes their checks.
+The catalogue specifies the action that a policy must allow, and the key states that allow the operation. `carry_out`
+returns a handler's response only if the handler has checked both, for each key that it uses, so a forgotten check fails
+closed. Writes get an invocation too, but `apply` makes their checks.
 """
 
 from collections.abc import Callable, Hashable
@@ -21,15 +21,15 @@ from keycluster.node.audit.call_result import BOTH, Audience, CallDetails
 from keycluster.node.operations.caches.cached_key import CachedKey
 from keycluster.node.operations.framework.node_context import NodeContext
 
-_ANY_STATE: Final = KeyStates.ANY  # An enumeration's member takes ten times as long to look up as a global name.
+_ANY_STATE: Final = KeyStates.ANY  # Looking up an enum member takes ten times as long as a global name.
 
 
 class AuthorisationSkipped(Exception):
-    """A handler answered without asking whether caller and key state allow it: a fault of ours."""
+    """A handler responded without checking the caller's permissions and the key's state. This is always a bug."""
 
 
 class Invocation:
-    """One call, by whom, of which operation, at which node."""
+    """One request in progress: its operation, its caller, and the node that serves it."""
 
     __slots__ = (
         "authorised",
@@ -58,41 +58,41 @@ class Invocation:
         self.caller = caller
         self.node = node
         self.clearances = 0
-        """How many keys the caller may use, in a state that allows the operation. Not counted for writes."""
+        """The number of keys that have passed both the permission check and the state check. Unused for writes."""
         self.authorised: CachedKey | None = None
-        """The last key that the caller may use. Its state is still to be checked."""
+        """The last key that passed the permission check. Its state still has to be checked."""
         self.request_id = request_id
-        """For writes: all attempts at one change have the same."""
+        """The idempotency token of a write, which all of its retries share."""
         self.request = request
-        """What is asked for. Conditions in policies may ask what it says."""
+        """The request's wire type, which supplies condition values."""
         self.computed = computed
-        """The results of slow work that earlier runs of the handler have asked for (`slow.py`)."""
+        """The results of slow work that earlier runs of the handler requested (`slow.py`)."""
         self.details = CallDetails() if details is None else details
         """Collects the keys and roles that the call is authorised for or denied on."""
 
     def authorise(self) -> None:
-        """For a call on no key in particular. Raises AccessDeniedException unless the caller may make it."""
+        """Raises AccessDeniedException unless the caller may perform an operation that targets no particular key."""
         self.node.rights.check_on(self.caller, self.operation.action, "*", self.request)
         if self.operation.key_states is None or self.operation.key_states is _ANY_STATE:
             self.clearances += 1
 
     def authorise_on(self, resource: str) -> None:
-        """Raises AccessDeniedException unless the caller may ask this about a user or role of its account, by ARN."""
+        """Raises AccessDeniedException unless the caller may perform the operation on this user's or role's ARN."""
         if is_role(resource):
             self.details.resources[resource] = Audience.CALLER
         self.node.rights.check_on(self.caller, self.operation.action, resource, self.request)
         self.clearances += 1
 
     def resolve(self, reference: str) -> CachedKey:
-        """The key that an id, ARN, alias or alias ARN names, if the caller may do this with it.
+        """Returns the key that an id, ARN, alias or alias ARN refers to, after authorising the operation on it.
 
-        Raises NotFoundException, InvalidArnException or AccessDeniedException. `check_state` must follow.
+        Raises NotFoundException, InvalidArnException or AccessDeniedException. `check_state` must be called next.
         """
         self.authorised = key = self._authorised(reference, self.operation.action)
         return key
 
     def resolve_destination(self, reference: str) -> CachedKey:
-        """As `resolve`, for the key that ReEncrypt encrypts under: a policy allows that by an action of its own."""
+        """Like `resolve`, for the destination key of ReEncrypt, which has a policy action of its own."""
         self.authorised = key = self._authorised(reference, self.operation.destination_action or "")
         return key
 
@@ -106,7 +106,10 @@ class Invocation:
         return key
 
     def claimed_key(self, key_id: KeyId) -> CachedKey | None:
-        """The key that a blob claims, or None if there is none that the caller may use. Both take the same time."""
+        """Returns the key named in a ciphertext blob, or None if it doesn't exist or the caller may not use it.
+
+        The two failures take the same time.
+        """
         self.authorised = key = self.node.claimed_key(
             key_id, self.caller, action=self.operation.action, request=self.request
         )
@@ -129,7 +132,7 @@ class Invocation:
         self.clearances += 1
 
     def record(self, reference: str) -> KeyRecord:
-        """The record of the key that a key id or key ARN names, authorised and in a state that allows the operation."""
+        """Returns the record for a key id or key ARN, after checking the caller's permission and the key's state."""
         refuse_alias(reference)
         key = self._authorised(reference, self.operation.action)
         check_key(self.operation, key.record, key.arn, self.node.view)
@@ -137,8 +140,10 @@ class Invocation:
         return key.record
 
     def own_record(self, reference: str) -> KeyRecord:
-        """The same for an operation that key policies have no say in: `authorise` has decided. Only for keys of the
-        caller's account."""
+        """Returns the record of a key in the caller's account, without evaluating its key policy.
+
+        This is for operations that only identity policies decide, after `authorise` has been called.
+        """
         refuse_alias(reference)
         region = self.node.region_record
         key = resolve(self.node.view, reference, self.caller, region, action=self.operation.action, aliases=False)
@@ -147,20 +152,20 @@ class Invocation:
 
 
 def refuse_alias(reference: str) -> None:
-    """Raises InvalidArnException for an alias or alias ARN where AWS takes a key's id or ARN alone."""
+    """Raises InvalidArnException for an alias or alias ARN, in operations where AWS accepts only a key id or ARN."""
     if reference.rpartition(":")[2].startswith(ALIAS_PREFIX):
         raise InvalidArnException("Key Aliases are not supported for this operation.")
 
 
 def check_write(operation: Operation, request: Any) -> None:
-    """Checks the key that a write names, before there is a command. `apply` looks it up and authorises."""
+    """Rejects an alias where a write requires a key id or ARN. `apply` resolves the key and authorises the caller."""
     reference = getattr(request, "key_id", None) or getattr(request, "target_key_id", None)
     if reference is not None and not operation.aliases:
         refuse_alias(reference)
 
 
 Handler = Callable[[Invocation, Any], Any]
-"""Returns the response; for a write, the body of its command. Raises KmsError. Never waits."""
+"""A handler returns the response or, for a write, the body of its command. It raises KmsError, and never blocks."""
 
 
 def carry_out(
@@ -173,7 +178,7 @@ def carry_out(
     computed: dict[Hashable, Any] | None = None,
     details: CallDetails | None = None,
 ) -> Any:
-    """The handler's response. Raises KmsError, or `AuthorisationSkipped`."""
+    """Runs a handler and returns its response. Raises KmsError, or `AuthorisationSkipped`."""
     invocation = Invocation(operation, caller, node, request=request, computed=computed, details=details)
     response = handler(invocation, request)
     if invocation.clearances < operation.clearances:

@@ -1,4 +1,4 @@
-"""What a handler returns if a custom key store's HSMs have to be asked before there is an answer."""
+"""A handler's result when its response depends on the HSMs of a custom key store."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -9,11 +9,11 @@ from keycluster.cluster.wire.hsm import HsmMessage, HsmRequest
 
 
 class KeyStoreRequest(Struct, frozen=True, gc=False):
-    """Handlers can't wait, so dispatch asks for them.
+    """Requests for a store's HSMs, and a continuation. Handlers can't wait, so the dispatcher sends the requests.
 
-    On the data plane `then` makes the response from the HSMs' answers, in a write the command that is proposed. It may
-    also return another `KeyStoreRequest`, and raise a KmsError. It runs later than the handler, so it reads no state:
-    whether the store may still be used is checked again before the answer leaves.
+    `then` turns the HSMs' responses into the operation's response or, for a write, into the command to propose. It may
+    also return another `KeyStoreRequest`, or raise KmsError. It runs later than the handler, so it must not read the
+    state. The dispatcher checks again that the store is usable before it sends the response.
     """
 
     store: str
@@ -22,5 +22,5 @@ class KeyStoreRequest(Struct, frozen=True, gc=False):
     then: Callable[[Sequence[HsmMessage]], Any]
 
     def __repr__(self) -> str:
-        """`then` may hold a data key."""
+        """Omits `then`, which may hold a data key."""
         return f"AskStore({self.store}, {self.requests})"

@@ -1,10 +1,10 @@
-"""What handlers work with: the applied state, keys ready for use, credentials and randomness.
+"""The resources that handlers use: the applied state, cached keys and credentials, and randomness.
 
-Rows are read through `consensus.view`, which moves only between two steps of the event loop. Decoded rows and unwrapped
-backing keys are cached. The step that moves the view also names the rows that were written (`invalidate`), so nothing
-cached is ever older than the view: that is what "caches invalidated" means in rule L5.
+Rows are read through `consensus.view`, which advances only between two steps of the event loop. Decoded rows and
+unwrapped backing keys are cached. The step that advances the view also evicts the rows that were written
+(`invalidate`), so nothing cached is ever older than the view. That is the meaning of "caches invalidated" in rule L5.
 
-Used by the event loop's thread alone. Nothing here waits.
+Only the event loop's thread may use this module. Nothing here waits.
 """
 
 import weakref
@@ -50,13 +50,13 @@ from keycluster.node.operations.caches.credential import Credential
 from keycluster.node.operations.caches.row_cache import Row, RowCache, oldest_of
 from keycluster.node.operations.framework.authoriser import Authoriser, CachedIdentity
 
-CACHE_BYTES_MAX = 40 * 1024 * 1024  # Unless told otherwise: 10,000 keys in use at once.
-CACHE_BYTES_A_RESOLUTION = 2_560  # Less than a key's: the names of cached keys must not have to be looked up again.
+CACHE_BYTES_MAX = 40 * 1024 * 1024  # The default, which holds about 10,000 keys.
+CACHE_BYTES_A_RESOLUTION = 2_560  # Less than a key takes, so that the name of every cached key stays cached too.
 UNREVOKED_MAX = 16_384  # Ids of sessions that are known not to be revoked: 2 MB.
-RESOLUTION_CHARS_MAX = 400  # Longer than any ARN of ours, so a longer text names nothing that exists.
+RESOLUTION_CHARS_MAX = 400  # Longer than any valid ARN, so a longer string can't refer to a key.
 
-# What a cached row takes in memory, measured and rounded up: objects, their table entry, and OpenSSL's context of an
-# unwrapped backing key.
+# Memory estimates for a cached row, measured and rounded up: its objects, their table entry, and OpenSSL's context for
+# an unwrapped backing key.
 _ENTRY_BYTES = 1_500
 _BYTES_PER_ROW_BYTE = 3
 _BACKING_KEY_BYTES = 1_200
@@ -66,13 +66,13 @@ _KEYS, _ACCESS_KEYS, _KEY_STORES = (
     Table.KEYS,
     Table.ACCESS_KEYS,
     Table.KEY_STORES,
-)  # For each request: a global name is found ten times as fast.
+)  # Used for every request: looking up a global name is ten times as fast as an enum member.
 _REGION_ROW: Row = (Table.REGION, ONLY_ROW)
-_NO_ACCOUNT = AccountId("")  # Of the region's own row.
+_NO_ACCOUNT = AccountId("")  # The owner of the region's own row in the cache.
 
 
 class NodeContext:
-    """One node's, shared by all handlers and both APIs."""
+    """The state and caches that all handlers and both APIs of a request server share."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class NodeContext:
         uses: KeyUses | None = None,
         cache_bytes_max: int = CACHE_BYTES_MAX,
     ) -> None:
-        """`uses`: when this node last used which key."""
+        """`uses` tracks when this node last used each key."""
         self.region = region
         self.node = node
         self.keyring = keyring
@@ -94,21 +94,21 @@ class NodeContext:
         self.uses = uses or KeyUses()
         self.cache = RowCache(cache_bytes_max)
         self.rights = Authoriser(self)
-        # Key ids by account and by the text that named the key. Only an alias ever names another key later.
+        # Caches key ids by account and key reference. Only an alias can later refer to a different key.
         self._resolutions: dict[str, KeyId] = {}
         self._resolutions_max = cache_bytes_max // CACHE_BYTES_A_RESOLUTION
         self._unrevoked: set[str] = set()  # Sessions that were checked since the last revocation.
-        # Does a real key's work for blobs that name no key of the caller's (`node/operations/handlers/data.py`).
+        # A decoy that does a real key's work when a blob names no usable key (`node/operations/handlers/data.py`).
         self.decoy = BlobKey(NO_KEY, bytes(16), entropy.random_bytes(32))
 
     @property
     def view(self) -> StateView:
-        """The applied state, pinned."""
+        """The applied state, pinned at one log index."""
         return self.consensus.view
 
     @property
     def region_record(self) -> RegionRecord:
-        """Raises KMSInternalException on a node that has not applied the region's first command yet."""
+        """The region's row. Raises KMSInternalException if the node hasn't applied the region's first command yet."""
         kept: RegionRecord | None = self.cache.get(_REGION_ROW)
         if kept is not None:
             return kept
@@ -119,17 +119,17 @@ class NodeContext:
         return record
 
     def now(self) -> ClusterTime:
-        """Raises KeyUnavailableException on a node that hasn't heard the region's time lately."""
+        """Returns cluster time. Raises KeyUnavailableException if the node hasn't received it recently."""
         now = self.consensus.cluster_time()
         if now is None:
             raise KeyUnavailableException("", detail="the region's time isn't known here")
         return now
 
     def resolve(self, text: str, caller: Caller, *, action: str, request: Any = None) -> CachedKey:
-        """Returns the key that a key id, key ARN, alias name or alias ARN names, if `caller` may do `action` with it.
+        """Returns the key that a key id, key ARN, alias name or alias ARN refers to, after authorising `action` on it.
 
-        `request`: what is asked for, as a wire type. Conditions may ask what it says.
-        Raises NotFoundException, InvalidArnException or AccessDeniedException.
+        `request` is the request's wire type, which supplies condition values. Raises NotFoundException,
+        InvalidArnException or AccessDeniedException.
         """
         key_id = self._resolutions.get(f"{caller.account} {text}")
         key = None if key_id is None else self.hot_key(key_id)
@@ -140,7 +140,7 @@ class NodeContext:
         return key
 
     def key_id_of(self, text: str, caller: Caller, *, action: str) -> KeyId | None:
-        """The id of the key that the text names, for comparisons: whether the caller may use it isn't asked."""
+        """Returns the id of the key that `text` refers to, or None. Only for comparisons: nothing is authorised."""
         known = self._resolutions.get(f"{caller.account} {text}")
         if known is not None:
             return known
@@ -161,11 +161,11 @@ class NodeContext:
         return cast(CachedKey, key)
 
     def claimed_key(self, key_id: KeyId, caller: Caller, *, action: str, request: Any = None) -> CachedKey | None:
-        """Returns the key that a blob claims, or None if there is no such key or `caller` may not do `action` with it.
+        """Returns the key named in a blob, or None if it doesn't exist or `caller` may not perform `action` on it.
 
-        If the caller's account has nothing to do with the key, both take the same time: only index rows are looked for,
-        and they aren't there. The key's own row is never read, whatever its size, and whether or not its owner has just
-        used it. Where the key's policy had to be asked, the refusal is held back (`HiddenKeyDenied`).
+        If the key is unrelated to the caller's account, both cases take the same time, because only missing index rows
+        are looked up. The key's own row is never read, so neither its size nor its owner's recent use shows. If the
+        key's policy had to be evaluated, the denial is delayed instead (`HiddenKeyDenied`).
         """
         key: CachedKey | None = self.cache.get((_KEYS, key_row(key_id)))
         if key is None or not names_account(key.record, caller.account):
@@ -183,12 +183,12 @@ class NodeContext:
         return key
 
     def key(self, key_id: KeyId) -> KeyRecord | None:
-        """The key's record, of any account."""
+        """Returns the record of a key in any account, without authorising anything."""
         key = self.hot_key(key_id)
         return None if key is None else key.record
 
     def hot_key(self, key_id: KeyId) -> CachedKey | None:
-        """The key, ready for use, of any account. The caller of this method has to authorise its use."""
+        """Returns a key of any account, through the cache. The calling code must authorise its use."""
         row = (_KEYS, key_row(key_id))
         kept: CachedKey | None = self.cache.get(row)
         if kept is not None:
@@ -198,14 +198,15 @@ class NodeContext:
             return None
         record = decode_record(stored, KeyRecord)
         arn = key_arn(self.region_record, record.account, key_id)
-        key = CachedKey(record, arn, self.keyring, weakref.proxy(self.consensus))  # Which refers to this cache.
+        # A weak reference, because the consensus object refers to this cache.
+        key = CachedKey(record, arn, self.keyring, weakref.proxy(self.consensus))
         weight = _ENTRY_BYTES + _BYTES_PER_ROW_BYTE * len(stored) + _BACKING_KEY_BYTES * len(record.backing_keys)
         weight += _BYTES_PER_PUBLIC_KEY_BYTE * len(record.public_key) + key.extra_bytes
         self.cache.keep(row, key, weight, account=record.account)
         return key
 
     def identity(self, row: Row) -> CachedIdentity | None:
-        """The user or role of a row in its table."""
+        """Returns the user or role in a row of `Table.USERS` or `Table.ROLES`, or None if there is no such row."""
         kept: CachedIdentity | None = self.cache.get(row)
         if kept is not None:
             return kept
@@ -220,7 +221,7 @@ class NodeContext:
         return identity
 
     def key_store(self, store_id: str) -> KeyStoreRecord | None:
-        """The custom key store, of any account."""
+        """Returns a custom key store, regardless of which account owns it."""
         row = (_KEY_STORES, key_store_row(store_id))
         kept: KeyStoreRecord | None = self.cache.get(row)
         if kept is not None:
@@ -233,9 +234,9 @@ class NodeContext:
         return record
 
     def store_refusal(self, store_id: str) -> KmsError | None:
-        """Why the store's HSMs may not be asked now, and their answers may not leave. None if they may.
+        """Returns the error that forbids using the store's HSMs, or their responses, right now. None if there is none.
 
-        Reads the clock before the state, as rule L3 wants.
+        Reads the clock before the state, as rule L3 requires.
         """
         if not self.consensus.may_serve():
             return KeyUnavailableException("This node can't know whether the custom key store is still connected.")
@@ -245,7 +246,7 @@ class NodeContext:
         return None
 
     def credential(self, access_key_id: str) -> Credential | None:
-        """The access key with its secret, active or not. None if there is none, or it is a revoked session.
+        """Returns an access key with its secret, even if inactive. None if it doesn't exist or is a revoked session.
 
         Raises KeyUnavailableException if this node lacks the domain key generation that the secret is sealed under.
         """
@@ -279,7 +280,7 @@ class NodeContext:
         return True
 
     def invalidate(self, touched: Iterable[Row]) -> None:
-        """Forgets what was made of rows that were written or deleted. Called in the step that moves the view."""
+        """Evicts the rows that were written or deleted. Called in the event loop step that advances the view."""
         for row in touched:
             self.cache.drop(row)
             if row[0] == Table.ALIASES:
@@ -288,7 +289,7 @@ class NodeContext:
                 self._unrevoked.clear()
 
     def clear(self) -> None:
-        """Forgets everything: a snapshot has replaced the whole state."""
+        """Empties all caches, after a snapshot has replaced the whole state."""
         self.cache.clear()
         self._unrevoked.clear()
         self._resolutions.clear()

@@ -1,7 +1,8 @@
-"""Finds the reason for a refusal of `apply`, for clients of the native API (`KmsError.reason`).
+"""Adds an explanation to an error from `apply`, for clients of the native API (`KmsError.reason`).
 
-`apply` stores only AWS's text, which often doesn't name the fault. The node that was asked has the request and has
-applied the command, so it repeats the failed check. Reasons aren't replicated and can be reworded in any release.
+`apply` stores only AWS's message, which often doesn't name the cause. The node that received the request still has it,
+and has applied the command, so it repeats the failed check. Reasons aren't replicated, and can be reworded in any
+release.
 """
 
 from typing import Any
@@ -16,11 +17,11 @@ from keycluster.cluster.wire.errors import IncorrectKeyMaterialException, KmsErr
 from keycluster.node.operations.framework.node_context import NodeContext
 
 EXPLAINABLE = (MalformedPolicyDocumentException, IncorrectKeyMaterialException)
-"""`apply` raises these only after it has authorised the caller."""
+"""The errors that can be explained. `apply` raises them only after it has authorised the caller."""
 
 
 def reason_for(refusal: KmsError, request: Any, node: NodeContext) -> str:
-    """Returns an empty string if there is nothing to add to the refusal's message."""
+    """Returns the explanation for an error, or "" if there is nothing to add to its message."""
     match request:
         case wire.CreateKeyRequest() | wire.PutKeyPolicyRequest():
             return _policy_fault(refusal, request.policy or "", PolicyKind.KEY, node)

@@ -1,8 +1,9 @@
-"""How a handler has something computed that would hold up the event loop (security.md, 12).
+"""Lets a handler offload computations that would block the event loop (security.md, 12).
 
-A handler can't wait. Where it needs a slow result it raises `NotComputedYet`, through one of the functions here.
-Dispatch has the work done (`node/api/slow_work.py`), and runs the handler again from its start. This time it gets the
-result. So only the primitive leaves the loop, and lease, rights and key state are checked both before and after it.
+A handler can't wait. When it needs a slow result, one of the functions here raises `NotComputedYet`. The dispatcher
+runs the work in a pool (`node/api/slow_work.py`), and then runs the handler again from the start, which now gets the
+result. Only the cryptographic primitive leaves the loop, and the lease, permissions and key state are checked both
+before and after it.
 """
 
 from collections.abc import Awaitable, Callable, Hashable
@@ -19,14 +20,14 @@ T = TypeVar("T")
 
 
 class Cost(Enum):
-    """Each has threads of its own, so that no signature waits behind the search for a prime."""
+    """The order of magnitude of a job's duration. Each has its own threads, so slow jobs never delay quick ones."""
 
     MILLISECONDS = "milliseconds"
     SECONDS = "seconds"
 
 
 class NotComputedYet(Exception):
-    """The handler is to run again, with the result of `work` under `name` in `Invocation.computed`."""
+    """Asks the dispatcher to run `work`, store its result as `Invocation.computed[name]`, and rerun the handler."""
 
     def __init__(self, name: Hashable, cost: Cost, work: Callable[[Helpers], Awaitable[Any]]) -> None:
         super().__init__()
@@ -36,7 +37,10 @@ class NotComputedYet(Exception):
 
 
 def result_of(call: Invocation, name: Hashable, cost: Cost, work: Callable[[Helpers], Awaitable[T]]) -> T:
-    """`name` must have all that the result depends on, besides the request. `work` must not read the state."""
+    """Returns the result of `work` if an earlier run requested it, and otherwise raises `NotComputedYet`.
+
+    `name` must include everything that the result depends on, besides the request. `work` must not read the state.
+    """
     if call.computed is None or name not in call.computed:
         raise NotComputedYet(name, cost, work)
     return cast(T, call.computed[name])
@@ -47,12 +51,15 @@ def in_thread(call: Invocation, name: Hashable, cost: Cost, work: Callable[[], T
 
 
 def with_key(call: Invocation, key: CachedKey, work: Callable[[], T]) -> T:
-    """The request's one use of a key pair. If an alias has moved meanwhile, the work is done anew."""
+    """Runs the request's single operation with a key pair, in a thread if it is slow.
+
+    If an alias has been moved to another key in the meantime, the work is repeated.
+    """
     return work() if key.spec.is_quick else in_thread(call, key.arn, Cost.MILLISECONDS, work)
 
 
 def new_key_pair(call: Invocation, spec: KeySpec) -> tuple[PrivateKey, bytes]:
-    """The request's one new private key, and its public key."""
+    """Generates the request's single new key pair in a thread. Returns the private key and the DER public key."""
     entropy = call.node.entropy
 
     def make() -> tuple[PrivateKey, bytes]:

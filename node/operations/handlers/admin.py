@@ -1,4 +1,4 @@
-"""The operations on the region itself (cluster/wire/admin.py). They need an operator's access key and the native API.
+"""Handlers of operations on the region itself (cluster/wire/admin.py), which need an operator's key and the native API.
 
 Unlike other handlers these are asynchronous: they propose their commands and wait for the outcomes themselves.
 `NodeStatus` and `TransferLeadership` put no command into the log.
@@ -71,8 +71,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class OperatorCall:
-    """One call of an operation on the region. Request id, hash and time are for the command that the handler
-    proposes."""
+    """One operator request. `request_id`, `params_hash` and `asked` go into the command that the handler proposes."""
 
     request: Any
     caller: Caller
@@ -80,38 +79,38 @@ class OperatorCall:
     params_hash: bytes
     asked: RunningTime
     server: int = 1
-    """The number of the request server that took the call."""
+    """The number of the request server that received the request."""
     receipts: list[Receipt] = field(default_factory=list)
     """Filled by the handler: the receipt of its command, for the audit record."""
 
 
 @dataclass(frozen=True, slots=True)
 class AuditStatus:
-    """What operators should know of this node's audit records."""
+    """The delivery status of this node's audit records, for operators."""
 
     bytes: int = 0
-    """Not delivered yet."""
+    """The size of the records that haven't been delivered yet."""
     oldest: ClusterTime | None = None
     signed: ClusterTime | None = None
-    """The end of the region's newest digest."""
+    """The end time of the region's newest digest."""
     warnings: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class AdminHandlers:
-    """The handlers of one node: a method for each operation, named after it."""
+    """The handlers of operator requests: one method per operation, named after it."""
 
     context: NodeContext
     az: str
     consensus: Consensus
     audit: Callable[[], AuditStatus] = AuditStatus
     backups: BackupProducer | None = None
-    """None: this node makes none."""
+    """None if this node doesn't create backups."""
     servers: Callable[[], tuple[admin.RequestServerStatus, ...]] = tuple
     deliver: Callable[[], Awaitable[admin.DeliverAuditRecordsResponse]] | None = None
 
     def by_name(self) -> dict[str, Callable[[OperatorCall], Awaitable[msgspec.Struct]]]:
-        """The handlers, by the names of their operations."""
+        """Returns the handlers, keyed by operation name."""
         return {
             operation.name: getattr(self, operation.function)
             for operation in OPERATIONS.values()
@@ -119,7 +118,7 @@ class AdminHandlers:
         }
 
     async def node_status(self, call: OperatorCall) -> msgspec.Struct:
-        """This node's own view of the region. A node without a lease answers too."""
+        """Returns this node's own view of the region. Works even without a lease."""
         context, status = self.context, self.consensus.status()
         members = list(load_members(context.view))
         own = next((member for member in members if member.node == context.node), None)
@@ -158,7 +157,7 @@ class AdminHandlers:
         context, request = self.context, call.request
         role = MemberRole(request.role)
         body = new_join_token(role=role, az=request.az, keyring=context.keyring, entropy=context.entropy)
-        # The token comes from the outcome, not from `body`: a repeat with the same request id gets the first token.
+        # The token comes from the outcome, not from `body`, so that a retry gets the first attempt's token.
         record = decode_record(await self._change(call, body), JoinTokenRecord)
         token = join_token_text(record, view=context.view, keyring=context.keyring)
         return admin.IssueJoinTokenResponse(token=token, expires=record.expires / SECOND)
@@ -219,7 +218,7 @@ class AdminHandlers:
         return admin.DeactivateAccessKeyResponse()
 
     async def list_access_keys(self, call: OperatorCall) -> msgspec.Struct:
-        """Lists keys in the order of their ids, without those of sessions: they end by themselves, and are many."""
+        """Lists access keys in order of id. Sessions are left out: they are numerous, and expire by themselves."""
         request, limit = call.request, call.request.limit or ACCESS_KEYS_PAGE_DEFAULT
         after = None if request.marker is None else access_key_row(request.marker)
         rows = await self._read(lambda view: view.scan(Table.ACCESS_KEYS, after=after, limit=limit + 1))
@@ -229,7 +228,7 @@ class AdminHandlers:
         return admin.ListAccessKeysResponse(access_keys=listed, next_marker=marker)
 
     async def list_audit_heads(self, call: OperatorCall) -> msgspec.Struct:
-        """Lists digests in the order of their accounts."""
+        """Lists each account's newest audit digest, in order of account id."""
         request, limit = call.request, call.request.limit or AUDIT_HEADS_PAGE_DEFAULT
         after = None if request.marker is None else account_row(AccountId(request.marker))
         key, rows = await self._read(
@@ -272,7 +271,7 @@ class AdminHandlers:
         return admin.DeregisterIssuerResponse()
 
     async def list_issuers(self, call: OperatorCall) -> msgspec.Struct:
-        """In the order of their URLs."""
+        """Lists issuers in order of URL."""
         request, limit = call.request, call.request.limit or ISSUERS_PAGE_DEFAULT
         found = await self._read(lambda view: list(issuers(view, after=request.marker or "", limit=limit + 1)))
         marker = found[limit - 1].url if len(found) > limit else None
@@ -285,7 +284,7 @@ class AdminHandlers:
         return admin.RegisterServiceResponse(**msgspec.structs.asdict(_service(service)))
 
     async def list_services(self, call: OperatorCall) -> msgspec.Struct:
-        """In the order of their names."""
+        """Lists services in order of name."""
         request, limit = call.request, call.request.limit or SERVICES_PAGE_DEFAULT
         after = None if request.marker is None else request.marker.encode()
         rows = await self._read(lambda view: view.scan(Table.SERVICES, after=after, limit=limit + 1))
@@ -356,7 +355,7 @@ class AdminHandlers:
         return await self._read(describe_rotation)
 
     async def _read(self, look: Callable[[StateView], T]) -> T:
-        """What `look` finds in the state. Like any read it shows only what is applied everywhere (rule L10)."""
+        """Runs `look` on the state, and returns its result once that state is applied everywhere (rule L10)."""
         consensus = self.context.consensus
         if not consensus.may_serve():
             raise KMSInternalException("This node can't serve at the moment. Try another node of the region.")

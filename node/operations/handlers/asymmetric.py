@@ -1,4 +1,4 @@
-"""The data plane of key pairs: public keys, signatures and shared secrets. It checks in the order of `data.py`."""
+"""Data-plane handlers for key pairs: public keys, signatures and shared secrets. Checks are ordered as in `data.py`."""
 
 from functools import partial
 

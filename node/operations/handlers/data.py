@@ -1,15 +1,15 @@
-"""The data plane: handlers of operations that encrypt. This is the hot path, in plain synchronous code.
+"""Data-plane handlers that encrypt and decrypt. This is the hot path, in plain synchronous code.
 
-All handlers check in the same order:
+All handlers run their checks in the same order:
 
-1. The request by itself. Types and AWS's constraints (1 to 4,096 bytes of plaintext, …) were checked when the request
-   was decoded.
-2. The key, and whether the caller may use it. A key that doesn't exist and one of another account give the same answer.
-3. Whether the key's state and kind allow the operation.
+1. The request on its own. Types and AWS's constraints (1 to 4,096 bytes of plaintext, …) were checked when the request
+was decoded.
+2. The key, and whether the caller may use it. A missing key and another account's key give the same response.
+3. Whether the key's state and type allow the operation.
 
-The cryptography comes last. For a key in a custom key store, HSMs do it: the handler returns an `KeyStoreRequest`
-instead of the response (`store_keys.py`). A dry run ends after the last check that can refuse the request, which for a
-blob is its decryption. Codes and texts of errors are AWS's.
+The cryptography comes last. For a key in a custom key store it runs in the HSMs, so the handler returns a
+`KeyStoreRequest` instead of the response (`store_keys.py`). A dry run ends after the last check that can reject the
+request, which for a ciphertext is its decryption. Error codes and messages are AWS's.
 """
 
 from collections.abc import Callable, Mapping
@@ -68,7 +68,7 @@ T = TypeVar("T")
 IGNORE_CIPHERTEXT: Final = "IGNORE_CIPHERTEXT"
 DATA_KEY_BYTES: Final = {"AES_256": 32, "AES_128": 16}
 
-# The answer for a key that doesn't exist and for one of another account alike (security.md, 10).
+# The same message is used for a missing key and for another account's key (security.md, 10).
 NO_USABLE_KEY: Final = (
     "The ciphertext refers to a customer master key that does not exist, does not exist in this region, or you are not "
     "allowed to access."
@@ -128,7 +128,7 @@ def _decrypted(request: DecryptRequest, key: CachedKey, blob: Blob | StoreBlob, 
 
 
 def re_encrypt(call: Invocation, request: ReEncryptRequest) -> ReEncryptResponse | KeyStoreRequest:
-    """Decrypts, and encrypts again with a context of its own. Both keys are checked before the decryption."""
+    """Decrypts, then encrypts with the destination's key and context. Both keys are checked before decrypting."""
     source_context = _canonical(request.source_encryption_context)
     destination_context = _canonical(request.destination_encryption_context)
     if _ignores_ciphertext(request.dry_run, request.dry_run_modifiers):
@@ -251,7 +251,7 @@ def _new_data_key(
     request: GenerateDataKeyRequest | GenerateDataKeyWithoutPlaintextRequest,
     respond: Callable[[CachedKey, bytes, bytes], T],
 ) -> T | KeyStoreRequest:
-    """Makes a data key. `respond` gets the KMS key that encrypted it, the data key and its blob."""
+    """Generates a data key. `respond` receives the KMS key that encrypted it, the data key, and its ciphertext blob."""
     size = _data_key_bytes(request.key_spec, request.number_of_bytes)
     encryption_context = _canonical(request.encryption_context)
     key = call.resolve(request.key_id)
@@ -270,7 +270,7 @@ def _new_data_key_pair(
     request: GenerateDataKeyPairRequest | GenerateDataKeyPairWithoutPlaintextRequest,
     respond: Callable[[CachedKey, bytes, bytes, bytes], T],
 ) -> T:
-    """The same for a key pair. `respond` gets the KMS key, the private and the public key, and the blob."""
+    """Generates a data key pair. `respond` receives the KMS key, the private key, the public key, and the blob."""
     check_offered("KeyPairSpec", request.key_pair_spec)
     encryption_context = _canonical(request.encryption_context)
     key = call.resolve(request.key_id)
@@ -299,7 +299,7 @@ def _data_key_bytes(key_spec: str | None, number_of_bytes: int | None) -> int:
 
 
 def _destination(call: Invocation, request: ReEncryptRequest) -> tuple[CachedKey, BlobKey | None]:
-    """The key that ReEncrypt encrypts under, and its backing key unless that is in HSMs or a key pair."""
+    """Returns ReEncrypt's destination key and its backing key, which is None for an HSM key or a key pair."""
     key = call.resolve_destination(request.destination_key_id)
     _check_usable(call, key, request.destination_encryption_algorithm, request.destination_encryption_context)
     return key, None if key.store or key.record.public_key else key.current
@@ -308,7 +308,7 @@ def _destination(call: Invocation, request: ReEncryptRequest) -> tuple[CachedKey
 def _source(
     call: Invocation, ciphertext: bytes, encryption_context: bytes, named: str | None, algorithm: str | None
 ) -> tuple[CachedKey, Blob | StoreBlob | None]:
-    """The key that is to decrypt, and the blob. RSA's ciphertexts are bare: they are no blobs, and name no key."""
+    """Returns the decryption key and the parsed blob. The blob is None for a raw RSA ciphertext, which names no key."""
     is_bare = algorithm is not None and algorithm != SYMMETRIC_DEFAULT
     if is_bare and named is not None:
         return call.resolve(named), None
@@ -318,7 +318,7 @@ def _source(
         if is_bare:
             raise ValidationException(f"To decrypt with {algorithm}, the request must name the key.") from None
         if named is not None and len(ciphertext) in rsa_encryption.CIPHERTEXT_BYTES:
-            return call.resolve(named), None  # Whoever has left out the algorithm is told that it doesn't fit.
+            return call.resolve(named), None  # The algorithm was probably omitted: the next check reports the mismatch.
         raise InvalidCiphertextException from None
     key = _key_of_blob(call, blob, encryption_context, named=named)
     return key, None if is_bare else blob
@@ -333,9 +333,9 @@ def _open_bare(call: Invocation, key: CachedKey, algorithm: str, ciphertext: byt
 def _key_of_blob(
     call: Invocation, blob: Blob | StoreBlob, encryption_context: bytes, *, named: str | None
 ) -> CachedKey:
-    """Finds the key that the blob names. If the request names a key too, it must be the same one.
+    """Finds the key that the blob names. If the request also names a key, it must be the same one.
 
-    Raises IncorrectKeyException if it isn't, and `HiddenKeyDenied` if there is none that the caller may use.
+    Raises IncorrectKeyException if it isn't, and `HiddenKeyDenied` if the blob names no key that the caller may use.
     """
     if named is not None:
         key = call.resolve(named)
@@ -350,9 +350,9 @@ def _key_of_blob(
 
 
 def _decrypt_in_vain(call: Invocation, blob: Blob | StoreBlob, encryption_context: bytes) -> None:
-    """Decrypts with a decoy key, so that the refusal takes as long as a failed decryption under a key of the caller.
+    """Decrypts with a decoy key, so that a denial takes as long as a failed decryption with the caller's own key.
 
-    No HSM is asked in vain: nobody gets to use a tenant's HSMs without a key there.
+    There is no decoy for HSM keys: a caller without a key in a tenant's HSMs must not be able to load them.
     """
     if isinstance(blob, Blob):
         with suppress(BlobUnverified):
@@ -360,8 +360,7 @@ def _decrypt_in_vain(call: Invocation, blob: Blob | StoreBlob, encryption_contex
 
 
 def _open(key: CachedKey, blob: Blob | StoreBlob, encryption_context: bytes) -> bytes:
-    """Returns the plaintext. An unknown backing key, another context and changed bytes give the same error, without a
-    text."""
+    """Decrypts a blob. An unknown backing key, a wrong context and tampered bytes all give the same empty error."""
     backing = key.blob_key(blob.backing_key_id)
     if backing is None or isinstance(blob, StoreBlob):
         raise InvalidCiphertextException
@@ -381,7 +380,7 @@ def _canonical(encryption_context: Mapping[str, str] | None) -> bytes:
 def _check_usable(
     call: Invocation, key: CachedKey, algorithm: str | None, encryption_context: Mapping[str, str] | None
 ) -> str:
-    """Returns the algorithm, which is the symmetric one if the request names none."""
+    """Checks the key's state and the algorithm. Returns the algorithm, which defaults to the symmetric one."""
     call.check_state(key)
     algorithm = algorithm or SYMMETRIC_DEFAULT
     if key.record.spec != SYMMETRIC_DEFAULT or algorithm != SYMMETRIC_DEFAULT:
@@ -391,5 +390,5 @@ def _check_usable(
 
 
 def _ignores_ciphertext(dry_run: bool | None, modifiers: tuple[str, ...] | None) -> bool:
-    """Whether a dry run is to skip the ciphertext. As at AWS, modifiers have no effect without `dry_run`."""
+    """Whether a dry run should skip the ciphertext. As in AWS, modifiers have no effect without `dry_run`."""
     return bool(dry_run and modifiers and IGNORE_CIPHERTEXT in modifiers)

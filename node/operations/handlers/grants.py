@@ -1,4 +1,4 @@
-"""The handlers of the operations on grants: commands for those that write, pages for those that list."""
+"""Handlers of the grant operations. Writes return commands, and lists return pages."""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -36,7 +36,7 @@ from keycluster.node.operations.handlers.pagination import Listing, give, take
 def create_grant(call: Invocation, request: wire.CreateGrantRequest) -> commands.CreateGrant:
     constraints = request.constraints or wire.GrantConstraints()
     equals, subset = constraints.encryption_context_equals, constraints.encryption_context_subset
-    if equals is not None and subset is not None:  # Terraform always sends both, and leaves empty what it doesn't mean.
+    if equals is not None and subset is not None:  # Terraform always sends both, and leaves the unused one empty.
         equals, subset = equals or None, subset or None
     body = commands.CreateGrant(
         key=request.key_id,
@@ -61,7 +61,7 @@ def _pairs(context: Mapping[str, str] | None) -> commands.Pairs | None:
 
 
 def retire_grant(call: Invocation, request: wire.RetireGrantRequest) -> commands.RetireGrant:
-    """The grant is named by a token, or by its id and its key's ARN."""
+    """Builds the command for a grant that is identified by a token, or by its id and its key's ARN."""
     dry_run, by_id = bool(request.dry_run), (request.key_id, request.grant_id)
     if request.grant_token is not None and by_id == (None, None):
         named = parse_grant_token(request.grant_token)
@@ -84,7 +84,7 @@ def revoke_grant(call: Invocation, request: wire.RevokeGrantRequest) -> commands
 
 
 def list_grants(call: Invocation, request: wire.ListGrantsRequest) -> wire.ListGrantsResponse:
-    """In the order of their ids. Those of one principal come in the order in which they are found by it."""
+    """Lists a key's grants in order of id or, if filtered by grantee, in the order of the grantee index."""
     if request.grantee_service_principal is not None:
         _refuse_service(call, request.grantee_principal)
     wanted = None if request.grant_id is None else parse_grant_id(request.grant_id)
@@ -112,7 +112,7 @@ def list_grants(call: Invocation, request: wire.ListGrantsRequest) -> wire.ListG
 def list_retirable_grants(
     call: Invocation, request: wire.ListRetirableGrantsRequest
 ) -> wire.ListRetirableGrantsResponse:
-    """Grants on keys of all accounts. Whoever may list them need have no rights on these keys."""
+    """Lists a principal's retirable grants on keys of all accounts. The caller needs no permission on those keys."""
     if request.retiring_service_principal is not None:
         _refuse_service(call, request.retiring_principal)
     if request.retiring_principal is None:
@@ -120,7 +120,7 @@ def list_retirable_grants(
     arn, view = request.retiring_principal, call.node.view
     if arn.split(":")[4:5] == [call.caller.account]:
         call.authorise_on(arn)
-    elif arn.startswith("arn:"):  # Nobody learns here whom other accounts have.
+    elif arn.startswith("arn:"):  # Don't reveal which principals exist in other accounts.
         raise AccessDeniedException(
             f"User: {call.caller.principal} is not authorized to perform: {call.operation.action} on resource: {arn}"
         )
@@ -142,7 +142,7 @@ def list_retirable_grants(
 
 
 _Found = tuple[bytes, GrantRecord | None]
-"""A place in a list, and the grant there. None: its key has just been deleted."""
+"""A position in a list, and the grant at that position, or None if its key has just been deleted."""
 
 
 def _page(
@@ -151,7 +151,7 @@ def _page(
     request: wire.ListGrantsRequest | wire.ListRetirableGrantsRequest,
     find: Callable[[bytes | None, int], list[_Found]],
 ) -> dict[str, Any]:
-    """The members of a response. `find` gets the place after which the page begins, and how many grants it may find."""
+    """Returns the fields of a list response. `find` receives the position to start after, and the maximum count."""
     node = call.node
     limit = GRANTS_PAGE_DEFAULT if request.limit is None else min(request.limit, GRANTS_PAGE_MAX)
     after = None if request.marker is None else bytes.fromhex(take(node.keyring, listing, request.marker))
@@ -190,7 +190,7 @@ def _entry(call: Invocation, grant: GrantRecord) -> wire.GrantListEntry:
 
 
 def _shown(call: Invocation, principal: GrantPrincipal) -> str:
-    """Its ARN. Of a user or role that is gone AWS shows the unique id: another one may have the ARN."""
+    """Returns the principal's ARN or, as AWS does, its unique id if it is deleted: the ARN may have been reused."""
     unique_id = principal.identity.partition(":")[0]
     is_gone = unique_id[:1].isalpha() and load_identity(call.node.view, unique_id) is None
     return principal.identity if is_gone else principal.name
@@ -201,7 +201,7 @@ def _named(call: Invocation, arn: str) -> str:
 
 
 def _refuse_service(call: Invocation, principal: str | None) -> None:
-    """AWS lets its own services alone list by a service's name, and none of them ever calls."""
+    """Rejects listing by service principal. AWS allows that only to its own services, which never call a region."""
     if principal is not None:
         raise ValidationException("You cannot specify both a principal and a service principal.")
     raise AccessDeniedException(

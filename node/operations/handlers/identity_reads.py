@@ -1,7 +1,7 @@
-"""What IAM and STS tell: who the caller is, and what users, roles, policies and access keys the account has.
+"""Handlers of IAM and STS reads: the caller's identity, and the account's users, roles, policies and access keys.
 
-Lists may give less than was asked for, as IAM says of itself: a page reads at most `PAGE_MAX` rows, and fewer if their
-policies are long. Its marker is the last name.
+As IAM documents, a list may return fewer items than requested. A page reads at most `PAGE_MAX` rows, and fewer if their
+policies are long. Its marker is the last name in it.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -32,14 +32,14 @@ from keycluster.node.operations.handlers.identity_writes import user_asked_for
 
 PAGE_MAX: Final = 100
 PAGE_CHARACTERS_MAX: Final = 65_536
-"""Of the trust policies and descriptions in a page. Identity policies are only read, so they count an eighth."""
+"""The limit on trust policies and descriptions per page. Identity policies aren't returned, so they count an eighth."""
 _READ_AT_ONCE: Final = 10
 
 _Identity = TypeVar("_Identity", UserRecord, RoleRecord)
 
 
 def get_caller_identity(call: Invocation, request: sts.GetCallerIdentityRequest) -> sts.GetCallerIdentityResponse:
-    """An account's root has the account's number as its unique id, a session its role's id and its own name."""
+    """Returns the caller's identity. A root's user id is the account id, and a session's is `ROLE_ID:SESSION_NAME`."""
     caller = call.caller
     user_id = caller.identity or caller.account
     if ":assumed-role/" in caller.principal:
@@ -113,7 +113,7 @@ def list_access_keys(call: Invocation, request: iam.ListAccessKeysRequest) -> ia
 def _read_page(
     read: Callable[..., Iterator[_Identity]], request: iam.ListUsersRequest | iam.ListRolesRequest
 ) -> tuple[list[_Identity], str | None]:
-    """The users or roles behind the request's marker, and the marker of the next page."""
+    """Returns the users or roles after the request's marker, and the marker of the next page."""
     limit = min(request.max_items or PAGE_MAX, PAGE_MAX)
     page: list[_Identity] = []
     after, characters = request.marker or "", 0
@@ -130,14 +130,14 @@ def _read_page(
 
 
 def _page(names: Sequence[str], marker: str | None, most: int | None) -> tuple[Sequence[str], str | None]:
-    """The names behind the marker, and the marker of the next page. `names` are sorted."""
+    """Returns the names after the marker, and the marker of the next page. `names` must be sorted."""
     left = [name for name in names if name > (marker or "")]
     limit = min(most or PAGE_MAX, PAGE_MAX)
     return left[:limit], left[limit - 1] if len(left) > limit else None
 
 
 def _user(call: Invocation, name: str) -> UserRecord:
-    """The user of the caller's account, if the caller may ask this about it."""
+    """Returns a user of the caller's account, after authorising the operation on it."""
     user = load_user(call.node.view, call.caller.account, name)
     beginning = f"arn:{_partition(call)}:iam::{call.caller.account}"
     call.authorise_on(f"{beginning}:user/{name}" if user is None else user_arn(_partition(call), user))
@@ -178,4 +178,4 @@ HANDLERS: Final[dict[str, Handler]] = {
     "iam:ListRolePolicies": list_role_policies,
     "iam:ListAccessKeys": list_access_keys,
 }
-"""By the operations' names."""
+"""This module's handlers, keyed by operation name."""

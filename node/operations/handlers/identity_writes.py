@@ -1,8 +1,8 @@
-"""Changes of users, roles and access keys, and roles that are taken: each handler returns the body of a command.
+"""Handlers that write users, roles and access keys, or assume roles. Each returns the body of a command.
 
-Ids and secrets are made here. A command has its secret sealed, and so has the answer that applying it gives: the node
-that was asked opens it (`with_secret`). So no secret stands in clear in the log or among remembered answers, and a
-repeat gets the first one.
+Ids and secrets are generated here. The secret is sealed both in the command and in its outcome, and the node that
+received the request unseals it (`with_secret`). No plaintext secret is therefore in the log or among stored outcomes,
+and a retry gets the same secret as the first attempt.
 """
 
 from base64 import b64decode
@@ -105,9 +105,9 @@ def assume_role(call: Invocation, request: sts.AssumeRoleRequest) -> commands.As
 def assume_role_with_web_identity(
     call: Invocation, request: sts.AssumeRoleWithWebIdentityRequest
 ) -> commands.AssumeRoleWithWebIdentity:
-    """Verifies the token, and that the role trusts it. The command has the token's claims, not the token.
+    """Verifies the token, and that the role trusts it. The command contains the token's claims, not the token.
 
-    Anybody with a token can name any role. A command that `apply` would refuse must not reach the log, where it would
+    Anybody with a token can name any role. A command that `apply` would reject must not reach the log, where it would
     delay the commands of the role's account.
     """
     now = call.node.consensus.cluster_time()
@@ -135,7 +135,7 @@ def assume_role_with_web_identity(
 
 
 def user_asked_for(call: Invocation, name: str | None) -> str:
-    """Without a name it is the caller, who has to be a user then."""
+    """Returns `name` or, if it is None, the caller's own name. In that case the caller must be a user."""
     if name is not None:
         return name
     if ":user/" not in call.caller.principal:
@@ -149,7 +149,7 @@ def _credential(call: Invocation, *, for_session: bool = False) -> commands.NewC
 
 
 def caller_of(body: CommandBody, caller: Caller) -> Caller:
-    """On whose behalf the command is made: a token that was verified says who a stranger is."""
+    """Returns the caller to put in the command. For AssumeRoleWithWebIdentity it comes from the verified token."""
     if not isinstance(body, commands.AssumeRoleWithWebIdentity):
         return caller
     account = AccountId("".join(body.role_arn.split(":", 5)[4:5]))
@@ -157,7 +157,10 @@ def caller_of(body: CommandBody, caller: Caller) -> Caller:
 
 
 def caller_answered(response: object, caller: Caller) -> Caller:
-    """The same for the answer. Its audit record must name whom the command names, or the change is recorded twice."""
+    """Returns the caller for a response's audit record.
+
+    It must equal the command's caller (`caller_of`), or the write would be recorded twice.
+    """
     if not isinstance(response, sts.AssumeRoleWithWebIdentityResponse):
         return caller
     claims = (("aud", (response.audience,)), ("sub", (response.subject_from_web_identity_token,)))
@@ -167,7 +170,7 @@ def caller_answered(response: object, caller: Caller) -> Caller:
 
 
 def with_secret(response: Struct, node: NodeContext) -> Struct:
-    """The response with the secret of its new access key opened. Any other as it is."""
+    """Returns the response with the secret of its new access key unsealed. Other responses are returned unchanged."""
     if isinstance(response, iam.CreateAccessKeyResponse):
         made = response.access_key
         secret = _open(made.secret_access_key, made.access_key_id, node)
@@ -203,4 +206,4 @@ HANDLERS: Final[dict[str, Handler]] = {
     commands.AssumeRole.operation: assume_role,
     commands.AssumeRoleWithWebIdentity.operation: assume_role_with_web_identity,
 }
-"""By the operations' names."""
+"""This module's handlers, keyed by operation name."""

@@ -1,8 +1,8 @@
-"""The writes on imported key material (`cluster/state_machine/apply_imports.py`).
+"""Handlers of writes on imported key material (`cluster/state_machine/apply_imports.py`).
 
-The node that is asked makes wrapping keys and unwraps material, but only for a caller that its own state allows it.
-That state may be behind. So the node refuses nothing by it: it proposes the command with what it has, and `apply`
-answers.
+The node that receives the request generates wrapping keys and unwraps material, but only if its own state authorises
+the caller. That state may be stale, so the node never rejects a request because of it. It proposes the command without
+the missing parts, and `apply` decides.
 """
 
 from contextlib import suppress
@@ -111,7 +111,7 @@ def _expiry(request: wire.ImportKeyMaterialRequest) -> ClusterTime | None:
 def _allowed_key(
     call: Invocation, body: commands.GetParametersForImport | commands.ImportKeyMaterial
 ) -> CachedKey | None:
-    """None if `apply` would refuse the command for its key or its caller, by this node's state."""
+    """Returns the command's key, or None if, in this node's state, `apply` would reject the key or the caller."""
     node, action = call.node, call.operation.action
     with suppress(KmsError):
         record = resolve(node.view, body.key, call.caller, node.region_record, action=action, aliases=False)

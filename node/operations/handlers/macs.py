@@ -1,4 +1,4 @@
-"""The data plane of HMAC keys. It checks in the order of `data.py`."""
+"""Data-plane handlers for HMAC keys. Checks follow the order in `data.py`."""
 
 import hmac
 

@@ -1,4 +1,4 @@
-"""The operations on multi-Region keys. Regions have no link to each other, so no key is one."""
+"""Handlers that reject the operations on multi-Region keys. Regions are independent, so no key is multi-Region."""
 
 from typing import NoReturn
 

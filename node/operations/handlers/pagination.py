@@ -1,8 +1,8 @@
-"""Markers of paginated lists: a response ends with one, and the request for the next page gives it back.
+"""Pagination markers: a list response includes one, and the request for the next page passes it back.
 
-A marker is the position of the last entry shown. It is authenticated under a purpose key, together with the operation,
-the account, and the key whose entries are listed. A marker that was changed, or that belongs to another list, key or
-account, gives InvalidMarkerException. It is not encrypted: the position is part of the page that came with it.
+A marker is the position of the last entry returned. It is authenticated under a purpose key, together with the
+operation, the account, and the key whose entries are listed. A marker that was modified, or that belongs to another
+list, key or account, gives InvalidMarkerException. It is not encrypted, because its page already shows the position.
 
     Base64 (URL alphabet, no padding) of: version 1 byte (1) ‖ generation u32 ‖ tag 16 ‖ position, UTF-8
     tag = the first 16 bytes of HMAC-SHA-256(marker key, for each of operation, account, subject, position:
@@ -30,8 +30,7 @@ _HEADER = struct.Struct(">BI")
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """The list that a marker belongs to. `subject` is the id of the key whose entries are listed, empty for lists of
-    an account."""
+    """The list that a marker belongs to. `subject` is the id of the listed key, or empty for an account-wide list."""
 
     operation: str
     caller: Caller
@@ -40,7 +39,7 @@ class Listing:
 
 @dataclass(frozen=True, slots=True)
 class Page(Generic[T]):
-    """The entries of one page, and the marker that the next page begins with. None: this is the last page."""
+    """The entries of one page, and the marker for the next page, which is None on the last page."""
 
     entries: Sequence[T]
     next_marker: str | None
@@ -56,7 +55,7 @@ def give(keyring: Keyring, generation: int, listing: Listing, position: str) -> 
 
 
 def take(keyring: Keyring, listing: Listing, marker: str) -> str:
-    """Returns the marker's position. Raises InvalidMarkerException unless `give` makes exactly this marker of it."""
+    """Returns the position in a marker. Raises InvalidMarkerException unless `give` produced it for this listing."""
     try:
         content = urlsafe_b64decode(marker.encode("ascii") + b"=" * (-len(marker) % 4))
         _, generation = _HEADER.unpack_from(content)

@@ -1,8 +1,8 @@
-"""Control-plane reads: handlers that describe and list. Their answers leave once the state they saw is settled (L10).
+"""Control-plane reads: handlers that describe and list. A response is sent once the state it read is settled (L10).
 
 Lists of an account's keys and aliases read one row more than a page, never a whole table. A key's aliases, tags and
-rotations are found by its record. A page begins after the last entry of the page before it (pagination.py). So an entry
-that is created or deleted between two pages may be shown or not, but no other entry is skipped or shown twice.
+rotations are found through its record. A page begins after the last entry of the previous page (pagination.py). An
+entry that is created or deleted between two pages may or may not appear, but no other entry is skipped or repeated.
 """
 
 from collections.abc import Callable
@@ -60,7 +60,7 @@ _ROTATION_TYPES: Final = {RotationType.AUTOMATIC: "AUTOMATIC", RotationType.ON_D
 
 
 def describe_key(call: Invocation, request: wire.DescribeKeyRequest) -> wire.DescribeKeyResponse:
-    """The only control-plane operation whose KeyId may be an alias."""
+    """Describes a key. This is the only control-plane operation whose KeyId may be an alias."""
     key = call.resolve(request.key_id)
     call.check_state(key)
     metadata = key_metadata(key.record, call.node.region_record, call.node.view, call.node.consensus.cluster_time())
@@ -68,7 +68,7 @@ def describe_key(call: Invocation, request: wire.DescribeKeyRequest) -> wire.Des
 
 
 def list_keys(call: Invocation, request: wire.ListKeysRequest) -> wire.ListKeysResponse:
-    """Lists the account's own keys. Accounts share none with each other, so of `ResourceOwners` only SELF has any."""
+    """Lists the account's own keys. Keys of other accounts are never listed, so only `ResourceOwners` SELF has any."""
     call.authorise()
     if request.resource_owners is not None and "SELF" not in request.resource_owners:
         return wire.ListKeysResponse(keys=(), truncated=False)
@@ -165,7 +165,7 @@ def get_key_policy(call: Invocation, request: wire.GetKeyPolicyRequest) -> wire.
 
 
 def list_key_policies(call: Invocation, request: wire.ListKeyPoliciesRequest) -> wire.ListKeyPoliciesResponse:
-    """Every key has exactly one policy, so the first page is the last one and no response has a marker."""
+    """Lists a key's only policy name. There is just one page, so no response has a marker."""
     key = call.record(request.key_id)
     after = _position(call, Listing("ListKeyPolicies", call.caller, key.key_id), request.marker)
     return wire.ListKeyPoliciesResponse(policy_names=() if after == POLICY_NAME else (POLICY_NAME,), truncated=False)
@@ -174,7 +174,7 @@ def list_key_policies(call: Invocation, request: wire.ListKeyPoliciesRequest) ->
 def get_key_rotation_status(
     call: Invocation, request: wire.GetKeyRotationStatusRequest
 ) -> wire.GetKeyRotationStatusResponse:
-    """Says that rotation is off for a key pending deletion. The key's setting counts again if deletion is cancelled."""
+    """Returns the rotation status. It is reported as off while the key is pending deletion, but the setting is kept."""
     key = call.record(request.key_id)
     arn = key_arn(call.node.region_record, key.account, key.key_id)
     if key.rotation_next is None or key.state is KeyState.PENDING_DELETION:
@@ -211,7 +211,7 @@ def list_key_rotations(call: Invocation, request: wire.ListKeyRotationsRequest) 
 
 
 def _index_after(shown: list[BackingKey], position: str) -> int:
-    """The index after the backing key that a marker names. It doesn't move, because keys are only added at the end."""
+    """Returns the index after the backing key in a marker. It is stable, because backing keys are only appended."""
     return next((index + 1 for index, backing in enumerate(shown) if backing.id.hex() == position), len(shown))
 
 
@@ -237,9 +237,9 @@ def _rotation_entry(call: Invocation, key: KeyRecord, backing: BackingKey) -> wi
 
 
 def get_key_last_usage(call: Invocation, request: wire.GetKeyLastUsageRequest) -> wire.GetKeyLastUsageResponse:
-    """The newest use that the region was told of, or that this node knows of itself.
+    """Returns the key's newest use, from the replicated state or from this node's own unreported uses.
 
-    There is no start date while the region waits for nodes to be upgraded: those don't tell when they use keys.
+    There is no tracking start date until all nodes are upgraded, because older ones don't report key usage.
     """
     key, region = call.record(request.key_id), call.node.region_record
     told, own = load_key_use(call.node.view, key.key_id), call.node.uses.last(key_arn(region, key.account, key.key_id))
@@ -250,7 +250,7 @@ def get_key_last_usage(call: Invocation, request: wire.GetKeyLastUsageRequest) -
         if use is None
         else wire.KeyLastUsageData(
             operation=use.operation,
-            timestamp=use.time // SECOND,  # As in the audit record.
+            timestamp=use.time // SECOND,  # Whole seconds, to match the audit record.
             cloud_trail_event_id=uuid_text(use.event),
             kms_request_id=uuid_text(use.request) if use.request else None,
         ),
@@ -342,7 +342,7 @@ def _page(call: Invocation, listing: Listing, found: list[T], limit: int, *, pos
 
 
 def list_nodes(call: Invocation, request: nodes.ListNodesRequest) -> nodes.ListNodesResponse:
-    """Members that are being removed are listed too: they serve until they are out."""
+    """Lists the serving members, including those being removed, which serve until they have left."""
     authority = load_authority(call.node.view, AuthorityName.CLIENT)
     return nodes.ListNodesResponse(
         authority=None if authority is None else authority.certificate,

@@ -16,7 +16,7 @@ from keycluster.node.policy_narrowing.narrowing import NO_POLICY, Narrowing
 
 
 def replay_command(request: admin.ReplayRevocationRequest) -> ReplayRevocation:
-    """The command without its narrowed policy. Raises ValidationException."""
+    """Builds the command, still without its narrowed policy. Raises ValidationException."""
     try:
         kind = Revocation(request.kind)
     except ValueError:

@@ -1,4 +1,4 @@
-"""What Encrypt, Decrypt and ReEncrypt do with RSA keys. Rights, key state and algorithm were checked before."""
+"""Encrypt, Decrypt and ReEncrypt with RSA keys. Permissions, key state and algorithm are already checked."""
 
 from collections.abc import Mapping
 from functools import partial
@@ -16,13 +16,13 @@ CIPHERTEXT_BYTES: Final = frozenset(spec.size // 8 for spec in KEY_SPECS.values(
 
 
 def refuse_context(encryption_context: Mapping[str, str] | None) -> None:
-    """Nothing would bind it to the ciphertext, and policies would rely on it all the same."""
+    """Rejects an encryption context. RSA can't bind it to the ciphertext, although policies might rely on that."""
     if encryption_context:
         raise ValidationException("EncryptionContext is not supported with asymmetric KMS keys.")
 
 
 def encrypt(call: Invocation, key: CachedKey, algorithm: str, plaintext: bytes, *, dry_run: bool | None) -> bytes:
-    """The public key's work is quick."""
+    """Encrypts on the event loop, since public-key operations are fast."""
     most = key_pairs.plaintext_bytes_max(key.spec, algorithm)
     if len(plaintext) > most:
         raise ValidationException(
@@ -33,10 +33,13 @@ def encrypt(call: Invocation, key: CachedKey, algorithm: str, plaintext: bytes, 
 
 
 def decrypt(call: Invocation, key: CachedKey, algorithm: str, ciphertext: bytes) -> bytes:
-    """All refusals are one, without a text, and come the same way. In AWS's model no plaintext is empty."""
+    """Decrypts with the private key. All failures take the same path and raise the same error, without a message.
+
+    An empty plaintext counts as a failure, because AWS's model doesn't allow one.
+    """
     plaintext = with_key(call, key, partial(key_pairs.decrypt, key.private, algorithm, ciphertext))
     if not plaintext:
-        size = key.spec.size // 8  # Public, like the ciphertext's: the reason depends on nothing that was decrypted.
+        size = key.spec.size // 8  # Both sizes are public, so the reason reveals nothing about the decryption.
         wrong_size = f"A ciphertext of {key.spec.name} has {size} bytes, and this one has {len(ciphertext):,}."
         raise InvalidCiphertextException(reason="" if len(ciphertext) == size else wrong_size)
     return plaintext

@@ -1,4 +1,4 @@
-"""How an account lets services in and throws them out: IAM's operations on service-linked roles."""
+"""Handlers of IAM's operations on service-linked roles, by which an account grants and revokes a service's access."""
 
 import re
 import uuid
@@ -48,7 +48,7 @@ def delete_service_linked_role(
 def get_deletion_status(
     call: Invocation, request: iam.GetServiceLinkedRoleDeletionStatusRequest
 ) -> iam.GetServiceLinkedRoleDeletionStatusResponse:
-    """Tools ask for it after DeleteServiceLinkedRole, and wait until it says so."""
+    """Reports that a deletion has succeeded. AWS's tools poll this after DeleteServiceLinkedRole."""
     task = _TASK.fullmatch(request.deletion_task_id)
     role = "" if task is None else task[1]
     call.authorise_on(f"arn:{call.node.region_record.partition}:iam::{call.caller.account}:role{role}")
@@ -62,4 +62,4 @@ HANDLERS: Final[dict[str, Handler]] = {
     commands.DeleteServiceLinkedRole.operation: delete_service_linked_role,
     "iam:GetServiceLinkedRoleDeletionStatus": get_deletion_status,
 }
-"""By the operations' names."""
+"""This module's handlers, keyed by operation name."""

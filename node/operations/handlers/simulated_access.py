@@ -1,8 +1,9 @@
-"""`SimulateAccess`: whether somebody may do something, and which statement or grant decides.
+"""The handler of `SimulateAccess`: reports whether a principal may perform an action, and which statement decides.
 
-Whoever asks must be allowed `iam:SimulatePrincipalPolicy` on the user or role, as at AWS, and gets to know what that
-principal would find out by trying. More than that needs the right to read it: of a key's or role's own policy only
-those are told who may get it, of a grant those who may list them. So nothing is told of another account's policies.
+As in AWS, the caller needs `iam:SimulatePrincipalPolicy` on the user or role. It learns as much as that principal would
+by making the request. Further details need permission to read them: statements of a key policy or trust policy are
+shown only to callers who may get that policy, and a grant only to those who may list grants. Nothing is therefore
+revealed about another account's policies.
 """
 
 from typing import Final
@@ -55,8 +56,10 @@ def simulate_access(call: Invocation, request: access.SimulateAccessRequest) -> 
 
 
 def _who(call: Invocation, request: access.SimulateAccessRequest, now: ClusterTime) -> SimulatedCaller:
-    """Raises AccessDeniedException unless the caller may ask this about the principal. About the bearer of a token may
-    ask who may ask about the role."""
+    """Returns the principal to simulate. Raises AccessDeniedException unless the caller may simulate it.
+
+    For the bearer of an identity token, the caller needs the permission on the role.
+    """
     view, region = call.node.view, call.node.region_record
     if (request.principal is None) is (request.web_identity_token is None):
         raise ValidationException("Give either a Principal or a WebIdentityToken")
@@ -106,7 +109,7 @@ def _explained(call: Invocation, found: SimulationResult, who: SimulatedCaller) 
 
 
 def _missing(found: SimulationResult) -> str | None:
-    """The type of the policy that lacks a statement."""
+    """Returns the type of the policy that lacks an Allow statement, or None if that isn't the reason."""
     if found.verdict.reason is Reason.NO_IDENTITY_POLICY:
         return PolicyKind.IDENTITY.value
     if found.verdict.reason is not Reason.NO_RESOURCE_POLICY:
@@ -126,7 +129,7 @@ def _may_read(call: Invocation, found: SimulationResult) -> bool:
 
 
 def _may(call: Invocation, key: str, action: str) -> bool:
-    """Whether the caller itself may do this with the key."""
+    """Whether the caller itself may perform `action` on the key."""
     try:
         return bool(key) and call.node.resolve(key, call.caller, action=action) is not None
     except KmsError:
@@ -134,7 +137,7 @@ def _may(call: Invocation, key: str, action: str) -> bool:
 
 
 def _statement(verdict: Decision, *, reads_policy: bool) -> access.Statement | None:
-    """Where the statement is that gave the verdict. None if there is none, or the caller may not read its policy."""
+    """Returns the deciding statement's location, or None if there is none or the caller may not read its policy."""
     if verdict.kind is None or (verdict.kind is not PolicyKind.IDENTITY and not reads_policy):
         return None
     return access.Statement(

@@ -1,7 +1,7 @@
-"""What the data plane asks of HSMs, for keys in custom key stores.
+"""Builds the HSM requests of data-plane operations on keys in custom key stores.
 
-Each function returns an `KeyStoreRequest`. Its `then` gets what the HSM made: a blob, a plaintext or random bytes. The
-caller's rights and the states of key and store were checked before.
+Each function returns a `KeyStoreRequest`, and passes the HSM's result to `then`: a blob, a plaintext or random bytes.
+The calling handler has checked permissions, and the states of the key and the store.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,7 +21,7 @@ from keycluster.node.operations.framework.key_store_request import KeyStoreReque
 
 
 def encrypt_in_store(key: CachedKey, plaintext: bytes, context: bytes, then: Callable[[bytes], Any]) -> KeyStoreRequest:
-    """Encrypts under the key. `context` is the canonical encryption context."""
+    """Encrypts with the key in its HSMs. `context` is the canonical encryption context."""
     header = key.store_header
 
     def with_blob(answers: Sequence[HsmMessage]) -> Any:
@@ -33,7 +33,7 @@ def encrypt_in_store(key: CachedKey, plaintext: bytes, context: bytes, then: Cal
 def decrypt_in_store(
     key: CachedKey, blob: Blob | StoreBlob, context: bytes, then: Callable[[bytes], Any]
 ) -> KeyStoreRequest:
-    """Opens a blob that names the key. Raises InvalidCiphertextException if the key can't have made it."""
+    """Decrypts a blob that names the key. Raises InvalidCiphertextException if the key can't have produced it."""
     if isinstance(blob, Blob) or key.record.backing_key(blob.backing_key_id) is None:
         raise InvalidCiphertextException
 
@@ -46,7 +46,7 @@ def decrypt_in_store(
 
 
 def random_from_store(call: Invocation, store_id: str, count: int, then: Callable[[bytes], Any]) -> KeyStoreRequest:
-    """Random bytes of an HSM. Another account's store is as unknown as one that doesn't exist."""
+    """Requests random bytes from a store's HSMs. Another account's store is treated like a missing one."""
     store = load_own_key_store(call.node.view, call.caller.account, store_id)
     if store is None:
         raise CustomKeyStoreNotFoundException(f"Custom key store {store_id} does not exist.")
@@ -62,5 +62,5 @@ def random_from_store(call: Invocation, store_id: str, count: int, then: Callabl
 
 
 def _content(answers: Sequence[HsmMessage]) -> bytes:
-    """Of the only answer. The link has checked its type."""
+    """Returns the content of the only HSM response, whose type the HSM link has already checked."""
     return cast(Content, answers[0]).content

@@ -1,7 +1,7 @@
 """Control-plane writes on HSM clusters and custom key stores, and CreateKey in a store.
 
-Like those in `writes.py`, handlers refuse what the request alone shows to be wrong, and leave the rest to `apply`. They
-also seal what is secret: the region's private key for a cluster, and the password of `kmsuser`.
+As in `writes.py`, handlers reject requests that are invalid regardless of the state, and leave the rest to `apply`.
+They also seal the secrets: the region's private key for a cluster, and the password of `kmsuser`.
 """
 
 import uuid
@@ -50,7 +50,7 @@ from keycluster.node.operations.framework.key_store_request import KeyStoreReque
 STORE_ID_BYTES: Final = 9
 _KEY_ID_LABEL: Final = b"keycluster/hsm-key-id/1"
 _NOT_ASKED: Final = NewBackingKey(b"", b"")
-"""No HSM was asked for the key. `apply` says why it can't be made, or that the caller should try again."""
+"""Marks a CreateKey for which no HSM was asked. `apply` returns the reason, or tells the caller to retry."""
 
 
 # HSM clusters.
@@ -59,7 +59,7 @@ _NOT_ASKED: Final = NewBackingKey(b"", b"")
 def register_hsm_cluster(
     call: Invocation, request: hsm_clusters.RegisterHsmClusterRequest
 ) -> key_store_commands.RegisterHsmCluster:
-    """Makes the region's key pair for a new cluster, or checks the certificate of the one that it has."""
+    """Generates the region's key pair for a new cluster, or checks the certificate for its existing key pair."""
     try:
         public_key_of(request.trust_anchor)
         members = tuple(_member(hsm) for hsm in request.hsms)
@@ -160,7 +160,7 @@ def disconnect_custom_key_store(
 
 
 def _refuse_external(request: msgspec.Struct) -> None:
-    """Raises ValidationException for what only an external key store has."""
+    """Raises ValidationException if the request sets a field that only applies to external key stores."""
     for field in msgspec.structs.fields(request):
         if field.name.startswith("xks_") and getattr(request, field.name) is not None:
             raise ValidationException(f"{field.encode_name} is not valid when the CustomKeyStoreType is AWS_CLOUDHSM")
@@ -178,11 +178,12 @@ def create_key_in_store(
     *,
     bypasses_lockout_check: bool = False,
 ) -> KeyStoreRequest | commands.CreateKey:
-    """Has the store's HSMs make the key first. A key that they made, and the region then didn't, is the officer's.
+    """Has the store's HSMs generate the key, and then builds the command.
 
-    The key's id follows from who asks and the request's id. So all attempts at one request make one key.
+    If the command fails after that, the key is left in the HSMs for the officer to clean up. The key id is derived from
+    the caller and the request id, so all retries of one request create the same key.
     """
-    if not call.request_id:  # Two requests would make one key.
+    if not call.request_id:  # Different requests would get the same key id.
         raise KMSInternalException("", detail="a CreateKey without a request id")
     asked_by = call.caller.requester.encode()
     digest = sha256(b"\0".join((_KEY_ID_LABEL, call.request_id, asked_by))).digest()

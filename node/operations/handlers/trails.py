@@ -1,6 +1,6 @@
-"""What `aws cloudtrail validate-logs` asks of CloudTrail: where the caller's trail is, and which key signs its digests.
+"""The CloudTrail operations that `aws cloudtrail validate-logs` needs: the trail's location, and its signing key.
 
-These two operations aren't KMS's, so the catalogue doesn't have them. They are served at the AWS API alone.
+These two operations aren't part of KMS, so they aren't in the catalogue. Only the AWS API serves them.
 """
 
 from typing import Final
@@ -24,15 +24,15 @@ from keycluster.node.operations.framework.invocation import Handler, Invocation
 
 class DescribeTrailsRequest(Shape, frozen=True, kw_only=True):
     trail_names: tuple[str, ...] = msgspec.field(default=(), name="trailNameList")
-    """Names or ARNs. Empty: all."""
+    """Trail names or ARNs. If empty, all trails are described."""
 
 
 class ListPublicKeysRequest(Shape, frozen=True, kw_only=True):
-    """Asks for the keys of some time. The region has one, for all times."""
+    """Requests the signing keys for a time range. The range is ignored, because the region has only ever one key."""
 
 
 def describe_trails(call: Invocation, request: DescribeTrailsRequest) -> DescribeTrailsResponse:
-    """An account has a trail once a digest was made of it: the digest says where the files are."""
+    """Describes the account's trail. It exists once its first digest does, which records the files' location."""
     call.authorise()
     account, region = call.caller.account, call.node.region_record
     newest = load_audit_chain(call.node.view, account).newest
@@ -57,4 +57,4 @@ TRAIL_HANDLERS: Final[tuple[tuple[Operation, type[Shape], Handler], ...]] = (
     (_operation(DESCRIBE_TRAILS, "Says where the account's audit trail is."), DescribeTrailsRequest, describe_trails),
     (_operation(LIST_PUBLIC_KEYS, "Lists the keys that sign digests."), ListPublicKeysRequest, list_public_keys),
 )
-"""Each operation with its request's type and its handler."""
+"""Each operation, with its request type and its handler."""

@@ -1,4 +1,4 @@
-"""The checks that the handlers of the data plane share. Codes and texts of errors are AWS's."""
+"""Checks that the data-plane handlers share. Error codes and messages are AWS's."""
 
 from typing import TypeVar
 
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 def usable_key(call: Invocation, reference: str, usage: str, algorithm: str) -> CachedKey:
-    """The key that `reference` names, if the caller's rights and the key's state and kind allow this use."""
+    """Returns the key that `reference` refers to, after checking permissions, key state, key usage and algorithm."""
     key = call.resolve(reference)
     call.check_state(key)
     check_algorithm(call, key, usage, algorithm)
@@ -38,17 +38,16 @@ def check_algorithm(call: Invocation, key: CachedKey, usage: str, algorithm: str
 
 
 def check_recipient(recipient: RecipientInfo | None) -> None:
-    """Refuses requests with a Recipient. They want an answer that only an attested enclave can read, and would get one
-    in the clear.
+    """Rejects requests with a Recipient, which expect a response that only an attested enclave can read.
 
-    AWS uses the same error for a parameter that is not supported.
+    Ignoring the field would return plaintext instead. AWS uses the same error for an unsupported parameter.
     """
     if recipient is not None:
         raise UnsupportedOperationException("The Recipient parameter is not supported.")
 
 
 def end_dry_run(dry_run: bool | None) -> None:
-    """Ends a dry run by AWS's error for success. Called after the last check that can refuse the request."""
+    """Ends a dry run with the exception by which AWS reports success. Call it after the last check that can fail."""
     if dry_run:
         raise DryRunOperationException(DRY_RUN_SUCCEEDED)
 

@@ -1,8 +1,8 @@
-"""Control-plane writes: each handler returns the body of a command, and applying the command gives the answer.
+"""Control-plane writes: each handler returns the body of a command, and applying the command gives the response.
 
-Handlers refuse what the request alone shows to be wrong, before anything is in the log: invalid windows, tags and
-policies, and features that this region doesn't support. Everything that depends on state is left to `apply`, which
-authorises and decides in the order of the log. Ids, backing keys and nonces are made here, so that `apply` is
+Handlers reject requests that are invalid regardless of the state, before anything reaches the log: invalid windows,
+tags and policies, and features that this region doesn't support. Everything that depends on state is left to `apply`,
+which authorises and decides in log order. Ids, backing keys and nonces are generated here, so that `apply` is
 deterministic.
 """
 
@@ -55,7 +55,7 @@ def create_key(call: Invocation, request: wire.CreateKeyRequest) -> commands.Cre
         custom_key_store_id=request.custom_key_store_id,
     )
     if body.custom_key_store_id is not None:
-        if not _may_create(call, body):  # HSMs would keep a key that `apply` then refuses.
+        if not _may_create(call, body):  # Otherwise the HSMs would keep a key that `apply` rejects.
             return body
         return create_key_in_store(
             call, body.custom_key_store_id, body.description, body.policy, tags, bypasses_lockout_check=bypasses
@@ -73,7 +73,10 @@ def _may_create(call: Invocation, body: commands.CreateKey) -> bool:
 
 
 def _with_material(call: Invocation, body: commands.CreateKey, spec: KeySpec) -> commands.CreateKey:
-    """No key pair is made for a command that will be refused. `apply` gives the refusal, or asks to try again."""
+    """Adds new key material to the command.
+
+    No key pair is generated for a caller that seems unauthorised. `apply` then returns the denial, or asks for a retry.
+    """
     private_key = public_key = b""
     if spec.is_pair:
         commands.check_version(body, call.node.region_record.version)
@@ -88,7 +91,7 @@ def _with_material(call: Invocation, body: commands.CreateKey, spec: KeySpec) ->
 
 
 def _check_policy(call: Invocation, policy: str) -> None:
-    """Raises what `apply` would, as far as the text alone shows it."""
+    """Raises the errors that `apply` would raise for a policy, as far as they don't depend on the state."""
     region = call.node.region_record
     if region.version < POLICIES_SINCE:
         check_policy(policy, call.caller.account, region.partition)
@@ -97,12 +100,12 @@ def _check_policy(call: Invocation, policy: str) -> None:
 
 
 def _bypasses(call: Invocation, asked: bool | None) -> bool:
-    """Version 1 takes no policy that could lock anybody out, so its commands don't say it."""
+    """Returns the command's lockout bypass flag. Version 1 has none, since its policies can't lock anybody out."""
     return bool(asked) and call.node.region_record.version >= POLICIES_SINCE
 
 
 def _kind(request: wire.CreateKeyRequest) -> tuple[KeySpec, str]:
-    """The key's spec and usage. Raises unless such a key can be made."""
+    """Returns the new key's spec and usage. Raises KmsError if the request's combination isn't supported."""
     if request.key_spec is not None and request.customer_master_key_spec is not None:
         raise ValidationException("You cannot specify KeySpec and CustomerMasterKeySpec in the same request")
     spec = request.key_spec or request.customer_master_key_spec or SYMMETRIC_DEFAULT
@@ -210,10 +213,10 @@ def disable_key_rotation(call: Invocation, request: wire.DisableKeyRotationReque
 
 
 def rotate_key_on_demand(call: Invocation, request: wire.RotateKeyOnDemandRequest) -> commands.RotateKeyOnDemand:
-    """Makes the new backing key. Its token is bound to fields of the KMS key, so the key is looked up here.
+    """Generates the new backing key. Its token is bound to fields of the KMS key, so the key is looked up here.
 
-    If that fails, the command is proposed without a token, because a node without a lease may not know the key yet.
-    `apply` then refuses the command with the right error, or with one that asks the caller to try again.
+    If the lookup fails, the command is proposed without a token, because a node without a lease may not know the key
+    yet. `apply` then rejects the command with the right error, or with one that asks the caller to retry.
     """
     try:
         key = resolve(
@@ -226,7 +229,7 @@ def rotate_key_on_demand(call: Invocation, request: wire.RotateKeyOnDemandReques
         )
     except KmsError:
         return commands.RotateKeyOnDemand(request.key_id, None)
-    backing = _new_backing_key(call, key.account, key.key_id)  # `apply` rotates no other kind of key.
+    backing = _new_backing_key(call, key.account, key.key_id)  # `apply` rotates only symmetric encryption keys.
     return commands.RotateKeyOnDemand(request.key_id, backing)
 
 
