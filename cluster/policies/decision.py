@@ -14,10 +14,10 @@ class Reason(Enum):
     GRANTED = "a grant allows it"
     ROOT = "an account's root may do everything in its account"
     DENIED = "a statement denies it"
-    ROOT_TAKES_NO_ROLE = "an account's root can take no role"
+    ROOT_TAKES_NO_ROLE = "an account's root can't assume a role"
     NO_RESOURCE_POLICY = "no statement of the resource's policy allows it"
     NO_IDENTITY_POLICY = "no statement of an identity policy allows it"
-    OVER_BUDGET = "the policies need more steps for this request than a decision may take"
+    OVER_BUDGET = "evaluating the policies for this request exceeds the step budget"
     OWNER_REPAIRS = "an account's root may read and replace a key policy that is over the step budget"
 
 

@@ -151,7 +151,7 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
             raise_unavailable(error, f"backing key {meta.backing_key_id.hex()} of key {meta.key_id}")
 
     def __repr__(self) -> str:
-        return f"HotKey({self.arn})"
+        return f"CachedKey({self.arn})"
 
     def __rich_repr__(self) -> list[tuple[str, object]]:
         """Overrides msgspec's version, which would show every field, including key material."""

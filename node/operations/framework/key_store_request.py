@@ -23,4 +23,4 @@ class KeyStoreRequest(Struct, frozen=True, gc=False):
 
     def __repr__(self) -> str:
         """Omits `then`, which may hold a data key."""
-        return f"AskStore({self.store}, {self.requests})"
+        return f"KeyStoreRequest({self.store}, {self.requests})"

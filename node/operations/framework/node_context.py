@@ -114,7 +114,7 @@ class NodeContext:
             return kept
         record = load_region(self.view)
         if record is None:
-            raise KMSInternalException("", detail="the region is not founded yet")
+            raise KMSInternalException("", detail="this node hasn't applied the region's first command yet")
         self.cache.keep(_REGION_ROW, record, _ENTRY_BYTES, account=_NO_ACCOUNT)
         return record
 
@@ -122,7 +122,7 @@ class NodeContext:
         """Returns cluster time. Raises KeyUnavailableException if the node hasn't received it recently."""
         now = self.consensus.cluster_time()
         if now is None:
-            raise KeyUnavailableException("", detail="the region's time isn't known here")
+            raise KeyUnavailableException("", detail="this node hasn't received the region's time recently")
         return now
 
     def resolve(self, text: str, caller: Caller, *, action: str, request: Any = None) -> CachedKey:
@@ -239,7 +239,7 @@ class NodeContext:
         Reads the clock before the state, as rule L3 requires.
         """
         if not self.consensus.may_serve():
-            return KeyUnavailableException("This node can't know whether the custom key store is still connected.")
+            return KeyUnavailableException("This node can't confirm that the custom key store is still connected.")
         store = self.key_store(store_id)
         if store is None or store.state is not ConnectionState.CONNECTED:
             return KMSInvalidStateException(f"Custom key store {store_id} is not connected.")

@@ -176,7 +176,7 @@ class AdminHandlers:
 
     async def deliver_audit_records(self, call: OperatorCall) -> msgspec.Struct:
         if self.deliver is None:
-            raise KMSInternalException("", detail="this node delivers no audit records")
+            raise KMSInternalException("", detail="this node doesn't deliver audit records")
         return await self.deliver()
 
     async def create_access_key(self, call: OperatorCall) -> msgspec.Struct:
@@ -213,7 +213,7 @@ class AdminHandlers:
 
     async def deactivate_access_key(self, call: OperatorCall) -> msgspec.Struct:
         if call.request.access_key_id == call.caller.access_key_id:
-            raise ConflictException("An access key can't deactivate itself: use another operator's.")
+            raise ConflictException("An access key can't deactivate itself: use another operator's access key.")
         await self._change(call, commands.DeactivateAccessKey(call.request.access_key_id))
         return admin.DeactivateAccessKeyResponse()
 
@@ -311,7 +311,7 @@ class AdminHandlers:
 
     def _maker(self) -> BackupProducer:
         if self.backups is None:
-            raise KMSInternalException("", detail="this node makes no backups")
+            raise KMSInternalException("", detail="this node doesn't create backups")
         return self.backups
 
     async def set_recovery_key(self, call: OperatorCall) -> msgspec.Struct:

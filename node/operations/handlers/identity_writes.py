@@ -54,7 +54,7 @@ def create_access_key(call: Invocation, request: iam.CreateAccessKeyRequest) -> 
 
 def update_access_key(call: Invocation, request: iam.UpdateAccessKeyRequest) -> commands.UpdateUserAccessKey:
     if request.status not in ACTIVE:
-        raise ValidationException("An access key can be made Active or Inactive")
+        raise ValidationException("Status must be Active or Inactive")
     user = user_asked_for(call, request.user_name)
     return commands.UpdateUserAccessKey(user, request.access_key_id, ACTIVE[request.status])
 

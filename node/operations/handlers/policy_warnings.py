@@ -16,5 +16,5 @@ def policy_warnings(state: StateReader) -> tuple[str, ...]:
         for arn in arns[:NAMED_MAX]
     ]
     if len(arns) > NAMED_MAX:
-        warnings.append("more policies are over the step budget: they are named as those above are replaced")
+        warnings.append("more policies are over the step budget: they will be listed once those above are fixed")
     return tuple(warnings)

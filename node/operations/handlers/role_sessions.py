@@ -25,7 +25,7 @@ def list_role_sessions(call: Invocation, request: access.ListRoleSessionsRequest
         role_id = find_role(call, request.role_name).unique_id
     if region.version < SINCE:
         raise UnsupportedOperationException(
-            "The region can't list sessions before all of its nodes run a release that can: see `keycluster status`"
+            "Listing sessions requires all nodes of the region to be upgraded: see `keycluster status`"
         )
     now = call.node.consensus.cluster_time()
     if now is None:

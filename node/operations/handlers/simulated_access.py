@@ -33,7 +33,7 @@ from keycluster.cluster.wire.errors import (
 from keycluster.node.identity.web_identity import verify_token
 from keycluster.node.operations.framework.invocation import Invocation
 
-HIDDEN: Final = "there is no such key, or its account doesn't allow it"
+HIDDEN: Final = "the key doesn't exist, or its account doesn't allow it"
 
 
 def simulate_access(call: Invocation, request: access.SimulateAccessRequest) -> access.SimulateAccessResponse:
@@ -62,7 +62,7 @@ def _who(call: Invocation, request: access.SimulateAccessRequest, now: ClusterTi
     """
     view, region = call.node.view, call.node.region_record
     if (request.principal is None) is (request.web_identity_token is None):
-        raise ValidationException("Give either a Principal or a WebIdentityToken")
+        raise ValidationException("You must specify either a Principal or a WebIdentityToken, but not both")
     arn, who = find_principal(view, region, call.caller, request.principal or request.resource or "")
     if arn.split(":")[4] != call.caller.account:
         action = call.operation.action

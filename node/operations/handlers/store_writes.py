@@ -73,7 +73,7 @@ def register_hsm_cluster(
     except CertificateRefused as refusal:
         raise ValidationException(str(refusal)) from None
     if request.client_certificate is not None and not is_issued_by(request.client_certificate, request.trust_anchor):
-        raise IncorrectTrustAnchorException("The trust anchor has not issued the region's certificate.")
+        raise IncorrectTrustAnchorException("The region's certificate was not issued by the trust anchor.")
     return key_store_commands.RegisterHsmCluster(
         cluster_id=request.cluster_id,
         trust_anchor=request.trust_anchor,
@@ -117,7 +117,7 @@ def create_custom_key_store(
     try:
         trust_anchor = from_pem(anchor)
     except CertificateRefused:
-        raise IncorrectTrustAnchorException("The trust anchor certificate is not a certificate in PEM.") from None
+        raise IncorrectTrustAnchorException("The trust anchor certificate is not a valid PEM certificate.") from None
     store_id = f"cks-{call.node.entropy.random_bytes(STORE_ID_BYTES).hex()[:17]}"
     return key_store_commands.CreateCustomKeyStore(
         custom_key_store_id=store_id,
@@ -218,4 +218,4 @@ def _seal(call: Invocation, purpose: Purpose, secret: bytes, *, owner: bytes) ->
     try:
         return seal_secret(node.keyring, generation, purpose, secret=secret, owner=owner, nonce=nonce)
     except GenerationUnknown as unknown:
-        raise KMSInternalException("", detail=f"nothing can be sealed: {unknown}") from None
+        raise KMSInternalException("", detail=f"cannot seal the secret: {unknown}") from None

@@ -54,7 +54,7 @@ def _operation(name: str, summary: str) -> Operation:
 
 
 TRAIL_HANDLERS: Final[tuple[tuple[Operation, type[Shape], Handler], ...]] = (
-    (_operation(DESCRIBE_TRAILS, "Says where the account's audit trail is."), DescribeTrailsRequest, describe_trails),
+    (_operation(DESCRIBE_TRAILS, "Describes the account's audit trail."), DescribeTrailsRequest, describe_trails),
     (_operation(LIST_PUBLIC_KEYS, "Lists the keys that sign digests."), ListPublicKeysRequest, list_public_keys),
 )
 """Each operation, with its request type and its handler."""

@@ -389,7 +389,7 @@ def test_reprs_show_no_secret(region: ContextOnMemory) -> None:
     region.add_access_key("AKIAONE", b"the-very-secret")
     credential = region.context.credential("AKIAONE")
     key = hot_key(region, record.key_id)
-    assert repr(key) == f"HotKey({key_arn(record)})"
+    assert repr(key) == f"CachedKey({key_arn(record)})"
     assert repr(credential) == "Credential(AKIAONE)"
 
 
