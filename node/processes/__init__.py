@@ -1,16 +1,16 @@
-"""Request servers in processes of their own, so that a node uses several cores (docs/decisions/request-servers.md).
+"""Runs request servers in separate processes, so that a node can use several cores (docs/decisions/request-servers.md).
 
-In the member's process:
+In the member process (the node's main process, which runs Raft):
 
-- `pool`: all of them. It lends them the member's lease, and has them follow each commit of the state
-- `supervised`: one of them, which is started, watched, and killed if it hangs
-- `asked`: carries out what they ask of the member
+- `pool`: manages all request server processes, lends them the member's lease, and makes them follow each state commit
+- `supervised`: starts and monitors one process, and kills it if it hangs
+- `rpc_server`: handles their RPCs to the member
 
-In each of the others:
+In each request server process:
 
-- `run`: wires the request server
-- `lent_consensus`: its state and its lease
-- `asking`: what it asks of the member
+- `run`: wires up the request server
+- `consensus_proxy`: its view of the state, and its lease
+- `rpc_client`: sends its RPCs to the member
 
-Between them: `board`, in shared memory, and `messages` over a `link`.
+The processes communicate through shared memory (`shared_memory`) and by sending `messages` over a `link`.
 """

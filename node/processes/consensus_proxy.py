@@ -1,4 +1,4 @@
-"""Consensus for a request server in another process: its own view of the state, under the member's lease."""
+"""Consensus for a request server in a separate process: its own view of the state, under the member's lease."""
 
 from typing import Final
 
@@ -20,10 +20,10 @@ _decode_outcome: Final = msgspec.msgpack.Decoder(Outcome).decode
 
 
 class ConsensusProxy:
-    """The `ServerConsensus` of one process, with its keyring. The caller closes `view`."""
+    """Implements `ServerConsensus` in a request server process, and holds its keyring. The caller must close `view`."""
 
     def __init__(self, begin: Begin, *, environment: Environment, words: memoryview, asking: MemberRpcClient) -> None:
-        """`words`: the server's, on the board. Raises as `SharedView` does."""
+        """`words` is this server's part of the shared memory. Raises the same errors as `SharedView`."""
         self.secrets = begin.secrets
         self.keyring = self.secrets.keyring()
         keys = self.keyring.state_keys(self.keyring.newest)
@@ -37,7 +37,8 @@ class ConsensusProxy:
         self._running_time: RunningTime | None = None
 
     def follow(self, news: Follow) -> bool:
-        """Moves the view, the keyring and all caches in one step (rule L5). Returns False if nothing has moved."""
+        """Advances the view, the keyring and all caches atomically (rule L5). Returns False if the view couldn't
+        advance."""
         for number, key in () if news.secrets is None else news.secrets.generations:
             self.keyring.add(number, key)
         if not self.view.move_to(news.index):
@@ -65,7 +66,7 @@ class ConsensusProxy:
         if not offset:
             return None
         time = self._now() + offset
-        if time > self._time:  # It never goes backwards, whatever the member has learnt since.
+        if time > self._time:  # Never goes backwards, even if the member has corrected the offset.
             self._time = ClusterTime(time)
         return self._time
 

@@ -1,4 +1,4 @@
-"""Messages in both directions between two processes of a node, in order, as frames of msgpack."""
+"""An ordered, bidirectional channel of msgpack frames between two processes of a node."""
 
 from contextlib import suppress
 from typing import Final, Generic, TypeVar
@@ -20,10 +20,10 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class Link(Generic[In, Out]):
-    """One end. `run` must run beside whoever sends.
+    """One end of a channel between two processes. `run` must be running while messages are sent.
 
-    The link doesn't bound what waits to be sent, its users do: each question has one answer, one `Follow` is under way
-    at a time, and a server looks at `backlog` before it asks or reports.
+    The send queue is bounded by its users, not by the link: each RPC has one response, only one `Follow` is in flight
+    at a time, and a server checks `backlog` before it sends an RPC or a report.
     """
 
     def __init__(self, stream: ByteStream, decoder: msgspec.msgpack.Decoder[In]) -> None:
@@ -36,11 +36,14 @@ class Link(Generic[In, Out]):
 
     @property
     def backlog(self) -> int:
-        """Bytes that wait for the other side to read."""
+        """Number of bytes queued for the other side."""
         return len(self._behind_rest)
 
     def send(self, message: Out) -> None:
-        """Never waits. If the other side is gone the message is dropped, and `receive` tells."""
+        """Sends or queues a message without waiting.
+
+        If the other side is gone, it is dropped; `receive` reports that.
+        """
         content = frame(_encode(message))
         if self._rest is None:
             self._send_now(content)
@@ -48,7 +51,7 @@ class Link(Generic[In, Out]):
             self._behind_rest += content
 
     async def receive(self) -> list[In]:
-        """Waits for at least one message. Empty once the other side is gone."""
+        """Waits for at least one message. Returns an empty list once the other side is gone."""
         with suppress(*_ENDED):
             while content := await self._stream.receive_some(READ_BYTES):
                 if bodies := self._splitter.feed(content):
@@ -56,7 +59,7 @@ class Link(Generic[In, Out]):
         return []
 
     async def run(self) -> None:
-        """Sends what the system hasn't taken at once, until cancelled."""
+        """Flushes data that the kernel didn't accept immediately. Runs until cancelled."""
         while True:
             await self._is_stuck.wait()
             while self._rest is not None:

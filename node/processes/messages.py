@@ -1,6 +1,6 @@
-"""What the member's process and a request server's say to each other.
+"""Messages between the member process and a request server process.
 
-Both run the same release, and nothing of this is stored or leaves the machine. So it is no format, and has no version.
+Both run the same release, and the messages are never stored and never leave the machine, so they are not versioned.
 
     server: Hello    member: Begin    server: Ready    member: Follow    server: Followed    …
 """
@@ -16,7 +16,7 @@ from keycluster.node.request_server import ServerConfig
 
 class Message(Struct, frozen=True, array_like=True, tag=True):
     def __repr__(self) -> str:
-        """Many have secrets."""
+        """Omits the fields, since many messages contain secrets."""
         return type(self).__name__
 
 
@@ -31,17 +31,17 @@ class Begin(Message, frozen=True):
 
 
 class Follow(Message, frozen=True):
-    """The newest commit of the state is at `index`. The next `Follow` comes only after `Followed`."""
+    """Tells a server to advance to the state's latest commit, at `index`. The next is sent only after `Followed`."""
 
     index: LogIndex
     touched: list[tuple[int, bytes]] | None
-    """All rows that may differ from the server's view. None: any may."""
+    """All rows that may differ from the server's view, or None if any row may."""
     secrets: NodeSecrets | None
-    """None: they are as before."""
+    """The node's secrets, or None if they are unchanged."""
 
 
 class Answered(Message, frozen=True):
-    """To the `Asked` of that number: a value, or else an error's code and message."""
+    """The response to the RPC with this number: either a value, or an error's code and message."""
 
     number: int
     value: bytes | None = None
@@ -51,21 +51,21 @@ class Answered(Message, frozen=True):
 
 
 class RoomTaken(Message, frozen=True):
-    """`SpoolCapacity.sums`, of the whole node."""
+    """Tells a server the audit spool usage of the whole node (`SpoolCapacity.sums`)."""
 
     sums: dict[str, int]
 
 
 class ReportUses(Message, frozen=True):
-    """The node is about to stop. `UsesReported` answers it."""
+    """Asks a server to report its key usage because the node is about to stop. It responds with `UsesReported`."""
 
 
 class CutSpool(Message, frozen=True):
-    """The server closes its spool's open segment, so that it can be delivered. `SpoolCut` answers it."""
+    """Asks a server to close its open spool segment, so that it can be delivered. It responds with `SpoolCut`."""
 
 
 class Finish(Message, frozen=True):
-    """The server lets its last answers leave, and ends."""
+    """Asks a server to send its last responses and exit."""
 
 
 ToServer = Begin | Follow | Answered | RoomTaken | ReportUses | CutSpool | Finish
@@ -75,7 +75,7 @@ ToServer = Begin | Follow | Answered | RoomTaken | ReportUses | CutSpool | Finis
 
 
 class Hello(Message, frozen=True):
-    """Its process is hardened, and may be given secrets."""
+    """A server's first message: its process is hardened and may receive secrets."""
 
 
 class Ready(Message, frozen=True):
@@ -84,23 +84,23 @@ class Ready(Message, frozen=True):
 
 class Followed(Message, frozen=True):
     has_moved: bool
-    """False: the newest commit was another one by then, and the server's view is where it was."""
+    """False if a newer commit had already superseded the requested one, so the server's view is unchanged."""
 
 
 class Propose(Message, frozen=True):
-    """Its value is the outcome."""
+    """RPC that proposes a command and returns its outcome."""
 
     command: bytes
 
 
 class Settle(Message, frozen=True):
-    """Is answered once the index is settled."""
+    """RPC that returns once the index is settled."""
 
     index: LogIndex
 
 
 class Administer(Message, frozen=True):
-    """An `OperatorCall`. Its value is the response and the call's receipts."""
+    """RPC that runs an `OperatorCall` and returns its response and receipts."""
 
     operation: str
     request: bytes
@@ -124,13 +124,13 @@ class Asked(Message, frozen=True):
 
 
 class GivenUp(Message, frozen=True):
-    """Nobody waits for the answer to that `Asked` any more."""
+    """Cancels the RPC with this number, whose caller has stopped waiting."""
 
     number: int
 
 
 class ApiLoad(Struct, frozen=True, array_like=True):
-    """What one API of a process holds."""
+    """The current load on one API in one process."""
 
     connections: int = 0
     waiting: int = 0
@@ -138,27 +138,27 @@ class ApiLoad(Struct, frozen=True, array_like=True):
 
 
 class Condition(Struct, frozen=True, array_like=True):
-    """A request server at one moment."""
+    """A snapshot of a request server's status."""
 
     segment: int = 1
-    """`Spool.opened`."""
+    """Number of the server's open spool segment (`Spool.opened`)."""
     trouble: str = ""
-    """Why it can't keep audit records."""
+    """The reason why the server can't store audit records, or "" if it can."""
     apis: dict[str, ApiLoad] = {}
     cache_bytes: int = 0
 
 
 class Report(Message, frozen=True):
-    """A server's condition, and what has happened since its last report."""
+    """A server's periodic report: its status, and its counters since the previous report."""
 
     condition: Condition
     spooled: dict[str, dict[str, int]]
-    """`SpoolCapacity.hand_over`. It has all that is in closed segments."""
+    """Bytes newly spooled, by segment and account (`SpoolCapacity.hand_over`). Covers all closed segments."""
     recorded: list[bytes]
-    """For `MemberServices.recorded`."""
+    """Audit events to pass to `MemberServices.recorded`."""
     answers: dict[str, CountsReport]
     turned_away: dict[str, int]
-    """Connections. Both are by API."""
+    """Number of rejected connections. This and `answers` are keyed by API."""
     cache_loads: int
 
 
@@ -171,7 +171,7 @@ class SpoolCut(Message, frozen=True):
 
 
 class Damaged(Message, frozen=True):
-    """The server has read a row that isn't authentic. That ends the whole node."""
+    """Reports that the server read a row that fails authentication. This stops the whole node."""
 
     what: str
 

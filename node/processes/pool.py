@@ -1,8 +1,8 @@
-"""All request servers of a node that have processes of their own, as the member's process sees them.
+"""Manages a node's request server processes from the member process.
 
-Invariant: a server may serve only while the member may, and only if it has applied all that the member has reported as
-applied. The member doesn't wait long for one that is late, but recalls its lease, which takes no time
-(`shared_memory.py`).
+Invariant: a server may serve only while the member may, and only if it has applied everything that the member has
+reported as applied. The member waits only briefly for a late server and then recalls its lease, which takes effect
+immediately (`shared_memory.py`).
 """
 
 from collections.abc import Awaitable, Callable
@@ -25,13 +25,13 @@ from keycluster.node.request_server import FIRST_SERVER, LAST_RECORDS_S, ServerC
 from keycluster.node.system.suspension import WatchedClock
 
 LATE_PART: Final = 4
-"""A commit waits a quarter of a lease for a server. A node that lagged by a whole one would lose its own."""
+"""A commit waits a quarter of a lease for a server. A node that lagged by a whole lease would lose its own."""
 LOOK_EVERY_S: Final = 1.0
 REPORT_USES_S: Final = 1.0
 
 
 class ServerPool:
-    """One node's `ServerProcesses`. `run` is an actor."""
+    """Implements `ServerProcesses` for the node's request server processes. `run` is a supervised actor."""
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class ServerPool:
     ) -> None:
         board = SharedMemory(children.share_memory(SharedMemory.size(config.processes)))
         self.tally = board.tally(FIRST_SERVER)
-        """For the request server in this process."""
+        """The shared counters of the request server in the member process."""
         self._clock = clock
         self._node_secrets = secrets
         self._late_s = config.lease_ns / LATE_PART / SECOND
@@ -60,7 +60,10 @@ class ServerPool:
         renew: Callable[[], Awaitable[None]],
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """`renew`: `StateApplier.renew`. Until the processes are ready, the member's serves alone."""
+        """Keeps the processes running. Until they are ready, the member process serves alone.
+
+        `renew` is `StateApplier.renew`.
+        """
         async with trio.open_nursery() as nursery:
             for server in self.servers:
                 nursery.start_soon(self._keep, server, host)
@@ -87,10 +90,10 @@ class ServerPool:
         self._renewal_wanted.set()
 
     def _secrets(self) -> NodeSecrets:
-        """Without what only a member needs."""
+        """Returns the node's secrets without the private keys that only the member needs."""
         return replace(self._node_secrets(), peer_key=b"", wrap_private=b"")
 
-    # As `ServerProcesses`.
+    # The `ServerProcesses` interface.
 
     def lend(self, until: Instant | None, *, settled: LogIndex, time: ClusterTime | None) -> None:
         self._until = 0 if until is None or self._retires else until
@@ -131,10 +134,10 @@ class ServerPool:
                 return f"request server {server.number} has ended, and isn't back yet: {server.last_end}"
         return None
 
-    # For the rest of the member's process.
+    # Methods for the rest of the member process.
 
     def open_segments(self) -> dict[str, int]:
-        """As `others` of `Delivery`."""
+        """Returns the number of each process's open spool segment, by incarnation, for `Delivery`'s `others`."""
         return {life.incarnation: life.condition.segment for server in self.servers if (life := server.life)}
 
     def status(self) -> list[RequestServerStatus]:
@@ -150,7 +153,7 @@ class ServerPool:
         ]
 
     async def report_uses(self) -> None:
-        """As `KeyUseReporter.finish`, in all processes."""
+        """Runs `KeyUseReporter.finish` in all processes."""
         lives = self._running()
         for life in lives:
             life.link.send(ReportUses())
@@ -159,7 +162,7 @@ class ServerPool:
                 await life.uses_reported.wait()
 
     async def cut_spools(self) -> None:
-        """As `Spool.close_segment`, in all processes. The caller sets the deadline."""
+        """Runs `Spool.close_segment` in all processes. The caller sets the deadline."""
         lives = self._running()
         answers = [life.spool_cut for life in lives]
         for life in lives:
@@ -168,7 +171,10 @@ class ServerPool:
             await answer.wait()
 
     async def finish(self) -> None:
-        """As `RequestServer.finish`. The processes end then; those that haven't are killed when `run` is cancelled."""
+        """Runs `RequestServer.finish` in all processes, which then exit.
+
+        Stragglers are killed when `run` is cancelled.
+        """
         for server in self.servers:
             server.stops = True
         lives = self._running()
@@ -179,7 +185,7 @@ class ServerPool:
                 await life.gone.wait()
 
     def resume(self) -> None:
-        """Undoes `retire` and `finish`: the processes are started again."""
+        """Undoes `retire` and `finish`, and restarts the processes."""
         self._retires = False
         for server in self.servers:
             server.stops, server.last_end = False, ""

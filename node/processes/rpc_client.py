@@ -1,4 +1,4 @@
-"""What a request server in another process asks of the member's. `rpc_server.py` is the other end."""
+"""Sends RPCs from a request server process to the member process. `rpc_server.py` is the server side."""
 
 from itertools import count
 from typing import Final
@@ -17,11 +17,12 @@ from keycluster.node.processes.messages import Administer, Admit, Answered, Aske
 from keycluster.node.quota import THROTTLED_TEXT
 
 BACKLOG_BYTES_MAX: Final = 64 << 20
-"""While so much waits for the member's process to read it, callers are throttled. It takes no more under way either."""
+"""Callers are throttled while more than this is queued for the member process, which accepts no more than this in
+flight anyway."""
 
 
 class MemberRpcClient:
-    """The `MemberServices` of one process. Its questions have no deadlines of their own: callers set them."""
+    """Implements `MemberServices` by RPC to the member process. The RPCs have no timeout: callers set the deadline."""
 
     def __init__(self, link: Link[ToServer, ToMember]) -> None:
         self._link = link
@@ -30,7 +31,7 @@ class MemberRpcClient:
         self._recorded: list[bytes] = []
 
     async def ask(self, question: Question) -> bytes:
-        """The answer's value. Raises KmsError."""
+        """Sends an RPC and returns its result. Raises KmsError."""
         if self._link.backlog > BACKLOG_BYTES_MAX:
             raise ThrottlingException(THROTTLED_TEXT)
         number = next(self._numbers)
@@ -64,6 +65,6 @@ class MemberRpcClient:
         self._recorded.append(event)
 
     def hand_over_recorded(self) -> list[bytes]:
-        """For the next report."""
+        """Returns and clears the events passed to `recorded`, for the next report to the member."""
         recorded, self._recorded = self._recorded, []
         return recorded

@@ -1,4 +1,4 @@
-"""Carries out in the member's process what a request server asks. `rpc_client.py` is the other end."""
+"""Handles request servers' RPCs in the member process. `rpc_client.py` is the client side."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -16,16 +16,17 @@ from keycluster.node.request_server import MemberServices, RequestServer
 
 @dataclass(frozen=True, slots=True)
 class RpcTargets:
-    """The parts of the member's process that work for the other request servers."""
+    """The components of the member process that request servers in other processes depend on."""
 
     consensus: ServerConsensus
     duties: MemberServices
     server: RequestServer
-    """The first one. It keeps the counts and the room for audit records of all."""
+    """The member process's own request server. It aggregates the metrics and audit spool usage of all processes."""
 
 
 class MemberRpcServer:
-    """One server's, each in a task. The node's quotas of requests in flight bound them."""
+    """Handles one request server's RPCs, each in its own task. The node's quotas on requests in flight bound their
+    number."""
 
     def __init__(
         self, host: RpcTargets, *, server: int, nursery: trio.Nursery, send: Callable[[Answered], None]
@@ -49,7 +50,7 @@ class MemberRpcServer:
         with scope:
             try:
                 answer = Answered(asked.number, await self._value(asked.question))
-            except Exception as error:  # noqa: BLE001  # Becomes an answer, or ends the node.
+            except Exception as error:  # noqa: BLE001  # Either becomes an error response or stops the node.
                 name = asked.question.operation if isinstance(asked.question, Administer) else repr(asked.question)
                 refusal = self._host.server.dispatch.refusal(name, error)
                 answer = Answered(asked.number, None, refusal.code, refusal.message, isinstance(refusal, NoLeader))

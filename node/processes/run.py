@@ -1,4 +1,4 @@
-"""Wires a request server in a process of its own, and runs it until the member's process ends it or is gone."""
+"""Wires up a request server in its own process, and runs it until the member process stops it or exits."""
 
 from collections.abc import Callable
 from contextlib import closing
@@ -41,7 +41,7 @@ from keycluster.node.request_server import RequestServer
 from keycluster.node.system.suspension import WatchedClock
 
 LOOK_EVERY_S: Final = 0.5
-"""How often a server shows that it lives, and reports if there is something new."""
+"""Interval at which a server writes its heartbeat and, if anything has changed, sends a report."""
 
 _DECODER: Final = msgspec.msgpack.Decoder[ToServer](ToServer)
 
@@ -49,7 +49,10 @@ log = structlog.get_logger(__name__)
 
 
 async def serve_for(parent: Parent, environment: Environment, wired: Callable[[RequestServer], None]) -> None:
-    """The whole life of the process. `wired` is called before the server runs. Raises what ends it before its time."""
+    """The main function of a request server process. Raises any error that stops it prematurely.
+
+    `wired` is called before the server runs.
+    """
     link = Link[ToServer, ToMember](parent.stream, _DECODER)
     link.send(Hello())
     begin = next(iter(await link.receive()), None)
@@ -57,7 +60,8 @@ async def serve_for(parent: Parent, environment: Environment, wired: Callable[[R
         return
     try:
         process = _Process(begin, link, SharedMemory(parent.memory), environment)
-    except StoreDamaged:  # Or it has moved to a new domain key just now. The member's own view tells which.
+    # Or the state has just switched to a new domain key. The member's own view detects real damage.
+    except StoreDamaged:
         log.info("a request server can't open the state yet", server=begin.number)
         return
     with closing(process.consensus.view):

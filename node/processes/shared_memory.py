@@ -1,41 +1,42 @@
-"""The memory that the processes of a node share.
+"""Memory shared by the processes of a node.
 
-All of them read the same clock. So a lease is lent by writing down when it ends, and recalled by writing a zero: nobody
-waits for a message, and a server that was paused finds out with its next look.
+All processes read the same clock. The member therefore lends its lease by writing the expiry time, and recalls it by
+writing zero. No process waits for a message, and a paused server finds out at its next check.
 
-Each word has one writer and means something by itself. It is written by one aligned store, so there are no locks, and
-it doesn't matter in which order words become visible. What another machine must not learn before a word is written
-follows it by a system call, and so does a request that is answered by it: system calls order memory.
+Each word has a single writer, is meaningful on its own, and is written with one aligned store. So there are no locks,
+and the order in which words become visible doesn't matter. Where order does matter, a system call acts as the memory
+barrier: one lies between writing a word and any message to another machine that depends on it, and between that write
+and any request served on the strength of it.
 """
 
 from typing import Final
 
 from keycluster.node.shared_counters import ROW_COUNTERS, SharedCounters
 
-# The places of words in a server's part. The member writes the first three.
+# Indexes of the words in a server's part. The member writes the first three.
 SERVE_UNTIL: Final = 0
-"""The instant from which on the server may not serve."""
+"""Expiry time of the server's lease."""
 SETTLED: Final = 1
 TIME_OFFSET: Final = 2
-"""Cluster time less the clock. 0 while the member doesn't know cluster time."""
+"""Cluster time minus the local clock, or 0 while the member doesn't know cluster time."""
 ASKED_AT: Final = 3
-"""When a caller last wanted something of the server."""
+"""Time of the server's last client request."""
 ALIVE_AT: Final = 4
-"""When its event loop last looked up."""
+"""Time of the last heartbeat from the server's event loop."""
 
 _WORDS_BYTES: Final = 64
 _PART_BYTES: Final = _WORDS_BYTES + 4 * ROW_COUNTERS
 
 
 class SharedMemory:
-    """Has a part for each request server. They are numbered from 1."""
+    """The node's shared memory, divided into one part per request server. Servers are numbered from 1."""
 
     def __init__(self, memory: memoryview) -> None:
         self._parts = [memory[start : start + _PART_BYTES] for start in range(0, len(memory), _PART_BYTES)]
 
     @staticmethod
     def size(processes: int) -> int:
-        """In bytes."""
+        """Returns the number of bytes needed for this many processes."""
         return processes * _PART_BYTES
 
     def words(self, number: int) -> memoryview:
@@ -46,5 +47,5 @@ class SharedMemory:
         return SharedCounters(rows.pop(number - 1), rows)
 
     def wipe(self, number: int) -> None:
-        """The server's process is gone, and with it all that it held."""
+        """Zeroes the part of a server whose process has exited, which releases its share of all quotas."""
         self._parts[number - 1][:] = bytes(_PART_BYTES)

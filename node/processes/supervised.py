@@ -1,8 +1,8 @@
-"""One request server in another process, as the member's process keeps it.
+"""Supervises one request server process from the member process.
 
-    down → starting → late ⇄ ready          and from each of them to down, and started again
+    down → starting → late ⇄ ready          any state can go to down, after which the process is restarted
 
-Only a ready one has the lease and gets connections. It is ready as long as it has followed every commit in time.
+Only a ready server holds the lease and gets connections. It stays ready as long as it follows every commit in time.
 """
 
 from collections.abc import Callable
@@ -48,18 +48,19 @@ from keycluster.node.system.suspension import VOID, WatchedClock
 
 LOOKS_TO_START: Final = 120
 LOOKS_SILENT_MAX: Final = 3
-"""The pool looks once a second. Looks are counted and not seconds, because the whole machine may have been paused."""
+"""A server is killed after this many checks without a heartbeat. The pool checks once a second, and counts checks
+rather than seconds because the whole machine may have been paused."""
 SILENT_NS_MAX: Final = 3 * SECOND // 2
-"""A server that hasn't shown for so long that it lives gets no new connections."""
+"""A server gets no new connections if its last heartbeat is older than this."""
 LATE_IN_A_ROW_MAX: Final = 8
-"""Each time it holds up the node's changes."""
+"""A server is killed after being late this many times in a row, because each time it delays the node's writes."""
 MISSED_ROWS_MAX: Final = 50_000
-"""A server that has missed more drops all that it has cached."""
+"""A server that has missed more row changes than this clears its whole cache."""
 LAST_WORDS_S: Final = 1.0
-"""How long a process that has closed its link may take to end by itself, and a killed one to be gone."""
+"""Time allowed for a process to exit after it has closed its link, and again after it is killed."""
 RESTART_FIRST_S: Final = 0.1
 RESTART_LONGEST_S: Final = 60.0
-"""Each start takes a core for a second."""
+"""Maximum restart backoff. Each start uses a core for a second."""
 
 _DECODER: Final = msgspec.msgpack.Decoder[ToMember](ToMember)
 
@@ -79,7 +80,7 @@ class ServerState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class SupervisorContext:
-    """What all supervised servers of a node have alike."""
+    """The dependencies that all supervised servers of a node share."""
 
     config: ServerConfig
     children: Children
@@ -88,12 +89,12 @@ class SupervisorContext:
     entropy: Entropy
     secrets: Callable[[], NodeSecrets]
     wants_renewal: Callable[[], None]
-    """Asks for `StateApplier.renew`."""
+    """Requests a call of `StateApplier.renew`."""
 
 
 @dataclass(slots=True, eq=False)
 class ServerProcess:
-    """One process."""
+    """The state of one request server process, from its start to its exit."""
 
     child: Child
     link: Link[ToMember, ToServer]
@@ -101,13 +102,13 @@ class ServerProcess:
     state: ServerState = ServerState.STARTING
     condition: Condition = field(default_factory=Condition)
     missed: set[tuple[int, bytes]] | None = None
-    """The rows that were touched since it last followed in time. None: any may have been."""
+    """The rows changed since the server last followed in time, or None if any row may have changed."""
     secrets: NodeSecrets | None = None
-    """What it had then."""
+    """The secrets that the server had when it last followed in time."""
     room_sums: dict[str, int] = field(default_factory=dict)
     owes_answer: bool = False
     answered: trio.Event | None = None
-    """While a `Follow` is awaited."""
+    """Signals the response to a `Follow`. None unless the member is waiting for one."""
     has_moved: bool = False
     late_in_a_row: int = 0
     alive_at: int = 0
@@ -118,7 +119,7 @@ class ServerProcess:
 
 
 class SupervisedServer:
-    """`run` keeps a process running."""
+    """Keeps one request server process running, restarting it with backoff."""
 
     def __init__(self, number: int, shared: SupervisorContext) -> None:
         self.number = number
@@ -126,9 +127,9 @@ class SupervisedServer:
         self.restarts = 0
         self.cache_loads = 0
         self.stops = False
-        """No further process is started."""
+        """If true, the process is not restarted."""
         self.last_end = ""
-        """How the last process ended, until another one is ready."""
+        """The reason why the last process exited. Cleared once its replacement is ready."""
         self.life: ServerProcess | None = None
         self._shared = shared
 
@@ -141,13 +142,13 @@ class SupervisedServer:
         return Condition() if self.life is None else self.life.condition
 
     async def run(self, host: RpcTargets) -> None:
-        """Runs until cancelled, or until a process has ended while `stops` is set. Raises `StoreDamaged`."""
+        """Runs until cancelled, or until the process exits while `stops` is set. Raises `StoreDamaged`."""
         pause = RESTART_FIRST_S
         while not self.stops:
             began = trio.current_time()
             self.last_end = await self._live(host)
             if self.stops:
-                return  # type: ignore[unreachable]  # It is set by another task.
+                return  # type: ignore[unreachable]  # Another task sets it.
             log.warning("a request server has ended, and is started again", server=self.number, reason=self.last_end)
             if trio.current_time() - began > HEALTHY_AFTER_S:
                 pause = RESTART_FIRST_S
@@ -156,7 +157,7 @@ class SupervisedServer:
             self.restarts += 1
 
     async def _live(self, host: RpcTargets) -> str:
-        """Starts a process and serves it until it is gone. Returns how it ended."""
+        """Starts a process and handles its messages until it exits. Returns a description of the exit."""
         config = self._shared.config
         try:
             child = self._shared.children.start(addresses=(config.native.listen, config.aws.listen), takes=self._takes)
@@ -169,7 +170,7 @@ class SupervisedServer:
             with trio.move_on_after(LAST_WORDS_S):
                 await child.ended()
             child.kill()
-            return await child.ended()  # Until then it may still write to its spool.
+            return await child.ended()  # It may still write to its spool until it has exited.
         finally:
             child.kill()
             with trio.move_on_after(LAST_WORDS_S, shield=True):
@@ -236,7 +237,7 @@ class SupervisedServer:
             host.server.apis[name].connections.refused += count
         self.cache_loads += report.cache_loads
 
-    # Following the state. `tell`, `answer` and `conclude` come in this order, between two commits.
+    # Following the state. `tell`, `answer` and `conclude` are called in this order between two commits.
 
     def tell(self, index: LogIndex, touched: Touched | None, secrets: NodeSecrets) -> None:
         life = self.life
@@ -246,7 +247,7 @@ class SupervisedServer:
             life.missed = None
         else:
             life.missed.update(touched)
-        if not life.owes_answer:  # Otherwise it is late already, and nobody waits for it again.
+        if not life.owes_answer:  # Otherwise it is already late, and isn't waited for again.
             life.owes_answer, life.has_moved, life.answered = True, False, trio.Event()
             rows = None if life.missed is None else sorted(life.missed)
             life.link.send(Follow(index, rows, None if secrets == life.secrets else secrets))
@@ -256,7 +257,7 @@ class SupervisedServer:
             await self.life.answered.wait()
 
     def conclude(self, secrets: NodeSecrets) -> None:
-        """The server is ready if it has moved, and else loses the lease."""
+        """Marks the server ready if it has advanced to the commit, and otherwise recalls its lease."""
         life = self.life
         if life is None or life.answered is None:
             return
@@ -280,10 +281,13 @@ class SupervisedServer:
     def _recall(self, life: ServerProcess, state: ServerState) -> None:
         life.state, self.words[SERVE_UNTIL] = state, 0
 
-    # Watching it.
+    # Health checks.
 
     def look(self, room_sums: dict[str, int]) -> None:
-        """Kills a process that hangs: its callers wait in vain, and its view keeps the WAL from starting anew."""
+        """Kills the process if it hangs, and otherwise sends it the node's spool usage.
+
+        A hung process leaves its callers waiting, and its view prevents the WAL from being reset.
+        """
         life = self.life
         if life is None or life.state is ServerState.DOWN:
             return
@@ -303,8 +307,11 @@ class SupervisedServer:
         life.child.kill()
 
     def _takes(self) -> bool:
-        """Whether it shall get a new connection. One that may have waited through a suspension stays in this process,
-        which alone knows of that."""
+        """Whether to pass a new connection to this server.
+
+        A connection that may have waited through a machine suspend stays in the member process, the only one that knows
+        about the suspend.
+        """
         life, clock = self.life, self._shared.clock
         if life is None or life.state is not ServerState.READY or life.condition.trouble:
             return False
