@@ -1,1 +1,1 @@
-"""Runs one member's consensus. The APIs and operations of a node know only `interface.py` of it."""
+"""Runs consensus for one member. The node's APIs and operations depend only on `interface.py`."""

@@ -1,8 +1,8 @@
-"""The cost of a command to other accounts: time in `apply`, and space on every disk.
+"""Estimates the cost that a command imposes on other accounts: time in `apply`, and space on every disk.
 
-A write rewrites the whole row of its key, user or role. That may be 180 kB, which takes each node about 5 ms. `apply`
-may also have to compile the policies that decide about the write, and evaluates them. Commands are applied one after
-the other, so an account's share of the commands in flight counts this work, and not only their number.
+A write rewrites the whole row of its key, user or role. A row can be 180 kB, which takes each node about 5 ms. `apply`
+also evaluates, and may have to compile, the policies that authorize the write. Commands are applied serially, so an
+account's share of the commands in flight is measured by this work and not only by their number.
 
 The estimate compiles nothing and assumes that no policy is cached, because the nodes' caches differ.
 """
@@ -35,36 +35,37 @@ from keycluster.cluster.state_machine.apply import OPERATORS_COMMANDS
 from keycluster.cluster.types import AccountId, KeyId
 
 UNIT_BYTES: Final = 1_024
-"""A command counts once more for each of these that it writes. A key without a long policy or many tags has fewer."""
+"""A command costs one extra unit per this many bytes written. A key without a long policy or many tags is smaller."""
 UNIT_POLICY_CHARACTERS: Final = 4_096
 UNIT_WILDCARDS: Final = 32
-"""It also counts once more for this much of the policies that decide about it, and for this many of their wildcards
-and variables."""
+"""A command costs one extra unit per this many wildcards and variables in the policies that authorize it, and one per
+`UNIT_POLICY_CHARACTERS` characters of them."""
 WILDCARD_UNITS_MAX: Final = 32
-"""The step budget bounds what any number of wildcards costs."""
+"""Cap on the units for wildcards: the policy evaluation step budget bounds their cost, however many there are."""
 UNIT_NAMES: Final = 4
-"""And for this many users and roles that a new policy names: `apply` reads the row of each."""
+"""A command costs one extra unit per this many users and roles named in a new policy, because `apply` reads each row.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class CommandCost:
     units: int
-    """How many ordinary commands it counts for."""
+    """The cost, as a multiple of an ordinary command's."""
     grows: bool
-    """Whether the region's state needs more room afterwards."""
+    """Whether the command increases the size of the region's state."""
     operators: bool = False
-    """Whether only operators may do it. It then waits for nothing else of its account."""
+    """Whether only operators may issue the command. If so, it doesn't wait behind its account's other commands."""
 
 
 SMALLEST: Final = CommandCost(units=1, grows=False)
 
 
 def cost_of(command: bytes, state: StateReader) -> CommandCost:
-    """The cost of an encoded command, by the state that this node has applied."""
+    """Estimates the cost of an encoded command from this node's applied state."""
     try:
         decoded = decode_command(command)
     except CommandMalformed:
-        return SMALLEST  # `apply` refuses it.
+        return SMALLEST  # `apply` rejects it.
     body = decoded.body
     keys, target = _key_rows(decoded, state), _target(decoded, state)
     written = max(len(command), sum(map(len, keys)), 0 if target is None else len(encode_record(target)))
@@ -83,19 +84,19 @@ def cost_of(command: bytes, state: StateReader) -> CommandCost:
 
 
 def _policy_units(text: str) -> int:
-    """Any character may be written as a JSON escape, so each escape counts as a wildcard."""
+    """Returns the cost of policy text. Each JSON escape counts as a wildcard, since it may encode one."""
     wildcards = sum(map(text.count, ("*", "?", "$", "\\u")))
     return len(text) // UNIT_POLICY_CHARACTERS + min(wildcards // UNIT_WILDCARDS, WILDCARD_UNITS_MAX)
 
 
 def _names_in(policy: str) -> int:
-    """At least the number of users and roles among a policy's principals: the ARN of each has a slash."""
+    """Returns an upper bound on the users and roles among a policy's principals: each one's ARN contains a slash."""
     has_principals = "Principal" in policy or "\\u" in policy
     return policy.count("/") + policy.count("\\u") if has_principals else 0
 
 
 def _key_rows(command: Command, state: StateReader) -> list[bytes]:
-    """The rows of the keys that the command names, itself or by an alias."""
+    """Returns the rows of the keys that the command refers to, directly or through an alias."""
     key_ids = []
     for reference in filter(None, (getattr(command.body, "key", ""), getattr(command.body, "alias", ""))):
         if not reference.startswith(ALIAS_PREFIX):

@@ -1,10 +1,10 @@
 """Keeps the region from filling its disks.
 
-A full disk holds up its node, and full disks at a majority of the voters hold up the region. Then nothing can be
-deleted either, because deletions go through the log. So before that, the leader refuses commands that make the state
-grow. Deletions, withdrawals of access keys and changes of members go on.
+A full disk stalls its node, and full disks on a majority of voters stall the region. Nothing can be deleted then
+either, because deletions go through the log. So before that point the leader rejects commands that grow the state.
+Deletions, access key revocations and membership changes still work.
 
-Each member tells all others how much room it has. So a new leader knows it at once. From version 2 on.
+From version 2 on, each member broadcasts its free space, so a new leader knows it immediately.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,16 +19,16 @@ from keycluster.node.actors import next_look
 from keycluster.node.consensus.store_executor import StoreExecutor
 
 FLOOR_BYTES: Final = 512 << 20
-"""With less room than this on its disk, a voter doesn't count towards a majority that has room. What is under way, logs
-and a snapshot still fit."""
-MEASURE_EVERY_S: Final = 2.0  # A region takes less than 50 MB in that time.
+"""A voter with less free space than this counts as full. This still leaves space for writes in flight, logs and a
+snapshot."""
+MEASURE_EVERY_S: Final = 2.0  # A region writes less than 50 MB in this time.
 NO_ROOM_TEXT: Final = (
     "The disks of the region's nodes are nearly full: until there is room it takes nothing new. Deletions go on"
 )
 
 
 class DiskSpaceMonitor:
-    """One node's view of the room that the region's voters have."""
+    """Tracks the voters' free disk space, and decides whether the region's state may grow."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class DiskSpaceMonitor:
         connected: Callable[[], Sequence[NodeId]],
         send: Callable[[NodeId, RoomLeft], object],
     ) -> None:
-        """`connected` returns the members that this node has a stream to."""
+        """`connected` returns the members to which this node has an open stream."""
         self._node = node
         self._work = work
         self._membership = membership
@@ -50,7 +50,7 @@ class DiskSpaceMonitor:
         self._full: set[NodeId] = set()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Measures this node's disk and tells the others, until cancelled."""
+        """Periodically measures this node's free space and broadcasts it. Runs until cancelled."""
         task_status.started()
         while True:
             left = RoomLeft(await self._work.measure())
@@ -67,14 +67,14 @@ class DiskSpaceMonitor:
             self._full.discard(member)
 
     def may_grow(self) -> bool:
-        """Whether a majority of the voters has room. A member that has said nothing counts as having it."""
+        """Whether a majority of the voters has enough free space. A member that hasn't reported is assumed to."""
         if not self._full or self._region_version() < RoomLeft.since:
             return True
         membership = self._membership()
         return membership.has_quorum([node for node in membership.all_voters if node not in self._full])
 
     def warning(self) -> str | None:
-        """For operators. None if the state may grow."""
+        """Returns a warning if writes that add data are being rejected, or None."""
         if self.may_grow():
             return None
         full = ", ".join(node for node in self._membership().all_voters if node in self._full)

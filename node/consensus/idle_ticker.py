@@ -1,12 +1,12 @@
-"""Lets a node that has nothing to do wake up less often.
+"""Reduces the tick rate of an idle node.
 
-To wake up costs an idle process more than what it then does, because the processor's caches are cold. A late tick
-delays things but never makes them unsafe, so a node at rest ticks late:
+For an idle process, waking up costs more than the work that it then does, because the CPU caches are cold. A late tick
+affects latency but never safety, so an idle node ticks late:
 
-- A leader sends a heartbeat each 0.48 of the shortest election time-out. The next but one still comes in time.
-- A follower renews its lease together with its answer to the next heartbeat. Its election time-out stays exact.
+- A leader sends a heartbeat every 0.48 times the shortest election timeout. If one is lost, the next is still in time.
+- A follower renews its lease together with its response to the next heartbeat. Its election timeout stays exact.
 
-A node rests while no caller has asked it anything for a while, it may serve, and its whole log is settled.
+A node is idle if it has had no client request for a while, it may serve, and its whole log is settled.
 """
 
 from collections.abc import Callable
@@ -20,16 +20,16 @@ BEAT_OF_ELECTION: Final = 0.48
 
 
 class IdleTicker:
-    """One member's."""
+    """Schedules the replica's ticks, less often while the node is idle."""
 
     def __init__(self, replica: Replica, asked_at: Callable[[], Instant]) -> None:
-        """`asked_at`: when a caller last wanted something of this node."""
+        """`asked_at` returns the time of the node's last client request."""
         self._replica = replica
         self._asked_at = asked_at
         self._beat_ns = round(BEAT_OF_ELECTION * replica.core.config.election_ns)
 
     def next_tick(self, now: Instant, ticked_at: Instant) -> Instant:
-        """When the replica is to get its next tick."""
+        """Returns the time of the replica's next tick."""
         replica, core = self._replica, self._replica.core
         due = replica.next_wakeup(now)
         if (

@@ -1,8 +1,9 @@
 """The interface between consensus and the rest of a node (design.md, "Consensus").
 
-Through it callers propose a command, read the applied state, ask whether this node may serve, and wait until what they
-read is applied at every node that may serve. `node/consensus/proposals.py` implements it on top of
-`node/consensus/raft_driver.py`, and `node/processes/consensus_proxy.py` for request servers in other processes.
+Callers use it to propose a command, read the applied state, check whether this node may serve, and wait until the state
+they read is applied on every node that may serve. `node/consensus/proposals.py` implements it on top of
+`node/consensus/raft_driver.py`. `node/processes/consensus_proxy.py` implements it for request servers in other
+processes.
 """
 
 from collections.abc import Iterable, Mapping
@@ -19,7 +20,7 @@ from keycluster.cluster.wire.errors import DependencyTimeoutException
 
 
 class NotSettledYet(Exception):
-    """The answer would rest on entries that another serving node may not have applied yet.
+    """The response would depend on entries that another serving node may not have applied yet.
 
     Read the state again once `index` is settled.
     """
@@ -30,7 +31,7 @@ class NotSettledYet(Exception):
 
 
 class NoLeader(DependencyTimeoutException):
-    """This node has known no leader, or couldn't reach it, for longer than an election takes. Another node may."""
+    """This node hasn't known or reached a leader for longer than an election takes. Another node may succeed."""
 
     def __init__(self) -> None:
         super().__init__("This node doesn't reach a leader. Try another node of the region.")
@@ -41,20 +42,20 @@ class NoSpaceForCopy(Exception):
 
 
 class StateCache(Protocol):
-    """A cache of values made from rows. It is told of each change in the same step that makes it visible (rule L5)."""
+    """A cache of values derived from rows. It is invalidated atomically with each change becoming visible (rule L5)."""
 
     def invalidate(self, touched: Iterable[tuple[int, bytes]]) -> None:
-        """Drops what was made from these rows, given by table and key: they were written or deleted."""
+        """Drops the values derived from these rows, given as (table, key), which were written or deleted."""
         ...
 
     def clear(self) -> None:
-        """Drops everything: the whole state was replaced."""
+        """Drops all values, because the whole state was replaced."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class MemberStatus:
-    """The region as this node's member sees it, for operators."""
+    """This node's view of the region's consensus, for status reports."""
 
     leader: NodeId | None
     term: Term
@@ -62,59 +63,58 @@ class MemberStatus:
     serving: bool
     cluster_time: ClusterTime | None
     lease_holders: tuple[NodeId, ...]
-    """If this node leads: the other members that hold a lease, so that a change waits for them."""
+    """On the leader, the other members that hold a lease, for which writes must wait."""
     warnings: tuple[str, ...]
     versions: Mapping[NodeId, Versions]
-    """What the releases of this node and of all connected members know."""
+    """The versions supported by this node and by each connected member."""
     lapses: int = 0
-    """How often this node's lease has ended before it got the next one, since it started."""
+    """Number of times since startup that this node's lease expired before it was renewed."""
 
 
 class ServerConsensus(Protocol):
-    """Consensus as a request server sees it, in whichever process of the node.
+    """The consensus interface available to a request server, in any of the node's processes.
 
-    Methods that wait have no deadline of their own: the caller sets one (`trio.move_on_after`).
+    Methods that wait have no timeout: the caller sets one (`trio.move_on_after`).
     """
 
     @property
     def view(self) -> StateView:
-        """The applied state at one index. It and the caches move together, only between two steps of the event loop."""
+        """The applied state at one index. It advances together with the caches, and only between event loop steps."""
         ...
 
     def may_serve(self) -> bool:
-        """Whether this node may answer a request now (rules L3 and L4).
+        """Whether this node may serve a request now (rules L3 and L4).
 
-        It reads the clock. So call it after the request came and before the state is read.
+        This reads the clock, so call it after the request has arrived and before reading the state.
         """
         ...
 
     def cluster_time(self) -> ClusterTime | None:
-        """The region's time; None if this node hasn't heard it lately.
+        """Returns cluster time, or None if this node hasn't received it recently.
 
-        A node whose own clock is too far off knows it too. It refuses to serve because the two differ.
+        A node whose own clock is too far off still knows cluster time, but stops serving because of the difference.
         """
         ...
 
     @property
     def running_time(self) -> RunningTime:
-        """Running time of the newest stamp in the applied state. It dates callers' commands."""
+        """Running time of the newest applied command. Callers' commands are dated with it."""
         ...
 
     async def propose(self, command: bytes) -> Outcome:
-        """Has the command carried out. Returns its outcome once it may be acknowledged (rule L5).
+        """Proposes a command and returns its outcome once that may be acknowledged (rule L5).
 
-        While there is no leader the command is held for a few seconds. After a change of leaders it is sent again. That
-        is harmless: a caller's command has a request id and is carried out once, and a repeat of the region's own
-        commands changes nothing.
+        While there is no leader, the command is held for a few seconds. After a leader change it is sent again. This is
+        safe: a caller's command has a request id and is executed once, and the region's own commands are idempotent.
 
-        Raises ThrottlingException if too many commands are under way: then nothing was changed. Raises `NoLeader` if
-        no leader can be reached: then a leader that was lost may have carried out the command all the same.
+        Raises ThrottlingException if too many commands are in flight, in which case nothing was written. Raises
+        `NoLeader` if no leader can be reached, in which case a lost leader may still have executed the command.
         """
         ...
 
     @property
     def settled_index(self) -> LogIndex:
-        """The index that every node that may serve has applied, as far as this node knows (rule L10). Never falls."""
+        """The highest index known to be applied on every node that may serve (rule L10). Never decreases."""
         ...
 
     async def settled(self, index: LogIndex) -> None:
@@ -122,28 +122,28 @@ class ServerConsensus(Protocol):
         ...
 
     def subscribe(self, cache: StateCache) -> None:
-        """Tells `cache` of every change from now on."""
+        """Registers `cache` to be notified of every later state change."""
         ...
 
 
 class Consensus(ServerConsensus, Protocol):
-    """Consensus as the rest of the member's process sees it."""
+    """The full consensus interface, available in the member process."""
 
     @property
     def leader(self) -> NodeId | None:
-        """The leader as far as this node knows; None if it knows none."""
+        """The current leader, or None if this node doesn't know of one."""
         ...
 
     async def copy_state(self, path: Path) -> SnapshotMeta:
-        """Writes a snapshot of the newest applied state to `path`, and checks it. Raises `NoSpaceForCopy`."""
+        """Writes a snapshot of the latest applied state to `path` and verifies it. Raises `NoSpaceForCopy`."""
         ...
 
     def status(self) -> MemberStatus: ...
 
     def transfer_leadership(self, to: NodeId | None) -> None:
-        """Begins to hand over leadership from this node to the voter `to`; None lets this node choose one.
+        """Starts transferring leadership to the voter `to`, or to one of this node's choosing if `to` is None.
 
-        Raises ConflictException if this node doesn't lead or can't hand over now, ValidationException if `to` is no
-        voter or no other voter was heard from lately.
+        Raises ConflictException if this node isn't the leader or can't transfer now. Raises ValidationException if `to`
+        isn't a voter, or no other voter has been heard from recently.
         """
         ...

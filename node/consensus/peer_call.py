@@ -1,4 +1,4 @@
-"""A call to another node's peer port that ends with the first answer, unlike the streams of `peers.py`."""
+"""A single request and response on another node's peer port, as opposed to the long-lived streams of `peers.py`."""
 
 from contextlib import suppress
 from typing import Final
@@ -21,9 +21,9 @@ ANSWER_S_MAX: Final = 5.0
 
 
 async def call_peer(peer: Peer, opening: Opening, *, network: Network, secrets: NodeSecrets) -> Opening | None:
-    """Says `opening` and returns the answer. None: the node is there, and says nothing that can be read.
+    """Sends `opening` and returns the response, or None if the node is reachable but sends no valid response.
 
-    Raises `DialError` if nobody with the node's key is there.
+    Raises `DialError` if no node with the expected key is at the address.
     """
     stream = await network.dial_peer(
         peer.address,

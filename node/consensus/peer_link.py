@@ -1,13 +1,14 @@
 """The protocol on the streams between members (security.md, 8).
 
-Each member dials every other member, and only sends on the streams that it dialled. So each stream has one writer. A
-broken stream may lose messages, but never changes their order.
+Each member dials every other member and sends only on the streams that it dialled, so each stream has one writer. A
+broken stream may lose messages, but never reorders them.
 
-A stream begins with a `Hello` from each end. It names region and node, and says how far its sender knows the other end
-to have acknowledged the log. So a member whose disk was rolled back notices it before it sends that peer any message.
+A stream begins with a `Hello` from each end. It names the region and the node, and gives the last log position that the
+sender knows the other end to have acknowledged. A member whose disk was rolled back thus detects it before sending that
+peer any message.
 
-All frames after that are a 32-bit length and a msgpack array of messages (`cluster/peer_messages.py`). The native API
-uses the same framing.
+All later frames are a 32-bit length and a msgpack array of messages (`cluster/peer_messages.py`). The native API uses
+the same framing.
 """
 
 from collections.abc import Sequence
@@ -21,17 +22,18 @@ from keycluster.cluster.types import LogIndex, NodeId, Term
 from keycluster.cluster.versions import Versions
 from keycluster.node.config import NodeConfig
 
-PEER_FRAME_BYTES_MAX = 8 * 1024 * 1024  # Above `FRAME_FILL_BYTES` (peers.py) and one message more.
+PEER_FRAME_BYTES_MAX = 8 * 1024 * 1024  # Exceeds `FRAME_FILL_BYTES` (peers.py) plus one message.
 LENGTH_BYTES = 4
 READ_BYTES = 256 * 1024
 
 
 class LeaseTiming(Struct, frozen=True, array_like=True):
-    """The settings L and E, on which leases rest. Members with different ones don't talk to each other.
+    """The lease time L and the election timeout E, on which lease safety depends. All members must have the same
+    values.
 
-    If a node had a longer L than the leader, it would serve for longer than the leader counts its lease, and might use
-    a key that is disabled everywhere else (L3). If a voter had a shorter E than the leader, a new leader could be
-    elected while the old one still serves (L4, L7).
+    A node with a longer L than the leader's would keep serving after the leader considers its lease expired, and might
+    use a key that is disabled everywhere else (L3). If a voter had a shorter E than the leader's, a new leader could be
+    elected while the old one is still serving (L4, L7).
     """
 
     lease_ns: int
@@ -43,7 +45,7 @@ def lease_timing(config: NodeConfig) -> LeaseTiming:
 
 
 class Hello(Struct, frozen=True, array_like=True, tag=1):
-    """The first message on each stream, from both ends. New versions may only add fields at its end."""
+    """The first message on each stream, sent by both ends. New versions may only append fields."""
 
     versions: Versions
     region: str
@@ -53,7 +55,7 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
 
 
 class Rejection(Struct, frozen=True, array_like=True, tag=2):
-    """Sent instead of a hello to a node that may not take part: it was removed, or its release is too old."""
+    """Sent instead of a `Hello` to a node that may not participate: it was removed, or its release is too old."""
 
     reason: str
 
@@ -65,21 +67,21 @@ _opening: msgspec.msgpack.Decoder[Opening] = msgspec.msgpack.Decoder(Opening)
 
 
 class PeerProtocolError(Exception):
-    """A peer broke the protocol, was too slow, or doesn't fit this node's region, version or settings.
+    """A peer violated the protocol, timed out, or doesn't match this node's region, version or settings.
 
     Its stream is closed.
     """
 
 
 class FrameReader:
-    """Reads whole frames from a stream. Buffers at most one frame and what was received together with its end."""
+    """Reads whole frames from a stream. Buffers at most one frame, plus any bytes received along with its end."""
 
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream
         self._buffer = bytearray()
 
     async def read(self) -> bytes | None:
-        """The next frame's body; None if the stream has ended after a whole frame. Raises PeerProtocolError."""
+        """Returns the next frame's body, or None if the stream closed between frames. Raises PeerProtocolError."""
         while True:
             if len(self._buffer) >= LENGTH_BYTES:
                 length = int.from_bytes(self._buffer[:LENGTH_BYTES], "big")
@@ -99,13 +101,13 @@ class FrameReader:
 
 
 def frame_of(messages: Sequence[bytes]) -> bytes:
-    """A frame of encoded messages, ready to send."""
+    """Packs encoded messages into a frame."""
     body = array_of(messages)
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
 
 
 def decode_messages(body: bytes) -> list[PeerMessage]:
-    """The messages of one frame. Raises PeerProtocolError."""
+    """Decodes the messages of one frame. Raises PeerProtocolError."""
     try:
         return decode_peer_messages(body)
     except PeerMessageMalformed as error:
@@ -113,13 +115,13 @@ def decode_messages(body: bytes) -> list[PeerMessage]:
 
 
 def encode_opening(opening: Opening) -> bytes:
-    """A frame with a hello or farewell, ready to send."""
+    """Encodes a `Hello` or `Rejection` as a frame."""
     body = _encoder.encode(opening)
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
 
 
 def agree(ours: Versions, theirs: Versions) -> int:
-    """The newest version that both ends know. Raises PeerProtocolError if there is none."""
+    """Returns the newest version that both ends support. Raises PeerProtocolError if there is none."""
     version = min(ours.newest, theirs.newest)
     if version < max(ours.oldest, theirs.oldest):
         raise PeerProtocolError(f"the peer knows {theirs}, this node {ours}: upgrade a region one release at a time")
@@ -127,7 +129,10 @@ def agree(ours: Versions, theirs: Versions) -> int:
 
 
 def decode_opening(body: bytes, *, region: str, versions: Versions) -> Opening:
-    """Decodes a hello or farewell. Raises PeerProtocolError, also for a hello that `agree` or the region rules out."""
+    """Decodes a `Hello` or `Rejection`.
+
+    Raises PeerProtocolError if it is malformed, or is a `Hello` from another region or with no version in common.
+    """
     try:
         opening = _opening.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

@@ -1,20 +1,20 @@
 """This node's streams to and from the other members.
 
-The `MemberDirectory` says who the other members are and by which public keys they are known. It is asked when a stream
-opens and again whenever members change. The streams of a member that has left or has another key are closed.
+The `MemberDirectory` lists the other members and their public keys. It is consulted when a stream opens and whenever
+the members change. Streams are closed if their member has left or its key has changed.
 
-Each member also tells the others which members its own state names. A node needs that if a member that it doesn't know
-has become leader, while the node was away or just after it joined. It would refuse that leader's streams, and only a
+Each member also sends the others its own list of members. A node needs this if a member that it doesn't know has become
+leader, while the node was down or just after it joined. It would otherwise reject that leader's streams, and only the
 leader sends the entries from which the node could learn of it.
 
-Messages that can't be sent are dropped, because the outbox of a peer that is down or slow is bounded. Raft and the
-leases repeat theirs. Forwarded commands are sent again after `peer_lost` has reported the stream that may have lost
-them.
+Each peer's outbox is bounded, so messages to a peer that is down or slow are dropped. Raft and the lease protocol
+retransmit theirs. Forwarded commands are sent again after `peer_lost` reports the stream that may have lost them.
 
-Once this node's log has raised the region's version, it talks to no node whose release doesn't know that version.
+Once this node's log has raised the region's version, it doesn't talk to nodes whose release lacks that version.
 
-A malformed message ends only the stream that it came on. An exception leaves this module, and ends the node, if the
-node must not go on: it was removed or rolled back, its release is too old, or its state differs from the region's.
+A malformed message closes only the stream on which it arrived. An exception propagates from this module, and stops the
+node, only if the node must not continue: it was removed or rolled back, its release is too old, or its state has
+diverged from the region's.
 """
 
 from collections import deque
@@ -57,27 +57,27 @@ from keycluster.node.consensus.peer_link import (
     frame_of,
 )
 
-OUTBOX_BYTES_MAX = 24 * 1024 * 1024  # Above what the core has in flight to one member and a burst of forwards.
-MESSAGE_BYTES_OVERHEAD = 64  # Counted for each waiting message beside its bytes, so that small ones are bounded too.
-FRAME_FILL_BYTES = 1024 * 1024  # A frame takes no further message once it holds this much.
-SEND_S_MAX = 5.0  # If one frame takes longer, the stream is closed and dialled anew.
+OUTBOX_BYTES_MAX = 24 * 1024 * 1024  # Exceeds Raft's in-flight window for one member plus a burst of forwards.
+MESSAGE_BYTES_OVERHEAD = 64  # Added to each queued message's size, so that the number of small ones is bounded too.
+FRAME_FILL_BYTES = 1024 * 1024  # No more messages are added to a frame once it holds this much.
+SEND_S_MAX = 5.0  # If sending one frame takes longer, the stream is closed and redialled.
 NOT_TAKEN: Final = "the peer does not take what is sent"
 TOO_OLD: Final = "the peer's release doesn't know the region's version"
 HELLO_S_MAX = 5.0
 DIAL_AGAIN_FIRST_S = 0.03
 DIAL_AGAIN_LONGEST_S = 1.0
-LASTING_S = 1.0  # Only a stream that lasted longer resets the back-off, because a handshake costs both sides.
+LASTING_S = 1.0  # Only a stream that lasted longer resets the backoff, because handshakes are costly for both sides.
 
 log = structlog.get_logger(__name__)
 
 
 class RejectedByPeer(Exception):
-    """A peer says that this node may not take part in the region. The node must stop."""
+    """A peer reports that this node may not participate in the region. The node must stop."""
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """Another member: its address, and the public key that it must prove to have."""
+    """Another member: its address, and the public key with which it must authenticate."""
 
     node: NodeId
     identity_key: bytes  # SubjectPublicKeyInfo, DER.
@@ -85,59 +85,60 @@ class Peer:
 
 
 class MemberDirectory(Protocol):
-    """Knows the other members."""
+    """The source of the list of other members."""
 
     def peers(self) -> Mapping[NodeId, Peer]:
-        """Every other member that isn't removed."""
+        """Returns all other members that haven't been removed."""
         ...
 
     def introduction(self) -> Introduction:
-        """The members in this node's own applied state, as other members are told them."""
+        """Returns the members in this node's applied state, in the form sent to other members."""
         ...
 
     def farewell_to(self, certificate: bytes) -> str | None:
-        """What to say to a node with this certificate, whose key is no member's. None: it may become one."""
+        """Returns the `Rejection` message for a non-member with this certificate, or None if it may yet become a
+        member."""
         ...
 
 
 class PeerReceiver(Protocol):
-    """Takes the messages from peers."""
+    """Handles the messages received from peers."""
 
     def receive(self, sender: NodeId, messages: Sequence[PeerMessage]) -> None: ...
 
     def known_of(self, peer: NodeId) -> tuple[Term, LogIndex] | None: ...
 
     def region_version(self) -> int:
-        """The region's version by this node's log. Peers have to know it."""
+        """Returns the region's version according to this node's log. Peers must support it."""
         ...
 
     def learn_known_of_me(self, peer: NodeId, known: tuple[Term, LogIndex] | None) -> None:
-        """Takes how far the peer knows this node to have acknowledged the log.
+        """Checks the last log position that the peer knows this node to have acknowledged.
 
         Raises RolledBack if this node's disk holds less.
         """
         ...
 
     def peer_lost(self, peer: NodeId) -> None:
-        """A stream to or from the peer broke. Messages under way on it may be lost."""
+        """Called when a stream to or from the peer breaks. Messages in flight on it may be lost."""
         ...
 
 
 @dataclass(slots=True)
 class _Outbox:
     peer: Peer
-    waiting: deque[bytes] = field(default_factory=deque)  # Encoded.
+    waiting: deque[bytes] = field(default_factory=deque)  # Encoded messages.
     waiting_bytes: int = 0
     filled: trio.Event = field(default_factory=trio.Event)
     dial_now: trio.Event = field(default_factory=trio.Event)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     connected: bool = False
-    versions: Versions | None = None  # What the peer's release knows, as it last said on this stream.
-    introduced: tuple[Introduced, ...] = ()  # The members that the peer was last told of on this stream.
+    versions: Versions | None = None  # The versions that the peer announced on this stream.
+    introduced: tuple[Introduced, ...] = ()  # The member list last sent to the peer on this stream.
     dropped: int = 0
 
     def put(self, message: bytes) -> bool:
-        """Queues an encoded message. False if the outbox is full."""
+        """Queues an encoded message. Returns False if the outbox is full."""
         if self.waiting_bytes > OUTBOX_BYTES_MAX:
             self.dropped += 1
             return False
@@ -147,7 +148,7 @@ class _Outbox:
         return True
 
     def take_frame(self) -> bytes:
-        """The next frame: waiting messages until it holds `FRAME_FILL_BYTES` or more."""
+        """Removes queued messages until they total at least `FRAME_FILL_BYTES`, and returns them as a frame."""
         parts: list[bytes] = []
         filled = 0
         while self.waiting and filled < FRAME_FILL_BYTES:
@@ -172,7 +173,7 @@ class _Incoming:
 
 
 class Peers:
-    """Sends to all other members and receives from them."""
+    """The peer transport: sends messages to, and receives them from, all other members."""
 
     def __init__(
         self,
@@ -210,24 +211,27 @@ class Peers:
         self._receiver = receiver
 
     def send(self, peer: NodeId, message: PeerMessage) -> bool:
-        """Queues a message. False if it was dropped: there is no such peer, no stream, or no room."""
+        """Queues a message. Returns False if it was dropped: the peer is unknown or disconnected, or its outbox is
+        full."""
         outbox = self._outboxes.get(peer)
         if outbox is None or not outbox.connected:
             return False
         return outbox.put(encode_peer_message(message))
 
     def connected(self) -> list[NodeId]:
-        """The peers that this node has a stream to, sorted."""
+        """Returns the peers to which this node has a stream, sorted."""
         return sorted(node for node, outbox in self._outboxes.items() if outbox.connected)
 
     def versions(self) -> dict[NodeId, Versions]:
-        """The versions that this node's and all connected peers' releases know."""
+        """Returns the versions supported by this node and by each connected peer."""
         known = {node: out.versions for node, out in self._outboxes.items() if out.connected and out.versions}
         return {**known, self._node: self._versions}
 
     def version_rose(self) -> None:
-        """Closes the streams of peers whose release doesn't know the region's version. They are told so when they dial
-        again."""
+        """Closes the streams of peers whose release doesn't support the region's new version.
+
+        They are told the reason when they redial.
+        """
         version = self._require_receiver().region_version()
         for node, outbox in list(self._outboxes.items()):
             if outbox.versions is not None and outbox.versions.newest < version:
@@ -240,10 +244,10 @@ class Peers:
         self.members_changed()
 
     def members_changed(self) -> None:
-        """Follows the directory, and tells connected peers of the change.
+        """Updates the streams to match the member directory, and sends connected peers the new member list.
 
-        Dials new members, and closes the streams of members that have left or have another key. A member that has
-        another address is dialled anew.
+        Dials new members, redials those whose address has changed, and closes the streams of members that have left or
+        whose key has changed.
         """
         if self._nursery is None:
             return
@@ -265,7 +269,7 @@ class Peers:
                 self._introduce(self._outboxes[node])
 
     async def run(self, task_status: AddressReport) -> None:
-        """Listens and dials until cancelled. Reports the address it listens at."""
+        """Listens and dials until cancelled. Reports the listening address through `task_status`."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
@@ -324,13 +328,13 @@ class Peers:
             await stream.aclose()
 
     def _introduce(self, outbox: _Outbox) -> None:
-        """Tells the peer who the members are, unless it was told the same on this stream."""
+        """Sends the peer the member list, unless the same list was already sent on this stream."""
         introduction = self._directory.introduction()
         if introduction.members != outbox.introduced and outbox.put(encode_peer_message(introduction)):
             outbox.introduced = introduction.members
 
     async def _greet(self, stream: ByteStream, peer: NodeId) -> Versions:
-        """Exchanges the hellos on a stream that this node dialled. Returns what the peer's release knows."""
+        """Exchanges `Hello` messages on a stream that this node dialled. Returns the peer's supported versions."""
         receiver = self._require_receiver()
         await self._send(stream, encode_opening(self._hello(peer)))
         with trio.move_on_after(HELLO_S_MAX):
@@ -368,10 +372,10 @@ class Peers:
 
     @staticmethod
     async def _send_all_of(stream: ByteStream, outbox: _Outbox) -> NoReturn:
-        """Sends what is queued. Each frame gets `SEND_S_MAX`, and at most twice that.
+        """Sends queued messages. Each frame has a timeout of between one and two times `SEND_S_MAX`.
 
-        The frames of some seconds share one cancel scope: to move its deadline for each would cost as much as the
-        sending. Nothing is lost if it ends while nothing is sent.
+        Several seconds' worth of frames share one cancel scope, because moving its deadline for every frame would cost
+        as much as the send. If the scope expires while idle, nothing is lost.
         """
         is_sending = False
         while not is_sending:
@@ -390,7 +394,7 @@ class Peers:
 
     @staticmethod
     async def _watch_for_end(stream: ByteStream, scope: trio.CancelScope) -> None:
-        """Cancels `scope` when the stream ends or anything is received: after its hello the peer sends nothing here."""
+        """Cancels `scope` when the stream closes or any data arrives: the peer sends nothing here after its `Hello`."""
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             await stream.receive_some(1)
         scope.cancel()
@@ -411,20 +415,20 @@ class Peers:
         try:
             frames = FrameReader(stream)
             versions = await self._answer_hello(stream, peer.node, frames)
-            if self._peer_of(stream) is not None:  # During the hellos it may have left or got another key.
+            if self._peer_of(stream) is not None:  # It may have left or changed its key during the handshake.
                 await self._listen_to(peer, versions, frames)
         except PeerProtocolError as error:
             log.warning("peer's stream closed", peer=peer.node, reason=str(error))
 
     def _peer_of(self, stream: ByteStream) -> Peer | None:
-        """The member whose key the other side has proved to have; None if it is no member's."""
+        """Returns the member whose key authenticated the stream, or None if the key isn't a member's."""
         return next((p for p in self._directory.peers().values() if p.identity_key == stream.peer_public_key), None)
 
     async def _turn_away(self, stream: ByteStream) -> None:
-        """Ends the stream of a node that is no member. One that can't be a member any more is told why.
+        """Rejects the stream of a non-member, and tells it why if it can never be a member again.
 
-        Its hello is read first: closing a socket with unread bytes resets the connection, and the farewell could be
-        lost.
+        Its `Hello` is read first: closing a socket with unread bytes resets the connection, which could lose the
+        `Rejection`.
         """
         farewell = self._directory.farewell_to(stream.peer_certificate) if stream.peer_certificate else None
         if farewell is None:
@@ -435,7 +439,7 @@ class Peers:
             await stream.send_all(encode_opening(Rejection(farewell)))
 
     async def _answer_hello(self, stream: ByteStream, peer: NodeId, frames: FrameReader) -> Versions:
-        """Exchanges the hellos on a stream that `peer` dialled. Returns what its release knows."""
+        """Exchanges `Hello` messages on a stream that `peer` dialled. Returns the peer's supported versions."""
         body = None
         with trio.move_on_after(HELLO_S_MAX):
             body = await frames.read()
@@ -463,8 +467,8 @@ class Peers:
             self._incoming[peer.node] = incoming
             self._dial_back(peer.node)
             try:
-                # `read` notices a cancellation only when it has to wait. Without the first check, frames that are in
-                # its buffer already would still be taken from a peer that has left.
+                # `read` notices cancellation only when it has to wait. Without the first check, frames already in its
+                # buffer would still be accepted from a peer that has left.
                 while not scope.cancel_called and (body := await frames.read()) is not None:
                     receiver.receive(peer.node, decode_messages(body))
             finally:

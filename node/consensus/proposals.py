@@ -1,14 +1,14 @@
-"""Brings a command to the leader, through the log, and its outcome back to the caller.
+"""Takes a command to the leader and through the log, and returns its outcome to the caller.
 
-Any node takes a command. The leader proposes it, any other node forwards it to the leader. While no leader is known or
-reached, the node holds the command for as long as elections take. After that this node alone may be cut off, so the
-caller is told to ask another one.
+Any node accepts a command. The leader proposes it, and any other node forwards it to the leader. While no leader is
+known or reachable, the node holds the command for as long as an election can take. After that this node may be the one
+that is partitioned, so the caller is told to try another.
 
-If leadership moves while a command is under way, nobody knows whether it was committed. So it goes to the new leader
-again, under the same request id: `apply` carries it out once and answers a repeat with the remembered outcome.
+If leadership changes while a command is in flight, it is unknown whether the command was committed. So it is sent again
+to the new leader with the same request id: `apply` executes it once and returns the stored outcome for a duplicate.
 
-An outcome leaves only from the leader, and only once every node that may serve has applied the command (rule L5). That
-holds for refusals by `apply` too, because they say something about the state.
+Only the leader releases an outcome, and only once every node that may serve has applied the command (rule L5). This
+includes errors from `apply`, because they reveal something about the state.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -51,21 +51,21 @@ _FOR_FORMER = Mark("a reply to a forwarded command comes for the node's former p
 
 _NO_ROOM = Mark("a leader refuses growth because disks are nearly full", within=("region",))
 
-# Callers beyond these limits are throttled. One account may use a share of each (`node/quota.py`).
-WAITING_MAX = 4096  # Commands under way from this node's callers; as leader also those in its log, from all nodes.
-WAITING_BYTES_MAX = 64 * 1024 * 1024  # Of commands under way from this node's callers.
-FORWARD_AGAIN_S = 5.0  # For a reply that a full outbox dropped. Those lost with a stream are noticed at once.
-NUMBER_BYTES = 7  # Short enough that numbers counted on from there fit 64 bits.
-HELD_S_MAX = 3.0  # Several times what an election and the first lease take.
-TRY_AGAIN_FIRST_S = 0.03  # For a leader that hands over, or was lost while its successor isn't known.
-TRY_AGAIN_LONGEST_S = 0.25  # All waiting commands are tried again at this rate, and must not keep the loop busy.
+# Callers are throttled beyond these limits. One account may use only a share of each (`node/quota.py`).
+WAITING_MAX = 4096  # Commands in flight from this node's callers; on the leader, also those from all nodes in its log.
+WAITING_BYTES_MAX = 64 * 1024 * 1024  # Total size of the commands in flight from this node's callers.
+FORWARD_AGAIN_S = 5.0  # Timeout for a reply that a full outbox dropped. A broken stream is noticed immediately.
+NUMBER_BYTES = 7  # Small enough that counting up from a random start stays within 64 bits.
+HELD_S_MAX = 3.0  # Several times as long as an election and the first lease take.
+TRY_AGAIN_FIRST_S = 0.03  # First retry delay while leadership is being transferred or the new leader is unknown.
+TRY_AGAIN_LONGEST_S = 0.25  # All waiting commands retry at this interval, and must not keep the event loop busy.
 UNITS_A_COMMAND = 4
-"""A leader lets so many units wait (`command_cost.py`) for each of `WAITING_MAX`. Clients that are throttled try again,
-which costs more than waiting in line."""
+"""The leader queues up to this many cost units (`command_cost.py`) times `WAITING_MAX`. Throttled clients retry, which
+costs more than queueing."""
 
 
 class ProposalFailure(Enum):
-    """Why this attempt gave no outcome."""
+    """The reason why an attempt to propose a command produced no outcome."""
 
     MOVED = "leadership moved: the command may or may not be committed"
     THROTTLED = "too many commands under way: it is in no log"
@@ -87,23 +87,23 @@ class _Forwarded:
 
 @dataclass(frozen=True, slots=True)
 class ProposalsStatistics:
-    """What waits at this node, for metrics and tests."""
+    """The amount of pending work on this node, for metrics and tests."""
 
     under_way: int
-    """Commands of this node's own callers."""
+    """Commands in flight from this node's own callers."""
     under_way_bytes: int
     forwarded: int
     queued: int
     proposed: int
-    """What commands in the queue or in the log count towards their accounts' shares."""
+    """Total cost units of the commands in the queue or in the log, which count against their accounts' quotas."""
     in_log: int
-    """As leader: commands from all nodes that are proposed and not acknowledged yet."""
+    """On the leader, commands from all nodes that are proposed but not yet acknowledged."""
     reads: int
-    """Log indexes that reads wait for."""
+    """Number of log indexes for which reads are waiting."""
 
 
 class Proposals:
-    """The `Consensus` that the rest of the node uses, on Raft."""
+    """Implements `Consensus` on top of Raft."""
 
     def __init__(
         self,
@@ -122,8 +122,8 @@ class Proposals:
         waiting_max: int = WAITING_MAX,
         waiting_bytes_max: int = WAITING_BYTES_MAX,
     ) -> None:
-        """`send` returns False if the message can't be sent. `pump` hands out what the replica has to say. `may_grow`
-        says whether the region's disks have room for more."""
+        """`send` returns False if the message can't be sent. `pump` processes the replica's outputs. `may_grow` returns
+        whether the region's disks have space for more data."""
         self._node = node
         self._replica = replica
         self._view = view
@@ -135,22 +135,22 @@ class Proposals:
         self._may_grow = may_grow
         self._copy_state = copy_state
         self._caches: list[StateCache] = []
-        # Twice as many, because the operators' reserve comes on top.
+        # Doubled to allow for the operators' reserve.
         self._queue: Mailbox[tuple[bytes, Deliver]] = Mailbox(capacity=2 * waiting_max)
         self._lines = AccountWriteQueues[tuple[bytes, Deliver]](
             self._queue.tell, keeps_pace=lambda: replica.core.leader == node
         )
-        self._proposed = AccountQuota(UNITS_A_COMMAND * waiting_max)  # In the queue or in the log, by their cost.
+        self._proposed = AccountQuota(UNITS_A_COMMAND * waiting_max)  # Cost of the commands in the queue or in the log.
         self._in_log = PendingProposals[Deliver, Outcome]()
         self._forwarded: dict[int, _Forwarded] = {}
-        # Starts at random, because a leader may still answer an earlier process of this node, by its numbers.
+        # Start at a random number, because a leader may still reply to forwards from this node's previous process.
         self._number = self._number_first = int.from_bytes(entropy.random_bytes(NUMBER_BYTES), "big")
         self._under_way = AccountQuota(waiting_max)
         self._under_way_bytes = AccountQuota(waiting_bytes_max)
         self._all_done = trio.Event()
         self._retires = False
         self.asked_at = clock.now()
-        """When somebody last wanted to know whether this node may serve."""
+        """Time of the last call of `may_serve`."""
         self._leadership: tuple[NodeId | None, Term] = (replica.core.leader, replica.core.term)
         self._leadership_moved = trio.Event()
         self._serves_until = replica.serve_until
@@ -177,7 +177,7 @@ class Proposals:
         return self._replica.core.leader
 
     def may_serve(self) -> bool:
-        # Always read: servers rely on it to notice a suspension (`suspension.py`).
+        # Always read the clock: servers rely on this to detect a machine suspend (`suspension.py`).
         self.asked_at = now = self._clock.now()
         return not self._retires and self._replica.may_serve(now)
 
@@ -205,7 +205,7 @@ class Proposals:
         self._caches.append(cache)
 
     def invalidate(self, touched: Touched) -> None:
-        """Tells all caches of changed rows. Called before the replica reports the change as applied."""
+        """Invalidates the changed rows in all caches. Called before the replica reports the change as applied."""
         for cache in self._caches:
             cache.invalidate(touched)
 
@@ -257,7 +257,10 @@ class Proposals:
                 self._all_done = trio.Event()
 
     def _enter(self, quota: AccountQuota, command: bytes, amount: int = 1) -> str:
-        """Counts the command for its account, or within the reserve if it is an operator's. Returns what to leave."""
+        """Charges a command to its account's quota, or to the reserve if that is full and the caller is an operator.
+
+        Returns the holder to pass to `quota.leave`.
+        """
         caller = caller_of(command)
         account = "" if caller is None else share_of(caller)
         try:
@@ -270,7 +273,7 @@ class Proposals:
 
     async def _propose_until_done(self, command: bytes) -> Outcome:
         pause = TRY_AGAIN_FIRST_S
-        may_be_made = False  # If so, a refusal would be wrong: it promises that nothing was changed.
+        may_be_made = False  # If true, the command may be committed, so no error may imply that nothing was written.
         gives_up_at = inf
         while True:
             leader, moved = await self._who_leads(), self._leadership_moved
@@ -323,7 +326,7 @@ class Proposals:
             del self._forwarded[number]
 
     async def retire(self) -> None:
-        """Stops serving. Returns once no caller of this node waits for a command."""
+        """Stops serving, and returns once all of this node's commands in flight have completed."""
         self._retires = True
         while self._under_way.count:
             await self._all_done.wait()
@@ -357,17 +360,17 @@ class Proposals:
         self._lines.enter(line, cost.units, (command, leave_and_deliver))
 
     async def this_leads(self) -> None:
-        """Returns once this node leads."""
+        """Returns once this node is the leader."""
         while self._replica.core.leader != self._node:
             await self._leadership_moved.wait()
 
     async def another_leads(self) -> None:
-        """Returns once another node is known to lead."""
+        """Returns once another node is known to be the leader."""
         while self._replica.core.leader in (None, self._node):
             await self._leadership_moved.wait()
 
     def take_forward(self, sender: NodeId, forward: Forward) -> None:
-        """Takes a command that another node forwarded. The reply goes back on our own stream to that node."""
+        """Handles a command that another node forwarded. The reply is sent on this node's own stream to that node."""
 
         def deliver(result: Outcome | ProposalFailure) -> None:
             outcome = result if isinstance(result, Outcome) else None
@@ -380,7 +383,7 @@ class Proposals:
             deliver(ProposalFailure.MOVED)
 
     def take_reply(self, sender: NodeId, reply: ForwardReply) -> None:
-        """Takes the reply to a forwarded command. A late one finds no caller and is dropped."""
+        """Handles the reply to a forwarded command. A late reply has no waiting caller and is dropped."""
         forwarded = self._forwarded.get(reply.number)
         if forwarded is None or forwarded.leader != sender:
             if not self._number_first < reply.number <= self._number:
@@ -394,18 +397,18 @@ class Proposals:
             forwarded.ask.answer(ProposalFailure.THROTTLED if reply.throttled else ProposalFailure.MOVED)
 
     def peer_lost(self, peer: NodeId) -> None:
-        """Tries commands again that were forwarded to `peer`: they or their replies may be lost."""
+        """Retries the commands that were forwarded to `peer`, since they or their replies may be lost."""
         for forwarded in self._forwarded.values():
             if forwarded.leader == peer:
                 forwarded.ask.answer(ProposalFailure.MOVED)
 
     async def keep_pace(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Lets large commands go that had to wait (`write_queues.py`)."""
+        """Releases rate-limited commands when they are due (`write_queues.py`)."""
         task_status.started()
         await self._lines.run()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Proposes all waiting commands together, so those of one turn of the loop share an append and a sync."""
+        """Proposes queued commands in batches, so that those of one event loop turn share an append and a sync."""
         task_status.started()
         while True:
             batch = await self._queue.take_all()
@@ -429,7 +432,10 @@ class Proposals:
             deliver(failure)
 
     def state_moved(self, entries: Sequence[Entry], outcomes: Sequence[Outcome | None], touched: Touched) -> None:
-        """Notes outcomes of this node's proposals. A command whose place another term's entry took is tried again."""
+        """Records the outcomes of this node's proposals.
+
+        Retries a command whose entry was overwritten in another term.
+        """
         if not self._in_log.by_index:
             return
         for entry, outcome in zip(entries, outcomes, strict=True):
@@ -438,7 +444,7 @@ class Proposals:
                 deliver(ProposalFailure.MOVED)
 
     def state_replaced(self) -> None:
-        """A snapshot was installed. This node no longer leads then, so its commands go to the next leader."""
+        """Called after a snapshot is installed. This node is then no longer the leader, so its commands are retried."""
         self._fail_all()
 
     def stepped(self) -> None:
@@ -464,6 +470,6 @@ class Proposals:
             self._serves_until = self._replica.serve_until
 
     def _fail_all(self) -> None:
-        """Has all commands tried again that this node proposed as leader: they may or may not be committed."""
+        """Retries all commands that this node proposed as leader: they may or may not be committed."""
         for deliver in self._in_log.leadership_lost():
             deliver(ProposalFailure.MOVED)

@@ -1,4 +1,4 @@
-"""Proposes commands that the region makes by itself."""
+"""Proposes the region's internal commands, which have no external caller."""
 
 from typing import Final
 
@@ -16,7 +16,7 @@ log = structlog.get_logger(__name__)
 
 
 async def carry_out(consensus: ServerConsensus, node: NodeId, body: CommandBody) -> bool:
-    """Returns whether the command was carried out. If not, its caller tries again later."""
+    """Proposes an internal command and returns whether it succeeded. If not, the caller should retry later."""
     refusal: KmsError | None = None
     with trio.move_on_after(PROPOSAL_S):
         try:

@@ -1,16 +1,18 @@
-"""Drives one `Replica` on trio: its disk writes, applied entries, snapshots and ticks.
+"""Drives a `Replica` on trio: its disk writes, applied entries, snapshots and ticks.
 
-The replica decides, this module does the I/O. After every input to the replica, `pump` passes on its outputs. Four
-loops wait for the disk, so that new entries can be written while others are applied or a snapshot is made:
+The replica makes the decisions and this module does the I/O. After every input to the replica, `pump` processes its
+outputs. Four separate loops wait for the disk, so that new entries can be written while others are applied or a
+snapshot is created:
 
-- The log loop writes entries, term and vote. The replica holds back messages that rest on them until they are durable.
+- The log loop writes entries, term and vote. The replica holds back messages that depend on them until they are
+  durable.
 - The apply loop applies committed entries to the key state, and installs snapshots.
-- The snapshot loop makes snapshots, and reads and writes their chunks (`snapshot_files.py`).
-- The tidy loop compacts the log, and has snapshots erased that are no longer needed.
+- The snapshot loop creates snapshots, and reads and writes their chunks (`snapshot_files.py`).
+- The tidy loop compacts the log and erases snapshots that are no longer needed.
 
-A batch of entries is applied in this order (rule L5): it is committed on disk; the node's other processes move to it
-(`state_applier.py`); then, in one step of the event loop, the view moves, caches are invalidated and the replica is
-told. So *applied* means visible to every reader.
+A batch of entries is applied in this order (rule L5): it is committed on disk; the node's other processes advance to it
+(`state_applier.py`); then, in one event loop step, the view advances, caches are invalidated and the replica is
+notified. So *applied* means visible to every reader.
 """
 
 from collections.abc import Callable, Sequence
@@ -40,11 +42,11 @@ from keycluster.node.consensus.state_applier import ServerProcesses, StateApplie
 from keycluster.node.consensus.store_executor import StoreExecutor
 from keycluster.node.data_directory import Stores
 
-TICK_S_MAX = 0.35  # The replica says when it needs a tick. If that were ever too late, this bounds the delay.
-TICK_S_MIN = 0.0005  # Keeps ticks from using up the processor. A late tick delays things but never makes them unsafe.
-APPLY_ENTRIES_MAX = 256  # In one transaction. Bounds how long readers wait for new state.
+TICK_S_MAX = 0.35  # Upper bound on the tick interval, in case the replica ever requests its next tick too late.
+TICK_S_MIN = 0.0005  # Keeps ticks from using up the CPU. A late tick affects latency but never safety.
+APPLY_ENTRIES_MAX = 256  # Per transaction. Bounds how long readers wait for new state.
 
-# The core bounds what is in these queues by bytes (raft/config.py). If one fills up, that is a bug.
+# The Raft core bounds the bytes in these queues (raft/config.py), so a full queue is a bug.
 WRITES_WAITING_MAX = 100_000
 APPLIES_WAITING_MAX = 1_000_000
 
@@ -53,12 +55,12 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class LogRetention:
-    """How many applied entries the log keeps for members that lag. A member further behind gets a snapshot."""
+    """Limits on the applied entries that the log keeps for lagging members. A member further behind gets a snapshot."""
 
     kept: int = 4096
-    """Always kept."""
+    """Number of applied entries that are always kept."""
     kept_longest: int = 16 * 4096
-    """Kept as long as a member that answers, or a snapshot that is being made, still needs them."""
+    """Up to this many entries are kept while a responsive member, or a snapshot in progress, still needs them."""
     slack: int = 256
     """The log is compacted by at least this many entries at a time, because each compaction delays its writes."""
 
@@ -67,18 +69,18 @@ DEFAULT_RETENTION = LogRetention()
 
 
 class StateListener(Protocol):
-    """Is told of each change of the visible state, in the same step of the event loop."""
+    """Notified of each change to the visible state, in the same event loop step."""
 
     def state_moved(self, entries: Sequence[Entry], outcomes: Sequence[Outcome | None], touched: Touched) -> None:
         """The view now shows the effects of these entries. `touched` are the rows that they wrote or deleted."""
         ...
 
     async def snapshot_received(self) -> None:
-        """A snapshot is installed once this returns. It may be under domain keys that this node has to get first."""
+        """Called before a snapshot is installed, so that the node can first obtain the domain keys that it needs."""
         ...
 
     def state_replaced(self) -> None:
-        """A snapshot was installed, so everything cached is void."""
+        """A snapshot was installed, so all cached values are invalid."""
         ...
 
     def stepped(self) -> None:
@@ -113,11 +115,15 @@ class RaftDriver:
         asked_at: Callable[[], Instant] | None = None,
         borrowers: ServerProcesses | None = None,
     ) -> None:
-        """`need_version` is called in a worker thread, before this node stores anything that raises the region's
-        version. `asked_at`: as for `IdleTicker`. Without it the node never rests."""
+        """`need_version` is called in a worker thread before this node stores anything that raises the region's
+        version.
+
+        `asked_at` returns the time of the last client request (see `IdleTicker`). Without it the node never slows its
+        ticks when idle.
+        """
         self.replica = replica
         self.retention = retention
-        """May be changed at any time. It takes effect after the next batch that is applied."""
+        """Can be changed at any time. Takes effect after the next batch is applied."""
         self._stores = stores
         self._clock = clock
         self._work = work
@@ -132,8 +138,8 @@ class RaftDriver:
         self._snapshots = SnapshotFiles(
             replica=replica, stores=stores, clock=clock, disk=disk, work=work, pump=self.pump
         )
-        self._log_lock = trio.Lock()  # The log loop, the tidy loop and the installation of a snapshot take turns.
-        self._ticket_out = 0  # The newest write that the log loop was given.
+        self._log_lock = trio.Lock()  # Serializes the log loop, the tidy loop and snapshot installation.
+        self._ticket_out = 0  # The newest write passed to the log loop.
         self._ticket_done = 0  # The newest write that is durable.
         self._writes_moved = trio.Event()
         self._applied_some = trio.Event()
@@ -144,18 +150,19 @@ class RaftDriver:
         self._purge_upto = LogIndex(0)
 
     def purge(self, upto: LogIndex) -> None:
-        """Has the log erased up to this entry, and what it has deleted from the state, once no live member needs it."""
+        """Schedules erasure of the log up to `upto`, and of deleted state data, once no live member needs
+        the entries."""
         self._purge_upto, self._scrub_due = max(upto, self._purge_upto), True
         self._applied_some.set()
 
     def receive(self, sender: NodeId, messages: Sequence[ReplicaMessage]) -> None:
-        """Passes one frame's messages to the replica, with a clock that is read after the frame came."""
+        """Passes one frame's messages to the replica, with clock readings taken after the frame arrived."""
         for message in messages:
             self.replica.receive(sender, message, self._clock.now(), self._clock.wall())
         self.pump()
 
     def pump(self) -> None:
-        """Passes on all outputs of the replica. To be called after every input to it."""
+        """Processes all outputs of the replica. Call it after every input to the replica."""
         ready = self.replica.ready()
         if self._borrowers is not None:
             self._lend(self._borrowers)
@@ -170,20 +177,23 @@ class RaftDriver:
         if ready.snapshot_install is not None:
             self._applies.tell(_Install(ready.snapshot_install, self._ticket_out))
         self._listener.stepped()
-        # The next tick is only ever brought forward. If it is due later, the loop wakes up early, which does no harm.
+        # The next tick is only ever moved earlier. If it is due later, the loop wakes up early, which is harmless.
         next_tick_at = self._next_tick_at()
-        if next_tick_at < self._until_tick.deadline:  # noqa: PLR1730  # To set a deadline costs more than all this.
+        if next_tick_at < self._until_tick.deadline:  # noqa: PLR1730  # Setting a deadline costs more than this check.
             self._until_tick.deadline = next_tick_at
 
     def _lend(self, borrowers: ServerProcesses) -> None:
-        """Comes before any message leaves. So a lease that this member has dropped (rule L4) or given away (L8) is
-        recalled before another node can rely on that."""
+        """Updates the lease lent to the request servers. Must run before any message is sent.
+
+        That way a lease that this member has dropped (rule L4) or given up (L8) is recalled before another node can
+        rely on its being gone.
+        """
         replica, now = self.replica, self._clock.now()
         until = replica.serve_until if replica.may_serve(now) else None
         borrowers.lend(until, settled=replica.settled_index, time=replica.cluster_time(now))
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Runs until cancelled. Any failure of a store, or a broken invariant, propagates: it stops the node."""
+        """Runs until cancelled. A store failure or a broken invariant propagates and stops the node."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._tick_loop)
             nursery.start_soon(self._log_loop)
@@ -202,7 +212,7 @@ class RaftDriver:
             self.pump()
 
     def _next_tick_at(self) -> float:
-        """When the next tick is due, on trio's clock."""
+        """Returns the time of the next tick, on trio's clock."""
         now = self._clock.now()
         wait_s = (self._rest.next_tick(now, self._ticked_at) - now) / SECOND
         return trio.current_time() + min(max(wait_s, TICK_S_MIN), TICK_S_MAX)
@@ -268,7 +278,7 @@ class RaftDriver:
     async def _install(self, job: _Install) -> None:
         """Installs the snapshot's state, then resets the log to it.
 
-        A crash in between leaves a log that doesn't reach the state's index. `join_up` resets it at the next start.
+        A crash in between leaves a log that ends before the state's index. `join_up` resets it on the next start.
         """
         stores, meta = self._stores, job.meta
         while self._ticket_done < job.after_ticket:
@@ -302,7 +312,7 @@ class RaftDriver:
         self.pump()
 
     def _accept(self, rows: StateReader) -> None:
-        """A snapshot with these rows is about to be installed."""
+        """Prepares for the region version of a snapshot that is about to be installed."""
         self._rise_to(region_version(rows))
 
     def _rise_to(self, version: int) -> None:
@@ -319,13 +329,13 @@ class RaftDriver:
                 async with self._log_lock:
                     await self._work.run(lambda upto=upto: self._stores.log.compact(upto))  # type: ignore[misc]
             if self._scrub_due and not self._unwanted():
-                self._scrub_due = False  # Before the work, during which it may become due again.
+                self._scrub_due = False  # Cleared before the scrub, during which it may be set again.
                 if not await self._scrub():
                     self._scrub_due = True
             self._snapshots.tidy()
 
     def _compactable(self) -> LogIndex | None:
-        """The index up to which `retention` lets the log be compacted; None if that isn't worth it yet."""
+        """Returns the index up to which `retention` allows compaction, or None if compacting isn't worthwhile yet."""
         log, applied = self._stores.log, self._stores.state.view.applied_index
         unneeded = min(applied, self.replica.core.retain_above)
         if self._snapshots.begun is not None:
@@ -338,19 +348,20 @@ class RaftDriver:
         return LogIndex(upto) if upto - log.first_index + 1 >= self.retention.slack else None
 
     def _unwanted(self) -> LogIndex:
-        """Up to here the log shall go, whatever `retention` says. 0 if there are no such entries.
+        """Returns the index up to which the log must be erased regardless of `retention`, or 0 if there is none.
 
-        That includes all before a rise of the region's version: it may hold what the new version keeps no more.
+        This includes all entries before a region version upgrade: they may hold data that the new version no longer
+        keeps.
         """
         log = self._stores.log
         return max(log.risen_at, self._purge_upto if self._purge_upto >= log.first_index else LogIndex(0))
 
     async def _scrub(self) -> bool:
-        """What was compacted and deleted is still in the stores' WALs."""
+        """Erases compacted and deleted data from the stores' WALs. Returns False if this must be retried."""
         return await self._work.run(self._stores.log.scrub) and await self.state.scrub()
 
 
 def newest_stamp(view: StateView) -> tuple[ClusterTime, int]:
-    """Cluster time and running time of the newest applied command; zeros before the first."""
+    """Returns the cluster time and running time of the newest applied command, or zeros if there is none."""
     clock = load_clock(view)
     return (clock.time, clock.running_ns) if clock is not None else (NO_STAMP, 0)

@@ -1,7 +1,7 @@
-"""A node's snapshot files: one to send to members that lag, and one that it receives.
+"""A node's two snapshot files: the one that it sends to lagging members, and the one that it receives.
 
-An old copy of the state still has what was deleted since. So each file is erased as soon as it is no longer needed
-(security.md, 3).
+An old copy of the state still contains data that has since been deleted, so each file is erased as soon as it is no
+longer needed (security.md, 3).
 """
 
 from collections.abc import Callable
@@ -21,21 +21,21 @@ from keycluster.node.consensus.store_executor import StoreExecutor
 from keycluster.node.data_directory import Stores
 
 LOOK_AGAIN_S: Final = 600
-"""The shortest time between two verifications of the whole state, and between two warnings of a full disk. Without it a
-member that can't use any snapshot, by its own fault, would cause one verification after another."""
+"""Minimum interval between verifications of the whole state, and between warnings of a full disk. Without it, a faulty
+member that can't use any snapshot would trigger one verification after another."""
 FETCHED_S: Final = 60  # A member that hasn't read from the file for this long is no longer fetching it.
-KEPT_S: Final = 60  # How long the file is kept for a member that needs it but is silent.
-JOBS_WAITING_MAX: Final = 10_000  # The core bounds the jobs (raft/config.py). If the queue fills up, that is a bug.
+KEPT_S: Final = 60  # Time for which the file is kept for an unresponsive member that needs it.
+JOBS_WAITING_MAX: Final = 10_000  # The Raft core bounds the jobs (raft/config.py), so a full queue is a bug.
 
 log = structlog.get_logger(__name__)
 
 
 class _Erase:
-    """A job: erase the files that are no longer needed."""
+    """A job that erases the snapshot files that are no longer needed."""
 
 
 class SnapshotFiles:
-    """A node's snapshot files. `run` does the work, one job after the other."""
+    """Creates, reads, writes and erases a node's snapshot files. `run` executes the queued jobs in order."""
 
     def __init__(
         self,
@@ -47,11 +47,11 @@ class SnapshotFiles:
         work: StoreExecutor,
         pump: Callable[[], None],
     ) -> None:
-        """`pump` passes on the replica's outputs after an input."""
+        """`pump` processes the replica's outputs after an input."""
         self.begun: LogIndex | None = None
-        """While a snapshot is being made: it will have this index or a later one.
+        """A lower bound on the index of the snapshot being created, or None if there is none.
 
-        The log must keep the entries above it. Otherwise it might not continue from the snapshot.
+        The log must keep the entries above it, or it might not continue from the snapshot.
         """
         self._replica = replica
         self._stores = stores
@@ -60,15 +60,15 @@ class SnapshotFiles:
         self._work = work
         self._pump = pump
         self._jobs: Mailbox[NodeId | SnapshotRead | IncomingChunk | _Erase] = Mailbox(capacity=JOBS_WAITING_MAX)
-        self._outgoing: SnapshotMeta | None = None  # The snapshot in the file for other members.
-        self._fetched_at: dict[NodeId, Instant] = {}  # The members that were offered it, and when each last read of it.
-        self._wanted: set[NodeId] = set()  # The members that wait for an offer. The core asks for them repeatedly.
+        self._outgoing: SnapshotMeta | None = None  # The snapshot in the outgoing file.
+        self._fetched_at: dict[NodeId, Instant] = {}  # Time of the last read by each member that was offered it.
+        self._wanted: set[NodeId] = set()  # Members waiting for an offer. The core repeats their requests.
         self._look_again_at = 0  # The state isn't verified again before this instant.
         self._warn_again_at = 0
         self._incoming: SnapshotMeta | None = None  # The snapshot that is being received or installed.
 
     def take(self, ready: ReplicaReady) -> None:
-        """Queues what the replica wants done with snapshots. `RaftDriver` installs them."""
+        """Queues the replica's snapshot requests, except installation, which `RaftDriver` does."""
         for peer in ready.snapshots_wanted:
             if peer not in self._wanted:
                 self._wanted.add(peer)
@@ -79,12 +79,12 @@ class SnapshotFiles:
             self._jobs.tell(ready.snapshot_chunk)
 
     def erase_incoming(self) -> None:
-        """Has the received snapshot erased: it was installed or refused, or is no longer needed."""
+        """Schedules erasure of the received snapshot, once it is installed, rejected or no longer needed."""
         self._incoming = None
         self._jobs.tell(_Erase())
 
     def tidy(self) -> None:
-        """Has snapshots erased that are no longer needed. To be called after entries were applied."""
+        """Schedules erasure of snapshots that are no longer needed. Call it after applying entries."""
         if self._incoming is not None and self._incoming.index <= self._stores.state.view.applied_index:
             self.erase_incoming()  # Entries from another leader have overtaken it, so its transfer won't continue.
         elif self._outgoing is not None and not self._is_wanted():
@@ -109,11 +109,11 @@ class SnapshotFiles:
     # Snapshots for other members
 
     async def _offer(self, peer: NodeId) -> None:
-        """Offers the peer the snapshot in the file if the log continues from it, otherwise a new one.
+        """Offers the peer the existing snapshot if the log continues from it, and otherwise a new one.
 
-        A peer that needs a snapshot again after it was offered this one couldn't use it. It gets a new one as soon as
-        no other member fetches this one. Before that, this node verifies its own state and stops if that is damaged:
-        otherwise members would refuse every snapshot of it, for ever.
+        If a peer needs a snapshot again after being offered this one, it couldn't use it. It gets a new one as soon as
+        no other member is fetching this one. First this node verifies its own state and stops if that is damaged, since
+        members would otherwise keep rejecting all its snapshots.
 
         If nothing is offered, the core asks again.
         """
@@ -138,7 +138,7 @@ class SnapshotFiles:
             self._look_again_at = self._clock.now() + LOOK_AGAIN_S * SECOND
 
     async def _make(self) -> SnapshotMeta | None:
-        """Makes a snapshot of the newest state. None if it would fill the disk, which would stop this node."""
+        """Creates a snapshot of the latest state. Returns None if that would fill the disk and so stall this node."""
         stores = self._stores
         if not await self._disk.run(lambda: stores.state.fits_copy(stores.folder)):
             self._warn_of_lack_of_room()
@@ -146,7 +146,7 @@ class SnapshotFiles:
         self.begun = stores.state.view.applied_index
         try:
             self._outgoing = await self._disk.run(lambda: stores.state.write_snapshot(stores.outgoing))
-        except DiskFull:  # Something else has taken the room in the meantime.
+        except DiskFull:  # Something else has used up the space in the meantime.
             self._warn_of_lack_of_room()
             await self._disk.run(lambda: self._disk.remove(stores.outgoing))
             return None

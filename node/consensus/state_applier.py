@@ -1,7 +1,8 @@
-"""Writes the state, and keeps the views of all the node's processes at its newest commit.
+"""Writes the state, and keeps the views of all the node's processes at its latest commit.
 
-Request servers in other processes read the same file. They move to each commit before the next one is made, and before
-the member's own view does. So what the member reports as applied is applied in each process that may serve (rule L5).
+Request servers in other processes read the same file. They advance to each commit before the next one is written, and
+before the member's own view advances. So anything that the member reports as applied is applied in every process that
+may serve (rule L5).
 """
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
@@ -26,37 +27,43 @@ class ServerProcesses(Protocol):
     """The request servers in the node's other processes. They serve under the member's lease."""
 
     def lend(self, until: Instant | None, *, settled: LogIndex, time: ClusterTime | None) -> None:
-        """From now on they may serve so long and no longer. None: not at all. It holds when this returns."""
+        """Lets the servers serve until `until`, or not at all if it is None. Takes effect before this returns."""
         ...
 
     async def follow(self, index: LogIndex, touched: Touched | None) -> None:
-        """Has them move to the newest commit, which is at `index`, with the node's present secrets. Whoever hasn't when
-        this returns may not serve. `touched`: since the last call; None stands for all rows."""
+        """Advances the servers to the latest commit, at `index`, and gives them the node's current secrets.
+
+        A server that hasn't advanced when this returns may not serve. `touched` holds the rows changed since the last
+        call; None means all rows.
+        """
         ...
 
     def retire(self) -> None:
-        """They stop serving."""
+        """Stops the servers from serving."""
         ...
 
     @property
     def asked_at(self) -> Instant:
-        """When one of them last wanted to know whether it may serve."""
+        """Time of the most recent lease check by any of the servers."""
         ...
 
     def warning(self) -> str | None:
-        """What operators should know of them."""
+        """Returns a warning about the servers for operators, or None."""
         ...
 
 
 class StateApplier:
-    """One member's. `apply` and `replace` return in the step of the event loop in which its view has moved."""
+    """Coordinates writes to the state store with the views of all the node's processes.
+
+    `apply` and `replace` return in the same event loop step in which the member's view advances.
+    """
 
     def __init__(self, state: StateStore, work: StoreExecutor, borrowers: ServerProcesses | None) -> None:
         self._state = state
         self._work = work
         self._borrowers = borrowers
         self._turn: AbstractAsyncContextManager[None] = nullcontext() if borrowers is None else trio.Lock()
-        """Held from a commit until all views are there."""
+        """Held from a commit until all views have advanced to it."""
 
     async def apply(
         self, entries: Sequence[Entry], apply_one: Callable[[StateTx, Entry], Outcome]
@@ -69,21 +76,22 @@ class StateApplier:
         return applied
 
     async def replace(self, index: LogIndex, install: Callable[[], Awaitable[None]]) -> None:
-        """`install` replaces the state by that of a snapshot at `index`, or raises and leaves it as it is."""
+        """Replaces the state with a snapshot at `index` by calling `install`, which must leave it unchanged
+        on error."""
         async with self._turn:
             await install()
             await self._follow(index, None)
             self._state.refresh()
 
     async def move_to(self, generation: int) -> None:
-        """As `StateStore.move_to`. It changes no value, so `apply` needn't wait for it."""
+        """Runs `StateStore.move_to`. It changes no row's value, so `apply` doesn't have to wait for it."""
         async with self._turn:
             await self._free_wal()
         await self._work.run(partial(self._state.move_to, generation))
         await self.renew()
 
     async def scrub(self) -> bool:
-        """As `StateStore.scrub`."""
+        """Runs `StateStore.scrub`. If that fails, refreshes the other processes' views and tries once more."""
         async with self._turn:
             is_scrubbed = await self._work.run(self._state.scrub)
             if is_scrubbed or self._borrowers is None:
@@ -92,12 +100,15 @@ class StateApplier:
             return await self._work.run(self._state.scrub)
 
     async def renew(self) -> None:
-        """For request servers that are new or were late, and after the node's secrets have changed."""
+        """Brings new or late request servers up to date. Also call it after the node's secrets have changed."""
         async with self._turn:
             await self._repin()
 
     async def _free_wal(self) -> None:
-        """A WAL starts anew only if every view was pinned after its checkpoint. The store sees to its own."""
+        """Checkpoints a large WAL and refreshes the other processes' views.
+
+        SQLite resets a WAL only if every view was opened after the checkpoint. The store refreshes its own view.
+        """
         if self._borrowers is not None and self._state.wal_is_large:
             await self._work.run(self._state.checkpoint_if_large)
             await self._repin()

@@ -1,8 +1,8 @@
-"""Runs the blocking work on a node's stores, and holds it up while their disk is full.
+"""Runs blocking work on a node's stores, and retries it while their disk is full.
 
-A write that finds no room has changed nothing: SQLite undoes its transaction. So it is tried again until there is room.
-Meanwhile this node takes nothing more into its log or state, and a leader hands over, as with a disk that has stalled.
-Audit records find no room either, so nothing is answered (`node/audit/spool.py`).
+A write that runs out of space has no effect, because SQLite rolls back its transaction. So it is retried until there is
+space. Meanwhile the node adds nothing to its log or state, and a leader transfers leadership, as it does if its disk
+stalls. Audit records can't be written either, so no requests are served (`node/audit/spool.py`).
 """
 
 import errno
@@ -18,7 +18,7 @@ from keycluster.cluster.store.errors import DiskFull
 
 TRY_AGAIN_S: Final = 1.0
 LOW_BYTES: Final = 1 << 30
-"""With less room than this, operators are warned."""
+"""Operators are warned if less space than this is free."""
 
 T = TypeVar("T")
 
@@ -26,7 +26,7 @@ log = structlog.get_logger(__name__)
 
 
 class StoreExecutor:
-    """One node's. `run` does a piece of work in a worker thread."""
+    """Runs store operations in a worker thread, and tracks the free space on the stores' disk."""
 
     def __init__(self, disk: Disk, folder: Path) -> None:
         self._disk = disk
@@ -35,7 +35,7 @@ class StoreExecutor:
         self._held_up = 0
 
     async def run(self, work: Callable[[], T]) -> T:
-        """Returns what `work` returns, once there is room for it. Raises any other error of it."""
+        """Runs `work` and returns its result, retrying while the disk is full. Any other error propagates."""
         try:
             return await self._disk.run(work)
         except (DiskFull, OSError) as error:
@@ -61,17 +61,17 @@ class StoreExecutor:
                 log.info("the disk has room again", folder=str(self._folder))
 
     async def measure(self) -> int:
-        """Looks how many bytes are free, also for `warning`."""
+        """Returns the number of free bytes on the disk, and remembers it for `warning`."""
         free = self._free = await self.run(lambda: self._disk.free(self._folder))
         return free
 
     @property
     def free_bytes(self) -> int | None:
-        """As `measure` last found it; None before the first time."""
+        """The free space at the last `measure`, or None before the first."""
         return self._free
 
     def warning(self) -> str | None:
-        """What operators should know of the disk. None if it has enough room."""
+        """Returns a warning if the disk is full or nearly full, or None."""
         if self._held_up:
             return f"the disk of {self._folder} is full: this node answers nothing until there is room"
         if self._free is None or self._free >= LOW_BYTES:

@@ -1,4 +1,4 @@
-"""Wakes an actor when rows change that it follows."""
+"""Wakes an actor when rows change in the tables that it watches."""
 
 from collections.abc import Iterable
 
@@ -8,7 +8,10 @@ from keycluster.cluster.schema.records import Table
 
 
 class TableWatcher:
-    """To be subscribed as a `StateCache`. A change that comes while the actor works ends its next wait at once."""
+    """Signals changes to the given tables. Subscribe it as a `StateCache`.
+
+    If a change arrives while the actor is busy, its next `wait` returns immediately.
+    """
 
     def __init__(self, *tables: Table) -> None:
         self._tables = frozenset(tables)

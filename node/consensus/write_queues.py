@@ -1,10 +1,10 @@
-"""Keeps one account's commands from standing before everybody else's.
+"""Per-account queues and rate limits in front of the Raft log.
 
-The log is one line for all: whoever comes next waits for what is in it. So an account has only so much in it at once,
-and the rest of its commands waits in a line of its own, in order.
+The log is a single queue for all accounts: each new command waits for everything already in it. So each account may
+have only a limited cost in the log at a time, and its other commands wait in a FIFO queue of its own.
 
-Each node also has work with every command: it stores, applies and records it. Large ones could take all processors, one
-after the other. So an account's large commands go at a steady pace, however fast the machines are.
+Every node also stores, applies and audits every command, and a stream of large commands could use all CPUs. So an
+account's large commands are rate-limited, however fast the machines are.
 """
 
 from collections import deque
@@ -20,32 +20,37 @@ from keycluster.cluster.schema.commands import Caller, caller_of
 Item = TypeVar("Item")
 
 UNITS_IN_LOG: Final = 32
-"""Of one account (`command_cost.py`). So others wait for one of its large commands at a time. Its small ones still
-share appends and syncs."""
+"""Cost units (`command_cost.py`) that one account may have in the log. Other accounts thus wait for at most one of its
+large commands at a time, while its small ones still share appends and syncs."""
 UNITS_A_SECOND: Final = 256
-"""Of one account, beyond the first of each command. So this is for large ones alone: a second has room for nine keys
-with as many tags and as long a description as they can have, and for 64 with a policy of 4 kB. AWS makes five a second.
+"""Rate limit for one account, in cost units. The first unit of each command is free, so only large commands are
+limited.
+
+Each second this allows nine keys with the maximum tags and description, or 64 with a 4 kB policy. AWS allows five.
 """
 BURST_S: Final = 4.0
-"""An account that has written little may be ahead of its pace by so much."""
+"""Burst allowance: an account that has written little may get this far ahead of its rate limit."""
 WAIT_S_MAX: Final = 4.0
-"""Whoever would wait longer is refused. That is less than callers wait, and than nodes that forward commands do."""
+"""A command that would wait longer is throttled. This is shorter than the timeouts of clients and forwarding nodes."""
 IDLE_LINES_MAX: Final = 1_000
 TOKENS: Final = "identity tokens"
 
 
 def share_of(caller: Caller) -> str:
-    """The holder of the quota that a caller's commands use (`node/quota.py`).
+    """Returns the holder of the quota that a caller's commands count against (`node/quota.py`).
 
-    A caller with an identity token belongs to no account: `Caller.account` is only the one that it asks for a role. All
-    such callers have one share together, as they have at the AWS API (`node/api/unsigned.py`).
+    A caller with an identity token belongs to no account: `Caller.account` is only the account whose role it wants to
+    assume. All such callers share one quota, as they do in the AWS API (`node/api/unsigned.py`).
     """
     return TOKENS if caller.is_web_identity else caller.account
 
 
 def line_of(holder: str, command: bytes, *, operators: bool) -> str:
-    """The queue in which a command waits. Operators' commands, and requests for an account's roles by identity tokens,
-    don't queue with the account's other commands."""
+    """Returns the name of the queue in which a command waits.
+
+    Operators' commands, and requests to assume an account's roles with identity tokens, are queued separately from the
+    account's other commands.
+    """
     if holder == TOKENS and (caller := caller_of(command)) is not None:
         return f"{caller.account}, {TOKENS}"
     return f"{holder}, operators" if operators else holder
@@ -54,16 +59,16 @@ def line_of(holder: str, command: bytes, *, operators: bool) -> str:
 @dataclass(slots=True, eq=False)
 class _AccountQueue(Generic[Item]):
     units: int = 0
-    """Of those that have been let go."""
+    """Cost of this account's commands in flight."""
     waiting: deque[tuple[int, Item]] = field(default_factory=deque)
     units_waiting: int = 0
-    """Beyond the first of each."""
+    """Rate-limited cost of the waiting commands, which excludes the first unit of each."""
     on_pace_at: float = 0.0
-    """When the account will have been as slow as its pace, if it sends nothing more."""
+    """Time at which the account's full burst allowance is restored, if it sends nothing more."""
 
 
 class AccountWriteQueues(Generic[Item]):
-    """Lets items go, each by a call of `go`. The caller bounds how many wait, and has `run` run."""
+    """Queues items by account and releases each by calling `go`. The caller must bound the queues and start `run`."""
 
     def __init__(
         self,
@@ -72,18 +77,18 @@ class AccountWriteQueues(Generic[Item]):
         keeps_pace: Callable[[], bool] = lambda: True,
         units_max: int = UNITS_IN_LOG,
     ) -> None:
-        """While `keeps_pace` says no, nothing waits for its pace: a node that doesn't lead has to say so at once."""
+        """The rate limit is off while `keeps_pace` returns False, so that a non-leader fails commands immediately."""
         self._go = go
         self._keeps_pace = keeps_pace
         self._units_max = units_max
         self._lines: dict[str, _AccountQueue[Item]] = {}
         self._too_early: dict[_AccountQueue[Item], None] = {}
-        """Lines that wait for nothing but their pace."""
+        """Queues that are blocked only by the rate limit."""
         self._news = trio.Event()
-        """Set when one is added."""
+        """Set when a queue is added to `_too_early`."""
 
     def wait_of(self, account: str) -> float:
-        """How long the account's next command would wait for its pace, in seconds."""
+        """Returns the seconds for which the rate limit would delay the account's next command."""
         line = self._lines.get(account)
         if line is None:
             return 0.0
@@ -101,18 +106,18 @@ class AccountWriteQueues(Generic[Item]):
         self._advance(line)
 
     def leave(self, account: str, units: int) -> None:
-        """To be called for each item that was let go, once it is done with."""
+        """Frees a released item's units. Call it once for each item, when the item has completed."""
         line = self._lines[account]
         line.units -= units
         self._advance(line)
 
     def hurry(self) -> None:
-        """To be called when `keeps_pace` begins to say no."""
+        """Rechecks the rate-limited queues. Call it when `keeps_pace` becomes False."""
         for line in tuple(self._too_early):
             self._advance(line)
 
     async def run(self) -> None:
-        """Lets those go that had to wait for their pace."""
+        """Releases rate-limited items when they are due. Runs until cancelled."""
         while True:
             self._news = trio.Event()
             with trio.move_on_at(min((line.on_pace_at for line in self._too_early), default=inf) - BURST_S):
@@ -120,7 +125,10 @@ class AccountWriteQueues(Generic[Item]):
             self.hurry()
 
     def _advance(self, line: _AccountQueue[Item]) -> None:
-        """An item larger than `units_max` goes alone."""
+        """Releases as many of a queue's items as the limits allow.
+
+        An item larger than `units_max` is released alone.
+        """
         self._too_early.pop(line, None)
         while line.waiting and (not line.units or line.units + line.waiting[0][0] <= self._units_max):
             now = trio.current_time()
