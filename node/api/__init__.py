@@ -1,4 +1,4 @@
-"""The two APIs by which callers reach a node: `native.py` (msgpack frames on TLS) and `aws.py` (HTTP, SigV4)."""
+"""The two APIs through which clients reach a node: `native.py` (msgpack frames on TLS) and `aws.py` (HTTP, SigV4)."""
 
 from importlib.util import find_spec
 from typing import Final

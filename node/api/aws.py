@@ -1,16 +1,16 @@
-"""The AWS API, for AWS's own SDKs and tools: HTTP/1.1 with Signature Version 4.
+"""The AWS API, for AWS's SDKs and tools: HTTP/1.1 with Signature Version 4.
 
-Which of AWS's services are served, and in which protocols, is in `aws_services.py`.
+`aws_services.py` lists the AWS services that are served, and their protocols.
 
-All requests that one receive brought are carried out in order, because HTTP/1.1 answers in order. Then all their
-answers are sent at once. Usually it is one request that needn't wait, and no task takes a step for it
+The requests from one socket read are executed in order, because HTTP/1.1 responds in order, and their responses are
+then sent together. Usually there is one request that doesn't have to wait, and no task is scheduled for it
 (`connection_handler.py`).
 
-Each request is checked in this order: HTTP, method and path, signature, name of the operation, input. So the body of a
-request without a valid signature is never parsed. The one exception has rules of its own (`unsigned.py`).
+Each request is checked in this order: HTTP syntax, method and path, signature, operation name, input. So the body of a
+request without a valid signature is never parsed. The one exception has its own rules (`unsigned.py`).
 
-After a suspension of this process the connection is closed without an answer (`node/system/suspension.py`), because a
-signature alone stays valid for minutes.
+After this process has been suspended, the connection is closed without a response (`node/system/suspension.py`),
+because a signature alone stays valid for minutes.
 """
 
 import re
@@ -69,11 +69,12 @@ READ_REST_PAUSE_SECONDS: Final = 0.5
 _INVOCATION_LABEL: Final = b"keycluster/aws/request-id/1"
 
 _Manner = tuple[AwsService, bool, bool]
-"""How a request is answered: in whose protocol, whether the connection stays open, and whether it was a HEAD."""
+"""The form of a response: the service whose protocol it uses, whether to keep the connection alive, and whether the
+request was a HEAD."""
 
 
 class AwsServer:
-    """The AWS API of one node. The network calls `serve` for each connection."""
+    """The server for the AWS API. The network layer calls `serve` for each connection."""
 
     def __init__(
         self,
@@ -106,14 +107,19 @@ class AwsServer:
         await serve_connection(self.connections, partial(_Connection, self, stream))
 
     def next_request_id(self) -> str:
-        """A new id for a response, for people and logs: a random UUID, version 4. A counter would tell every client how
-        much the others use."""
+        """Returns a request id for a response and its logs: a random version 4 UUID.
+
+        A counter would reveal other clients' traffic volume.
+        """
         if not self._ids:
             self._ids = _uuids(self.context.entropy.random_bytes(16 * IDS_AT_ONCE))
         return self._ids.pop()
 
     def date_line(self) -> bytes:
-        """The Date header by cluster time, formatted once a second. Empty if this node doesn't know cluster time."""
+        """Returns the Date header in cluster time, cached for a second.
+
+        Empty if this node doesn't know cluster time.
+        """
         now = self.context.consensus.cluster_time()
         if now is None:
             return b""
@@ -124,7 +130,7 @@ class AwsServer:
 
 
 class _Connection(ConnectionHandler):
-    """One client's connection."""
+    """A client's connection to the AWS API."""
 
     def __init__(self, server: AwsServer, stream: ByteStream, nursery: trio.Nursery) -> None:
         super().__init__(stream, nursery, scheduler=server.dispatch.scheduler, limits=server.limits)
@@ -138,18 +144,19 @@ class _Connection(ConnectionHandler):
         self._buffer = ConnectionBuffer(server.buffer_budget, self._scope.cancel)
         self._number = 0
         self._account = ""
-        """The account of the first request with a valid signature. Empty until there is one."""
+        """The account of the first request with a valid signature, or "" until there is one."""
         self._operator = ""
-        """The access key id of the same request if it is an operator's."""
+        """The access key id of the first validly signed request, if it is an operator's."""
         self._waits_for = ""
-        """Whose share of requests in flight the present request counts towards. Empty if it doesn't have to wait."""
+        """The quota holder charged for the current request in flight, or "" if the request doesn't have to wait."""
         self._proved: tuple[Credential, Caller] | None = None
-        """By the newest request with a valid signature."""
+        """The credential and caller of the latest request with a valid signature."""
         self._idle_seconds = server.limits.log_in_seconds
-        """SDKs connect when they have a request to send, so a connection without a valid one gets little time."""
+        """The idle timeout. It is short until the first valid request, since SDKs connect only when they have one to
+        send."""
 
     async def run(self) -> None:
-        """Serves requests until the connection ends."""
+        """Serves requests until the connection closes."""
         self.deadlines.read_within(self._idle_seconds)
         try:
             await self.listen()
@@ -174,7 +181,8 @@ class _Connection(ConnectionHandler):
             self._pass_out([], [], trio.current_time())
             return
         if parser.is_within_request and not was_within:
-            self.deadlines.read_within(self._limits.message_seconds)  # From its first byte. Later ones don't extend it.
+            # Counted from the request's first byte; later bytes don't extend it.
+            self.deadlines.read_within(self._limits.message_seconds)
         self._read_on()
 
     def _read_on(self) -> None:
@@ -185,8 +193,11 @@ class _Connection(ConnectionHandler):
             self._free()
 
     async def _read_rest(self) -> None:
-        """Reads on for a moment if a request was refused before its end. Closing a socket with unread bytes resets the
-        connection, and the client might lose the answer (RFC 9112, 9.6)."""
+        """Briefly drains the socket if a request was rejected before it was fully read.
+
+        Closing a socket with unread bytes resets the connection, and the client might lose the response (RFC 9112,
+        9.6).
+        """
         if self._parser.refusal is not None:
             ends = trio.current_time() + READ_REST_SECONDS
             with trio.CancelScope() as scope:
@@ -202,11 +213,10 @@ class _Connection(ConnectionHandler):
             self._parser.refusal = self._parser.refusal or refusal
 
     def _answer(self, requests: list[HttpRequest], asked: RunningTime, came: float) -> None:
-        """Carries out and answers all requests of one receive.
+        """Executes and responds to all requests from one socket read.
 
-        All are dated by the time at which they were read, however long the ones before them take. They share one
-        deadline. It bounds how long the connection's next requests lie unread, and so how much too late those are
-        dated.
+        All are dated with the time of the read, however long earlier ones take. They share one deadline, which bounds
+        how long the connection's next requests stay unread, and therefore how late those are dated.
         """
         service = self._server.services.of(requests[0].headers)
         begun = self._begin(requests[0], service)
@@ -218,7 +228,7 @@ class _Connection(ConnectionHandler):
     async def _answer_in_task(
         self, requests: list[HttpRequest], begun: CallResult | PendingRequest, asked: RunningTime, came: float
     ) -> None:
-        """`begun`: what has come of the first request so far."""
+        """Handles requests that are pipelined or have to wait. `begun` is the result of `_begin` for the first one."""
         deadline = came + self._limits.http_deadline_seconds
         answers: list[CallResult] = []
         manners: list[_Manner] = []
@@ -239,7 +249,8 @@ class _Connection(ConnectionHandler):
         self._pass_out(answers, manners, came)
 
     def _manner(self, request: HttpRequest, service: AwsService) -> _Manner:
-        """Notes the client's name on the way. SDKs give it in each request, always alike."""
+        """Returns the form of the request's response, and records its User-Agent, which rarely changes on
+        a connection."""
         user_agent = request.headers.get(b"user-agent", b"")
         if user_agent != self._user_agent:
             self._user_agent = user_agent
@@ -258,7 +269,7 @@ class _Connection(ConnectionHandler):
         server.gate.pass_out(answers, self._origin, self._later(self._send, manners, request_ids, came), request_ids)
 
     def _begin(self, request: HttpRequest, service: AwsService) -> CallResult | PendingRequest:
-        """Returns the answer, or what `_wait` has to carry out. Raises `SessionInvalid`."""
+        """Returns the response, or a pending request for `_wait` to execute. Raises `SessionInvalid`."""
         dispatch = self._server.dispatch
         serving = dispatch.enter(self._session)
         caller = None
@@ -283,7 +294,7 @@ class _Connection(ConnectionHandler):
         try:
             credential = service.verifier.verify(signed, now=now, find=self._server.dispatch.credential)
         except (UnrecognizedClientException, InvalidSignatureException):
-            if not serving:  # What this node knows of access keys may be old.
+            if not serving:  # This node's view of the access keys may be stale.
                 raise service.unavailable(signed.headers) from None
             raise
         if self._proved is None or self._proved[0] is not credential:
@@ -293,10 +304,10 @@ class _Connection(ConnectionHandler):
         return self._proved[1]
 
     def _recognise(self, credential: Credential) -> None:
-        """Counts the connection and its buffer as the account's. Raises ThrottlingException if that is too much."""
+        """Charges the connection and its buffer to the account. Raises ThrottlingException if it is over quota."""
         record = credential.record
         self._scheduler.bill(credential.operator or record.account)
-        if self._scheduler.is_delayed(credential.operator or record.account):  # New connections would jump its queue.
+        if self._scheduler.is_delayed(credential.operator or record.account):  # New connections would jump the queue.
             raise ThrottlingException(THROTTLED_TEXT)
         self._server.connections.recognise(
             self._scope,
@@ -313,7 +324,7 @@ class _Connection(ConnectionHandler):
         self._buffer.recognise(record.account)
 
     def _withdrawn(self) -> None:
-        """The access key was withdrawn. From now on the account has room for others instead of this connection."""
+        """Called when the access key is revoked. Releases the connection's share of the account's quotas."""
         self._leave()
         self.deadlines.end_within(WITHDRAWN_SECONDS)
         if self._buffer.count:
@@ -362,7 +373,10 @@ class _Connection(ConnectionHandler):
 
 
 def _uuids(random: bytes) -> list[str]:
-    """One UUID of version 4 for every 16 bytes. Each digit's place is filled in all of them at once."""
+    """Formats a version 4 UUID from every 16 bytes.
+
+    For speed, it fills each digit position in all UUIDs in one step.
+    """
     digits, step = random.hex().encode(), len(_UUID)
     texts = bytearray(_UUID * (len(random) // 16))
     for number, place in enumerate(_DIGITS_AT):
@@ -372,7 +386,7 @@ def _uuids(random: bytes) -> list[str]:
 
 
 _ABSOLUTE: Final = re.compile(rb"^https?://[^/?]*", re.IGNORECASE)
-"""The part of a request's target that clients of proxies send before the path (RFC 9112, 3.2.2)."""
+"""The scheme and host that precede the path in a request target meant for a proxy (RFC 9112, 3.2.2)."""
 
 
 def _signed_request(request: HttpRequest) -> SignedRequest:
@@ -385,18 +399,18 @@ def _signed_request(request: HttpRequest) -> SignedRequest:
 
 
 def _request_id_of(request: HttpRequest, operation: str) -> bytes | None:
-    """The request id, equal for all attempts of one call, so that a retried CreateKey creates one key.
+    """Returns a request id that is the same for all attempts of one call, so that a retried CreateKey creates one key.
 
-    AWS's SDKs send an id of the call in a header and repeat it in retries. botocore adds the header after signing, so
-    the signature doesn't cover it. An attacker who could change it (the connection is TLS or loopback) could merge two
-    calls with the same body, or have one call carried out twice, and nothing else. Without the header, each attempt is
-    a request of its own.
+    AWS's SDKs send an invocation id in a header and repeat it in retries. botocore adds the header after signing, so
+    the signature doesn't cover it. An attacker who could modify it (the connection is TLS or loopback) could merge two
+    calls with the same body, or have one call executed twice, and nothing else. Without the header this returns None,
+    and each attempt is a separate request.
     """
     invocation = request.headers.get(INVOCATION_HEADER)
     return None if invocation is None else request_id_of(operation, request.body, invocation)
 
 
 def request_id_of(operation: str, body: bytes, invocation: bytes) -> bytes:
-    """Derives the request id from a call. By this id the region carries out the call once, however often it is sent."""
+    """Derives a call's request id. The region uses it to execute the call once, however often it is sent."""
     parts = (_INVOCATION_LABEL, operation.encode(), sha256(body).digest(), invocation)
     return sha256(b"\0".join(parts)).digest()[:REQUEST_ID_BYTES]

@@ -1,11 +1,11 @@
-"""AWS's services by the parts that are served here, each with the protocol that SDKs speak to it.
+"""The AWS services that are partly served here, and the protocol that SDKs use for each.
 
-| service | requests | answers |
+| service | requests | responses |
 | --- | --- | --- |
-| KMS, and two operations of CloudTrail | `X-Amz-Target` names the operation, the body is JSON | JSON |
-| IAM, STS | a form that has the operation's name too (`query_protocol.py`) | XML |
+| KMS, and two CloudTrail operations | `X-Amz-Target` names the operation; the body is JSON | JSON |
+| IAM, STS | a form that includes the operation's name (`query_protocol.py`) | XML |
 
-A request's headers say which service it is for, so a refusal has the right form even if the body was never read.
+The service is determined from the request's headers, so an error has the right format even if the body was never read.
 """
 
 import re
@@ -36,7 +36,7 @@ NAMESPACES: Final = {
     Service.IAM: "https://iam.amazonaws.com/doc/2010-05-08/",
     Service.STS: "https://sts.amazonaws.com/doc/2011-06-15/",
 }
-"""Of the XML. They end with the API's version, which forms name."""
+"""Each service's XML namespace. It ends with the API version, which requests must name."""
 
 _IAM_SCOPE: Final = re.compile(rb"Credential=[^,\s]*/iam/aws4_request")
 
@@ -44,27 +44,27 @@ Headers = Mapping[bytes, bytes]
 
 
 class AwsService(Protocol):
-    """How requests to one service are read, and its answers written."""
+    """Decodes the requests and encodes the responses of one AWS service."""
 
     verifier: Verifier[Credential]
     routes: Mapping[str, Route]
-    """By the names that `read` returns."""
+    """The service's routes, keyed by the operation names that `read` returns."""
     content_type: bytes
 
     def read(self, request: HttpRequest) -> tuple[str, Any]:
-        """The name of the operation, and what its route decodes. Raises KmsError."""
+        """Returns the operation's name and the input for its route to decode. Raises KmsError."""
         ...
 
     def read_unsigned(self, request: HttpRequest) -> tuple[str, Any] | None:
-        """The same for an operation that needs no signature. None if the request's signature has to be verified."""
+        """Like `read`, for an operation that needs no signature. Returns None if the signature has to be verified."""
         ...
 
     def unavailable(self, headers: Headers) -> KmsError:
-        """The refusal of a node that can't know whether the request's signature is right."""
+        """Returns the error to send if this node's state may be too stale to verify the request's signature."""
         ...
 
     def encode(self, answer: CallResult, request_id: str) -> tuple[int, bytes]:
-        """The HTTP status and the body."""
+        """Returns the HTTP status and body of a response."""
         ...
 
 
@@ -152,7 +152,7 @@ class QueryService:
 
 
 class AwsServices:
-    """Those of one node."""
+    """The AWS services of one server. Selects the service for each request."""
 
     def __init__(self, dispatch: Dispatch, region: str, *, decoy: bytes, unsigned_bytes_max: int) -> None:
         def verifier(service: bytes) -> Verifier[Credential]:
@@ -170,7 +170,7 @@ class AwsServices:
         self._sts = query(Service.STS)
 
     def of(self, headers: Headers) -> AwsService:
-        """Which service a request is for. KMS answers for operations that nobody knows, STS for forms."""
+        """Returns the service that a request is for. The fallback is STS for forms, and KMS for anything else."""
         target = headers.get(b"x-amz-target")
         if target is None and headers.get(b"content-type", b"").lower().startswith(FORM):
             return self._iam if _IAM_SCOPE.search(headers.get(b"authorization", b"")) else self._sts

@@ -1,4 +1,4 @@
-"""Limits the bytes that a server buffers of incomplete frames and requests."""
+"""Limits the memory that a server uses to buffer incomplete frames and requests."""
 
 from collections.abc import Callable
 
@@ -9,26 +9,26 @@ from keycluster.node.shared_counters import ALONE, SharedCounters
 
 
 class BufferBudget:
-    """The bytes buffered for all connections of one server.
+    """Tracks the bytes buffered for all connections of one server.
 
-    Each account has a share. Connections whose account isn't known yet have a limit of their own, for all together.
+    Each account has a share. Unauthenticated connections together have a separate limit.
     """
 
     def __init__(self, limits: ServerLimits, tally: SharedCounters = ALONE) -> None:
         self.known = AccountQuota(limits.buffer_bytes_max, tally)
         self.unauthenticated_count = 0
         self._unauthenticated_max = limits.unauthenticated_buffer_bytes_max
-        self._unauthenticated: dict[ConnectionBuffer, None] = {}  # Without empty ones.
+        self._unauthenticated: dict[ConnectionBuffer, None] = {}  # Only buffers that aren't empty.
 
     @property
     def count(self) -> int:
         return self.known.count + self.unauthenticated_count
 
     def unauthenticated_hold(self, buffer: "ConnectionBuffer", growth: int) -> None:
-        """Counts that an unauthenticated connection's `buffer` has grown by `growth` bytes, or has shrunk.
+        """Records that an unauthenticated connection's `buffer` changed by `growth` bytes, which may be negative.
 
-        Beyond the limit, connections are closed until there is room, those with the largest buffers first. Raises
-        ThrottlingException if `buffer` itself is the largest.
+        Beyond the limit, connections are closed until the total fits, largest buffer first. Raises ThrottlingException
+        if `buffer` itself is the largest.
         """
         self.unauthenticated_count += growth
         if buffer.count:
@@ -50,16 +50,16 @@ class ConnectionBuffer:
     __slots__ = ("_account", "_all", "_end", "count")
 
     def __init__(self, buffer_budget: BufferBudget, end: Callable[[], None]) -> None:
-        """`end` ends the connection."""
+        """`end` closes the connection."""
         self._all = buffer_budget
         self._end = end
         self._account: str | None = None
         self.count = 0
 
     def hold(self, count: int) -> None:
-        """Counts that the connection buffers `count` bytes now.
+        """Records that the connection now buffers `count` bytes.
 
-        Raises ThrottlingException if that is too much, and then the connection must end.
+        Raises ThrottlingException if that exceeds a limit, in which case the connection must be closed.
         """
         growth = count - self.count
         if self._account is None:
@@ -73,7 +73,7 @@ class ConnectionBuffer:
         self.count = count
 
     def recognise(self, account: str) -> None:
-        """Counts the connection's bytes as the account's from now on. Raises like `hold`, and then counts none."""
+        """Charges the buffer to the account from now on. Raises like `hold`, in which case nothing is charged."""
         held = self.count
         self.hold(0)
         self._account = account

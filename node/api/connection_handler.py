@@ -1,11 +1,12 @@
-"""What both APIs do alike on a connection: read, work in turn, wait at the gate, write, and read again.
+"""The connection loop shared by both APIs: read, schedule the work, pass the audit gate, write, and read again.
 
-None of these takes a step of the connection's task, which would cost more than most requests. The port's task hands
-over what it has read, and the work is done there too, or by whoever drives the scheduler. Answers are written by the
-task that has synced their records. So the methods of a conversation run in other tasks than its own, and must not wait.
-What they raise, `listen` raises in the connection's task.
+None of these steps wakes the connection's task, which would cost more than most requests do. The port's task passes in
+the bytes that it has read, and the work runs either in that task or in the one that drives the scheduler. Responses are
+written by the task that synced their audit records. So a conversation's methods run in other tasks and must not wait.
+Their exceptions are re-raised by `listen` in the connection's task.
 
-Nothing more is read until what was read is answered. So a client that reads no answers can't have more made.
+Nothing more is read until the requests already read have been responded to. This provides backpressure against a client
+that doesn't read its responses.
 """
 
 from abc import ABC, abstractmethod
@@ -25,7 +26,7 @@ Arguments = TypeVarTuple("Arguments")
 
 
 class ConnectionHandler(ABC):
-    """A server's side of one connection. Tasks that it starts go into `nursery`."""
+    """Base class for the server's side of one connection. It starts its tasks in `nursery`."""
 
     def __init__(
         self, stream: ByteStream, nursery: trio.Nursery, *, scheduler: FairScheduler, limits: ServerLimits
@@ -37,9 +38,9 @@ class ConnectionHandler(ABC):
         self._scheduler = scheduler
         self._limits = limits
         self._line = ""
-        """Where its requests wait for their turn: with the account's, but an operator has a line of its own."""
+        """The scheduler queue for this connection's requests: the account's, or a separate one for an operator."""
         self._work: Callable[[], None] | None = None
-        """What `take` has left for `proceed`."""
+        """Work that `take` has deferred to `proceed`."""
         self._listening = trio.CancelScope()
         self._freed = trio.lowlevel.ParkingLot()
         self._is_over = False
@@ -47,7 +48,7 @@ class ConnectionHandler(ABC):
 
     @abstractmethod
     def take(self, content: bytes) -> None:
-        """Takes what one read brought. While it has `is_busy` set, nothing more comes."""
+        """Handles the bytes from one socket read. It isn't called again while `is_busy` is set."""
 
     def proceed(self) -> None:
         work, self._work = self._work, None
@@ -55,7 +56,7 @@ class ConnectionHandler(ABC):
             self._scheduler.run_soon(self._line, work, self._nursery)
 
     async def listen(self) -> None:
-        """Reads until the client has closed the connection, or until `_end`. No step is taken afterwards."""
+        """Reads until the client closes the connection or `_end` is called. No work runs afterwards."""
         try:
             with self._listening:
                 while await self._stream.receive_each(self, READ_BYTES):
@@ -65,11 +66,11 @@ class ConnectionHandler(ABC):
         finally:
             self._is_over = True
             self._scheduler.withdraw(self._line, self._nursery)
-            if self._errors:  # Also when cancelled: it may be one that stops the node.
+            if self._errors:  # Raise even if cancelled: the error may be one that stops the node.
                 raise self._errors.pop()
 
     def _free(self) -> None:
-        """What was read is answered."""
+        """Resumes reading, once the requests read so far have been responded to."""
         self.is_busy = False
         if self._freed:
             self._freed.unpark()
@@ -79,26 +80,26 @@ class ConnectionHandler(ABC):
         self._listening.cancel()
 
     def _in_turn(self, work: Callable[[*Arguments], None], *arguments: *Arguments) -> None:
-        """For `take`: has the work done when its turn comes. `_free` or `_end` must follow."""
+        """Schedules `work` on behalf of `take`, and pauses reading. `_free` or `_end` must follow."""
         self.is_busy = True
         self._work = partial(self._step, work, *arguments)
 
     def _later(self, send: Callable[[*Arguments, Released], None], *arguments: *Arguments) -> Leave:
-        """For the gate: `send` gets the arguments, and then the answers."""
+        """Returns a callback for the audit gate that calls `send` with `arguments` and the released responses."""
         return lambda released: self._step(send, *arguments, released)
 
     def _step(self, work: Callable[[*Arguments], None], *arguments: *Arguments) -> None:
-        """Does the work in whichever task this is, unless the conversation is over."""
+        """Runs `work` in the current task, unless the connection is closed. Exceptions are passed to `listen`."""
         if self._is_over:
             return
         try:
             work(*arguments)
-        except Exception as error:  # noqa: BLE001  # It isn't this task's.
+        except Exception as error:  # noqa: BLE001  # The error belongs to the connection's task.
             self._errors.append(error)
             self._end()
 
     def _write(self, content: bytes, then: Callable[[], None]) -> None:
-        """Calls `then` once the system has taken all of it. Usually that is at once."""
+        """Writes `content`, and calls `then` once the kernel has accepted all of it, usually immediately."""
         rest = self._stream.send_now(content)
         if rest is None:
             then()

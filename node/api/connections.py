@@ -1,4 +1,4 @@
-"""The connections of a server: limits on their number, their requests in flight and their time."""
+"""Limits on a server's connections: their number, their requests in flight, and their timeouts."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -12,22 +12,24 @@ from keycluster.node.quota import RESERVE_PART, THROTTLED_TEXT, AccountQuota
 from keycluster.node.shared_counters import ALONE, SharedCounters
 
 GLANCE_SECONDS: Final = 2.5
-"""How often a connection's deadlines are checked, and so how late they may be."""
+"""Interval at which a connection's deadlines are checked. A timeout can fire this much late."""
 
 NEWCOMERS_MAX: Final = 64
-"""How many connections may come beyond a server's limit, to authenticate as an operator's."""
+"""Number of connections accepted beyond a server's limit, so that operators can still authenticate."""
 
 _OPEN: Final = "all connections"
 
 
 class InFlightCounter:
-    """Counts the requests in flight of one connection. With a `quota` they count towards their account's share too, or
-    towards the reserve if the client is an operator."""
+    """Counts one connection's requests in flight.
+
+    With a `quota`, they also count against their account's share or, for an operator, against the reserve.
+    """
 
     __slots__ = ("_account", "_is_over", "_limit", "_operator", "_quota", "_reserved", "count")
 
     def __init__(self, limit: int, quota: AccountQuota | None = None, account: str = "", operator: str = "") -> None:
-        """`operator`: the client's access key id, if it is an operator's."""
+        """`operator` is the client's access key id if it is an operator's."""
         self._limit = limit
         self._quota = quota
         self._account = account
@@ -50,7 +52,7 @@ class InFlightCounter:
         self.count -= count
         if self._quota is None or not count:
             return
-        from_reserve = min(count, self._reserved)  # First, since it is the scarcer one.
+        from_reserve = min(count, self._reserved)  # Release the reserve first, since it is scarcer.
         if from_reserve:
             self._reserved -= from_reserve
             self._quota.leave(self._operator, from_reserve)
@@ -58,21 +60,21 @@ class InFlightCounter:
             self._quota.leave(self._account, count - from_reserve)
 
     def end(self) -> None:
-        """Ends the count with the connection. Its tasks may finish later, and their `leave` then has no effect."""
+        """Releases all requests when the connection closes. Later `leave` calls from its tasks have no effect."""
         self.leave(self.count)
         self._is_over = True
 
 
 def host_of(address: str) -> str:
-    """The host of a client's address. The port says nothing, because it differs with each connection."""
+    """Returns the host of a client's address. The port is dropped because it differs for each connection."""
     return address.rpartition(":")[0].strip("[]")
 
 
 class ConnectionDeadlines:
-    """The deadlines of one connection, for reading and for writing.
+    """The read and write deadlines of one connection.
 
-    The connection sets them by assignment, and one task checks them. A cancel scope around each receive and each send
-    would cost the hot path 5 µs.
+    The connection sets them by assignment, and one task checks them. A cancel scope around each receive and send would
+    cost 5 µs on the hot path.
     """
 
     __slots__ = ("_end", "_reading", "_writing")
@@ -81,14 +83,14 @@ class ConnectionDeadlines:
         self._end = self._reading = self._writing = float("inf")
 
     def end_within(self, seconds: float) -> None:
-        """Closes the connection then, whatever is read or written."""
+        """Closes the connection after `seconds`, regardless of activity."""
         self._end = trio.current_time() + seconds
 
     def read_within(self, seconds: float) -> None:
         self._reading = trio.current_time() + seconds
 
     def read_by(self, deadline: float) -> None:
-        """For who has just read trio's clock."""
+        """Sets an absolute read deadline, for a caller that has just read trio's clock."""
         self._reading = deadline
 
     def write_within(self, seconds: float) -> None:
@@ -98,8 +100,9 @@ class ConnectionDeadlines:
         self._writing = float("inf")
 
     async def watch(self, scope: trio.CancelScope) -> None:
-        """Cancels `scope` once a deadline has passed. Runs in a task beside the connection's."""
-        while (left := min(self._end, self._reading, self._writing) - trio.current_time()) > 0:  # noqa: ASYNC110  # It waits for time.
+        """Cancels `scope` once a deadline has passed. Runs in its own task alongside the connection's."""
+        # Waits for time to pass, not for an event.
+        while (left := min(self._end, self._reading, self._writing) - trio.current_time()) > 0:  # noqa: ASYNC110
             await trio.sleep(min(left, GLANCE_SECONDS))
         scope.cancel()
 
@@ -113,17 +116,18 @@ class _Authenticated:
     """A connection whose client has authenticated."""
 
     holder: str
-    """Whose share it counts towards."""
+    """The quota holder that the connection is charged to."""
     access_key_id: str
     sources: tuple[bytes, ...]
     withdrawn: Callable[[], None]
 
 
 class Connections:
-    """The connections of one server. Their number is limited, and each account has a share.
+    """Tracks the connections of one server. Their number is limited, and each account has a share.
 
-    A new connection beyond a limit closes the oldest unauthenticated one. So clients that authenticate quickly get in,
-    however many connections are idle. A few may come beyond the limit, where only operators can stay.
+    A new connection beyond a limit evicts the oldest unauthenticated one, so clients that authenticate promptly get in
+    however many connections are idle. A few connections are accepted beyond the limit, but only operators can keep
+    them.
     """
 
     def __init__(self, limits: ServerLimits, tally: SharedCounters = ALONE) -> None:
@@ -145,11 +149,11 @@ class Connections:
 
     @property
     def recognised(self) -> int:
-        """How many count as some account's."""
+        """Number of authenticated connections."""
         return self._quota.count
 
     def hand_over_turned_away(self) -> int:
-        """How many were refused or evicted, for the member's process to count. They are forgotten here."""
+        """Returns and resets the number of rejected and evicted connections, for the member process's metrics."""
         count, self.refused, self.evicted = self.refused + self.evicted, 0, 0
         return count
 
@@ -162,7 +166,8 @@ class Connections:
             del self._unauthenticated[oldest]
             oldest.cancel()
             self.evicted += 1
-        elif self.count + self._quota.elsewhere >= self._full:  # Idle ones in other processes keep nobody out either.
+        # Unauthenticated connections in other processes don't block new ones either.
+        elif self.count + self._quota.elsewhere >= self._full:
             self.refused += 1
             return False
         self.count += 1
@@ -180,10 +185,10 @@ class Connections:
         withdrawn: Callable[[], None] = _nothing,
         sources: tuple[bytes, ...] = (),
     ) -> None:
-        """Counts a connection as `account`'s, once its client has authenticated.
+        """Charges a connection to `account` once its client has authenticated.
 
-        Raises ThrottlingException if the account has its share of connections already. The connection then stays among
-        the unauthenticated ones. `withdrawn` is called when the access key is withdrawn. `sources` are the hashed
+        Raises ThrottlingException if the account already has its share of connections, in which case the connection
+        still counts as unauthenticated. `withdrawn` is called when the access key is revoked. `sources` are the hashed
         ids that the access key depends on (`Credential.sources`).
         """
         holder = self._quota.enter(account, operator=access_key_id if is_operator else "")
@@ -195,7 +200,7 @@ class Connections:
 
     @property
     def access_keys(self) -> list[str]:
-        """Those that clients have authenticated with."""
+        """The access key ids of all authenticated connections."""
         return list(self._by_access_key)
 
     def access_keys_from(self, source: bytes) -> set[str]:
@@ -203,8 +208,10 @@ class Connections:
         return {self._known[scope].access_key_id for scope in self._by_source.get(source, ())}
 
     def withdraw(self, access_key_id: str) -> None:
-        """Takes all that connections of this access key hold, and tells each of them. From now on they count as
-        unauthenticated, so they are the first to make room."""
+        """Releases the quota held by this access key's connections, and notifies each of them.
+
+        From then on they count as unauthenticated, so they can be evicted for new connections.
+        """
         for scope in list(self._by_access_key.get(access_key_id, ())):
             known = self._known[scope]
             self._forget(scope)
@@ -242,9 +249,9 @@ class ServedConnection(Protocol):
 
 
 async def serve_connection(connections: Connections, make: Callable[[trio.Nursery], ServedConnection]) -> None:
-    """Serves one connection, unless the server is full. `make` gets the nursery for the connection's tasks.
+    """Serves one connection, unless the server is full. `make` receives the nursery for the connection's tasks.
 
-    When the connection ends, for whatever reason, its tasks are cancelled.
+    When the connection closes for any reason, its tasks are cancelled.
     """
     async with trio.open_nursery() as nursery:
         scope = nursery.cancel_scope

@@ -1,11 +1,11 @@
 """Rate limit on the CPU time that an account's expensive requests take from the event loop.
 
-Taking turns isn't enough for these: other accounts would wait for one of them in every turn. So an account runs up a
-debt for each, and once the debt exceeds a burst its work is delayed. Ordinary requests cost nothing, and neither does
-anything while no other account uses the process.
+Round-robin scheduling isn't enough for these: other accounts would wait for one of them in every round. So each one
+adds to the account's debt, and once the debt exceeds a burst allowance its work is delayed. Ordinary requests are free,
+and so are all requests while no other account uses the process.
 
 The charge is CPU time, so that an account doesn't pay for a busy machine. Reading that clock is a system call, so it is
-read only for accounts that had a slow request lately.
+read only for accounts that recently had a slow request.
 """
 
 from dataclasses import dataclass, field
@@ -16,7 +16,7 @@ import trio
 EXPENSIVE_SECONDS: Final = 0.001
 """A request that takes longer is charged. An ordinary one takes a tenth of this or less."""
 SHARE: Final = 0.1
-"""The part of the event loop's time that one account's expensive requests get while others need it."""
+"""The fraction of the event loop's time that one account's expensive requests get while other accounts need it."""
 BURST_SECONDS: Final = 0.2
 """The CPU time that an account may owe without being delayed."""
 FORGET_SECONDS: Final = 10.0
@@ -25,17 +25,17 @@ FORGET_SECONDS: Final = 10.0
 @dataclass(slots=True)
 class Debt:
     paid_at: float
-    """When the account will owe nothing, if it sends no more expensive requests."""
+    """Time at which the account's debt is paid off, if it sends no more expensive requests."""
     queue: trio.Lock = field(default_factory=trio.Lock)
     """Delayed work waits here, in order."""
 
     def delay(self, now: float) -> float:
-        """The seconds until the account's next piece of work may run."""
+        """Returns the seconds until the account's next piece of work may run."""
         return max(0.0, self.paid_at - now - BURST_SECONDS / SHARE)
 
 
 class CpuDebts(dict[str, Debt]):
-    """The debts of accounts that had a slow request lately."""
+    """The CPU time debts of accounts that recently had a slow request."""
 
     def charge(self, account: str, cpu_seconds: float, now: float) -> None:
         debt = self.get(account)

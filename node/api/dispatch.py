@@ -1,21 +1,21 @@
-"""From a decoded frame or HTTP request to its answer, the same way for both APIs.
+"""Takes a request from a decoded frame or HTTP request to its response, in the same way for both APIs.
 
-Rule L3 fixes the order for what one receive brought. `enter` reads the clock, asks for the lease and looks for a
-suspension; then the server looks up the caller's access key; then `begin` decodes and answers. No `await` comes between
-them, so all of it sees one state: the view moves only between two steps of the event loop.
+Rule L3 fixes the order of steps for the requests from one socket read. `enter` reads the clock, checks the lease and
+checks for a suspension; then the server looks up the caller's access key; then `begin` decodes and handles the request.
+There is no `await` between them, so all steps see the same state: the view advances only between event loop steps.
 
-- The data plane is answered at once by `begin`, in plain synchronous code, without a task or a lock. Only for a key in
-  a custom key store its HSMs have to be asked first (`store_calls.py`), and most key pairs need a thread
-  (`slow_work.py`).
-- Everything else is returned as `PendingRequest` and is carried out by `perform`, in a task of the connection and under
-  the caller's deadline. A read waits until what it saw is applied everywhere (rule L10). A write is proposed and waits
-  until it may be acknowledged (rule L5).
-- A refusal that must not say whether there is such a key is held back: it always comes the same time after the request.
-  Meanwhile the key's owner is looked up for the audit trail.
-- Both share the event loop with heartbeats and leases, so both take turns under load (`fair_scheduler.py`).
+- `begin` handles data plane requests synchronously, without a task or a lock. The exceptions are keys in a custom key
+  store, which need its HSMs (`store_calls.py`), and most key pairs, which need a thread (`slow_work.py`).
+- Any other request is returned as `PendingRequest` and executed by `perform`, in a task of the connection and under the
+  caller's deadline. A read waits until the state that it saw is applied everywhere (rule L10). A write is proposed and
+  waits until it may be acknowledged (rule L5).
+- An error that must not reveal whether a key exists is delayed to a constant time after the request. Meanwhile the
+  key's owner is looked up for the audit trail.
+- All handlers share the event loop with heartbeats and leases, so they are scheduled fairly under load
+  (`fair_scheduler.py`).
 
-The caller's access key is looked up for each request in applied state (security.md, 7): a connection remembers a
-credential's id and version, not a verdict.
+The caller's access key is looked up in the applied state for every request (security.md, 7): a connection caches a
+credential's id and version, not a decision.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -91,27 +91,27 @@ NOT_OFFERED_TEXT: Final = "This operation is not known, or not offered here."
 FAULT_TEXT: Final = "An internal failure occurred."
 
 NODE_STOPS_ON = (StoreError, InvariantBroken, OSError, MemoryError)
-"""Never made into an answer: a damaged store, a broken invariant or a failing disk ends the node."""
+"""Errors that never become a response: a damaged store, a broken invariant or a failing disk stops the node."""
 
 _WITH_ID: Final = frozenset({Plane.WRITE, Plane.OPERATOR})
-"""Requests that get an id from the node if they come without one. NO_REQUEST_ID marks the region's own commands."""
+"""Planes whose requests get an id from the node if they have none. NO_REQUEST_ID marks the region's own commands."""
 
 HELD_BACK_NS: Final = 20_000_000
-"""When a refusal leaves that must not say whether there is such a key (security.md, 10). It takes less to read a key's
-row and the longest policy, and to decide."""
+"""Fixed latency of an error that must not reveal whether a key exists (security.md, 10). It exceeds the time to read a
+key's row and evaluate the longest policy."""
 
 Serving = NewType("Serving", bool)
-"""Whether this node may serve what one receive brought. Only `Dispatch.enter` makes one, and `begin` wants one: so the
-type checker holds both servers to rule L3's order."""
+"""Whether this node may serve the requests from one socket read. Only `Dispatch.enter` creates this type and `begin`
+requires it, so the type checker enforces rule L3's order in both servers."""
 
 
 class SessionInvalid(Exception):
-    """Nothing read from this session may be acted on: since it began, the process was suspended, or the client's access
-    key was off."""
+    """No request from this session may be executed: since it began, the process was suspended or the client's access
+    key was temporarily deactivated."""
 
 
 class Dispatch:
-    """One node's, shared by its servers."""
+    """Routes requests to their handlers and executes them. Both APIs of a request server share one instance."""
 
     def __init__(
         self,
@@ -125,9 +125,10 @@ class Dispatch:
         settles_seconds: float = SETTLES_SECONDS,
         tally: SharedCounters = ALONE,
     ) -> None:
-        """`operators`: the handlers of what only operators may ask for, by the operation's name.
-        `room`: for audit records, without which nothing is answered.
-        `settles_seconds`: longer than a new leader and a dead member's lease hold up what was just changed.
+        """`operators` maps the names of operator-only operations to their handlers.
+
+        `room` tracks the space for audit records, without which no request is served. `settles_seconds` must exceed the
+        time for which an election and a dead member's lease can delay a write from settling.
         """
         self._context = context
         self._clock = clock
@@ -136,14 +137,14 @@ class Dispatch:
         self._room = room or SpoolCapacity()
         self._settles_seconds = settles_seconds
         self.scheduler = FairScheduler(cpu_time=clock.cpu_seconds)
-        """For all work that callers ask for: `begin`, and the handlers behind `perform` except operators'."""
+        """Schedules all work for callers: `begin`, and the handlers that `perform` runs, except those for operators."""
         self.stores = StoreCalls(
             context, scheduler=self.scheduler, sessions=sessions, again=self._retry_handler, refused=self.refusal
         )
         self.aws_routes: dict[str, Route] = {}
-        """KMS's at the AWS API."""
+        """The AWS API's routes for KMS."""
         self.query_routes: dict[Service, dict[str, Route]] = {Service.IAM: {}, Service.STS: {}}
-        """The same for the services that speak the query protocol."""
+        """The AWS API's routes for the services that use the query protocol."""
         self.native_routes: dict[str, Route] = {}
         for name, handler in HANDLERS.items():
             operation = OPERATIONS[name]
@@ -158,7 +159,7 @@ class Dispatch:
             operation.name: Route(operation, handler, StrictDecoder(request).from_json)
             for operation, request, handler in TRAIL_HANDLERS
         }
-        """CloudTrail's, for the AWS API alone."""
+        """The routes for CloudTrail, which only the AWS API offers."""
         for name, operators_handler in (operators or {}).items():
             operation = OPERATIONS[name]
             decode = StrictDecoder(request_type(operation)).from_msgpack
@@ -166,21 +167,22 @@ class Dispatch:
 
     @property
     def running_time(self) -> RunningTime:
-        """The time by which servers date a request."""
+        """The running time with which servers date a request."""
         return self._context.consensus.running_time
 
     def enter(self, session: int) -> Serving:
-        """Begins the work on what one receive brought. Called after the bytes came, and before any state is read.
+        """Checks the lease for the requests from one socket read. Call it after the read and before reading any state.
 
-        `session` is what `WatchedClock.suspensions` was when the connection's session began. Raises `SessionInvalid`.
+        `session` is the value of `WatchedClock.suspensions` when the connection's session began. Raises
+        `SessionInvalid`.
         """
-        serving = self._context.consensus.may_serve()  # Reads the clock, which then notices a suspension.
+        serving = self._context.consensus.may_serve()  # Reads the clock, which detects a suspension.
         if self._clock.suspensions != session:
             raise SessionInvalid
         return Serving(serving)
 
     def credential(self, access_key_id: str) -> Credential | None:
-        """The access key as it is now, None if there is no such key or it is no longer active. Raises KmsError."""
+        """Returns the current credential for an access key, or None if it is unknown or inactive. Raises KmsError."""
         try:
             credential = self._context.credential(access_key_id)
         except KmsError as error:
@@ -200,9 +202,9 @@ class Dispatch:
         caller: Caller,
         serving: Serving,
     ) -> CallResult | PendingRequest:
-        """Decodes a request and answers it, or returns what `perform` has to carry out.
+        """Decodes a request and returns its response, or a pending request for `perform` to execute.
 
-        `content`: the request, in the form that `routes` decode.
+        `content` is the request in the form that `routes` decode.
         """
         route = routes.get(operation)
         if route is None:
@@ -210,7 +212,7 @@ class Dispatch:
         if caller.identity:
             try:
                 self._check_identity(caller)
-            except KmsError as error:  # As for an access key that isn't good: who asks is in question, not what.
+            except KmsError as error:  # Treated like an invalid access key: an authentication failure.
                 refusal = error if serving else route.unavailable(NOT_SERVING_TEXT)
                 return CallResult(
                     number, "", caller, None, without_trace(refusal), details=CallDetails(operation=operation)
@@ -233,7 +235,7 @@ class Dispatch:
             pass
         except HiddenKeyDenied as error:
             unseen = DelayedRefusal(self.refusal(operation, error), self._clock.read_at)
-        except Exception as error:  # noqa: BLE001  # Becomes an answer, or ends the node.
+        except Exception as error:  # noqa: BLE001  # Either becomes a response or stops the node.
             refusal = self.refusal(operation, error)
             if request is not None and not refusal.retryable:
                 find_resources(self._context.view, route.operation, caller, request, details)
@@ -241,7 +243,7 @@ class Dispatch:
         return PendingRequest(route, caller, request, number, ask, unseen, details=details)
 
     async def perform(self, waiting: PendingRequest, terms: RequestOptions) -> CallResult:
-        """Carries out what waits. Returns an answer by the deadline, unless it is cancelled or the node has to stop."""
+        """Executes a pending request. Returns a response by the deadline, unless cancelled or the node has to stop."""
         route = waiting.route
         if waiting.held_back is not None:
             return await self._hold_back(waiting, waiting.held_back)
@@ -288,7 +290,8 @@ class Dispatch:
     async def _hold_back(
         self, waiting: PendingRequest, held_back: DelayedRefusal, request_id: bytes = b""
     ) -> CallResult:
-        """Refuses `HELD_BACK_NS` after the request came, whatever it took to decide and to find the key's owner."""
+        """Returns an error a fixed `HELD_BACK_NS` after the request, hiding the time to decide and to find
+        the owner."""
         route, caller, request, details = waiting.route, waiting.caller, waiting.request, waiting.details
         find_resources(self._context.view, route.operation, caller, request, details)
         await self._pad_latency(held_back.since)
@@ -301,7 +304,8 @@ class Dispatch:
         return is_write and names_other_account(waiting.request, waiting.caller, waiting.details)
 
     async def _pad_latency(self, since: Instant) -> None:
-        """Waits until a request that came at `since` may be answered without telling how long its answer took."""
+        """Sleeps until `HELD_BACK_NS` after `since`, so that a response's latency doesn't reveal its
+        processing time."""
         left = HELD_BACK_NS - (self._clock.now() - since)
         await trio.sleep(max(left, 0) / SECOND)
 
@@ -317,7 +321,7 @@ class Dispatch:
                 return await self._under_active_key(partial(self._administer, waiting, terms))
 
     async def _under_active_key(self, change: Callable[[], Awaitable[msgspec.Struct]]) -> msgspec.Struct:
-        """Makes a change anew if a new domain key has overtaken the secret that was sealed for it."""
+        """Runs a write, and retries it if the domain key was rotated after the write's secret was sealed."""
         while True:
             generation = self._context.keyring.newest
             try:
@@ -327,7 +331,8 @@ class Dispatch:
                     raise
 
     async def _use(self, waiting: PendingRequest) -> msgspec.Struct:
-        """A data-plane answer that had to wait for what it rests on."""
+        """Executes a data plane request that has to wait, for slow work or for the state that it depends on
+        to settle."""
         while True:
             try:
                 return await self._handle(waiting, partial(self._use_now, waiting))
@@ -335,14 +340,14 @@ class Dispatch:
                 await self._settled(waiting, early.index)
 
     async def _handle(self, waiting: PendingRequest, handler: Callable[[], T]) -> T:
-        """Runs a handler in its account's turn, and again after each piece of slow work that it asks for."""
+        """Runs a handler through the scheduler, and reruns it after each piece of slow work that it requests."""
         account = waiting.caller.account
         while True:
             try:
                 return await self.scheduler.run(account, handler)
             except NotComputedYet as needed:
                 waiting.computed[needed.name] = await self._slow.run(account, needed)
-            await trio.lowlevel.checkpoint_if_cancelled()  # A thread goes on beyond the deadline. The request must not.
+            await trio.lowlevel.checkpoint_if_cancelled()  # A thread can outlast the deadline; the request must not.
 
     def _use_now(self, waiting: PendingRequest) -> msgspec.Struct:
         self._check_serving(waiting)
@@ -350,13 +355,13 @@ class Dispatch:
         return self._carry_out(waiting)
 
     def _retry_handler(self, waiting: PendingRequest, terms: RequestOptions) -> Any:
-        """Carries out a handler once more, after HSMs have failed its request."""
+        """Reruns a request's handler after an HSM has failed the request."""
         if waiting.route.operation.plane is Plane.WRITE:
             self._check_serving(waiting)
             return self._body(waiting, terms)
         try:
             return self._use_now(waiting)
-        except (NotSettledYet, NotComputedYet):  # After a rotation, or an alias has moved. Another try will do.
+        except (NotSettledYet, NotComputedYet):  # A key was rotated or an alias moved. A retry will work.
             raise waiting.route.unavailable(NOT_SERVING_TEXT) from None
 
     async def _read(self, waiting: PendingRequest) -> msgspec.Struct:
@@ -367,13 +372,13 @@ class Dispatch:
         return cast(msgspec.Struct, response)
 
     def _run_read(self, waiting: PendingRequest) -> tuple[LogIndex, msgspec.Struct | None, KmsError | None]:
-        """What a read finds, or why it is refused, and the index of the state that says so."""
+        """Runs a read handler. Returns the index of the state that it saw, and its response or error."""
         self._check_serving(waiting)
         seen = self._context.view.applied_index
         try:
             self._current(waiting.caller)
             return seen, self._carry_out(waiting), None
-        except KmsError as refusal:  # "There is no such key" says something about the state too.
+        except KmsError as refusal:  # "No such key" also reveals something about the state.
             return seen, None, refusal
 
     async def _write(self, waiting: PendingRequest, terms: RequestOptions) -> msgspec.Struct:
@@ -401,7 +406,7 @@ class Dispatch:
         return with_secret(response, self._context)
 
     def _command(self, waiting: PendingRequest, terms: RequestOptions) -> bytes | KeyStoreRequest:
-        """The command that a write proposes. `apply` authorises it, in the order of the log."""
+        """Builds the command that a write proposes. `apply` authorises it, in log order."""
         body = self._body(waiting, terms)
         return body if isinstance(body, KeyStoreRequest) else self._encode(body, waiting, terms)
 
@@ -424,7 +429,7 @@ class Dispatch:
         check_version(body, version)
         waiting.details.command = body
         sender = replace(caller_of(body, caller), secure=caller.secure)
-        if self._room.is_tight:  # With an identity token, the record counts towards the share of the role's account.
+        if self._room.is_tight:  # With an identity token, the audit record is charged to the role's account.
             self._check_room(route, sender)
         command = encode_command(
             body,
@@ -438,7 +443,10 @@ class Dispatch:
         return command
 
     async def _administer(self, waiting: PendingRequest, terms: RequestOptions) -> msgspec.Struct:
-        """Operators' handlers skip the scheduler: they must get through when everybody else asks too much."""
+        """Runs an operator's request.
+
+        These bypass the scheduler, so that they get through when the node is overloaded.
+        """
         route, caller, request = waiting.route, waiting.caller, waiting.request
         authorise_operator(self._current(caller).record, route.operation.action)
         params_hash = hash_parameters(route.name, request)
@@ -448,7 +456,10 @@ class Dispatch:
         return response
 
     def _check_room(self, route: Route, caller: Caller) -> None:
-        """Refuses what there is no room to record. Operators get through: they have to see what is wrong."""
+        """Rejects a request if there is no space for its audit record.
+
+        Operators are exempt, so they can diagnose it.
+        """
         plane = route.operation.plane
         if plane is not Plane.OPERATOR:
             refusal = self._room.refusal(caller.account, is_change=plane is Plane.WRITE)
@@ -460,7 +471,7 @@ class Dispatch:
             raise waiting.route.unavailable(NOT_SERVING_TEXT)
 
     def _current(self, caller: Caller) -> Credential:
-        """The caller's access key as it is now: it may have been withdrawn since the request came."""
+        """Looks up the caller's access key again, since it may have been revoked after the request arrived."""
         credential = self.credential(caller.access_key_id)
         if credential is None or credential.record.version != caller.credential_version:
             raise UnrecognizedClientException(NOT_ACTIVE_TEXT)
@@ -468,7 +479,7 @@ class Dispatch:
         return credential
 
     def _check_identity(self, caller: Caller) -> None:
-        """Raises KmsError if the caller's user or role is gone, or if its session has ended."""
+        """Raises KmsError if the caller's user or role was deleted, or its session is no longer valid."""
         if caller.identity:
             credential = self._context.credential(caller.access_key_id)
             if credential is None:
@@ -489,14 +500,20 @@ class Dispatch:
         return cast(msgspec.Struct, response)
 
     async def _settled(self, waiting: PendingRequest, index: LogIndex) -> None:
-        """Waits `settles_seconds` at most: this node may be cut off while its lease lasts. Another one answers then."""
+        """Waits until `index` is settled, and raises a retryable error after `settles_seconds`.
+
+        This node may be partitioned while its lease lasts, in which case the client should try another.
+        """
         with trio.move_on_after(self._settles_seconds):
             await self._context.consensus.settled(index)
             return
         raise waiting.route.unavailable(NOT_SERVING_TEXT)
 
     def refusal(self, operation: str, error: Exception) -> KmsError:
-        """What the caller is told. A fault of ours is answered too: it must not take the node down."""
+        """Converts an exception to the error for the caller.
+
+        A bug becomes an internal error and doesn't stop the node.
+        """
         if isinstance(error, NODE_STOPS_ON):
             raise error
         refusal = error if isinstance(error, KmsError) else _fault(error)
@@ -506,7 +523,7 @@ class Dispatch:
 
 
 def _fault(error: Exception) -> KMSInternalException:
-    """Describes a fault by its type and place alone: its text may hold what was being worked on."""
+    """Describes an unexpected exception by its type and location only: its message may contain sensitive data."""
     place = error.__traceback__
     while place is not None and place.tb_next is not None:
         place = place.tb_next

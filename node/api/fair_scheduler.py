@@ -1,18 +1,19 @@
-"""Limits how long handlers hold up the event loop, and shares that time fairly between accounts.
+"""Limits how long handlers block the event loop, and shares that time fairly between accounts.
 
-Heartbeats and leases run in the same loop. One slow handler delays them, and so do a thousand quick ones that are ready
-at once. In one turn of the loop, trio runs every task that is ready once, and then looks for new events. In each turn,
-no handler begins once handlers have run for `TURN_SECONDS`. Later ones wait in the line of their account. The lines
-take turns, one piece of work each, so an account with many requests mostly waits for its own. Expensive requests
-are also rate limited (`cpu_debts.py`).
+Heartbeats and leases run in the same loop. One slow handler delays them, and so do a thousand fast ones that are ready
+together. In one turn of the loop, trio runs every ready task once and then polls for new events. Once handlers have run
+for `TURN_SECONDS` in a turn, no further handler starts. The rest wait in per-account queues, which are served
+round-robin, one piece of work each. So an account with many requests mostly waits for its own. Expensive requests are
+also rate limited (`cpu_debts.py`).
 
-trio doesn't say when a turn begins. So the time is counted anew when the loop must have turned since the count began:
-when a driver is resumed, or the connection that began it brings more work. The latter may happen in the middle of a
-turn, which then lasts up to twice as long.
+trio doesn't signal the start of a turn. So the time budget is reset whenever the loop must have turned since the last
+reset: when a driver (see below) is resumed, or when the first connection in the budget brings more work. The latter can
+happen in the middle of a turn, which then lasts up to twice as long.
 
-This needs no task of its own, which would have to be started and supervised. While work waits, one of the waiting tasks
-is the driver. When the loop resumes it, it does its own work, and then that of other tasks until the time is up. Then
-it makes the next task in line the driver of the next turn. Work that no task waits for gets one only to drive.
+The scheduler has no task of its own, which would have to be started and supervised. While work is queued, one of the
+waiting tasks is the driver. When the loop resumes the driver, it runs its own work and then that of other tasks until
+the time is up. It then makes the next queued task the driver for the next turn. Work without a waiting task gets a task
+only if it has to drive.
 """
 
 from collections import OrderedDict
@@ -26,21 +27,22 @@ import trio
 from keycluster.node.api.cpu_debts import EXPENSIVE_SECONDS, CpuDebts
 
 TURN_SECONDS: Final = 0.002
-"""A thirtieth of the time between two heartbeats, and thirty times the work of a usual receive: most never wait."""
+"""Handler time per event loop turn. This is a thirtieth of the heartbeat interval and thirty times the work of a
+typical socket read, so most requests never wait."""
 SHARED_SECONDS: Final = 1.0
-"""The loop counts as shared for this long after the work of one account followed that of another."""
+"""The loop counts as shared for this long after work for one account followed work for another."""
 
 T = TypeVar("T")
 _Work = Callable[[], Any]
 _Asker = trio.lowlevel.Task | trio.Nursery
-"""The task that waits for a piece of work, or the nursery of the connection that it is for."""
+"""The owner of a piece of work: the task that waits for it, or the nursery of its connection."""
 
 
 class FairScheduler:
-    """The scheduler of one node, shared by its servers.
+    """Schedules handlers on the event loop, round-robin between accounts. Both APIs share one instance.
 
-    A piece of work is synchronous code: a control-plane handler, a batch of requests at the
-    native API, or one request at the AWS API.
+    A piece of work is synchronous code: a control plane handler, a batch of native API requests, or one AWS API
+    request.
     """
 
     def __init__(
@@ -61,22 +63,22 @@ class FairScheduler:
         """Set by running work that consists of many ordinary requests, so that it isn't charged as an expensive one."""
         self._turn_seconds = turn_seconds
         self._now = now
-        # How long work has run since the count began. That may add up over several turns of the loop, and then work
-        # waits for one turn without need.
+        # Time that work has run since the last reset. This can accumulate over several turns of the loop, and then work
+        # waits for one turn unnecessarily.
         self._spent = 0.0
-        self._began: trio.Nursery | None = None  # Of the first connection whose work is in that count.
+        self._began: trio.Nursery | None = None  # The first connection whose work is counted in `_spent`.
         self._is_driven = False
-        self._lines: OrderedDict[str, OrderedDict[_Asker, _Work]] = OrderedDict()  # By account, in order of turns.
+        self._lines: OrderedDict[str, OrderedDict[_Asker, _Work]] = OrderedDict()  # By account, in round-robin order.
 
     @property
     def waiting(self) -> int:
         return sum(map(len, self._lines.values()))
 
     async def run(self, account: str, work: Callable[[], T]) -> T:
-        """Runs `work` and returns its result. Waits in the account's line if others wait or this turn's time is up.
+        """Runs `work` and returns its result. Queues it if other work is waiting or this turn's time is used up.
 
-        An account's quotas of connections and of requests in flight bound its line (`node/quota.py`). A task that is
-        cancelled leaves the line.
+        An account's quotas on connections and requests in flight bound its queue (`node/quota.py`). A cancelled task
+        leaves the queue.
         """
         if account in self._debts and self.is_delayed(account):
             debt = self._debts[account]
@@ -103,15 +105,14 @@ class FairScheduler:
         return debt is not None and (debt.delay(now) > 0 or debt.queue.locked())
 
     def bill(self, account: str) -> None:
-        """Names the account that pays for the rest of the running work."""
+        """Sets the account that is charged for the rest of the running work."""
         self._payer = account
         self._cpu_began = self._cpu_time() if account in self._debts else None
 
     def run_soon(self, account: str, work: Callable[[], None], nursery: trio.Nursery) -> None:
-        """The same without waiting, for work that raises nothing. If it has to drive, it gets a task in `nursery`.
+        """Like `run`, but doesn't wait. `work` must not raise. If it has to drive, it gets a task in `nursery`.
 
-        There may be one piece of work at a time for each nursery, and one in each turn. `withdraw` must come before the
-        nursery closes.
+        Each nursery may have one piece of work at a time, and one per turn. Call `withdraw` before the nursery closes.
         """
         if account in self._debts and self.is_delayed(account):
             nursery.start_soon(self.run, account, work)
@@ -130,7 +131,7 @@ class FairScheduler:
             nursery.start_soon(self._drive_in_task, account, work)
 
     def withdraw(self, account: str, asker: _Asker) -> None:
-        """Takes the asker's work out of the line, if it is there."""
+        """Removes the queued work of a task or connection, if there is any."""
         if self._began is asker:
             self._began = None
         line = self._lines.get(account)
@@ -138,7 +139,7 @@ class FairScheduler:
             del self._lines[account]
 
     async def _drive_in_task(self, account: str, work: _Work) -> None:
-        """It never waits, so it drives even if it was cancelled."""
+        """Drives the scheduler from a new task. It never waits, so it runs even if the task was cancelled."""
         self._drive_from(account, work)
 
     def _drive_from(self, account: str, work: Callable[[], T]) -> T:
@@ -171,7 +172,7 @@ class FairScheduler:
             self._debts.charge(self._payer, 0.0 if self._cpu_began is None else self._cpu_time() - self._cpu_began, now)
 
     def _drive(self) -> None:
-        """Does the work of others until the time is up. Tasks get its results and its exceptions."""
+        """Runs queued work until this turn's time is up, and passes each result or exception to its waiting task."""
         while self._lines and self._spent < self._turn_seconds:
             account, asker, work = self._next()
             if isinstance(asker, trio.Nursery):
@@ -181,7 +182,7 @@ class FairScheduler:
         if not self._lines:
             self._is_driven = False
             return
-        account, asker, work = self._next()  # It drives next, and begins with its own work.
+        account, asker, work = self._next()  # The next driver, which starts with its own work.
         if isinstance(asker, trio.Nursery):
             asker.start_soon(self._drive_in_task, account, work)
         else:
@@ -191,11 +192,12 @@ class FairScheduler:
         account, line = self._lines.popitem(last=False)
         asker, work = line.popitem(last=False)
         if line:
-            self._lines[account] = line  # Behind the others.
+            self._lines[account] = line  # Move to the back of the round.
         return account, asker, work
 
     async def _wait_in_line(self, account: str, work: _Work) -> "outcome.Outcome[Any] | None":
-        """Returns the outcome of the work, or None if this task is the driver now and has to do the work itself."""
+        """Queues the work and returns its outcome, or None if this task has become the driver and must run
+        it itself."""
         task = trio.lowlevel.current_task()
         self._lines.setdefault(account, OrderedDict())[task] = work
 

@@ -1,9 +1,9 @@
-"""Parses HTTP requests and encodes responses: HTTP/1.1 (RFC 9112) as the AWS API uses it, without sockets.
+"""Parses HTTP requests and encodes responses: HTTP/1.1 (RFC 9112) as the AWS API uses it, without I/O.
 
 llhttp (through httptools) does the parsing. It is strict: two lengths, a length together with chunks, folded headers
 and bare line feeds are errors. It has no limits, so this module limits the size of the head, the number of headers, the
-size of the body and the number of requests in one receive. A request that can't be understood, or could be understood
-in two ways, gets an error and ends the connection.
+size of the body and the number of requests per socket read. A malformed or ambiguous request gets an error and closes
+the connection.
 """
 
 from email.utils import formatdate
@@ -37,10 +37,10 @@ REASONS: Final = {
 }
 
 _ONCE: Final = frozenset((b"host", b"authorization", b"content-type", b"expect"))
-"""Headers that may occur only once, like every x-amz-* header: of two it would be unclear which one counts."""
+"""Headers that, like every x-amz-* header, may occur only once, because a duplicate would be ambiguous."""
 
 _CAPITAL_MESSAGE: Final = (AccessDeniedException, SerializationException)
-"""AWS's common errors whose text is in a member `Message`. All other errors have a member `message`."""
+"""AWS's common errors, which put their message in a `Message` field. All other errors use `message`."""
 
 
 class HttpMalformed(SerializationException):
@@ -70,7 +70,7 @@ class NoSuchResource(UnknownOperationException):
 
 
 class HttpRequest:
-    """One complete request. Header names are in lower case. The values of equal names are joined by commas."""
+    """One complete request. Header names are lower case. The values of repeated headers are joined with commas."""
 
     __slots__ = ("body", "headers", "keeps_alive", "method", "target")
 
@@ -88,11 +88,11 @@ class HttpRequest:
 
 
 class HttpParser:
-    """The parser of one connection. Once `refusal` is set, it must not be fed any more."""
+    """An incremental HTTP parser for one connection. Once `refusal` is set, it must not be fed again."""
 
     def __init__(self, limits: ServerLimits) -> None:
         self.refusal: KmsError | None = None
-        """Why the connection ends, once the requests before it are answered."""
+        """The error with which to close the connection, after responding to the requests before it."""
         self.is_within_request = False
         self.wants_continue = False
         """The client waits for `CONTINUE` before it sends the body. The server resets this when it sends `CONTINUE`."""
@@ -104,23 +104,23 @@ class HttpParser:
         self._head_received = 0
         self._target = b""
         self._fields: list[bytes] = []
-        """Names and values by turns, as they came. Those of trailers too: they count towards the limits."""
+        """Alternating header names and values, as received. Includes trailers, which count against the limits."""
         self._fields_checked = 0
         self._headers: dict[bytes, bytes] = {}
         self._body = bytearray()
 
     @property
     def headers(self) -> dict[bytes, bytes]:
-        """Of the newest request, as far as they were received."""
+        """The headers received so far for the latest request."""
         return _by_name(self._fields) if self._in_head else self._headers
 
     @property
     def pending(self) -> int:
-        """The number of bytes buffered of an incomplete request."""
+        """The number of bytes buffered for an incomplete request."""
         return self._head_received + len(self._body) if self.is_within_request else 0
 
     def feed(self, content: bytes) -> list[HttpRequest]:
-        """Takes received bytes and returns the requests that are now complete, in order."""
+        """Parses received bytes and returns the requests that are now complete, in order."""
         try:
             while content:
                 try:
@@ -129,12 +129,12 @@ class HttpParser:
                 except httptools.HttpParserUpgrade as offered:
                     content = self._without_offer(content[offered.args[0] :])
         except httptools.HttpParserError as error:
-            # If a callback refused the request, httptools wraps its exception, and `refusal` is set already.
+            # If a callback rejected the request, httptools wraps its exception, and `refusal` is already set.
             self.refusal = self.refusal or HttpMalformed(f"The HTTP request can't be read: {type(error).__name__}")
         if self.is_within_request and self._is_too_long():
             self.refusal = self.refusal or HeadTooLarge("The headers are too long")
         if self._in_head:
-            # llhttp reports a header only once it is complete. One that never ends is limited by the bytes received.
+            # llhttp reports a header only once it is complete, so an endless one is limited by the bytes received.
             self._head_received += len(content)
             if self._head_received > self._limits.head_bytes_max + READ_BYTES:
                 self.refusal = self.refusal or HeadTooLarge("The headers are too long")
@@ -142,17 +142,17 @@ class HttpParser:
         return whole
 
     def close(self) -> None:
-        """Frees what was received. llhttp refers back to this object, so only the garbage collector would."""
+        """Frees the buffers now. llhttp has a reference cycle with this object, so they would otherwise wait for GC."""
         self._target, self._fields, self._headers, self._body = b"", [], {}, bytearray()
         self._parser = httptools.HttpRequestParser(None)
         if self.refusal is not None:
             without_trace(self.refusal)
 
     def _without_offer(self, rest: bytes) -> bytes:
-        """The newest request without its offer of another protocol, and the bytes that followed its head.
+        """Returns the latest request without its Upgrade header, followed by the bytes after its head, for reparsing.
 
-        An offer may be ignored (RFC 9110, 7.8). But llhttp takes it for accepted and reports the request without its
-        body. So it gets the request once more.
+        A server may ignore an upgrade offer (RFC 9110, 7.8), but llhttp assumes that it was accepted and reports the
+        request without its body.
         """
         request = self._whole.pop()
         if request.method == b"CONNECT":
@@ -166,7 +166,7 @@ class HttpParser:
         return sum(map(len, self._fields), len(self._target)) > self._limits.head_bytes_max
 
     def _merged(self) -> dict[bytes, bytes]:
-        """The headers, where some have the same name."""
+        """Returns the headers with the values of repeated names joined. Rejects duplicates of single-value headers."""
         headers: dict[bytes, bytes] = {}
         for name, value in zip(map(bytes.lower, self._fields[::2]), self._fields[1::2], strict=True):
             if name in headers and (name in _ONCE or name.startswith(b"x-amz-")):
@@ -231,7 +231,7 @@ class HttpParser:
 
 
 def _by_name(fields: list[bytes]) -> dict[bytes, bytes]:
-    """Of equal names the last one counts. `map` and `zip` take no step of Python's for each header."""
+    """Builds the header dict, in which the last duplicate wins. `map` and `zip` avoid a Python-level loop."""
     return dict(zip(map(bytes.lower, fields[::2]), map(bytes.strip, fields[1::2]), strict=True))
 
 
@@ -239,7 +239,7 @@ _encode_json = msgspec.json.Encoder().encode
 
 
 def encode_response(response: msgspec.Struct) -> bytes:
-    """Encodes the body of a success. If the response has no members, the body is empty, as at AWS."""
+    """Encodes the body of a successful response. A response without fields has an empty body, as in AWS."""
     return _encode_json(response) if response.__struct_fields__ else b""
 
 
@@ -261,9 +261,9 @@ def encode_http(
     to_head: bool = False,
     content_type: bytes = CONTENT_TYPE,
 ) -> bytes:
-    """Encodes a whole HTTP response. `date` is the header line that `date_line` makes, or empty.
+    """Encodes a complete HTTP response. `date` is the header line from `date_line`, or empty.
 
-    `to_head` says that the request was a HEAD. Its response has no body, because the client would take one for the next
+    `to_head` means that the request was a HEAD. Its response has no body, because the client would read one as the next
     response (RFC 9110, 9.3.2).
     """
     return b"HTTP/1.1 %d %b\r\nx-amzn-RequestId: %b\r\nContent-Type: %b\r\n%bContent-Length: %d\r\n%b\r\n%b" % (
@@ -279,5 +279,5 @@ def encode_http(
 
 
 def date_line(seconds: int) -> bytes:
-    """The Date header for a time in seconds since 1970. SDKs correct their clocks by it."""
+    """Formats the Date header for a Unix time. SDKs use it to correct for clock skew."""
     return b"Date: " + formatdate(seconds, usegmt=True).encode() + b"\r\n"

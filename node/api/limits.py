@@ -1,4 +1,4 @@
-"""The limits of a server on what clients may use, before and after they authenticate: counts, bytes and time."""
+"""A server's limits on clients, before and after they authenticate: counts, bytes and timeouts."""
 
 from dataclasses import dataclass, replace
 from typing import Final
@@ -7,76 +7,80 @@ from keycluster.cluster.environment import ServeLimits
 from keycluster.cluster.wire.frames import FRAME_BYTES_MAX, GREETING_BYTES_MAX
 
 READ_BYTES: Final = 65_536
-"""The most that one receive returns, which bounds one piece of work. `fair_scheduler.py` bounds all work of a turn."""
+"""Maximum size of one socket read, which bounds one piece of work. `fair_scheduler.py` bounds the total per turn."""
 
 BATCH_SECONDS: Final = 0.005
 BATCH_REQUESTS_MAX: Final = 512
-"""The native API ends a batch of requests at either limit, or after an expensive request. The rest waits for a turn."""
+"""A native API batch ends at this many requests, at `BATCH_SECONDS`, or after an expensive request. The remaining
+requests wait for a later turn."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServerLimits:
-    """The limits of one server. Some of them concern only one of the two APIs.
+    """The limits of one server. Some apply to only one of the two APIs.
 
-    One account may have a quarter of the connections, of the requests in flight and of the buffered bytes
+    One account may use a quarter of the connections, of the requests in flight and of the buffered bytes
     (`node/quota.py`).
     """
 
     connections_max: int = 4_096
     unauthenticated_max: int = 1_024
-    """Connections whose clients haven't authenticated. One more closes the oldest of them, so that clients that log in
-    quickly get in, however many connections are idle."""
+    """Maximum number of unauthenticated connections. Another one evicts the oldest, so that clients that log in
+    promptly get in however many connections are idle."""
     requests_in_flight_max: int = 4_096
-    """Requests of all connections that wait for the log, for other nodes, or for their client to take the answers."""
+    """Maximum number of requests, over all connections, that wait for the log, other nodes, or their client to read."""
     connection_requests_max: int = 256
-    """At the native API: requests in flight of one connection, and requests of one receive that are carried out."""
+    """Native API only: the most requests that one connection may have in flight, or have executed from one socket read.
+    """
     log_in_seconds: float = 10.0
     idle_seconds: float = 600.0
     message_seconds: float = 20.0
-    """The time from the first byte of a frame or request to its last."""
+    """Time allowed from the first byte of a frame or request to its last."""
     buffer_bytes_max: int = 134_217_728
-    """Bytes of incomplete frames and requests, for all connections whose account is known. A connection that would
-    exceed it is closed. A message that arrives in one receive needs none of it."""
+    """Maximum bytes of incomplete frames and requests, over all authenticated connections. A connection that would
+    exceed it is closed. A message that arrives in one socket read uses none of it."""
     unauthenticated_buffer_bytes_max: int = 16_777_216
-    """The same for all connections of the AWS API whose account isn't known yet. Beyond it, the connection that buffers
-    most is closed: most first requests arrive in one receive and buffer nothing. Log-ins at the native API don't count,
-    because `unauthenticated_max` messages of `greeting_bytes_max` are no more than this."""
+    """Maximum bytes buffered for all unauthenticated AWS API connections. Beyond it, the connection with the largest
+    buffer is closed: most first requests arrive in one socket read and buffer nothing. Native API logins don't count,
+    because `unauthenticated_max` messages of `greeting_bytes_max` fit within this."""
     write_seconds: float = 20.0
-    """The time to send an answer. A client that doesn't read it loses the connection."""
+    """Time allowed to send a response. A client that doesn't read it is disconnected."""
     greeting_bytes_max: int = GREETING_BYTES_MAX
     frame_bytes_max: int = FRAME_BYTES_MAX
     join_seconds: float = 60.0
     joins_max: int = 4
     head_bytes_max: int = 16_384
-    """The request line and the headers. Those of an SDK's signed call have under 2 KiB."""
+    """Maximum size of the request line and headers. An SDK's signed request needs under 2 KiB."""
     headers_max: int = 64
     body_bytes_max: int = 262_144
-    """The largest request is a PutKeyPolicy. Its policy may have 128 KiB by AWS's constraints, and more if escaped."""
+    """Maximum body size. The largest request is PutKeyPolicy: AWS allows a policy of 128 KiB, which grows if escaped.
+    """
     unsigned_body_bytes_max: int = 32_768
-    """The largest request without a signature is an AssumeRoleWithWebIdentity. AWS allows its token 20,000 characters,
-    which a form needn't escape."""
+    """Maximum body size without a signature. The largest such request is AssumeRoleWithWebIdentity: AWS allows its
+    token 20,000 characters, which need no escaping in a form."""
     pipelined_max: int = 32
-    """HTTP requests of one receive."""
+    """Maximum number of pipelined HTTP requests in one socket read."""
     http_deadline_seconds: float = 20.0
-    """How long the requests of one receive may wait, all together, for example for a leader. AWS's SDKs give up after
-    60 s."""
+    """Total time that the HTTP requests from one socket read may wait, for example for a leader. AWS's SDKs time out
+    after 60 s."""
 
 
 DEFAULT_LIMITS: Final = ServerLimits()
 
 WITHDRAWN_SECONDS: Final = 1.0
-"""How long a connection stays open after its access key was withdrawn. A deadline may be noticed late by
-`GLANCE_SECONDS`."""
+"""Time for which a connection stays open after its access key is revoked, plus up to `GLANCE_SECONDS` until the
+deadline is checked."""
 
 NEWCOMERS: Final = 128
-"""Connections that a port accepts beyond its server's limit. They are for connections in a TLS handshake, and for
+"""Connections that a port accepts beyond its server's limit. This allows for connections in a TLS handshake, and for
 evicted ones, which take a moment to close."""
 
 
 def server_limits(connections_max: int, processes: int = 1) -> ServerLimits:
-    """The default limits, but for `connections_max` connections, of which at most half may be unauthenticated.
+    """Returns the default limits adjusted to `connections_max`, of which at most half may be unauthenticated.
 
-    A process can close only its own connections to make room. So each gets its part of what strangers may hold.
+    A process can evict only its own connections, so the limits on unauthenticated clients are divided among the
+    processes.
     """
     unauthenticated = min(DEFAULT_LIMITS.unauthenticated_max, connections_max // 2)
     return replace(
@@ -88,9 +92,9 @@ def server_limits(connections_max: int, processes: int = 1) -> ServerLimits:
 
 
 def port_limits(server: ServerLimits) -> ServeLimits:
-    """The limits of the port that a server listens at. The port must not be full before the server is.
+    """Returns the limits for a server's port, which must not fill up before the server does.
 
-    A full server closes its oldest unauthenticated connection for a new one. A full port would refuse the new one,
+    A full server evicts its oldest unauthenticated connection for a new one. A full port would reject the new one,
     because it doesn't know which connections are authenticated.
     """
     return ServeLimits(connections_max=server.connections_max + NEWCOMERS)

@@ -1,8 +1,8 @@
-"""The server's side of a log-in at the native API (security.md, 9). Client and server prove to each other that they
-know the access key's secret.
+"""The server's side of a native API login (security.md, 9). Client and server prove to each other that they know the
+access key's secret.
 
-This is plain code without a socket: it takes the client's messages and returns the server's. An unknown access key is
-treated like a known one, with a random secret, until the client has sent its proof.
+This module does no I/O: it takes the client's messages and returns the server's. Until the client has sent its proof,
+an unknown access key is treated like a known one with a random secret.
 """
 
 from collections.abc import Callable
@@ -37,7 +37,7 @@ NOT_CURRENT_TEXT: Final = "This node can't tell at the moment whether the access
 
 
 class LoginHandshake:
-    """The log-in of one connection. `greet` answers `Hello`, and `conclude` answers `Proof`."""
+    """The login handshake of one connection. `greet` handles `Hello`, and `conclude` handles `Proof`."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class LoginHandshake:
         self._challenge: Challenge | None = None
 
     def greet(self, hello: Hello) -> Challenge:
-        """Answers `Hello`.
+        """Returns the challenge for a client's `Hello`.
 
         Raises UnsupportedOperationException for another protocol version, and `FrameMalformed` for a second `Hello`.
         """
@@ -78,11 +78,11 @@ class LoginHandshake:
         frame_bytes_max: int,
         requests_in_flight_max: int,
     ) -> tuple[Credential, Welcome]:
-        """Checks the client's proof. Returns the credential that logged in, and the answer.
+        """Verifies the client's proof. Returns the credential that logged in, and the response.
 
         Raises UnrecognizedClientException for an unknown access key and InvalidSignatureException for a wrong proof. If
-        `is_current` is False, the applied state may be old, and both are KeyUnavailableException instead: another node
-        may know the key.
+        `is_current` is False, the applied state may be stale, so both become KeyUnavailableException: another node may
+        know the key.
         """
         if self._hello is None or self._challenge is None:
             raise FrameMalformed("a proof before Hello")

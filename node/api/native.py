@@ -1,14 +1,13 @@
-"""The native API: pipelined frames on TLS (cluster/wire/frames.py has the formats, docs/formats.md every byte).
+"""The native API: pipelined frames on TLS. cluster/wire/frames.py defines the formats; docs/formats.md specifies them.
 
-The data-plane requests that one receive brought are carried out as one batch, and their answers are sent together
+The data plane requests from one socket read are executed as one batch, and their responses are sent together
 (`connection_handler.py`). A batch that takes too long leaves the rest for a later turn. Only requests that have to wait
-get tasks of their own. There is no lock around the stream: answers that are ready while others are being sent wait in
-an outbox, and follow them. The API owes its speed to this structure
-(docs/decisions/no-task-for-a-request.md).
+get their own tasks. There is no lock around the stream: responses that become ready while others are being sent wait in
+an outbox. This structure is the reason for the API's speed (docs/decisions/no-task-for-a-request.md).
 
-`limits.py` bounds what a connection can take from others. A malformed frame closes the connection: before the log-in
-silently, after it with an error. After a suspension of this process (`node/system/suspension.py`) the connection is
-closed silently.
+`limits.py` bounds the resources that one connection can use. A malformed frame closes the connection: silently before
+login, and with an error after it. After this process has been suspended (`node/system/suspension.py`), the connection
+is closed silently.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -72,27 +71,27 @@ from keycluster.node.shared_counters import ALONE, SharedCounters
 from keycluster.node.system.suspension import WatchedClock
 
 CONNECTION = 0
-"""The number of a reply that is about the connection and not about one request."""
+"""The request number in a reply that concerns the connection rather than one request."""
 
 SENT_AT_ONCE = 16
-"""How many items of the outbox are encoded and sent together. An item is all immediate answers to one receive, or one
-task's answers. Encoding is a single step of the event loop, and 256 lists of 1,000 keys would take 40 ms."""
+"""Maximum number of outbox items that are encoded and sent together. An item is all immediate responses to one socket
+read, or one task's responses. Encoding blocks the event loop, and 256 lists of 1,000 keys would take 40 ms."""
 
 _Ready = tuple[list[CallResult], float, bool]
-"""Answers to send, and when their requests came. The flag says that they are a task's, whose requests are in flight
-until they are encoded."""
+"""An outbox item: responses, the arrival time of their requests, and whether they come from a task. A task's requests
+count as in flight until their responses are encoded."""
 
 
 class JoinHandler(Protocol):
-    """Answers a new node's request to join: `Admitter.admit` in node/membership/admission.py. Raises KmsError."""
+    """Handles a new node's join request: `Admitter.admit` in node/membership/admission.py. Raises KmsError."""
 
     def __call__(self, payload: bytes, /, *, source: str) -> Awaitable[bytes]: ...
 
 
 class NativeServer:
-    """The native API of one node. The network calls `serve` for each connection.
+    """The server for the native API. The network layer calls `serve` for each connection.
 
-    `certificate_sha256` is called for each connection. It returns the SHA-256 of the certificate (DER) that TLS shows.
+    `certificate_sha256` is called for each connection. It returns the SHA-256 of the TLS certificate (DER).
     """
 
     def __init__(
@@ -126,12 +125,12 @@ class NativeServer:
 
 
 class _Connection(ConnectionHandler):
-    """One client's connection."""
+    """A client's connection to the native API."""
 
     def __init__(self, server: NativeServer, stream: ByteStream, nursery: trio.Nursery) -> None:
         super().__init__(stream, nursery, scheduler=server.dispatch.scheduler, limits=server.limits)
         self._server = server
-        self._session = server.clock.suspensions  # TLS was just set up, so the client was there a moment ago.
+        self._session = server.clock.suspensions  # The TLS handshake has just shown that the client is live.
         self._routes = server.dispatch.native_routes
         self._source = host_of(stream.peer_address)
         self._origin = RequestOrigin(self._source, "", *stream.tls)
@@ -143,7 +142,7 @@ class _Connection(ConnectionHandler):
         self._outbox: list[_Ready] = []
         self._is_sending = False
         self._after_sending: Callable[[], None] | None = None
-        """What follows the answers to a receive, once the outbox is empty."""
+        """Callback that continues the current socket read's work once the outbox is empty."""
 
     async def run(self) -> None:
         self.deadlines.read_within(self._limits.log_in_seconds)
@@ -163,7 +162,7 @@ class _Connection(ConnectionHandler):
             self._buffer.hold(0)
             self._in_flight.end()
 
-    # Before log-in.
+    # Before login.
 
     async def _log_in(self) -> bool:
         log_in = LoginHandshake(
@@ -200,11 +199,11 @@ class _Connection(ConnectionHandler):
         return False
 
     async def _record(self, event: str, caller: Caller | None) -> None:
-        """Records what no operation is about. Raises KmsError if that can't be done: then it mustn't be answered."""
+        """Audits a login or join. Raises KmsError if the record can't be stored; the request must then not succeed."""
         await self._server.gate.record(event, caller or region_caller(self._source), self._origin)
 
     def _recognise(self, credential: Credential) -> None:
-        """Raises ThrottlingException if the account has too many connections."""
+        """Charges the connection to its account. Raises ThrottlingException if the account has too many connections."""
         record, operator = credential.record, credential.operator
         self._caller = credential.caller(self._source, secure=bool(self._origin.tls_version))
         self._server.connections.recognise(
@@ -222,7 +221,7 @@ class _Connection(ConnectionHandler):
         self._buffer.recognise(record.account)
 
     def _withdrawn(self) -> None:
-        """The access key was withdrawn. From now on the account has room for others instead of this connection."""
+        """Called when the access key is revoked. Releases the connection's share of the account's quotas."""
         self._in_flight.end()
         self.deadlines.end_within(WITHDRAWN_SECONDS)
         if self._buffer.count:
@@ -231,7 +230,7 @@ class _Connection(ConnectionHandler):
     async def _one_frame(self) -> bytes | None:
         """Returns the next frame, or None at the end of the stream.
 
-        Until it has logged in, a client must wait for each answer. Raises `FrameMalformed` if it has sent more.
+        Until it has logged in, a client must wait for each response. Raises `FrameMalformed` if it has sent more.
         """
         while content := await self._stream.receive_some(READ_BYTES):
             bodies = self._splitter.feed(content)
@@ -259,7 +258,7 @@ class _Connection(ConnectionHandler):
             self._server.joins.leave()
         await self._say(answer)
 
-    # After log-in.
+    # After login.
 
     def take(self, content: bytes) -> None:
         splitter, came = self._splitter, trio.current_time()
@@ -280,7 +279,8 @@ class _Connection(ConnectionHandler):
             self._in_turn(self._answer, bodies, self._server.dispatch.running_time, came)
 
     def _answer(self, bodies: list[bytes], asked: RunningTime, came: float) -> None:
-        """`asked` is the running time at which the frames were read, and `came` the same on trio's clock."""
+        """Decodes and executes request frames. They were read at running time `rpc_server`, and at `came` on trio's
+        clock."""
         requests: list[Request[Raw]] = []
         try:
             for body in bodies:
@@ -306,7 +306,7 @@ class _Connection(ConnectionHandler):
         if not answers and not self._is_sending:
             then()
             return
-        # Also waits while a task's answer is sent: a client that reads no answers gets no more requests read.
+        # This also waits while a task's response is being sent, so a client that doesn't read can't send more requests.
         self._after_sending = then
         if answers:
             self._send(answers, came)
@@ -315,7 +315,7 @@ class _Connection(ConnectionHandler):
         await self._scheduler.run(self._line, partial(self._step, self._answer_from, first, requests, asked, came))
 
     def _break_off(self, reason: FrameMalformed | ThrottlingException) -> None:
-        """Says why the connection ends, and ends it."""
+        """Sends the client an error and closes the connection."""
         error = SerializationException(str(reason)) if isinstance(reason, FrameMalformed) else without_trace(reason)
         self.is_busy, self._after_sending = True, self._end
         self._send([CallResult(CONNECTION, "", self._caller, None, error)], trio.current_time())
@@ -323,10 +323,10 @@ class _Connection(ConnectionHandler):
     def _carry_out(
         self, first: int, requests: list[Request[Raw]], asked: RunningTime, came: float
     ) -> tuple[list[CallResult], int]:
-        """Carries out one batch of the requests that one receive brought, from `first` on.
+        """Executes one batch of the requests from one socket read, starting at index `first`.
 
-        Returns the immediate answers, and the position of the next batch. Requests that have to wait get tasks, which
-        send their answers themselves. Raises `SessionInvalid`.
+        Returns the immediate responses and the index at which the next batch starts. Requests that have to wait get
+        tasks, which send their own responses. Raises `SessionInvalid`.
         """
         dispatch = self._server.dispatch
         serving = dispatch.enter(self._session)
@@ -359,10 +359,10 @@ class _Connection(ConnectionHandler):
         return answers, done
 
     def _identify(self) -> Caller | KmsError:
-        """The caller, as long as its access key hasn't changed since the log-in. Otherwise the refusal.
+        """Returns the caller if its access key hasn't changed since login, and otherwise an error.
 
-        Raises `SessionInvalid` if the access key was switched off and on again: the client has to log in once more, and
-        a refusal would say that the key doesn't work.
+        Raises `SessionInvalid` if the access key was deactivated and reactivated: the client has to log in again, and
+        an error would wrongly say that the key doesn't work.
         """
         known, caller = self._credential, self._caller
         if known is None or caller is None:
@@ -383,9 +383,10 @@ class _Connection(ConnectionHandler):
     def _start(
         self, waiting: PendingRequest, request: Request[Raw], asked: RunningTime, came: float, calls: list[StoreCall]
     ) -> CallResult | None:
-        """Starts a task for a request that has to wait, or refuses it if too many are in flight.
+        """Starts a task for a request that has to wait, or returns an error if too many are in flight.
 
-        One that needs a custom key store is added to `calls`: all those of one receive are asked together.
+        A request that needs a custom key store is added to `calls` instead, to be batched with the others from the same
+        socket read.
         """
         try:
             self._in_flight.enter()
@@ -406,7 +407,7 @@ class _Connection(ConnectionHandler):
             self._nursery.start_soon(self._ask_store, asked_together, came)
 
     async def _ask_store(self, calls: Sequence[StoreCall], came: float) -> None:
-        """Sends the answers that there are after one round. The others don't wait for those that need another."""
+        """Runs one round of HSM calls and sends the finished responses, without waiting for calls that need another."""
         await self._server.dispatch.stores.ask(calls)
         self._ask_stores([call for call in calls if call.result is None], came)
         answers = [answer_of(call) for call in calls if call.result is not None]
@@ -414,10 +415,10 @@ class _Connection(ConnectionHandler):
             self._send(answers, came, in_flight=True)
 
     def _send(self, answers: list[CallResult], came: float, *, in_flight: bool = False) -> None:
-        """Has answers sent to requests that came then.
+        """Queues responses to requests that arrived at `came`.
 
-        A task's requests (`in_flight`) count as in flight until their answers are encoded. So a client that doesn't
-        read its answers can't have any number of them made.
+        A task's requests (`in_flight`) count as in flight until their responses are encoded, so a client that doesn't
+        read can't accumulate unlimited responses.
         """
         self._outbox.append((answers, came, in_flight))
         if not self._is_sending:
@@ -445,7 +446,7 @@ class _Connection(ConnectionHandler):
         self._write(content, self._send_next)
 
     def _count(self, released: Released, leaving: list[_Ready]) -> None:
-        """For metrics. The gate has left the answers in their order, but may have made refusals of them."""
+        """Updates the metrics. The audit gate keeps the responses in order, but may have turned some into errors."""
         now, counts = trio.current_time(), self._server.counts
         if len(leaving) == 1:  # The usual case.
             counts.count(released, now - leaving[0][1])
@@ -456,7 +457,7 @@ class _Connection(ConnectionHandler):
 
 
 def _encode(released: Released, frame_bytes_max: int) -> bytes:
-    """Encodes the answers as frames. Usually one is enough."""
+    """Encodes responses as frames. Usually one frame is enough."""
     return _encode_within([_reply(answer) for answer in released], frame_bytes_max)
 
 

@@ -1,10 +1,10 @@
-"""The query protocol, in which AWS's SDKs speak to IAM and STS: a form comes in, XML goes out.
+"""The query protocol, which AWS's SDKs use for IAM and STS: requests are forms and responses are XML.
 
     Action=CreateUser&Version=2010-05-08&UserName=ann&Tags.member.1.Key=team&Tags.member.1.Value=blue
 
-A form becomes the same msgpack that the native API gets, and is checked by the same decoder (`strict.py`). What is
-particular to forms is checked here: escapes, how many fields there are, a field that occurs twice, and lists, whose
-members are numbered from 1 on.
+A form is converted to the msgpack that the native API would receive, and validated by the same decoder (`strict.py`).
+This module checks only the rules specific to forms: escapes, the number of fields, duplicate fields, and the numbering
+of list items from 1.
 
 Sources: "AWS Query protocol" in the Smithy documentation; examples and common errors in the API references of IAM and
 STS; botocore's serializer and parser, against which it is tested.
@@ -22,18 +22,18 @@ from keycluster.cluster.wire.shape import Shape
 from keycluster.cluster.wire.strict import DUPLICATE_TEXT, StrictDecoder
 
 FIELDS_MAX: Final = 512
-"""An AssumeRole with all that AWS allows has under 200."""
+"""Maximum number of fields in a form. The largest AssumeRole that AWS allows has under 200."""
 DEPTH_MAX: Final = 4
-"""Parts of a field's name: `Tags.member.1.Key`. No member of these services lies deeper."""
+"""Maximum number of parts in a field's name, as in `Tags.member.1.Key`. These services nest no deeper."""
 
 NAME_TOLD_MAX: Final = 64
-"""Characters of a name from a form that an error's text repeats."""
+"""Maximum number of characters of a name from a form that an error message quotes."""
 MALFORMED_TEXT: Final = "The form can't be read"
 NUMBERING_TEXT: Final = "The members of a list are numbered from 1 on, without gaps"
 
 T = TypeVar("T", bound=Shape)
 Fields = dict[str, "str | Fields"]
-"""A form's fields by the parts of their names: `{"Tags": {"member": {"1": {"Key": "team", …}}}}`."""
+"""A form's fields, nested by the parts of their names: `{"Tags": {"member": {"1": {"Key": "team", …}}}}`."""
 
 _BAD_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _INTEGER: Final = re.compile(r"-?[0-9]{1,18}", re.ASCII)
@@ -42,9 +42,9 @@ _encode_msgpack = msgspec.msgpack.Encoder().encode
 
 
 def read_form(body: bytes, *, version: str) -> tuple[str, Fields]:
-    """The operation that a form asks for, and its members.
+    """Parses a form and returns its operation's name and its other fields.
 
-    Raises SerializationException, and UnknownOperationException if the form is for another `version` of the API.
+    Raises SerializationException, or UnknownOperationException if the form is for another `version` of the API.
     """
     fields = _fields(body)
     action, asked = fields.pop("Action", ""), fields.pop("Version", "")
@@ -73,7 +73,7 @@ def _fields(body: bytes) -> Fields:
 
 
 def _text(content: bytes) -> str:
-    """Decodes escapes as quoted-printable, which differs only in `=` for `%`: `unquote` takes ten times as long."""
+    """Decodes percent escapes as quoted-printable, which only uses `=` for `%`. `unquote` is ten times slower."""
     try:
         return a2b_qp(content.replace(b"+", b" ").replace(b"=", b"=3D").replace(b"%", b"=")).decode()
     except UnicodeDecodeError:
@@ -95,7 +95,7 @@ def _put(fields: Fields, parts: list[str], value: str) -> None:
 
 
 class FormDecoder(Generic[T]):
-    """Decodes the members of a form to one type of request. Whatever they are, it raises what `StrictDecoder` does."""
+    """Decodes a form's fields into one request type. On invalid input it raises the same errors as `StrictDecoder`."""
 
     def __init__(self, kind: type[T]) -> None:
         self._members = _reader(kind)
@@ -106,8 +106,8 @@ class FormDecoder(Generic[T]):
 
 
 _Reader = Callable[["str | Fields"], Any]
-"""Makes of a field what the native API would have got. What doesn't fit stays as it is, and `StrictDecoder` says what
-is wrong with it."""
+"""Converts a form field to the value that the native API would receive. A field of the wrong shape is left unchanged,
+for `StrictDecoder` to reject."""
 
 
 def _reader(hint: Any) -> _Reader:
@@ -143,7 +143,7 @@ def _structure_reader(kind: type[msgspec.Struct]) -> _Reader:
 
 def _list_reader(read_member: _Reader) -> _Reader:
     def read(field: "str | Fields") -> Any:
-        if not field:  # So botocore writes an empty list.
+        if not field:  # botocore encodes an empty list as an empty string.
             return []
         members = field.get("member") if isinstance(field, dict) else None
         if not isinstance(members, dict) or len(field) != 1:

@@ -1,4 +1,4 @@
-"""Answers of the query protocol (`query_protocol.py`): XML, with the request's id where SDKs look for it."""
+"""Encodes responses of the query protocol (`query_protocol.py`): XML, with the request id where SDKs expect it."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -22,25 +22,25 @@ _CODES: Final = {
     "UnrecognizedClientException": ("InvalidClientTokenId", 403),
     "ValidationException": ("ValidationError", 400),
 }
-"""How these services name errors that KMS has too, and their HTTP status where it differs. All others lose the word
-`Exception`, as in AWS's models."""
+"""IAM's and STS's names for errors that KMS also has, and their HTTP status if it differs. All other names just drop
+the `Exception` suffix, as in AWS's models."""
 _EXPIRED: Final = ("ExpiredToken", 403)
-"""Temporary credentials whose time is over. With its long name the same error is about an identity token."""
+"""The error for expired temporary credentials. Its long name, ExpiredTokenException, refers to an identity token."""
 _FAILURES: Final = {"iam": "ServiceFailure", "sts": "InternalFailure"}
-"""A node that can't answer now. Only IAM's model has an error for it."""
+"""Each service's error code for a node that can't serve right now. Only IAM's model defines one."""
 _POLICIES: Final = frozenset({"PolicyDocument", "AssumeRolePolicyDocument"})
-"""IAM returns policies URL-encoded (RFC 3986), and SDKs expect it."""
+"""Fields that hold policies. IAM returns these URL-encoded (RFC 3986), and SDKs expect that."""
 
 _ESCAPES: Final[dict[int, str]] = {
     **dict.fromkeys([*range(0x20), *range(0xD800, 0xE000), 0xFFFE, 0xFFFF], "\N{REPLACEMENT CHARACTER}"),
     **{ord("\t"): "\t", ord("\n"): "\n", ord("\r"): "&#13;"},
     **{ord("&"): "&amp;", ord("<"): "&lt;", ord(">"): "&gt;"},
 }
-"""XML 1.0 has no way to write most control characters. A bare CR would be read as LF."""
+"""XML escapes. XML 1.0 can't represent most control characters, and a bare CR would be read as LF."""
 
 
 def encode_response(title: str, response: msgspec.Struct, *, namespace: str, request_id: str) -> bytes:
-    """The body of a success. `title` is AWS's name of the operation."""
+    """Encodes the body of a successful response. `title` is AWS's name for the operation."""
     result = f"<{title}Result>{_members(response)}</{title}Result>" if response.__struct_fields__ else ""
     metadata = f"<ResponseMetadata><RequestId>{request_id}</RequestId></ResponseMetadata>"
     return f'<{title}Response xmlns="{namespace}">{result}{metadata}</{title}Response>'.encode()
@@ -49,7 +49,7 @@ def encode_response(title: str, response: msgspec.Struct, *, namespace: str, req
 def encode_error(
     error: KmsError, *, service: str, namespace: str, request_id: str, is_of_credentials: bool = False
 ) -> tuple[int, bytes]:
-    """The HTTP status and the body of a refusal. `is_of_credentials`: it is about who asks, not about what is asked."""
+    """Returns the HTTP status and body of an error. `is_of_credentials` marks an authentication failure."""
     code, status = _CODES.get(error.code, (error.code.removesuffix("Exception"), None))
     if is_of_credentials and isinstance(error, ExpiredTokenException):
         code, status = _EXPIRED
@@ -82,7 +82,7 @@ def _content(value: Any) -> str:
             return "".join(f"<member>{_content(member)}</member>" for member in value)
         case bool():
             return "true" if value else "false"
-        case float():  # Only times are (`shape.py`).
+        case float():  # Only timestamps are floats (`shape.py`).
             return f"{datetime.fromtimestamp(int(value), UTC):%Y-%m-%dT%H:%M:%SZ}"
     return _escaped(str(value))
 

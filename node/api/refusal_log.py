@@ -1,7 +1,7 @@
-"""Logs refusals with the detail that the caller doesn't get (`KmsError.detail`, which never has key material).
+"""Logs errors with the detail that the caller doesn't get (`KmsError.detail`, which never contains key material).
 
-A refused client may repeat its request as fast as its connection allows, and the log must not grow with that. So each
-error code gets at most one line in `EVERY_S`, which also says how many refusals were left out since the last line.
+A client can repeat a failing request as fast as its connection allows, and the log must not grow at that rate. So each
+error code gets at most one line per `EVERY_S`, which also counts the errors suppressed since the previous line.
 """
 
 import structlog
@@ -9,20 +9,20 @@ import trio
 
 from keycluster.cluster.wire.errors import KmsError
 
-EVERY_S = 1.0  # There are some thirty codes, so all callers together can cause at most so many lines a second.
+EVERY_S = 1.0  # There are about thirty error codes, so this caps the log at about thirty lines a second.
 
 log = structlog.get_logger(__name__)
 
 
 class RefusalLog:
-    """The log of one node's refusals. Only the event loop's thread may use it."""
+    """A rate-limited log of error responses. Use it only from the event loop's thread."""
 
     def __init__(self) -> None:
-        self._next_at: dict[str, float] = {}  # By code: when the next line may be written.
+        self._next_at: dict[str, float] = {}  # By error code: the time at which the next line may be written.
         self._left_out: dict[str, int] = {}
 
     def note(self, operation: str, error: KmsError) -> None:
-        """Logs a refusal, unless it has no detail. `operation` is the name in the request, or for example "log-in"."""
+        """Logs an error if it has a detail. `operation` is the name in the request, or for example "log-in"."""
         if not error.detail:
             return
         now, code = trio.current_time(), error.code

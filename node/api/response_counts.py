@@ -1,7 +1,7 @@
-"""Counts the answers of one API for metrics: by operation and error code, and by the time that they took.
+"""Counts one API's responses for metrics: by operation, error code and latency.
 
-This runs for each answer. So successes of one operation in a row are counted together, and everything else is left to
-whoever asks.
+This runs for every response, so consecutive successes of one operation are counted together, and all aggregation is
+left until the metrics are read.
 """
 
 from bisect import bisect_left
@@ -19,36 +19,36 @@ from keycluster.node.audit.record import JOIN, LOG_IN
 from keycluster.node.operations.handlers.trails import TRAIL_HANDLERS
 
 BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-"""The upper bounds of the histograms. A quick answer waits for one sync of the disk, a change for the others' too, and
-what is slower waited for an election or for HSMs."""
+"""Upper bounds of the latency histogram's buckets. A fast response waits for one disk sync, and a write also for the
+other nodes' syncs. Anything slower waited for an election or for HSMs."""
 
 UNKNOWN: Final = "unknown"
-"""Stands for the operation if a request was refused before its name was read, or if there is none of that name."""
+"""The operation label for a request that was rejected before its name was read, or that names no known operation."""
 
 _KNOWN: Final = frozenset({*OPERATIONS, LOG_IN, JOIN, *(operation.name for operation, _, _ in TRAIL_HANDLERS)})
 
 
 class CountsReport(Struct, frozen=True, array_like=True):
-    """Counts on their way to the member's process, as in `ResponseCounts`."""
+    """The counts of an `ResponseCounts`, in the form sent to the member process."""
 
     times: dict[str, list[float]]
     refused: list[tuple[str, str, int]]
 
 
 class ResponseCounts:
-    """One API's, since the node started."""
+    """One API's response counts and latency histograms since the node started."""
 
     __slots__ = ("refused", "times")
 
     def __init__(self) -> None:
         self.times: dict[str, list[float]] = {}
-        """How long successes took, by operation: their number up to each of `BOUNDS_S`, but above the one before it;
-        then the number of slower ones, and the sum of all in seconds."""
+        """Latency histogram of successful requests, by operation: a non-cumulative count for each of `BOUNDS_S`, then
+        the count of slower requests, then the sum in seconds."""
         self.refused = Counter[tuple[str, str]]()
-        """By operation and error code. Callers can add neither, so there are only so many."""
+        """Error counts by operation and error code. Both sets are fixed, so clients can't grow this without bound."""
 
     def count(self, answers: Iterable[CallResult], seconds: float) -> None:
-        """Counts answers that are about to leave, `seconds` after their requests came."""
+        """Counts responses that are about to be sent, `seconds` after their requests arrived."""
         operation, in_a_row = "", 0
         for answer in answers:
             if answer.error is not None:
@@ -70,18 +70,18 @@ class ResponseCounts:
         histogram[-1] += count * seconds
 
     def hand_over(self) -> CountsReport:
-        """All that was counted. It is forgotten here."""
+        """Returns all counts and resets them."""
         counted = CountsReport(self.times, [(*kind, count) for kind, count in self.refused.items()])
         self.times, self.refused = {}, Counter()
         return counted
 
     def add(self, counted: CountsReport) -> None:
-        """Takes what another process of the node has handed over."""
+        """Adds the counts from another process of the node."""
         for operation, more in counted.times.items():
             self.times[operation] = list(map(add, self.times.get(operation, repeat(0.0)), more))
         for operation, code, count in counted.refused:
             self.refused[operation, code] += count
 
     def refuse(self, operation: str, code: str) -> None:
-        """Counts a refusal. `operation` may be anything that a client wrote."""
+        """Counts an error response. `operation` may be any string that a client sent."""
         self.refused[operation if operation in _KNOWN else UNKNOWN, code] += 1

@@ -1,8 +1,8 @@
-"""Closes the connections of access keys that are deactivated or deleted, and of sessions that are revoked.
+"""Closes the connections of deactivated or deleted access keys, and of revoked sessions.
 
-Without it they would stay open, and go on counting towards the share of their account, whose owner needs it for a new
-key. They hold nothing from the moment of the withdrawal, and close a moment later: requests that are under way still
-get an answer, and new ones the reason why not.
+Otherwise they would stay open and keep counting against their account's share, which its owner needs for a new key.
+They release their quota at the moment of revocation and close shortly afterwards: requests in flight still get a
+response, and new ones get an error that gives the reason.
 """
 
 from collections.abc import Iterable, Sequence
@@ -15,8 +15,10 @@ from keycluster.node.consensus.interface import ServerConsensus
 
 
 class RevokedConnectionCloser:
-    """Is told of each change of the state, in the step that makes it visible. So it has happened at every node before
-    the operator who withdraws a key gets an answer (rule L5)."""
+    """A `StateCache` that disconnects revoked credentials in the step in which the revocation becomes visible.
+
+    So every node has done this before the operator who revokes a key gets a response (rule L5).
+    """
 
     def __init__(self, consensus: ServerConsensus, connections: Sequence[Connections]) -> None:
         self._consensus = consensus
@@ -36,7 +38,8 @@ class RevokedConnectionCloser:
             self._look_at(access_key_id)
 
     def _check_source(self, source: bytes) -> None:
-        """Checks only the connections that depend on it, so one account's writes cost nothing per other connection."""
+        """Rechecks only the connections that depend on `source`, so a write's cost doesn't grow with
+        other connections."""
         found = {known for connections in self._connections for known in connections.access_keys_from(source)}
         for access_key_id in sorted(found):
             self._look_at(access_key_id)

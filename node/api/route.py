@@ -1,4 +1,4 @@
-"""What dispatch passes on: operations as an API offers them, and requests that can't be answered at once."""
+"""Types used by dispatch: an API's routes, and requests that can't be completed immediately."""
 
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Any
@@ -19,9 +19,9 @@ OperatorHandler = Callable[[OperatorCall], Awaitable[msgspec.Struct]]
 
 
 class Route:
-    """One operation as one API offers it: how its requests are decoded, and what carries them out.
+    """One operation of one API: the decoder for its requests, and its handler.
 
-    Members of a request that stand for what isn't offered are refused here, for all APIs.
+    Request fields for unsupported features are rejected here, for all APIs.
     """
 
     __slots__ = ("decode", "handler", "is_inline", "name", "operation", "response_decoder", "unavailable")
@@ -31,7 +31,8 @@ class Route:
         self.name = operation.name
         self.handler: Callable[..., Any] = handler
         self.decode = _refusing(operation.refused, decode) if operation.refused else decode
-        """Takes a request as the API's server hands it over. Raises SerializationException or ValidationException."""
+        """Decodes a request from the form that the API's server passes in. Raises SerializationException or
+        ValidationException."""
         self.unavailable = operation.unavailable
         self.is_inline = operation.plane is Plane.DATA
         if operation.plane is Plane.WRITE:
@@ -39,7 +40,7 @@ class Route:
 
 
 def _refusing(refused: tuple[str, ...], decode: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """`decode`, but for requests that use a refused member. An empty list or a zero asks for nothing."""
+    """Wraps `decode` to reject requests that set one of the `refused` fields. An empty list or zero counts as unset."""
 
     def decode_offered(content: Any) -> Any:
         request = decode(content)
@@ -53,39 +54,39 @@ def _refusing(refused: tuple[str, ...], decode: Callable[[Any], Any]) -> Callabl
 
 
 class DelayedRefusal(msgspec.Struct, frozen=True, gc=False):
-    """A refusal that has to come at a certain time."""
+    """An error that is sent a fixed time after its request, so that its latency reveals nothing."""
 
     refusal: KmsError
     since: Instant
-    """When the request came, on the node's clock."""
+    """Arrival time of the request, on the node's clock."""
 
 
 class PendingRequest(msgspec.Struct, frozen=True, gc=False):
-    """A request that can't be answered at once. It keeps nothing of the frame that it came in."""
+    """A request that can't be completed immediately. It holds no reference to the frame in which it arrived."""
 
     route: Route
     caller: Caller
     request: Any
     number: int
     ask: KeyStoreRequest | None = None
-    """What its handler wants to know of a custom key store's HSMs. None: it waits for something else."""
+    """The handler's request to a custom key store's HSMs, or None if it is waiting for something else."""
     held_back: DelayedRefusal | None = None
-    """It is refused, and is only to wait."""
+    """Set if the request is already rejected and only has to wait out the fixed delay."""
     computed: dict[Hashable, Any] = {}
-    """As in `Invocation`. Each request has its own."""
+    """Results of slow work for this request's handler (see `Invocation`). Each instance gets its own dict."""
     details: CallDetails = msgspec.field(default_factory=CallDetails)
 
     def __repr__(self) -> str:
-        """What was computed may be secret."""
+        """Omits the request and the computed values, which may be secret."""
         return f"Waiting({self.route.name}, {self.number})"
 
 
 class RequestOptions(msgspec.Struct, frozen=True, gc=False):
-    """Under which terms a waiting request is carried out."""
+    """The deadline, timestamp and request id with which a pending request is executed."""
 
     deadline: float
-    """On trio's clock."""
+    """The request's deadline, on trio's clock."""
     asked: RunningTime
-    """`Dispatch.running_time` when the request was read: the age of its command counts from there."""
+    """`Dispatch.running_time` when the request was read. The age of its command is measured from this."""
     request_id: bytes | None
-    """None: the node makes one."""
+    """The client's request id, or None to have the node generate one."""

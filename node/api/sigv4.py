@@ -1,16 +1,16 @@
-"""Verifies AWS Signature Version 4 of requests to the AWS API (security.md, 10), without a clock or a socket.
+"""Verifies AWS Signature Version 4 on requests to the AWS API (security.md, 10). No I/O and no clock.
 
-Three rules hold in this module:
+Three rules apply:
 
-- The signature must cover the host and every x-amz-* header but two. AWS's own signers leave those two out, and the
-  content type too: proxies may change them. The body's hash is computed here and never read from a header.
-- For an unknown access key a signature is computed too, with a decoy secret, so that the refusal takes as long as for a
-  wrong signature. A node without a lease gives both the same error (`aws.py`).
-- Temporary credentials need their session token, lasting ones must come without. The refusal is that of an unknown
-  access key.
+- The signature must cover the host and all x-amz-* headers except two. AWS's own signers omit those two and the content
+  type, because proxies may change them. The body's hash is computed here and never read from a header.
+- For an unknown access key a signature is still computed, with a decoy secret, so that the error takes as long as for a
+  wrong signature. A node without a lease returns the same error for both (`aws.py`).
+- Temporary credentials need their session token, and long-term credentials must come without one. Otherwise the error
+  is the same as for an unknown access key.
 
-Sources: "Create a signed AWS API request" and "Troubleshoot Signature Version 4" in the AWS IAM User Guide. Texts of
-errors are those of AWS's services. Tested against botocore's own signer.
+Sources: "Create a signed AWS API request" and "Troubleshoot Signature Version 4" in the AWS IAM User Guide. The error
+messages are those of AWS's services. Tested against botocore's own signer.
 """
 
 import hmac
@@ -41,10 +41,10 @@ TERMINATOR: Final = b"aws4_request"
 TOKEN_HEADER: Final = b"x-amz-security-token"
 SKEW_MINUTES_MAX: Final = 5
 SIGNING_KEYS_MAX: Final = 1_024
-"""Cached signing keys, one for each access key. Each saves four HMACs a request."""
+"""Maximum number of cached signing keys, one per access key. Each saves four HMACs per request."""
 FORMS_MAX: Final = 1_024
 FORM_BYTES_MAX: Final = 2_048
-"""Of the header names and the Authorization header of a form that is cached. An SDK's have 500."""
+"""A parsed Authorization header is cached only if it and the header names fit in this. An SDK's take 500 bytes."""
 SIGNATURE_DIGITS: Final = 64
 
 _AUTHORIZATION = re.compile(
@@ -62,14 +62,14 @@ UNKNOWN_CLIENT_TEXT: Final = "The security token included in the request is inva
 
 
 class HasSecret(Protocol):
-    """A credential. The secret of an object must never change, because what is derived from it is cached."""
+    """A credential. An instance's secret must never change, because keys derived from it are cached."""
 
     @property
     def secret(self) -> bytes: ...
 
     @property
     def session_token(self) -> str:
-        """Empty if the access key lasts."""
+        """The session token, or "" for a long-term access key."""
         ...
 
 
@@ -77,9 +77,9 @@ C = TypeVar("C", bound=HasSecret)
 
 
 class SignedRequest:
-    """An HTTP request as received. Header names are in lower case, values are trimmed, and equal names are merged.
+    """An HTTP request as received. Header names are lower case, values are trimmed, and repeated headers are merged.
 
-    `path` is always `/`, which is its own canonical form. The server refuses other paths before.
+    `path` is always `/`, which is already canonical. The server rejects other paths earlier.
     """
 
     __slots__ = ("body", "headers", "method", "path", "query")
@@ -110,21 +110,20 @@ class _AuthorizationHeader:
 
 
 class _SigningKey(NamedTuple, Generic[C]):
-    """What is derived from a credential's secret for one day."""
+    """The signing state derived from a credential's secret for one day."""
 
     credential: C
     day: bytes
     signer: HMAC
-    """Keyed with the signing key. A copy takes half the time of keying a new one."""
+    """An HMAC keyed with the signing key. Copying it takes half as long as keying a new one."""
     session_token: bytes
 
 
 class Verifier(Generic[C]):
-    """The verifier of one server. `decoy` is a random secret, used in place of an unknown access key's.
+    """Verifies the signatures for one service. `decoy` is a random secret used in place of an unknown access key's.
 
-    The Authorization headers that a client sends in one day usually differ only in the signature. So their parsed forms
-    are cached. A form is cached only after a signature in it was right, so unauthenticated clients can't fill the
-    cache.
+    A client's Authorization headers on one day usually differ only in the signature, so their parsed forms are cached.
+    A form is cached only after a valid signature, so unauthenticated clients can't fill the cache.
     """
 
     def __init__(self, region: str, *, decoy: bytes, service: bytes = SERVICE) -> None:
@@ -289,9 +288,10 @@ def _string_to_sign(request: SignedRequest, form: _AuthorizationHeader, date: by
 
 
 def _canonical_headers(headers: Mapping[bytes, bytes], form: _AuthorizationHeader) -> bytes:
-    """One line for each header. Runs of white space become one blank."""
+    """Returns the canonical headers, one per line, with runs of whitespace collapsed to one space."""
     lines = form.lines % form.values_of(headers)
-    if lines.find(b"  ") >= 0 or lines.find(b"\t") >= 0:  # For bytes, `in` makes and drops an exception first.
+    # For bytes, `in` is slower: it raises an exception internally.
+    if lines.find(b"  ") >= 0 or lines.find(b"\t") >= 0:
         lines = form.lines % tuple(b" ".join(headers[name].split()) for name in form.signed_names)
     return lines
 
@@ -304,8 +304,10 @@ def _canonical_query(query: bytes) -> bytes:
 
 
 def _date_header(headers: Mapping[bytes, bytes]) -> bytes:
-    """The time in the Date header in the form of X-Amz-Date, in whose place it may stand. Returned as it is if it isn't
-    an HTTP date."""
+    """Converts the Date header, which may replace X-Amz-Date, to that header's format.
+
+    Returns it unchanged if it isn't an HTTP date.
+    """
     date = headers.get(b"date", b"")
     try:
         return parsedate_to_datetime(date.decode()).astimezone(UTC).strftime("%Y%m%dT%H%M%SZ").encode()
@@ -314,7 +316,7 @@ def _date_header(headers: Mapping[bytes, bytes]) -> bytes:
 
 
 def _parse_date(date: bytes) -> int:
-    """Nanoseconds since 1970. Raises IncompleteSignatureException for text that is no date, like a 32nd of a month."""
+    """Returns the Unix time in nanoseconds. Raises IncompleteSignatureException for an invalid date, such as day 32."""
     try:
         moment = datetime.strptime(date.decode(), "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
     except ValueError:
@@ -323,7 +325,7 @@ def _parse_date(date: bytes) -> int:
 
 
 def _refuse_incomplete(authorization: bytes, date: bytes) -> NoReturn:
-    """Raises the error for an incomplete or malformed header, in AWS's words. Its text never has the signature."""
+    """Raises AWS's error for an incomplete or malformed header. The message never contains the signature."""
     algorithm, _, rest = authorization.partition(b" ")
     if not algorithm.startswith(b"AWS4-"):
         raise MissingAuthenticationTokenException("Missing Authentication Token")
@@ -348,5 +350,5 @@ def _refuse_incomplete(authorization: bytes, date: bytes) -> NoReturn:
 
 
 def _text(content: bytes) -> str:
-    """Bytes from an unauthenticated client, shortened and made readable for an error's text."""
+    """Truncates and decodes bytes from an unauthenticated client, for use in an error message."""
     return content[:64].decode("ascii", "replace")

@@ -1,9 +1,10 @@
-"""Shares out the threads for what handlers can't compute on the event loop (`node/operations/framework/slow.py`).
+"""Shares worker threads between accounts for slow work (`node/operations/framework/slow.py`).
 
-There are as many threads for each cost as the machine has cores. An account gets all but one, so another account's work
-begins at once, and a core is left for the loop. Several busy accounts take turns.
+Each cost class has as many threads as the machine has cores (2 to 16). One account may use all but one, so another
+account's work starts immediately and a core is left for the event loop. Several busy accounts take turns.
 
-An account with work in several processes of the node has its threads divided among them, but gets one in each.
+If an account has work in several of the node's processes, its threads are divided among them, with at least one in
+each.
 """
 
 from collections.abc import AsyncIterator
@@ -22,20 +23,20 @@ from keycluster.node.shared_counters import ALONE, SharedCounters
 THREADS_MIN: Final = 2
 THREADS_MAX: Final = 16
 LINE_MAX: Final = {Cost.MILLISECONDS: 512, Cost.SECONDS: 8}
-"""How much work an account may have for each of its threads. With RSA-4096 that is about five seconds: what waited
-longer would be done when its caller has given up."""
+"""Maximum queue length per account and thread. With RSA-4096 this is about five seconds: work that waited longer would
+finish after its caller has given up."""
 
 
 @dataclass(slots=True)
 class _Queue:
-    """One account's work of one cost."""
+    """One account's queue for one cost class."""
 
     threads: trio.CapacityLimiter
     length: int = 0
 
 
 class SlowWorkPool:
-    """One node's."""
+    """Runs slow work in worker threads, with a bounded queue and a share of the threads for each account."""
 
     def __init__(self, helpers: Helpers, tally: SharedCounters = ALONE) -> None:
         self._tally = tally
@@ -46,7 +47,7 @@ class SlowWorkPool:
         self._lines: dict[str, _Queue] = {}
 
     async def run(self, account: str, needed: NotComputedYet) -> Any:
-        """The work's result. Raises ThrottlingException if the account's line is full."""
+        """Runs the work and returns its result. Raises ThrottlingException if the account's queue is full."""
         async with self._turn(account, needed.cost), self._threads[needed.cost]:
             return await needed.work(self._helpers)
 

@@ -1,13 +1,13 @@
-"""Requests that need the HSMs of a custom key store.
+"""Executes requests that need the HSMs of a custom key store.
 
-Their handlers return an `KeyStoreRequest`. All that one receive brought for one store is asked together, by one task: a
-task for each request would cost twice as much processor time.
+Their handlers return an `KeyStoreRequest`. All requests for one store from one socket read are sent as a batch, by one
+task: a task per request would cost twice the CPU time.
 
-Requests go in rounds. In each round one HSM is asked. Whoever has no result then starts again from the handler, which
-reads the state anew, and goes to another HSM. So a key that was disabled meanwhile isn't used.
+Requests proceed in rounds, each of which calls one HSM. A request without a result then restarts from its handler,
+which rereads the state, and goes to another HSM. So a key that was disabled in the meantime isn't used.
 
-Rule L3 holds for each question. In the step of the event loop in which it is sent, this node may serve and the store is
-connected. The gate checks both once more when the answer leaves (`node/audit/gate.py`).
+Rule L3 holds for each HSM call: in the event loop step in which it is sent, this node may serve and the store is
+connected. The audit gate checks both again before the response is sent (`node/audit/gate.py`).
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -32,36 +32,36 @@ from keycluster.node.operations.framework.key_store_request import KeyStoreReque
 from keycluster.node.operations.framework.node_context import NodeContext
 
 USE_S_MAX: Final = 1.0
-"""How long an HSM may take to use a key. Then the next one is asked. A use takes under a millisecond, but a thousand
-may wait before it."""
+"""Timeout for an HSM to use a key, after which the next HSM is tried. An operation takes under a millisecond, but a
+thousand may be queued ahead of it."""
 MAKE_S_MAX: Final = 10.0
-"""To make a key, which other HSMs must have on disk too."""
+"""Timeout for an HSM to generate a key, which other HSMs must also write to disk."""
 CALLS_MAX: Final = 64
-"""Asked together. The largest has 4 KiB of content and 8 KiB of context, and the link's frames 1 MiB."""
+"""Maximum batch size. The largest call has 4 KiB of content and 8 KiB of context, and a frame holds 1 MiB."""
 
 
 class StoreCall(Struct, eq=False):
-    """One request on its way through the HSMs."""
+    """The state of one request that is being executed by HSMs."""
 
     waiting: PendingRequest
     terms: RequestOptions
     ask: KeyStoreRequest
     request_id: bytes
-    """By which the HSMs log it. The audit trail has the same."""
+    """The id under which the HSMs log the request. The audit trail uses the same id."""
     stores: tuple[str, ...]
-    """All whose HSMs were asked."""
+    """All key stores whose HSMs were called."""
     patience_s: float
-    """How long an HSM may take."""
+    """The current timeout for one HSM call."""
     avoided: frozenset[tuple[str, NodeId]] = frozenset()
-    """HSMs that have failed it, each with its store."""
+    """The HSMs that have failed this request, as (store, HSM node)."""
     refusal: KmsError | None = None
-    """What the last of them said, if anything."""
+    """The last error that an HSM returned for this request, if any."""
     result: Any = None
-    """A response, the body of a command, or a KmsError. None as long as HSMs have to be asked."""
+    """A response, a command body, or a KmsError. None while HSMs still have to be called."""
 
 
 class StoreCalls:
-    """One node's, a part of dispatch."""
+    """The part of dispatch that sends requests to HSMs and fails over between them."""
 
     def __init__(
         self,
@@ -72,7 +72,10 @@ class StoreCalls:
         again: Callable[[PendingRequest, RequestOptions], Any],
         refused: Callable[[str, Exception], KmsError],
     ) -> None:
-        """`again` carries out a request's handler under the lease. `refused` makes an answer of what it raises."""
+        """`again` reruns a request's handler under the lease.
+
+        `refused` converts its exception to the caller's error.
+        """
         self._context = context
         self._scheduler = scheduler
         self._sessions = sessions
@@ -86,12 +89,12 @@ class StoreCalls:
         return StoreCall(waiting, terms, ask, request_id, (ask.store,), MAKE_S_MAX if is_change else USE_S_MAX)
 
     async def finish(self, call: StoreCall) -> None:
-        """Goes on until there is a result, at the latest by the deadline."""
+        """Runs rounds until the call has a result, which happens by its deadline at the latest."""
         while call.result is None:
             await self.ask([call])
 
     async def ask(self, calls: Sequence[StoreCall]) -> None:
-        """One round, for calls that `together` has put together. Those without a result afterwards need another."""
+        """Runs one round for a batch from `together`. Calls that have no result afterwards need another round."""
         store, sessions = calls[0].ask.store, self._sessions
         avoided = [member for its_store, member in calls[0].avoided if its_store == store]
         deadline = min(trio.current_time() + calls[0].patience_s, *[call.terms.deadline for call in calls])
@@ -122,8 +125,11 @@ class StoreCalls:
                 call.result = self._failed(call, refusal)
 
     async def _nobody_ready(self, calls: Sequence[StoreCall], reason: str) -> None:
-        """HSMs that were silent, while none refused, may only have been slow. They are asked again and get more time:
-        otherwise an overloaded HSM would do all its work in vain."""
+        """Handles calls for which no HSM is left to try.
+
+        If HSMs timed out and none returned an error, they may only have been slow. They are retried with a longer
+        timeout, or an overloaded HSM would do all its work in vain.
+        """
         slow = [call for call in calls if call.avoided and call.refusal is None]
         for call in calls:
             if call in slow:
@@ -135,11 +141,11 @@ class StoreCalls:
             await self._start_again(slow)
 
     async def _scheduled(self, calls: Sequence[StoreCall], work: Callable[[], None]) -> None:
-        """Handlers take turns, and so does what they left to do."""
+        """Runs follow-up work through the scheduler, like the handlers themselves."""
         await self._scheduler.run(calls[0].waiting.caller.account, work)
 
     async def _start_again(self, calls: Sequence[StoreCall]) -> None:
-        await trio.lowlevel.checkpoint()  # A link that has just ended must get to say so before it is asked again.
+        await trio.lowlevel.checkpoint()  # Lets a link that has just closed report it before it is used again.
         await self._scheduled(calls, partial(self._read_again, calls))
 
     def _read_again(self, calls: Sequence[StoreCall]) -> None:
@@ -176,7 +182,7 @@ class StoreCalls:
     def _advance(self, call: StoreCall, step: Callable[[], Any]) -> None:
         try:
             made = step()
-        except Exception as error:  # noqa: BLE001  # Becomes an answer, or ends the node.
+        except Exception as error:  # noqa: BLE001  # Either becomes a response or stops the node.
             call.result = self._failed(call, error)
             return
         if isinstance(made, KeyStoreRequest):
@@ -191,7 +197,7 @@ class StoreCalls:
 
 
 def answer_of(call: StoreCall) -> CallResult:
-    """The answer to a request on the data plane whose call has a result."""
+    """Builds the response to a data plane request whose call has a result."""
     waiting, result = call.waiting, call.result
     error = result if isinstance(result, KmsError) else None
     return CallResult(
@@ -208,16 +214,16 @@ def answer_of(call: StoreCall) -> CallResult:
 
 
 def logged_as(request_id: bytes) -> str:
-    """A request id as AWS writes it."""
+    """Formats a request id as a UUID string, as AWS does."""
     digits = request_id.hex()
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
 
 def together(calls: Iterable[StoreCall]) -> list[list[StoreCall]]:
-    """Puts together what one question to an HSM may be about.
+    """Groups calls into batches that can each be sent to an HSM as one frame.
 
-    All calls of a list are for one store and avoid the same HSMs, and they fit into one frame. A call with little time
-    left is alone, because the others would get no answer after its deadline.
+    All calls in a batch are for the same store and avoid the same HSMs. A call with little time left is sent alone,
+    because its deadline would cut the others short.
     """
     now = trio.current_time()
     found: dict[object, list[StoreCall]] = {}

@@ -1,9 +1,9 @@
-"""Requests that nobody has signed. AssumeRoleWithWebIdentity is one: who asks is proved by its identity token.
+"""Unsigned requests. AssumeRoleWithWebIdentity is one: its identity token authenticates the caller.
 
-So strangers can make a node verify tokens. They get no more room than log-ins have (`limits.py`): such a request
-doesn't authenticate its connection, so the connection has little time, counts as one that may be closed for another,
-and buffers little. All strangers together wait in one line for the event loop, and may have as many requests in flight
-as one account. Their refusals are counted, not recorded one by one.
+Unauthenticated clients can therefore make a node verify tokens. They get no more resources than logins do
+(`limits.py`): such a request doesn't authenticate its connection, so the connection has a short timeout and a small
+buffer, and can be evicted. All unauthenticated clients share one scheduler queue, and may together have as many
+requests in flight as one account. Their errors are counted, not audited individually.
 """
 
 from typing import Any, Final
@@ -15,12 +15,12 @@ from keycluster.cluster.types import AccountId
 from keycluster.node.audit.call_result import CallResult
 
 ANONYMOUS: Final = "anonymous"
-"""In the place of account, principal and access key id. None of these can be so: accounts are numbers, principals ARNs,
-and access key ids longer."""
+"""Placeholder for the account, principal and access key id. It can't collide with a real one: accounts are numbers,
+principals are ARNs, and access key ids are longer."""
 
 
 def anonymous_caller(source: str, *, secure: bool = False) -> Caller:
-    """Whoever sent a request without a signature. `apply` knows no such access key."""
+    """Returns the caller for an unsigned request. `apply` knows no such access key."""
     return Caller(
         account=AccountId(ANONYMOUS),
         principal=ANONYMOUS,
@@ -32,8 +32,11 @@ def anonymous_caller(source: str, *, secure: bool = False) -> Caller:
 
 
 def on_record(answer: CallResult) -> CallResult:
-    """The answer as the audit trail has to see it: a role that was taken belongs to the role's account, a refusal to
-    nobody. Answers to others stay as they are."""
+    """Attributes an unsigned request's response for the audit trail.
+
+    An assumed role is attributed to the role's account, and an error to no caller. Responses to signed requests are
+    unchanged.
+    """
     caller = answer.caller
     if caller is None or caller.access_key_id != ANONYMOUS:
         return answer
@@ -43,5 +46,5 @@ def on_record(answer: CallResult) -> CallResult:
 
 
 def _account_of(request: Any) -> AccountId:
-    """Of the role that the request names by its ARN. The request was granted, so there is one."""
+    """Returns the account in the request's role ARN. The request succeeded, so the ARN is valid."""
     return AccountId(request.role_arn.split(":")[4])
