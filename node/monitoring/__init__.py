@@ -1,7 +1,7 @@
 """A node's monitoring endpoints: liveness, readiness and Prometheus metrics.
 
 catalogue    each metric's name, description and source
-seen         the snapshot of the node from which values are read
+snapshot     the view of the node from which values are read
 families     conversion to the types of the Prometheus client library
 listener     the HTTP server
 """
