@@ -1,16 +1,16 @@
-"""What one node of a region runs. `run.py` wires it.
+"""The code that runs on a node of a region. `run.py` wires it up.
 
-What builds on what, highest first:
+Layers, highest first. Each depends only on those below it:
 
-    run                            joins the two halves and runs them
-    monitoring                     what monitoring systems see of both
-    processes · duties             more request servers, in processes of their own · what is done once for all of them
-    member · request_server        what takes part in the region · what answers callers
-    api · maintenance              both APIs, up to dispatch · deletions and rotations that are due
-    operations                     a handler for each operation, and the keys that it takes
-    audit · membership             the gate that every answer passes · founding, joining, leaving
+    run                            connects the two halves and runs them
+    monitoring                     health checks and metrics
+    processes · services           additional request server processes · services that run once per node
+    member · request_server        the Raft member · the half that serves requests
+    api · maintenance              both APIs, up to dispatch · scheduled deletions and rotations
+    operations                     a handler for each operation, and the caches that handlers use
+    audit · membership             the audit gate that every response passes · founding, joining and leaving
     consensus                      Raft on a real clock, disk and network, behind one interface
-    system · data_folder           this machine's clocks, files, sockets and kernel · what a node keeps
+    system · data_directory        the machine's clocks, files, sockets and kernel · the node's files
     identity                       the node's secrets and certificates
     config
 """

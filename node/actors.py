@@ -1,11 +1,11 @@
-"""A node is a tree of supervised actors on trio (design.md, "Actors").
+"""Supervised actors on trio. A node is a tree of them (design.md, "Actors").
 
-An actor's logic is a plain class; this module keeps it running. Actors start one after the other, each once the one
-before it has reported that it is ready. They stop in reverse order.
+An actor's logic is a plain class; this module keeps it running. Actors start in sequence, each after the previous one
+has reported that it is ready, and stop in reverse order.
 
-When an actor fails, its spec decides. `RESTART` restarts it with back-off (maintenance, for example). `STOP_NODE` ends
-the node: an actor that holds state could serve something wrong if it went on. Some errors end the node in any actor,
-because a retry can't help: reading a damaged store again doesn't repair it.
+An actor's spec decides how a failure is handled. `RESTART` restarts it with backoff (maintenance, for example).
+`STOP_NODE` stops the node, because an actor that holds state could serve wrong results if it continued. Some errors
+stop the node from any actor, because a retry can't help: rereading a damaged store doesn't repair it.
 
 No actor outlives the supervisor's nursery.
 """
@@ -21,24 +21,25 @@ import trio
 
 M = TypeVar("M")
 
-RESTART_FIRST_S = 0.05  # Too short for a person to notice, long enough that an actor that always fails burns no core.
+RESTART_FIRST_S = 0.05  # Too short to notice, but keeps an actor that always fails from using up a core.
 RESTART_LONGEST_S = 5.0
-HEALTHY_AFTER_S = 10.0  # An actor that ran this long starts over with the shortest back-off.
-STOP_DEADLINE_S = 5.0  # How long `stop` waits for a cancelled actor before it goes on to the next one.
+HEALTHY_AFTER_S = 10.0  # After an actor has run this long, its backoff is reset.
+STOP_DEADLINE_S = 5.0  # Time that `stop` waits for a cancelled actor before moving on to the next one.
 
 log = structlog.get_logger(__name__)
 
 
 def next_look(every_s: float) -> float:
-    """When an actor looks next that does so at this interval, on trio's clock.
+    """Returns the next multiple of `every_s` on trio's clock, as the deadline of a periodic check.
 
-    All that are due wake the process together: waking up costs an idle node more than the looks.
+    Aligned deadlines wake the process once for all checks that are due: on an idle node, waking up costs more than the
+    checks.
     """
     return (trio.current_time() // every_s + 1) * every_s
 
 
 class MailboxFull(Exception):
-    """The actor is behind. The sender has to drop the message or answer its own caller with a throttling error."""
+    """The actor is overloaded. The sender must drop the message or return a throttling error to its own caller."""
 
 
 class Mailbox(Generic[M]):
@@ -53,7 +54,7 @@ class Mailbox(Generic[M]):
         return len(self._messages)
 
     def tell(self, message: M) -> None:
-        """Raises MailboxFull at capacity."""
+        """Queues a message. Raises MailboxFull if the mailbox is full."""
         if len(self._messages) >= self._capacity:
             raise MailboxFull
         self._messages.append(message)
@@ -70,7 +71,7 @@ class Mailbox(Generic[M]):
 
 
 class PendingReply(Generic[M]):
-    """The answer to one question: the actor sets it once, and the task that asked waits for it."""
+    """A future for the response to one request: the actor sets it once, and the requesting task waits for it."""
 
     __slots__ = ("_answer", "_answered")
 
@@ -79,7 +80,7 @@ class PendingReply(Generic[M]):
         self._answer: M | None = None
 
     def answer(self, value: M) -> None:
-        """Sets the answer. Only the first one counts, because a forwarded command may be answered twice."""
+        """Sets the response. Later calls are ignored, because a forwarded command may get two responses."""
         if not self._answered.is_set():
             self._answer = value
             self._answered.set()
@@ -90,7 +91,7 @@ class PendingReply(Generic[M]):
 
 
 class OnFailure(StrEnum):
-    """What the supervisor does when an actor ends with an exception."""
+    """The supervisor's policy for an actor that raises an exception."""
 
     RESTART = "restart"
     STOP_NODE = "stop node"
@@ -98,9 +99,9 @@ class OnFailure(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ActorSpec:
-    """`run` calls `task_status.started()` once the actor is ready, and then runs until it is cancelled.
+    """Describes an actor. `run` must call `task_status.started()` once it is ready, and then run until cancelled.
 
-    If `run` returns by itself, the actor has ended and isn't restarted.
+    If `run` returns, the actor has finished and isn't restarted.
     """
 
     name: str
@@ -109,26 +110,26 @@ class ActorSpec:
 
 
 class Supervisor:
-    """Starts actors in order, handles their failures as their specs say, and stops them in reverse order."""
+    """Starts actors in order, handles their failures according to their specs, and stops them in reverse order."""
 
     def __init__(self, nursery: trio.Nursery, *, fatal: tuple[type[Exception], ...] = ()) -> None:
-        """`fatal`: exceptions that end the node whatever the actor's spec says."""
+        """Exceptions of the `fatal` types stop the node regardless of the actor's spec."""
         self._nursery = nursery
         self._fatal = fatal
         self._running: list[tuple[ActorSpec, trio.CancelScope, trio.Event]] = []
         self.restarts = 0
 
     async def start(self, spec: ActorSpec) -> None:
-        """Returns once the actor has reported that it is ready."""
+        """Starts an actor and returns once it has reported that it is ready."""
         scope = trio.CancelScope()
         ended = trio.Event()
         await self._nursery.start(self._supervise, spec, scope, ended)
         self._running.append((spec, scope, ended))
 
     async def stop(self) -> None:
-        """Cancels the actors one after the other, the last started first, and waits for each to end.
+        """Cancels the actors in reverse order of starting, and waits for each to exit.
 
-        After `STOP_DEADLINE_S` it logs a warning and goes on to the next actor.
+        After `STOP_DEADLINE_S` it logs a warning and moves on to the next actor.
         """
         with trio.CancelScope(shield=True):
             while self._running:
@@ -175,7 +176,7 @@ class Supervisor:
 
 
 class _OnceStatus:
-    """A task status that a restarted actor may report to again. Trio allows one report, and only the first matters."""
+    """A task status that ignores repeated `started` calls from a restarted actor, since trio allows only one."""
 
     def __init__(self, status: trio.TaskStatus[None]) -> None:
         self._status = status
@@ -190,7 +191,7 @@ class _OnceStatus:
 def describe(error: BaseException) -> str:
     """Describes an exception in one line for the log: its type and message, without a traceback.
 
-    For an exception group it lists the exceptions inside, and equal ones only once.
+    For an exception group, lists the exceptions inside without duplicates.
     """
     if isinstance(error, BaseExceptionGroup):
         return "; ".join(dict.fromkeys(describe(inner) for inner in error.exceptions))

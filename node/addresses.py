@@ -2,19 +2,19 @@
 
 PORT_MAX = 65535
 HOST_LENGTH_MAX = 253  # RFC 1035, 2.3.4: a domain name's 255 octets on the wire are 253 characters of text.
-LABEL_LENGTH_MAX = 63  # The same section. Python refuses to look up a name with a longer or an empty label.
+LABEL_LENGTH_MAX = 63  # Same section. Python can't resolve a name with a longer or an empty label.
 
 _HOST_PUNCTUATION = frozenset("-._:%")
 
 
 class AddressMalformed(ValueError):
-    """The text is not an address. The message says what an address looks like."""
+    """The string is not an address. The message describes the expected form."""
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """The host and port of `host:port` or `[ipv6]:port`. Raises `AddressMalformed`.
+    """Splits `host:port` or `[ipv6]:port` into host and port. Raises `AddressMalformed`.
 
-    `join_address` gives exactly the same text back: an address has only one form.
+    Only the canonical form is accepted, so `join_address` returns exactly the same string.
     """
     host, colon, port_text = address.rpartition(":")
     bracketed = host.startswith("[") and host.endswith("]")
@@ -30,7 +30,7 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def join_address(host: str, port: int) -> str:
-    """The text form of an address, as `split_address` accepts it."""
+    """Formats an address in the form that `split_address` accepts."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 

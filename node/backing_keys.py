@@ -1,4 +1,4 @@
-"""Makes and seals backing keys. Commands get key material only from here, as key tokens under the domain key."""
+"""Generates and seals backing keys. Commands get key material only from here, as key tokens under the domain key."""
 
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring
 from keycluster.cluster.crypto.token import BACKING_KEY_ID_BYTES, NONCE_BYTES, TokenMeta, seal_backing_key
@@ -22,7 +22,10 @@ def new_backing_key(
     origin: str = AWS_KMS,
     private_key: bytes = b"",
 ) -> NewBackingKey:
-    """A new backing key for a KMS key: random bytes, or the `private_key` of a key pair. Raises as `key_token` does."""
+    """Creates a sealed backing key for a KMS key from random bytes, or from a key pair's `private_key`.
+
+    Raises the same errors as `key_token`.
+    """
     backing_key_id = entropy.random_bytes(BACKING_KEY_ID_BYTES)
     meta = TokenMeta(
         account=account, key_id=key_id, backing_key_id=backing_key_id, spec=spec, usage=usage, origin=origin
@@ -32,7 +35,7 @@ def new_backing_key(
 
 
 def key_token(material: bytes, meta: TokenMeta, keyring: Keyring, generation: int, entropy: Entropy) -> bytes:
-    """Seals under `generation`, the region's active one.
+    """Seals key material under `generation`, which must be the region's active domain key generation.
 
     Raises KMSInternalException (retryable) if this node lacks that generation.
     """

@@ -1,7 +1,7 @@
-"""Logs what changes in a node's condition: who leads, which peers it reaches, whether it serves, and its warnings.
+"""Logs changes in a node's status: the leader, connected peers, whether it is serving, and its warnings.
 
-It compares what it sees every second with the second before. So whoever reads only the log knows why a node doesn't
-serve, and since when.
+The status is compared with the previous one every second. The log alone thus shows why a node isn't serving, and since
+when.
 """
 
 from collections.abc import Callable, Mapping
@@ -20,7 +20,7 @@ log = structlog.get_logger(__name__)
 
 
 class ConditionLog:
-    """Runs at every node. Restarting it repeats what it has logged."""
+    """Polls this node's status and logs each change. Runs on every node."""
 
     def __init__(
         self,
@@ -30,7 +30,7 @@ class ConditionLog:
         connected: Callable[[], list[NodeId]],
         warnings: Callable[[], Mapping[str, str]],
     ) -> None:
-        """`warnings` are the present ones for operators, by their subject."""
+        """`warnings` returns the current operator warnings, keyed by subject."""
         self._node = node
         self._consensus = consensus
         self._connected = connected
@@ -48,7 +48,7 @@ class ConditionLog:
             self.look()
 
     def look(self) -> None:
-        """Logs each difference from the last look."""
+        """Logs each change since the last check."""
         status, warnings = self._consensus.status(), self._warnings()
         self._look_at_leader(status)
         self._look_at_peers()

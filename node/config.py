@@ -1,9 +1,9 @@
-"""A node's configuration: one TOML file, read strictly (`keycluster node --config FILE`).
+"""A node's configuration: one strictly validated TOML file (`keycluster node --config FILE`).
 
-Unknown names, wrong types and values that can't work are refused, with one line that names the file and the place in
-it. The file never contains a secret: for the seal it has the path of a key file, or where to read a passphrase from.
+Unknown names, wrong types and unusable values are rejected with a one-line error that names the file and the setting.
+The file never contains a secret: for the seal it gives the path of a key file, or where to read a passphrase from.
 
-The docstrings of the tables below are the manual's: `make api` writes them into docs/configuration.md.
+`make api` copies the docstrings of the tables below into docs/configuration.md.
 """
 
 import difflib
@@ -33,7 +33,7 @@ NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,62}[A-Za-z0-9])?", re.ASCII)
 """Node ids and AZs: safe in file names and log lines. An X.509 common name has at most 64 characters (RFC 5280)."""
 
 REGION = re.compile(r"[a-z](?:[a-z0-9-]{0,30}[a-z0-9])?", re.ASCII)
-"""Region names, as in ARNs. With at most 32 characters, the common names of the region's CAs fit into 64."""
+"""Region names, as in ARNs. The limit of 32 characters keeps the common names of the region's CAs within 64."""
 
 LEASE_MS_DEFAULT = 1_000
 ELECTION_MS_DEFAULT = 300
@@ -41,9 +41,9 @@ HEARTBEAT_MS_DEFAULT = 60
 TIMING_MS_MIN = 10
 TIMING_MS_MAX = 60_000
 ELECTION_MS_MAX = RaftConfig().disk_stall_ns // MILLISECOND - 1
-"""Whoever has a stalled disk gives leadership away before others elect."""
+"""Keeps the election timeout below the time after which a leader with a stalled disk transfers leadership."""
 HEARTBEATS_PER_ELECTION_MIN = 3
-"""Two heartbeats in a row may be lost before a follower's election time-out ends."""
+"""Two consecutive heartbeats can be lost before a follower's election timeout expires."""
 
 NATIVE_CONNECTIONS_MAX = 4_096
 AWS_CONNECTIONS_MAX = 1_024
@@ -56,28 +56,29 @@ CACHE_BYTES_MIN = 1 << 20
 CACHE_BYTES_LIMIT = 1 << 36
 
 PROCESSES_MAX = 16
-"""Each change waits for all of them. Beyond that, another node serves better."""
+"""Maximum number of request server processes. Every write waits for all of them; beyond this, add a node instead."""
 
 DIGEST_SECONDS_DEFAULT = 3_600
 DIGEST_SECONDS_MAX = 86_400
 
 METRICS_LISTEN_DEFAULT = "127.0.0.1:7900"
-"""Where a node shows its metrics if the file doesn't say. A second node on the same machine has to be told another
-port, and runs without metrics until then."""
+"""Default address of the metrics port. A second node on the same machine runs without metrics until it is given another
+port."""
 
 DESCRIPTOR_MAX = 1_023
 
 DELIVER_SECONDS_DEFAULT = 300
-"""CloudTrail delivers about as often."""
+"""Default interval between audit file deliveries, similar to CloudTrail's."""
 DELIVER_SECONDS_MAX = 3_600
 KEEP_DAYS_DEFAULT = 400
-"""Auditors look back a year, and take a few weeks for it."""
+"""Default retention of audit files. Audits cover a year and take a few weeks."""
 KEEP_DAYS_MAX = 36_500
 KEEP_BYTES_MIN = 1_000_000
 KEEP_BYTES_MAX = 1 << 60
 
 BUCKET_URL = re.compile(r"s3://([A-Za-z0-9][A-Za-z0-9._-]{1,62})(?:/([A-Za-z0-9/!_.*'()-]{0,500}))?", re.ASCII)
-"""What S3 takes without escapes. Servers that speak its protocol allow capitals and _ in names of buckets."""
+"""Bucket URLs whose characters need no escaping in S3. Some S3-compatible servers allow capitals and _ in bucket names.
+"""
 _URL = re.compile(r"[A-Za-z0-9+.-]+:/")
 
 _AT_FAULT = re.compile(r"\(at line (\d+), column (\d+)\)$")
@@ -86,7 +87,7 @@ E = TypeVar("E", bound=StrEnum)
 
 
 class ConfigError(Exception):
-    """The configuration is refused. The message is one line: the file, the place in it, and what to write instead."""
+    """The configuration is invalid. The message is one line that gives the file, the setting and the remedy."""
 
 
 class SealKind(StrEnum):
@@ -96,18 +97,18 @@ class SealKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class SealConfig:
-    """Where to get the seal from. The seal itself is never part of the configuration."""
+    """The source of the seal. The seal itself is never part of the configuration."""
 
     kind: SealKind
     path: Path | None = None
-    """For a key file, its path. For a passphrase, a named pipe to read it from, or None for the terminal or stdin."""
+    """The key file's path, or a named pipe to read a passphrase from. None means the terminal or stdin."""
     descriptor: int | None = None
-    """For a passphrase, an open file descriptor to read it from instead."""
+    """An open file descriptor to read the passphrase from, as an alternative to `path`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ListenerConfig:
-    """One port: the address it listens at, and the address that others reach it at. Both are `host:port`."""
+    """One port: the address on which it listens, and the address at which others reach it. Both are `host:port`."""
 
     listen: str
     advertised: str
@@ -117,7 +118,7 @@ class ListenerConfig:
 
 @dataclass(frozen=True, slots=True)
 class TimingConfig:
-    """The times of leases and elections. They must be equal on all nodes of a region. design.md has the defaults."""
+    """Lease and election timing, which must be the same on all nodes of a region. design.md explains the defaults."""
 
     lease_ns: int = LEASE_MS_DEFAULT * MILLISECOND
     election_ns: int = ELECTION_MS_DEFAULT * MILLISECOND
@@ -126,37 +127,38 @@ class TimingConfig:
 
 @dataclass(frozen=True, slots=True)
 class AuditConfig:
-    """Where records of the audit trail go, and how."""
+    """Settings for storing and delivering audit records."""
 
     objects: Path | Bucket | None = None
-    """The folder or bucket for their files. None: `objects/` in the data folder."""
+    """The directory or bucket for audit files. None means `objects/` in the data directory."""
     sync: bool = True
-    """Whether an answer waits until its record is synced. Otherwise a power cut may lose the newest ones."""
+    """Whether a response waits until its record is synced to disk. If not, a power failure may lose the newest records.
+    """
     keep_days: int = KEEP_DAYS_DEFAULT
-    """How long files stay in a folder."""
+    """Retention period for audit files in a directory."""
     keep_bytes: int | None = None
-    """How much a folder may hold. None: a tenth of its file system."""
+    """Size limit for the audit directory. None means a tenth of its file system."""
     deliver_seconds: int = DELIVER_SECONDS_DEFAULT
-    """The longest time that records are collected for a file."""
+    """The longest time for which records are batched into one file."""
     digest_seconds: int = DIGEST_SECONDS_DEFAULT
-    """How often the files of an account's trail are signed (the leader's counts), and how often nodes tell the region
-    that they have used the same key again."""
+    """Interval at which each account's audit files are signed (the leader's value applies), and at which a node reports
+    repeated use of the same key to the region."""
 
 
 @dataclass(frozen=True, slots=True)
 class MetricsConfig:
-    """The listener for monitoring systems. It has no log-in."""
+    """The listener for monitoring systems. It has no authentication."""
 
     listen: str
     tls: bool = False
     connections_max: int = METRICS_CONNECTIONS_MAX
     is_default: bool = False
-    """The file doesn't ask for it. So the node runs without it if the port is taken."""
+    """True if the file has no `[metrics]` section. The node then runs without metrics if the port is in use."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """A checked configuration. All paths are absolute."""
+    """A validated node configuration. All paths are absolute."""
 
     region: str
     node: NodeId
@@ -170,112 +172,120 @@ class NodeConfig:
     timing: TimingConfig = TimingConfig()
     audit: AuditConfig = AuditConfig()
     metrics: MetricsConfig | None = None
-    """None: there is no such listener."""
+    """The metrics listener, or None if it is disabled."""
     cache_bytes: int | None = None
-    """For keys and other rows that are in use. None: the file doesn't say."""
+    """Memory for cached keys and other rows, or None if the file doesn't set it."""
     processes: int | None = None
-    """How many answer callers, the member's included. None: the file doesn't say."""
+    """Number of processes that serve requests, including the member process, or None if the file doesn't set it."""
 
 
 class SealTable(Struct, forbid_unknown_fields=True, kw_only=True):
-    """What opens the node's secrets at each start."""
+    """The seal, which unlocks the node's secrets at each start."""
 
     kind: str
-    """`"key-file"`, or `"passphrase"`: 12 bytes or more, read at each start."""
+    """`"key-file"` or `"passphrase"`. A passphrase has at least 12 bytes and is read at each start."""
     path: str | UnsetType = UNSET
-    """Of a key file: where it is, never in the data folder. Of a passphrase: a named pipe to read it from, instead of
-    the terminal or the first line of standard input."""
+    """The key file's path, which must be outside the data directory. With a passphrase: a named pipe to read it from,
+    instead of the terminal or the first line of standard input."""
     descriptor: int | UnsetType = UNSET
     """An open file descriptor to read the passphrase from."""
 
 
 class ListenerTable(Struct, forbid_unknown_fields=True, kw_only=True):
     listen: str
-    """`HOST:PORT` to listen at. `0.0.0.0` is every IPv4 address of the machine."""
+    """`HOST:PORT` to listen on. `0.0.0.0` means all IPv4 addresses of the machine."""
     advertised: str | UnsetType = UNSET
-    """`HOST:PORT` at which others reach it. Needed if `listen` names no address."""
+    """`HOST:PORT` at which others reach this port. Required if `listen` is a wildcard address."""
     connections_max: int | UnsetType = UNSET
-    """How many connections it takes, up to 100000."""
+    """Maximum number of concurrent connections, up to 100000."""
 
 
 class _AwsListener(ListenerTable, forbid_unknown_fields=True, kw_only=True):
     """The port of the AWS API, for AWS's SDKs and tools."""
 
     tls: bool = False
-    """Whether the port speaks TLS, under the region's own authority. Without it only a loopback address is served."""
+    """Whether the port uses TLS, with a certificate from the region's own CA. Required unless `listen` is a loopback
+    address."""
 
 
 class _Timing(Struct, forbid_unknown_fields=True, kw_only=True):
-    """Leases and elections. All nodes of a region need the same values: nodes with others don't talk to each other."""
+    """Lease and election timing.
+
+    All nodes of a region need the same values: nodes with different ones don't connect.
+    """
 
     lease_ms: int = LEASE_MS_DEFAULT
-    """How long a node may serve without hearing from the leader. A dead node holds up changes for so long, once."""
+    """Time for which a node may serve without hearing from the leader. A dead node delays writes once, by up to this
+    long."""
     election_ms: int = ELECTION_MS_DEFAULT
-    """How long a leader may be silent, at least, before another one is elected. At least three heartbeats, at most a
-    lease and 1999."""
+    """Minimum time without a heartbeat before a new leader is elected. At least three times `heartbeat_ms`; at most
+    `lease_ms`, and at most 1999."""
     heartbeat_ms: int = HEARTBEAT_MS_DEFAULT
-    """How often the leader is heard from. One without callers waits for 0.48 of `election_ms`."""
+    """Interval between the leader's heartbeats. An idle leader uses 0.48 times `election_ms` instead."""
 
 
 class _Audit(Struct, forbid_unknown_fields=True, kw_only=True):
-    """Where the node's audit records go ([audit.md](audit.md))."""
+    """Storage and delivery of the node's audit records ([audit.md](audit.md))."""
 
     objects: str | UnsetType = UNSET
-    """The folder or bucket for their files: a path, or `s3://BUCKET[/PREFIX]`. Without it, `objects/` in the data
-    folder."""
+    """The directory or bucket for audit files: a path, or `s3://BUCKET[/PREFIX]`. Defaults to `objects/` in the data
+    directory."""
     sync: bool = True
-    """Whether an answer waits until its record is synced. With `false`, records outlive a killed process, but a power
-    cut may take the newest."""
+    """Whether a response waits until its audit record is synced to disk. With `false`, records survive a killed
+    process, but a power failure may lose the newest ones."""
     keep_days: int | UnsetType = UNSET
-    """How long files stay in a folder, up to 36500. Not for buckets."""
+    """Number of days for which audit files are kept in a directory, up to 36500. Not for buckets."""
     keep_bytes: int | UnsetType = UNSET
-    """How much a folder may hold, from 1000000. Without it, a tenth of the file system. Not for buckets."""
+    """Size limit for the audit directory, at least 1000000. Defaults to a tenth of the file system. Not for buckets."""
     deliver_seconds: int = DELIVER_SECONDS_DEFAULT
-    """How long records are collected for a file, up to 3600. A spool file of 16 MiB is delivered at once."""
+    """Time for which records are batched into one file, up to 3600. A spool file that reaches 16 MiB is delivered
+    immediately."""
     digest_seconds: int = DIGEST_SECONDS_DEFAULT
-    """How often the files of an account's trail are signed, up to 86400; the leader's setting counts. Also how often a
-    node tells the region that it has used the same key again."""
+    """Interval at which each account's audit files are signed, up to 86400; the leader's setting applies. Also the
+    interval at which a node reports repeated use of the same key to the region."""
 
 
 class _Metrics(Struct, forbid_unknown_fields=True, kw_only=True):
-    """The port for monitoring systems ([monitoring.md](monitoring.md)). It has no log-in."""
+    """The port for monitoring systems ([monitoring.md](monitoring.md)). It has no authentication."""
 
     listen: str = METRICS_LISTEN_DEFAULT
-    """Its address. `""`: there is none. Without this section a node runs without it if the port is taken."""
+    """`HOST:PORT` to listen on, or `""` to disable the port. If this section is absent and the default port is in use,
+    the node runs without it."""
     tls: bool = False
-    """Whether it speaks TLS. Other than loopback addresses need it."""
+    """Whether the port uses TLS. Required unless `listen` is a loopback address."""
     connections_max: int = METRICS_CONNECTIONS_MAX
-    """Connections at a time."""
+    """Maximum number of concurrent connections."""
 
 
 class _Serve(Struct, forbid_unknown_fields=True, kw_only=True):
-    """What the node may take for its callers ([performance.md](performance.md))."""
+    """The resources that the node may use to serve requests ([performance.md](performance.md))."""
 
     cache_bytes: int | UnsetType = UNSET
-    """Memory for keys and policies that are in use, 1048576 to 68719476736, divided among the processes. A symmetric
-    key counts about 3,500 bytes in each that uses it. Without it, an eighth of the machine's or the container's memory,
-    but for each process 40 MiB at least and 1 GiB at most."""
+    """Memory for cached keys and policies, 1048576 to 68719476736, divided among the processes. A symmetric key takes
+    about 3,500 bytes in each process that uses it. Defaults to an eighth of the machine's or container's memory, but at
+    least 40 MiB and at most 1 GiB per process."""
     processes: int | UnsetType = UNSET
-    """How many processes answer callers, 1 to 16. Without it, one for each core and for each 512 MiB of the machine or
-    the container, up to 4."""
+    """Number of processes that serve requests, 1 to 16. Defaults to one per core, but at most one per 512 MiB of the
+    machine's or container's memory, and at most 4."""
 
 
 class _File(Struct, forbid_unknown_fields=True, kw_only=True):
     region: str
     """The region's name, as in ARNs: a-z, 0-9 and `-`, at most 32 characters."""
     node: str
-    """This node's name, unique in the region for ever: letters, digits and `_.-`, at most 64 characters."""
+    """This node's name: letters, digits and `_.-`, at most 64 characters. It must be unique in the region and can never
+    be reused."""
     az: str
-    """The failure domain that the node is in: a room, a power feed, a building."""
+    """The node's availability zone (failure domain), such as a room, a power feed or a building."""
     role: str = MemberRole.VOTER.value
-    """`"voter"`, or `"learner"`: one that serves and doesn't vote."""
+    """`"voter"` or `"learner"`. A learner serves requests but doesn't vote."""
     data: str
-    """The node's data folder. `init` and `join` make it."""
+    """The node's data directory. `init` and `join` create it."""
     seal: SealTable
     peer: ListenerTable
     """The port for the region's other nodes."""
     native: ListenerTable
-    """The port of the native API, for `KeyClient` and the command line. New nodes join at it, too."""
+    """The port of the native API, for `KeyClient` and the CLI. New nodes also join through it."""
     aws: _AwsListener
     timing: _Timing = msgspec.field(default_factory=_Timing)
     audit: _Audit = msgspec.field(default_factory=_Audit)
@@ -290,7 +300,10 @@ NODE_TABLES: dict[str, type[Struct]] = {
 
 
 def load_config(path: Path) -> NodeConfig:
-    """Reads and checks the file. Relative paths in it start at the file's folder. Raises `ConfigError`."""
+    """Reads and validates a configuration file.
+
+    Relative paths are resolved from its directory. Raises `ConfigError`.
+    """
     try:
         content = path.read_bytes()
     except OSError as error:
@@ -302,15 +315,15 @@ def load_config(path: Path) -> NodeConfig:
 
 
 def parse_config(content: bytes, *, folder: Path) -> NodeConfig:
-    """Parses and checks a file's content. Raises `ConfigError` without the file's name.
+    """Parses and validates a configuration file's content. Raises `ConfigError` without the file's name.
 
-    Relative paths start at `folder`.
+    Relative paths are resolved from `folder`.
     """
     return config_of(read_toml(content), folder=folder)
 
 
 def config_of(table: dict[str, Any], *, folder: Path) -> NodeConfig:
-    """Checks what a file says. Raises `ConfigError` without the file's name."""
+    """Validates a parsed TOML table. Raises `ConfigError` without the file's name."""
     refuse_unknown_names(table, NODE_TABLES)
     try:
         file = msgspec.convert(table, _File)
@@ -320,7 +333,7 @@ def config_of(table: dict[str, Any], *, folder: Path) -> NodeConfig:
 
 
 def read_toml(content: bytes) -> dict[str, Any]:
-    """What a configuration says, unchecked. Raises `ConfigError`."""
+    """Parses a configuration file's TOML without validating the settings. Raises `ConfigError`."""
     if len(content) > CONFIG_BYTES_MAX:
         raise ConfigError(f"longer than {CONFIG_BYTES_MAX} bytes")
     try:
@@ -334,7 +347,7 @@ def read_toml(content: bytes) -> dict[str, Any]:
 
 
 def _odd_character(error: str, text: str) -> str:
-    """Names the character at fault. It may look like one that TOML takes: a quotation mark, a blank."""
+    """Names the character that caused a TOML error, since it may look like a valid quotation mark or space."""
     found = _AT_FAULT.search(error)
     if found is None:
         return ""
@@ -344,7 +357,7 @@ def _odd_character(error: str, text: str) -> str:
 
 
 def write_config(config: NodeConfig) -> str:
-    """The content of a file that `parse_config` reads as `config`."""
+    """Returns TOML that `parse_config` reads back as `config`."""
     lines = [
         toml_line("region", config.region),
         toml_line("node", config.node),
@@ -402,7 +415,7 @@ def toml_line(name: str, value: str | int | Sequence[str]) -> str:
 
 
 def refuse_unknown_names(table: dict[str, Any], tables: Mapping[str, type[Struct]]) -> None:
-    """msgspec would refuse unknown names too. This also suggests the name that was probably meant."""
+    """Raises `ConfigError` for an unknown name. Unlike msgspec's own check, it suggests the closest known name."""
     for _, _, error in unknown_names(table, tables):
         raise ConfigError(error)
 
@@ -410,8 +423,10 @@ def refuse_unknown_names(table: dict[str, Any], tables: Mapping[str, type[Struct
 def unknown_names(
     table: dict[str, Any], tables: Mapping[str, type[Struct]]
 ) -> Iterator[tuple[dict[str, Any], str, str]]:
-    """Each unknown name: the table that it is in, the name, and the complaint. `tables` has the first table under an
-    empty name."""
+    """Yields the table, the name and an error message for each unknown name.
+
+    In `tables`, the top-level table has the empty name.
+    """
     for place, kind in tables.items():
         inner = table if not place else table.get(place)
         known = [field.encode_name for field in msgspec.structs.fields(kind)]
@@ -579,7 +594,7 @@ def _optional(place: str, said: int | UnsetType, least: int, most: int) -> int |
 
 
 def parse_objects(place: str, value: str, folder: Path) -> Path | Bucket:
-    """A folder's path, which starts at `folder` if it is relative, or a bucket's URL. Raises `ConfigError`."""
+    """Parses a bucket URL or a directory path, resolving a relative path from `folder`. Raises `ConfigError`."""
     if not _URL.match(value):
         return checked_path(place, value, folder)
     found = BUCKET_URL.fullmatch(value)
@@ -590,6 +605,6 @@ def parse_objects(place: str, value: str, folder: Path) -> Path | Bucket:
 
 
 def node_hosts(config: NodeConfig) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """The host names for a node's two certificates: the peer port's, and the one that both APIs show."""
+    """Returns the host names for a node's two certificates: the peer port's, and the one that both APIs present."""
     peer, native, aws = (split_address(server.advertised)[0] for server in (config.peer, config.native, config.aws))
     return (peer,), (native, aws)

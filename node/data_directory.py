@@ -1,15 +1,15 @@
-"""A node's data folder: its files, and how `init` and `join` create it.
+"""A node's data directory: its files, and how `init` and `join` create it.
 
-    node.sealed   the node's secrets under its seal (sealing.py)
-    node.resealed the same under a new seal, there only while that is changed (seal_change.py)
-    log/ state/   the stores, each with a lock of its own
-    lock          locked by the process that uses the folder: a running node, `init` or `join`
-    unfinished    a mark, there only while `init` or `join` creates the node
-    join.sealed   the keys of a joining node, there only until the join is finished
+    node.sealed   the node's secrets, encrypted under its seal (sealing.py)
+    node.resealed the secrets under a new seal; exists only during a seal change (seal_change.py)
+    log/ state/   the stores, each with its own lock
+    lock          locked by the process that uses the directory: a running node, `init` or `join`
+    unfinished    a marker; exists only while `init` or `join` is creating the node
+    join.sealed   the keys of a joining node; exists only until the join completes
 
-The mark `unfinished` is written before any part of the node and removed after all of it is there. Nothing depends yet
-on a node whose folder has the mark, so the next attempt deletes it. A folder with a node and without the mark is never
-changed by `init` or `join`.
+The `unfinished` marker is written before any part of the node, and removed once the node is complete. Nothing depends
+yet on a node whose directory has the marker, so the next attempt deletes that node. `init` and `join` never modify a
+directory that has a node and no marker.
 """
 
 from collections.abc import Callable, Iterator
@@ -40,15 +40,15 @@ MARK = b"keycluster init or join did not finish here: run it again\n"
 
 
 class DirectoryTaken(Exception):
-    """The data folder can't be used for a new node. The message is one line that says why."""
+    """The data directory can't be used for a new node. The message is one line that says why."""
 
 
 @contextmanager
 def new_data_folder(data: Path, disk: Disk, *, keep_pending: bool) -> Iterator[None]:
-    """Prepares a folder for a new node: locks it, marks it, and deletes what an earlier attempt left.
+    """Prepares a directory for a new node: locks it, marks it unfinished, and deletes leftovers of an earlier attempt.
 
-    The caller creates the node inside the `with` block. At its end the mark is removed, unless the block raised. With
-    `keep_pending` the keys of an unfinished join are kept, because the join goes on with them. Blocking. Raises
+    The caller creates the node inside the `with` block. The marker is removed afterwards, unless the block raised.
+    `keep_pending` keeps the keys of an unfinished join, so that the join can resume with them. Blocking. Raises
     `DirectoryTaken`.
     """
     disk.make_folder(data)
@@ -68,7 +68,7 @@ def new_data_folder(data: Path, disk: Disk, *, keep_pending: bool) -> Iterator[N
             disk.remove(data / PENDING_NAME)
         yield
         disk.remove(data / MARK_NAME)
-        disk.remove(data / PENDING_NAME)  # After the mark: while that is there, a repeated join needs these keys.
+        disk.remove(data / PENDING_NAME)  # Last, because a retried join needs these keys while the marker exists.
     finally:
         unlock()
 
@@ -79,26 +79,29 @@ class Stores:
     state: StateStore
     folder: Path
     keyring: Keyring
-    """The node's only one. Both stores find their keys in it."""
+    """The node's single keyring, which both stores use."""
 
     @property
     def outgoing(self) -> Path:
-        """The snapshot that this node made, to send it to others."""
+        """Path of the snapshot that this node creates for other members."""
         return self.folder / "snapshot.out"
 
     @property
     def incoming(self) -> Path:
-        """The snapshot that this node receives, complete or not."""
+        """Path of the snapshot that this node is receiving or has received."""
         return self.folder / INCOMING_NAME
 
     @property
     def backup(self) -> Path:
-        """The copy of the state that clients fetch as a backup."""
+        """Path of the copy of the state that clients download as a backup."""
         return self.folder / BACKUP_NAME
 
     @property
     def leftovers(self) -> list[Path]:
-        """Snapshot files that an earlier process may have left: deleted before the node runs (security.md, 3)."""
+        """Snapshot files that an earlier process may have left.
+
+        They are deleted before the node runs (security.md, 3).
+        """
         written = (self.outgoing, self.backup)
         return [self.incoming, *written, *(path.with_name(path.name + ".unfinished") for path in written)]
 
@@ -111,7 +114,7 @@ def open_stores(
     wal_pages_large: int | None = None,
     sum_elsewhere: SumElsewhere | None = None,
 ) -> Stores:
-    """Opens and verifies both databases. Blocking. Raises StoreError, and then the node must not start."""
+    """Opens and verifies both databases. Blocking. Raises StoreError, in which case the node must not start."""
     keyring = secrets.keyring()
     keys = keyring.state_keys(keyring.newest)
     disk, pages = environment.disk, wal_pages_large
@@ -135,17 +138,17 @@ def open_stores(
 
 
 def lock_data(data: Path, disk: Disk) -> Callable[[], None]:
-    """Locks the folder for this process and returns the function that unlocks it. Raises `FolderInUse`."""
+    """Locks the data directory for this process and returns the function that unlocks it. Raises `FolderInUse`."""
     return disk.lock(data / LOCK_NAME)
 
 
 def is_unfinished(data: Path, disk: Disk) -> bool:
-    """Whether `init` or `join` has begun a node here and not finished it. Such a node must not start."""
+    """Whether `init` or `join` started to create a node here and didn't finish. Such a node must not start."""
     return disk.size(data / MARK_NAME) > 0
 
 
 def holds_node(data: Path, disk: Disk) -> bool:
-    """Whether the folder has a complete node."""
+    """Whether the directory contains a complete node."""
     return disk.size(data / SEALED_NAME) > 0 and not is_unfinished(data, disk)
 
 

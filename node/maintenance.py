@@ -1,14 +1,14 @@
-"""Proposes what the region does by itself: deletions, expiries and rotations that are due, and a regular tick.
+"""Proposes the region's scheduled work: key deletions, expiries and rotations that are due, and a periodic tick.
 
-Every node runs this, but only the leader proposes. The state lists due keys by time (`Table.DUE`), so the cost depends
-on how many are due and not on how many keys exist.
+Every node runs this, but only the leader proposes. The state indexes keys by due time (`Table.DUE`), so the cost
+depends on the number of due keys and not on the total.
 
-Each command says which state its proposer saw, and `apply` refuses it if that has changed since. So nothing is done
-twice, even if two nodes take themselves for the leader, or one looks again before its own command is applied. A lost
-command is proposed again at the next look.
+Each command includes the state that its proposer saw, and `apply` rejects it if that has changed. So nothing is done
+twice, even if two nodes both believe they are the leader, or one checks again before its own command is applied. A lost
+command is proposed again at the next check.
 
-Due times are cluster time. While a leap in time holds destruction (timekeeping.py), no deletion is proposed, and
-`apply` would refuse it.
+Due times are in cluster time. While destruction is on hold after a clock jump (timekeeping.py), no deletion is
+proposed, and `apply` would reject one.
 """
 
 from collections.abc import Iterator
@@ -50,17 +50,17 @@ from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.backing_keys import new_backing_key
 from keycluster.node.consensus.interface import Consensus
 
-LOOK_EVERY_S = 5.0  # A deletion or rotation is late by up to this.
-COUNTS_MAX = 200  # How many times keys are counted at one look: other work is due too.
-TICKS_MAX = 100  # Further ticks at one look, while remembered requests expire faster than one tick drops them.
+LOOK_EVERY_S = 5.0  # A deletion or rotation can be late by up to this much.
+COUNTS_MAX = 200  # Maximum number of `CountKeys` commands per check, so that other work isn't starved.
+TICKS_MAX = 100  # Maximum extra ticks per check, while idempotency records expire faster than one tick deletes them.
 BATCH = 32  # Commands of one kind proposed at a time, so that maintenance doesn't crowd out callers.
-PROPOSAL_S = 10.0  # How long to wait for one command's outcome before it is left to the next look.
+PROPOSAL_S = 10.0  # Timeout for one command, after which it is left to the next check.
 
 log = structlog.get_logger(__name__)
 
 
 class Maintenance:
-    """Runs at every node, acts at the leader. Restarting it loses nothing."""
+    """Proposes scheduled work. Runs on every node, acts only on the leader, and is safe to restart."""
 
     def __init__(self, *, node: NodeId, consensus: Consensus, keyring: Keyring, entropy: Entropy) -> None:
         self._node = node
@@ -70,14 +70,14 @@ class Maintenance:
         self._caller = region_caller(node)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Looks for due work every `LOOK_EVERY_S` until cancelled."""
+        """Checks for due work every `LOOK_EVERY_S` until cancelled."""
         task_status.started()
         while True:
             await trio.sleep(LOOK_EVERY_S)
             await self.look()
 
     async def look(self) -> None:
-        """Proposes a tick, and then everything that is due, one batch after the other. Does nothing on a follower."""
+        """Proposes a tick, and then all due work in batches. Does nothing on a follower."""
         if not self._leads():
             return
         await self._carry_out([Tick()])
@@ -88,7 +88,10 @@ class Maintenance:
                 return
 
     async def _forget_requests(self) -> None:
-        """Only ticks drop the requests of principals that have gone quiet, and a tenant can create any number."""
+        """Proposes extra ticks until the expired idempotency records are deleted.
+
+        Only ticks delete the records of inactive principals, and a tenant can create any number of principals.
+        """
         for _ in range(TICKS_MAX):
             view = self._consensus.view
             clock = load_clock(view)
@@ -98,7 +101,7 @@ class Maintenance:
                 return
 
     async def _count_keys(self) -> None:
-        """Has rows counted that are older than their quotas, some thousand at each look."""
+        """Backfills quota counters for rows that predate their quotas, a few thousand rows per check."""
         for _ in range(COUNTS_MAX):
             view = self._consensus.view
             region = load_region(view)
@@ -110,8 +113,10 @@ class Maintenance:
                 return
 
     def due(self) -> list[CommandBody]:
-        """Commands for what is due now: at most a batch of each kind, longest due first. Empty if cluster time isn't
-        known."""
+        """Returns commands for the work that is due now: at most one batch of each kind, most overdue first.
+
+        Returns an empty list if cluster time is unknown.
+        """
         now = self._consensus.cluster_time()
         if now is None:
             return []
@@ -159,7 +164,7 @@ class Maintenance:
                 yield at, key
 
     async def _carry_out(self, commands: list[CommandBody]) -> bool:
-        """Proposes all commands at once. Returns whether all were carried out; if not, the next look tries again."""
+        """Proposes the commands concurrently. Returns whether all succeeded; if not, the next check retries."""
         carried_out: list[CommandBody] = []
 
         async def one(body: CommandBody) -> None:

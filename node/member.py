@@ -1,8 +1,8 @@
-"""The half of a node that takes part in the region: Raft, the stores, its peers, who belongs to it, and what is due.
+"""The half of a node that participates in the region: Raft, the stores, peers, membership and scheduled work.
 
     stores → Raft core → replica → driver, peers → proposals (`Consensus`) → membership, rotation, maintenance
 
-The request server knows this half through `Consensus` alone.
+The request server uses this half only through `Consensus`.
 """
 
 from collections.abc import Collection, Sequence
@@ -63,16 +63,16 @@ from keycluster.node.rotation.rotator import Rotator
 from keycluster.node.system.hardening import Hardening
 from keycluster.node.warnings import clock_warning, deletions_held_warning, swap_warning
 
-NONCE_BYTES = 16  # Of lease questions.
-HAND_OVER_S_MAX = 2.0  # How long a stopping leader waits for another one to take over.
-RETIRE_S_MAX = 2.0  # How long any stopping node waits for the writes under way.
-LAST_ANSWERS_S = 0.05  # Their answers leave the servers within this, and the leader's side of a lease ends.
+NONCE_BYTES = 16  # Size of the nonce in a lease request.
+HAND_OVER_S_MAX = 2.0  # Time that a stopping leader waits for another node to take over.
+RETIRE_S_MAX = 2.0  # Time that any stopping node waits for its writes in flight.
+LAST_ANSWERS_S = 0.05  # Time for the last responses to be sent, and for the leader to see the lease as expired.
 
 log = structlog.get_logger(__name__)
 
 
 class Member:
-    """One member's parts, wired. `actors` run them."""
+    """Wires up the components of a Raft member. `actors` returns the actors that run them."""
 
     def __init__(
         self,
@@ -86,14 +86,14 @@ class Member:
         retention: LogRetention = DEFAULT_RETENTION,
         borrowers: ServerProcesses | None = None,
     ) -> None:
-        """`borrowers`: None if the node is one process."""
+        """`borrowers` is None if the node is a single process."""
         self._config = config
         self._borrowers = borrowers
         self._clock = environment.clock
         self._disk = environment.disk
         self._hardening = hardening
         self._stops = False
-        self._asked_at: Instant | None = None  # When this node last asked for a lease.
+        self._asked_at: Instant | None = None  # Time of this node's last lease request.
         self.stores = stores
         view = stores.state.view
         self._work = StoreExecutor(environment.disk, stores.folder)
@@ -221,13 +221,13 @@ class Member:
         return here if self._borrowers is None else max(here, self._borrowers.asked_at)
 
     def _peers_with_domain_keys(self) -> list[NodeId]:
-        """Those that can be asked for them, the leader first."""
+        """Returns the connected peers that support domain key requests, the leader first."""
         known = self.peers.versions()
         peers = [peer for peer in self.peers.connected() if known[peer].newest >= DomainKeysAsk.since]
         return sorted(peers, key=lambda peer: peer != self.replica.core.leader)
 
     def actors(self) -> list[ActorSpec]:
-        """In the order in which they start."""
+        """Returns the member's actors in start order."""
         updater = AddressUpdater(
             self._config, consensus=self.consensus, connected=self.peers.connected, send=self.peers.send
         )
@@ -259,7 +259,10 @@ class Member:
         ]
 
     async def _copy_state(self, path: Path) -> SnapshotMeta:
-        """For `Consensus.copy_state`. A backup that doesn't verify must show now, and not when it is needed."""
+        """Implements `Consensus.copy_state`.
+
+        Verifies the copy, so that a bad backup is found now and not at a restore.
+        """
         disk, state = self._disk, self.stores.state
 
         def copy() -> SnapshotMeta:
@@ -267,7 +270,7 @@ class Member:
                 raise NoSpaceForCopy
             try:
                 meta = state.write_snapshot(path)
-            except DiskFull:  # Something else has taken the room in the meantime.
+            except DiskFull:  # Something else has used up the space in the meantime.
                 disk.remove(path.with_name(path.name + ".unfinished"))
                 raise NoSpaceForCopy from None
             state.check_snapshot(path, meta)
@@ -276,11 +279,11 @@ class Member:
         return await disk.run(copy)
 
     async def retire(self) -> None:
-        """Prepares the node's end, so that it costs the region nothing and no caller an answer.
+        """Prepares the node to stop without delaying the region or losing a response.
 
-        The member asks for no lease any more and hands over leadership. Then it refuses what needs a lease, so that
-        clients go to other nodes, and returns once the writes under way are answered and its last lease has run out: a
-        member that dies with one holds up the region's next write by L.
+        The member stops renewing its lease and transfers leadership. It then rejects requests that need a lease, so
+        that clients fail over to other nodes. It returns once the writes in flight have completed and its last lease
+        has expired: a member that dies while holding a lease delays the region's next write by up to the lease time.
         """
         self._stops = True
         await self._hand_over()
@@ -292,9 +295,9 @@ class Member:
             await trio.sleep(self._lease_left_s() + LAST_ANSWERS_S)
 
     def stay_member(self) -> None:
-        """Asks for leases again after `retire`, without serving.
+        """Resumes lease requests after `retire`, without serving.
 
-        Those requests carry this node's clock. Without a majority's clocks the leader can't stamp any command.
+        The requests carry this node's clock, and the leader needs a majority's clocks to timestamp any command.
         """
         self._stops = False
 
@@ -304,7 +307,7 @@ class Member:
         self.consensus.resume()
 
     async def _hand_over(self) -> None:
-        """Names a successor, so that the region needn't find out by a time-out that its leader is gone."""
+        """Transfers leadership to a successor, so that the region doesn't have to wait for an election timeout."""
         core = self.replica.core
         if core.leader != self._config.node:
             return
@@ -334,11 +337,11 @@ class Member:
 
     @property
     def free_bytes(self) -> int | None:
-        """The room on the stores' disk, as of a moment ago; None if it isn't known yet."""
+        """The free space on the stores' disk at the last measurement, or None before the first."""
         return self._work.free_bytes
 
     def warnings(self) -> dict[str, str]:
-        """What operators should know, by its subject."""
+        """Returns the current operator warnings, keyed by subject."""
         warnings = {
             "swap": swap_warning(self._hardening),
             "seal": self._hardening.seal_warning,
@@ -354,7 +357,7 @@ class Member:
         }
         return {subject: warning for subject, warning in warnings.items() if warning is not None}
 
-    # What the driver tells when the replica's state moves (`StateListener`).
+    # The `StateListener` interface, called by the Raft driver.
 
     def state_moved(
         self,
@@ -362,7 +365,7 @@ class Member:
         outcomes: Sequence[Outcome | None],
         touched: Collection[tuple[int, bytes]],
     ) -> None:
-        """Invalidates caches first: the replica hears that this is applied only after this returns (rule L5)."""
+        """Invalidates caches. The replica is told that the entries are applied only after this returns (rule L5)."""
         self.consensus.invalidate(touched)
         if any(table == Table.MEMBERS for table, _ in touched):
             self.directory.forget()
@@ -384,7 +387,7 @@ class Member:
             self._region_version = self.region_version()
             self.peers.version_rose()
 
-    # What peers say (`PeerReceiver`).
+    # The `PeerReceiver` interface.
 
     def receive(self, sender: NodeId, messages: Sequence[PeerMessage]) -> None:
         for_replica: list[ReplicaMessage] = []

@@ -1,12 +1,12 @@
-"""Limits on what the accounts of a node use together, of which one account may hold a quarter.
+"""Limits on a node's shared resources, of which one account may hold a quarter.
 
-The share is a quarter whether or not other accounts are active. A share that shrinks when another account arrives would
-have to be taken back from requests under way, just when the node is busy.
+The share is a quarter whether or not other accounts are active. A share that shrank when another account arrived would
+have to be taken back from requests in flight, just when the node is busy.
 
-Operators have a reserve beyond the limit. So whoever uses up an account's share with a stolen access key can't keep an
-operator of that account from withdrawing the key.
+Operators have a reserve beyond the limit. So an attacker who exhausts an account's share with a stolen access key can't
+keep that account's operator from revoking the key.
 
-All processes of a node count towards the same limit (`shared_counters.py`).
+All processes of a node count against the same limit (`shared_counters.py`).
 """
 
 from typing import Final
@@ -27,7 +27,7 @@ _OPERATORS: Final = "all operators"
 
 
 class AccountQuota:
-    """Counts what accounts hold of one limited resource: connections, requests or bytes, for example."""
+    """Tracks and limits each account's use of one resource, such as connections, requests or bytes."""
 
     __slots__ = ("_held", "_limit", "_reserve", "_reserved", "_reserved_count", "_share", "_tally", "count")
 
@@ -35,27 +35,26 @@ class AccountQuota:
         self._tally = tally
         self._limit = limit
         self._share = max(1, limit // ACCOUNT_PART)
-        self._held: dict[str, int] = {}  # By account, without those that hold nothing.
+        self._held: dict[str, int] = {}  # By account. Accounts that hold nothing are omitted.
         self._reserve = max(1, limit // RESERVE_PART)
         self._reserved: dict[str, int] = {}  # By the operator's access key.
         self._reserved_count = 0
         self.count = 0
-        """Of this process. Includes what the reserve is used for."""
+        """The amount that this process holds, including the operators' reserve."""
 
     @property
     def elsewhere(self) -> int:
-        """The same for the node's other processes."""
+        """The amount that the node's other processes hold, including the operators' reserve."""
         return self._tally.elsewhere(_ACCOUNTS) + self._tally.elsewhere(_OPERATORS)
 
     def held_by(self, holder: str) -> int:
         return self._held.get(holder, 0) + self._reserved.get(holder, 0)
 
     def enter(self, account: str, amount: int = 1, *, operator: str = "") -> str:
-        """Counts `amount` for the account. Without room for that, it counts within the reserve for an `operator`: the
-        access key id of one.
+        """Charges `amount` to the account or, if that exceeds a limit and `operator` is given, to the reserve.
 
-        Returns what `leave` must be called with later. Raises ThrottlingException beyond the limits, and then counts
-        nothing.
+        `operator` is an operator's access key id. Returns the holder to pass to `leave`. Beyond the limits it raises
+        ThrottlingException and charges nothing.
         """
         elsewhere = self._tally.elsewhere
         held = self._held.get(account, 0) + amount
@@ -79,7 +78,7 @@ class AccountQuota:
         raise ThrottlingException(THROTTLED_TEXT)
 
     def leave(self, holder: str, amount: int = 1) -> None:
-        """`holder` is what `enter` returned."""
+        """Releases `amount`. `holder` is the value that `enter` returned."""
         is_reserved = holder in self._reserved
         by_holder = self._reserved if is_reserved else self._held
         left = by_holder[holder] - amount

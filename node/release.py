@@ -1,4 +1,4 @@
-"""What two releases that run in one region at the same time may differ in."""
+"""The behaviour that may differ between two releases running in one region during a rolling upgrade."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,11 +13,11 @@ from keycluster.cluster.versions import KNOWN, Versions
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """The versions that a release knows, and how it applies the log."""
+    """The region versions that a release supports, and its function for applying log entries."""
 
     versions: Versions
     apply_entry: Callable[[StateTx, Entry], Outcome]
 
 
 THIS_RELEASE: Final = Release(KNOWN, apply_entry)
-"""Only simulations and tests run nodes as another one."""
+"""The running release. Only simulations and tests run nodes as a different one."""

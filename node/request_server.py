@@ -1,7 +1,7 @@
-"""The half of a node that answers callers: listeners, dispatch, operations, caches and the gate.
+"""The half of a node that serves requests: listeners, dispatch, operations, caches and the audit gate.
 
-A node has one in the member's process, and may have more in processes of their own (`processes/`). Each knows the
-member through `ServerConsensus` and `MemberServices` alone.
+A node has one request server in the member process, and may have more in separate processes (`processes/`). Each uses
+the member only through `ServerConsensus` and `MemberServices`.
 """
 
 import hashlib
@@ -40,15 +40,15 @@ from keycluster.node.system.suspension import WatchedClock
 
 AUDIT_FOLDER = "audit"
 FIRST_SERVER = 1
-"""The number of the one in the member's process."""
+"""The number of the request server in the member process."""
 INCARNATION_BYTES = 8
 LAST_RECORDS_S = 2.0
 LAST_ANSWERS_S = 0.02
-LEASES_TO_SETTLE = 2  # A dead member's lease has to run out, and a leader may have to be elected.
+LEASES_TO_SETTLE = 2  # A dead member's lease has to expire, and a leader may have to be elected.
 
 
 class ServerConfig(Struct, frozen=True, array_like=True):
-    """What each request server of a node needs of its configuration."""
+    """The part of a node's configuration that each request server needs."""
 
     region: str
     node: NodeId
@@ -62,7 +62,7 @@ class ServerConfig(Struct, frozen=True, array_like=True):
     digest_seconds: int
     processes: int
     cache_bytes: int
-    """Of one process."""
+    """The cache size for one process."""
 
     @classmethod
     def of(cls, config: NodeConfig, *, processes: int) -> "ServerConfig":
@@ -87,23 +87,23 @@ class ServerConfig(Struct, frozen=True, array_like=True):
 
 
 class MemberServices(Protocol):
-    """What only the member's process can do for callers (`services.py`)."""
+    """The services that only the member process provides to request servers (`services.py`)."""
 
     async def administer(self, operation: str, call: OperatorCall) -> Struct:
-        """Carries out what an operator asks of the region, once dispatch has authorised it. Raises KmsError."""
+        """Executes an operator's request, which dispatch has already authorised. Raises KmsError."""
         ...
 
     async def admit(self, question: bytes, *, source: str) -> bytes:
-        """Answers a new node that asks to join. Raises KmsError."""
+        """Handles a new node's join request and returns the response. Raises KmsError."""
         ...
 
     def recorded(self, event: bytes) -> None:
-        """The record of a change is on this node's disk."""
+        """Reports that the audit record of a write is on this node's disk."""
         ...
 
 
 class RequestServer:
-    """Both APIs of one process, wired. `actors` and `listeners` run them."""
+    """Wires up both APIs in one process. `actors` and `listeners` return the actors that run them."""
 
     def __init__(
         self,
@@ -119,7 +119,7 @@ class RequestServer:
         number: int = FIRST_SERVER,
         tally: SharedCounters = ALONE,
     ) -> None:
-        """`duties` isn't called before the server runs: the member's are built on its first request server."""
+        """`duties` isn't called until the server runs, because the services depend on the first request server."""
         self._config = config
         self._network = environment.network
         self._identity = identity
@@ -191,17 +191,17 @@ class RequestServer:
             tally=tally.of("aws"),
         )
         self.apis: dict[str, NativeServer | AwsServer] = {"native": self.native, "aws": self.aws}
-        """By the names that configurations have for them."""
+        """Both API servers, keyed by their names in the configuration."""
         consensus.subscribe(RevokedConnectionCloser(consensus, (self.native.connections, self.aws.connections)))
 
     async def finish(self) -> None:
-        """Lets the last answers leave, whose records are on their way to the disk."""
+        """Waits for pending audit records to reach the disk, and for their responses to be sent."""
         with trio.CancelScope(shield=True), trio.move_on_after(LAST_RECORDS_S):
             await self.spool.finish()
             await trio.sleep(LAST_ANSWERS_S)
 
     def actors(self) -> list[ActorSpec]:
-        """In the order in which they start."""
+        """Returns the request server's background actors in start order."""
         return [
             ActorSpec("audit spool", self.spool.run, OnFailure.STOP_NODE),
             ActorSpec("audit of refusals", self.gate.small.run, OnFailure.RESTART),
@@ -210,7 +210,10 @@ class RequestServer:
         ]
 
     def listeners(self) -> list[ActorSpec]:
-        """They start last, when there is something behind them."""
+        """Returns the actors that listen on the API ports.
+
+        They start last, once everything that they need is running.
+        """
         return [
             ActorSpec("native API", self._serve_native, OnFailure.STOP_NODE),
             ActorSpec("AWS API", self._serve_aws, OnFailure.STOP_NODE),

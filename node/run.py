@@ -1,8 +1,8 @@
-"""Wires one node and runs it.
+"""Wires up a node and runs it.
 
-A node has two halves, the member and the request server, joined by `Consensus`. It may have more request servers, in
-processes of their own. Actors start in the order in which they build on each other, so a server listens only when there
-is something behind it, and stop in reverse.
+A node has two halves, the member and the request server, connected by `Consensus`. It may have more request servers in
+separate processes. Actors start in dependency order, so a server listens only once it can handle requests, and stop in
+reverse order.
 """
 
 from collections.abc import Callable
@@ -38,16 +38,16 @@ from keycluster.node.system.hardening import Hardening
 from keycluster.node.system.suspension import WatchedClock
 
 FATAL = (StoreError, StateDiverged, RolledBack, InvariantBroken)
-"""Ends the node, whichever actor meets it: nothing is tried again on a store or a state that isn't what it must be."""
+"""Errors that stop the node from any actor: retrying can't help if a store or the state is corrupt."""
 
 log = structlog.get_logger(__name__)
 
 
 class Node:
-    """One node. `run` runs it until `stop` is set or one of its parts fails."""
+    """A Keycluster node. `run` runs it until `stop` is set or one of its components fails."""
 
     member_type = Member
-    """A simulation replaces it by a subclass that reports its steps."""
+    """Simulations replace this with a subclass of `Member` that reports its steps."""
 
     def __init__(
         self,
@@ -69,7 +69,7 @@ class Node:
         self._children = children = environment.children
         serve = ServerConfig.of(config, processes=1 if children is None else config.processes or 1)
         self.pool: ServerPool | None = None
-        """None if the node is one process."""
+        """The request server processes, or None if the node is a single process."""
         if children is not None and serve.processes > 1:
             self.pool = ServerPool(
                 serve, children=children, clock=clock, entropy=environment.entropy, secrets=self._secrets
@@ -108,9 +108,9 @@ class Node:
         )
 
     async def run(self, stop: trio.Event, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serves until `stop` is set, then hands over and ends. Raises what a part raises that must not fail.
+        """Serves until `stop` is set, then transfers leadership and exits. A component's fatal error propagates.
 
-        A node that is about to be removed stops serving earlier, and goes on as a member until it is turned away.
+        A node that is about to be removed stops serving earlier, and remains a member until its peers reject it.
         """
         async with trio.open_nursery() as nursery:
             supervisor, listeners = Supervisor(nursery, fatal=FATAL), Supervisor(nursery, fatal=FATAL)
@@ -147,8 +147,8 @@ class Node:
             await listeners.start(actor)
 
     async def _stop_serving(self, listeners: Supervisor) -> None:
-        """Afterwards every record of this node's responses is in a spool."""
-        await self.request_server.use_reports.finish()  # While there is a leader: all nodes may be stopping.
+        """Stops serving gracefully. Afterwards the audit records of all this node's responses are in a spool."""
+        await self.request_server.use_reports.finish()  # First, while there is a leader: all nodes may be stopping.
         if self.pool is not None:
             await self.pool.report_uses()
         await self.member.retire()

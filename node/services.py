@@ -1,7 +1,6 @@
-"""What a node does once, however many request servers it has: in the member's process, beside the first of them.
+"""Services that run once per node, in the member process, however many request servers the node has.
 
-That is the audit trail from the spools onwards, backups, what the leader does about custom key stores, and the calls of
-operators and of new nodes.
+They cover audit delivery and signing, backups, the leader's work on custom key stores, operator requests and joins.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -42,7 +41,7 @@ INCIDENT_S_MAX: Final = 3.0
 
 
 class NodeServices:
-    """One node's, wired: its `MemberServices`. `actors` run them."""
+    """Wires up the node-wide services and implements `MemberServices`. `actors` returns the actors that run them."""
 
     def __init__(
         self,
@@ -56,7 +55,7 @@ class NodeServices:
         servers: Callable[[], tuple[RequestServerStatus, ...]],
         cut_other_spools: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """`other_spools`: as `others` of `Delivery`. `servers`: for `NodeStatus`."""
+        """`other_spools` is passed to `Delivery` as `others`. `servers` lists the request servers for `NodeStatus`."""
         self._cut_other_spools = cut_other_spools
         self._config = config
         self._room = server.room
@@ -129,7 +128,8 @@ class NodeServices:
 
     async def administer(self, operation: str, call: OperatorCall) -> Struct:
         if operation == "CreateBackup":
-            # A region restored without the key would create another one, and couldn't check its predecessor's trail.
+            # A region restored without the signing key would create a new one, and couldn't verify its predecessor's
+            # trail.
             await self._signing_key()
         response = await self._handlers[operation](call)
         if operation == "ConfirmRestore":  # The operator's next step is `audit verify`.
@@ -171,7 +171,7 @@ class NodeServices:
         return AuditStatus(delivery.spooled_bytes, delivery.oldest, signed, tuple(filter(None, warnings)))
 
     def actors(self) -> list[ActorSpec]:
-        """In the order in which they start, after those of the request server."""
+        """Returns the services' actors in start order. They start after the request server's."""
         return [
             ActorSpec("audit guard", self._guard.run, OnFailure.RESTART),
             ActorSpec("audit delivery", self.delivery.run, OnFailure.RESTART),

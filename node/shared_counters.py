@@ -1,10 +1,10 @@
-"""Lets the processes of a node count towards one limit, without a message and without a lock.
+"""Shared counters that let a node's processes enforce one limit, without messages or locks.
 
-Each process has a row of counters in shared memory. It writes its own and reads the others'. Two processes that ask at
-the same moment may both get the last place, so a limit may be exceeded by one for each further process.
+Each process has a row of counters in shared memory. It writes its own row and reads the others. Two processes that
+check at the same moment may both get the last slot, so a limit can be exceeded by one per additional process.
 
-There may be any number of accounts, so a row is a count-min sketch: a holder adds to three counters that a hash
-chooses, and the smallest of them is its amount. That is too high only while others use all three.
+The number of accounts is unbounded, so each row is a count-min sketch: a holder adds to three counters chosen by a
+hash, and its amount is the smallest of them. That overestimates only while other holders use all three.
 """
 
 from collections.abc import Sequence
@@ -19,29 +19,29 @@ HOLDERS_KEPT: Final = 4_096
 
 
 class SharedCounters:
-    """What the processes of a node hold of one resource, by holder."""
+    """Counts each holder's use of one resource across the processes of a node."""
 
     __slots__ = ("_others", "_own", "_resource")
 
     def __init__(self, own: memoryview | None = None, others: Sequence[memoryview] = (), resource: str = "") -> None:
-        """Rows have `ROW_COUNTERS` integers. Without any, the node has no other process."""
+        """Each row has `ROW_COUNTERS` integers. Pass no rows if the node is a single process."""
         self._own = own
         self._others = others
         self._resource = resource
 
     def of(self, resource: str) -> "SharedCounters":
-        """The tally of another resource, in the same rows."""
+        """Returns the counters for another resource, stored in the same rows."""
         return ALONE if self._own is None else SharedCounters(self._own, self._others, f"{self._resource}/{resource}")
 
     def add(self, holder: str, amount: int) -> None:
-        """In this process the holder has so much more, or less."""
+        """Adds `amount`, which may be negative, to the holder's count in this process."""
         own = self._own
         if own is not None:
             for place in _places(self._resource, holder):
                 own[place] += amount
 
     def elsewhere(self, holder: str) -> int:
-        """What the holder has in all other processes together."""
+        """Returns the holder's total in all other processes."""
         if not self._others:
             return 0
         first, second, third = _places(self._resource, holder)

@@ -1,4 +1,4 @@
-"""Texts for operators: what `keycluster status` warns of. Each is None where all is well."""
+"""Operator warnings shown by `keycluster status`. Each function returns None if there is nothing to report."""
 
 from keycluster.cluster.cluster_time import ClockVerdict
 from keycluster.cluster.replica import Replica
