@@ -209,10 +209,7 @@ class _AwsListener(ListenerTable, forbid_unknown_fields=True, kw_only=True):
 
 
 class _Timing(Struct, forbid_unknown_fields=True, kw_only=True):
-    """Lease and election timing.
-
-    All nodes of a region need the same values: nodes with different ones don't connect.
-    """
+    """Lease and election timing. All nodes of a region need the same values, or they refuse to connect."""
 
     lease_ms: int = LEASE_MS_DEFAULT
     """Time for which a node may serve without hearing from the leader. A dead node delays writes once, by up to this
