@@ -25,7 +25,7 @@ def split_address(address: str) -> tuple[str, int]:
         raise AddressMalformed(f"{address[:300]!r} is not an address: write host:port, or [host]:port for IPv6")
     port = int(port_text)
     if port > PORT_MAX or port_text != str(port):
-        raise AddressMalformed(f"{address[:300]!r} has no port between 0 and {PORT_MAX} behind its last colon")
+        raise AddressMalformed(f"{address[:300]!r} has no port between 0 and {PORT_MAX} after its last colon")
     return host, port
 
 

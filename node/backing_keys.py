@@ -42,4 +42,4 @@ def key_token(material: bytes, meta: TokenMeta, keyring: Keyring, generation: in
     try:
         return seal_backing_key(keyring, generation, material, meta=meta, nonce=entropy.random_bytes(NONCE_BYTES))
     except GenerationUnknown as unknown:
-        raise KMSInternalException("", detail=f"no backing key can be made: {unknown}") from None
+        raise KMSInternalException("", detail=f"can't create a backing key: {unknown}") from None

@@ -55,14 +55,14 @@ class ConditionLog:
         for subject in sorted(warnings.keys() - self._warned):
             log.warning(warnings[subject])
         for subject in sorted(self._warned - warnings.keys()):
-            log.info("warning is over", about=subject)
+            log.info("warning cleared", about=subject)
         self._warned = frozenset(warnings)
         if status.serving and not self._serves:
-            log.info("this node serves")
+            log.info("this node is serving")
         elif self._serves and not status.serving:
-            log.warning("this node does not serve", reason=self._reason(status, warnings))
+            log.warning("this node is not serving", reason=self._reason(status, warnings))
         elif status.serving and status.lapses > self._lapses:
-            log.warning("this node did not serve for a moment: its lease ended before it got the next one")
+            log.warning("this node was briefly not serving: its lease expired before it was renewed")
         self._serves, self._lapses = status.serving, status.lapses
 
     def _look_at_leader(self, status: MemberStatus) -> None:
@@ -71,7 +71,8 @@ class ConditionLog:
         if status.leader is None:
             log.warning("no leader is known", before=self._leader)
         else:
-            log.info("this node leads" if status.leader == self._node else "another node leads", leader=status.leader)
+            event = "this node is the leader" if status.leader == self._node else "another node is the leader"
+            log.info(event, leader=status.leader)
         self._leader = status.leader
 
     def _look_at_peers(self) -> None:
@@ -79,7 +80,7 @@ class ConditionLog:
         for peer in sorted(self._peers - peers):
             log.warning("peer lost", peer=peer)
         for peer in sorted(peers - self._peers):
-            log.info("peer reached", peer=peer)
+            log.info("peer connected", peer=peer)
         self._peers = peers
 
     @staticmethod
@@ -88,5 +89,5 @@ class ConditionLog:
             if subject in warnings:
                 return warnings[subject]
         if status.leader is None:
-            return "it knows no leader: a majority of the voters has to reach each other"
+            return "it knows no leader: a majority of the voters must be able to reach each other"
         return f"it has no lease from {status.leader}"

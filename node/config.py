@@ -432,13 +432,13 @@ def unknown_names(
         for name in inner:
             if name not in known:
                 close = difflib.get_close_matches(name, known, n=1)
-                meant = f"did you mean {close[0]!r}?" if close else f"known are {', '.join(known)}"
-                where = f"[{place}]" if place else "the first table"
+                meant = f"did you mean {close[0]!r}?" if close else f"valid names: {', '.join(known)}"
+                where = f"[{place}]" if place else "the top-level table"
                 yield inner, name, f"unknown name {name!r} in {where}; {meant}"
 
 
 def _checked(file: _File, folder: Path) -> NodeConfig:
-    check_name("region", file.region, REGION, "a-z, 0-9 and -, at most 32, a letter first")
+    check_name("region", file.region, REGION, "at most 32 of a-z, 0-9 and -, starting with a letter")
     check_name("node", file.node, NAME, NAME_TEXT)
     check_name("az", file.az, NAME, NAME_TEXT)
     data = checked_path("data", file.data, folder)
@@ -460,12 +460,12 @@ def _checked(file: _File, folder: Path) -> NodeConfig:
     )
 
 
-NAME_TEXT = "letters of ASCII, digits and any of _ . -, at most 64, a letter or digit first and last"
+NAME_TEXT = "at most 64 ASCII letters, digits or _ . -, starting and ending with a letter or digit"
 
 
 def check_name(place: str, value: str, allowed: re.Pattern[str], allowed_text: str) -> None:
     if not allowed.fullmatch(value):
-        raise ConfigError(f"{place}: {value[:100]!r} is not a name; allowed are {allowed_text}")
+        raise ConfigError(f"{place}: {value[:100]!r} is not a valid name; use {allowed_text}")
 
 
 def one_of(place: str, value: str, choices: type[E]) -> E:
@@ -490,7 +490,9 @@ def checked_seal(seal: SealTable, folder: Path, data: Path) -> SealConfig:
         if path is None or descriptor is not None:
             raise ConfigError("seal: a key-file needs a path and no descriptor")
         if path.resolve().is_relative_to(data.resolve()):
-            raise ConfigError("seal.path: the key file is inside the data folder; who steals one would have both")
+            raise ConfigError(
+                "seal.path: the key file is inside the data directory, so stealing the directory would reveal it"
+            )
     elif path is not None and descriptor is not None:
         raise ConfigError("seal: a passphrase comes from a path or a descriptor, not from both")
     elif descriptor is not None and not 0 <= descriptor <= DESCRIPTOR_MAX:
@@ -503,7 +505,9 @@ def checked_listener(place: str, server: ListenerTable, *, tls: bool, connection
     _check_port(place, server.listen, tls=tls, connections=connections)
     advertised = server.listen if isinstance(server.advertised, UnsetType) else server.advertised
     if _is(_host(f"{place}.advertised", advertised), "is_unspecified"):
-        raise ConfigError(f"{place}.advertised: write the address that others reach this node at, not {advertised!r}")
+        raise ConfigError(
+            f"{place}.advertised: must be an address at which others can reach this node, not {advertised!r}"
+        )
     return ListenerConfig(listen=server.listen, advertised=advertised, tls=tls, connections_max=connections)
 
 
@@ -519,9 +523,9 @@ def _metrics(metrics: _Metrics | UnsetType) -> MetricsConfig | None:
 def _check_port(place: str, listen: str, *, tls: bool, connections: int) -> None:
     host = _host(f"{place}.listen", listen)
     if not tls and not (host == "localhost" or _is(host, "is_loopback")):
-        raise ConfigError(f"{place}.listen: without TLS only a loopback address is served, not {listen!r}")
+        raise ConfigError(f"{place}.listen: must be a loopback address unless TLS is on, not {listen!r}")
     if not 1 <= connections <= CONNECTIONS_LIMIT:
-        raise ConfigError(f"{place}.connections_max: 1 to {CONNECTIONS_LIMIT}, not {connections}")
+        raise ConfigError(f"{place}.connections_max: must be 1 to {CONNECTIONS_LIMIT}, not {connections}")
 
 
 def _host(place: str, address: str) -> str:
@@ -530,7 +534,7 @@ def _host(place: str, address: str) -> str:
     except AddressMalformed as error:
         raise ConfigError(f"{place}: {error}") from None
     if port == 0:
-        raise ConfigError(f"{place}: {address!r} needs a port of its own: others must find it again")
+        raise ConfigError(f"{place}: {address!r} needs a fixed port other than 0, so that others can reach it")
     return host
 
 
@@ -544,13 +548,13 @@ def _is(host: str, what: str) -> bool:
 def _timing(timing: _Timing) -> TimingConfig:
     for name in ("lease_ms", "election_ms", "heartbeat_ms"):
         if not TIMING_MS_MIN <= getattr(timing, name) <= TIMING_MS_MAX:
-            raise ConfigError(f"timing.{name}: {TIMING_MS_MIN} to {TIMING_MS_MAX}, not {getattr(timing, name)}")
+            raise ConfigError(f"timing.{name}: must be {TIMING_MS_MIN} to {TIMING_MS_MAX}, not {getattr(timing, name)}")
     if timing.heartbeat_ms * HEARTBEATS_PER_ELECTION_MIN > timing.election_ms:
-        raise ConfigError(f"timing.election_ms: at least {HEARTBEATS_PER_ELECTION_MIN} times heartbeat_ms")
+        raise ConfigError(f"timing.election_ms: must be at least {HEARTBEATS_PER_ELECTION_MIN} times heartbeat_ms")
     if timing.election_ms > ELECTION_MS_MAX:
-        raise ConfigError(f"timing.election_ms: at most {ELECTION_MS_MAX}")
+        raise ConfigError(f"timing.election_ms: must be at most {ELECTION_MS_MAX}")
     if timing.lease_ms < timing.election_ms:
-        raise ConfigError("timing.lease_ms: at least election_ms")
+        raise ConfigError("timing.lease_ms: must be at least election_ms")
     return TimingConfig(
         lease_ns=timing.lease_ms * MILLISECOND,
         election_ns=timing.election_ms * MILLISECOND,
@@ -563,15 +567,15 @@ def _audit(audit: _Audit, folder: Path) -> AuditConfig:
     keep_days = KEEP_DAYS_DEFAULT if isinstance(audit.keep_days, UnsetType) else audit.keep_days
     keep_bytes = None if isinstance(audit.keep_bytes, UnsetType) else audit.keep_bytes
     if isinstance(objects, Bucket) and (audit.keep_days, audit.keep_bytes) != (UNSET, UNSET):
-        raise ConfigError("audit: keep_days and keep_bytes are for folders; give the bucket a lifecycle rule instead")
+        raise ConfigError("audit: keep_days and keep_bytes apply only to directories; use a bucket lifecycle rule")
     if not 1 <= keep_days <= KEEP_DAYS_MAX:
-        raise ConfigError(f"audit.keep_days: 1 to {KEEP_DAYS_MAX}, not {keep_days}")
+        raise ConfigError(f"audit.keep_days: must be 1 to {KEEP_DAYS_MAX}, not {keep_days}")
     if keep_bytes is not None and not KEEP_BYTES_MIN <= keep_bytes <= KEEP_BYTES_MAX:
-        raise ConfigError(f"audit.keep_bytes: {KEEP_BYTES_MIN} to {KEEP_BYTES_MAX}, not {keep_bytes}")
+        raise ConfigError(f"audit.keep_bytes: must be {KEEP_BYTES_MIN} to {KEEP_BYTES_MAX}, not {keep_bytes}")
     if not 1 <= audit.deliver_seconds <= DELIVER_SECONDS_MAX:
-        raise ConfigError(f"audit.deliver_seconds: 1 to {DELIVER_SECONDS_MAX}, not {audit.deliver_seconds}")
+        raise ConfigError(f"audit.deliver_seconds: must be 1 to {DELIVER_SECONDS_MAX}, not {audit.deliver_seconds}")
     if not 1 <= audit.digest_seconds <= DIGEST_SECONDS_MAX:
-        raise ConfigError(f"audit.digest_seconds: 1 to {DIGEST_SECONDS_MAX}, not {audit.digest_seconds}")
+        raise ConfigError(f"audit.digest_seconds: must be 1 to {DIGEST_SECONDS_MAX}, not {audit.digest_seconds}")
     return AuditConfig(
         objects=objects,
         sync=audit.sync,
@@ -586,7 +590,7 @@ def _optional(place: str, said: int | UnsetType, least: int, most: int) -> int |
     if isinstance(said, UnsetType):
         return None
     if not least <= said <= most:
-        raise ConfigError(f"{place}: {least} to {most}, not {said}")
+        raise ConfigError(f"{place}: must be {least} to {most}, not {said}")
     return said
 
 

@@ -60,7 +60,7 @@ def new_data_folder(data: Path, disk: Disk, *, keep_pending: bool) -> Iterator[N
         remains = _remains(data, disk)
         if remains and not is_unfinished(data, disk):
             found = ", ".join(str(path.relative_to(data)) for path in remains)
-            raise DirectoryTaken(f"{data} holds a node already ({found}): choose another folder")
+            raise DirectoryTaken(f"{data} holds a node already ({found}): choose another directory")
         disk.replace(data / MARK_NAME, MARK)
         for path in remains:
             disk.remove(path)

@@ -182,9 +182,9 @@ class Maintenance:
             try:
                 outcome = await self._consensus.propose(encode_command(body, self._caller))
             except KmsError as refusal:
-                log.info("maintenance has to wait", command=type(body).__name__, reason=refusal.message)
+                log.info("maintenance deferred", command=type(body).__name__, reason=refusal.message)
                 return False
         if outcome is None or outcome.error_code is None:
             return outcome is not None
-        log.info("maintenance was refused", command=type(body).__name__, reason=outcome.error_message)
+        log.info("maintenance command rejected", command=type(body).__name__, reason=outcome.error_message)
         return False

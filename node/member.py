@@ -318,7 +318,7 @@ class Member:
             try:
                 self.replica.transfer_leadership(successor, self._clock.now())
             except RaftError as refusal:
-                log.info("leadership is not handed over", reason=str(refusal))
+                log.info("can't transfer leadership", reason=str(refusal))
                 return
             self.driver.pump()
             await self.consensus.another_leads()

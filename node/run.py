@@ -134,7 +134,7 @@ class Node:
                 await drain.drain(stop)
                 if not await drain.until_released(stop):
                     break
-                log.info("this node's removal has to wait: it serves again")
+                log.info("this node's removal is delayed: it resumes serving")
                 self.member.resume()
                 if self.pool is not None:
                     self.pool.resume()

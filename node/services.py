@@ -166,7 +166,7 @@ class NodeServices:
         delivery = self.delivery.status()
         warnings = [self._room.trouble, delivery.trouble, self._key_stores.warning()]
         if not self._config.audit.sync:
-            warnings.append("audit records aren't synced ([audit] sync = false): a power cut may lose the newest")
+            warnings.append("audit records aren't synced ([audit] sync = false): a power failure may lose the newest")
         signed = self._newest_digest.end()
         return AuditStatus(delivery.spooled_bytes, delivery.oldest, signed, tuple(filter(None, warnings)))
 

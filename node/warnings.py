@@ -20,10 +20,10 @@ def clock_warning(replica: Replica, now: Instant) -> str | None:
     if verdict is ClockVerdict.GOOD:
         return None
     offset_s = (replica.clock_offset_ns(now) or 0) / SECOND
-    consequence = ", and so it does not serve" if verdict is ClockVerdict.REFUSES else ""
+    consequence = ", so this node is not serving" if verdict is ClockVerdict.REFUSES else ""
     return (
-        f"this machine's clock is off by {offset_s:+.0f} s against the region's{consequence}: correct it (NTP). "
-        "With a voter down the slower of two clocks is the region's, so look at the other machine's too"
+        f"this machine's clock is off by {offset_s:+.0f} s from cluster time{consequence}: correct it (NTP). "
+        "With only two voters up, cluster time follows the slower clock, so check the other machine's too"
     )
 
 
@@ -33,12 +33,11 @@ def deletions_held_warning(view: StateView) -> str | None:
         return None
     if region is not None and region.held_before:
         return (
-            "the region was restored: older access keys don't work and no key is deleted before an operator has "
-            "withdrawn what was withdrawn since the backup, and said so (keycluster confirm-restore)"
+            "the region was restored: older access keys don't work and no key is deleted until an operator repeats "
+            "the revocations made since the backup and confirms it (keycluster confirm-restore)"
         )
     hours = (clock.held_until_running_ns - clock.running_ns) / (3600 * SECOND)
     return (
-        "the region was restored, or its time went over an hour ahead of how long it ran: no key is deleted before it "
-        "has run for "
-        f"{hours:.1f} hours more, or an operator has looked at the clocks (keycluster confirm-time)"
+        "the region was restored, or its clocks jumped forward by over an hour: no key is deleted until it has run "
+        f"for {hours:.1f} more hours, or an operator has checked the clocks (keycluster confirm-time)"
     )

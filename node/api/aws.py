@@ -394,7 +394,7 @@ def _signed_request(request: HttpRequest) -> SignedRequest:
     path, _, query = (target if target == b"/" else _ABSOLUTE.sub(b"", target)).partition(b"?")
     path = path or b"/"
     if request.method != b"POST" or path != b"/":
-        raise NoSuchResource("Requests are posted to /.")
+        raise NoSuchResource("Requests must be POSTed to /.")
     return SignedRequest(request.method, path, query, request.headers, request.body)
 
 

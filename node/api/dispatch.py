@@ -83,9 +83,9 @@ T = TypeVar("T")
 
 SETTLES_SECONDS: Final = 3.0
 NOT_SERVING_TEXT: Final = "This node can't serve at the moment. Try another node of the region."
-DEADLINE_TEXT: Final = "The request could not be completed in time. It may be repeated under the same request id."
+DEADLINE_TEXT: Final = "The request could not be completed in time. It can be retried with the same request id."
 EMPTY_RESPONSE: Final = b"\x80"  # msgpack's empty map.
-TOO_LARGE_TEXT: Final = f"The request is too large: it comes to a change of more than {COMMAND_BYTES_MAX:,} bytes."
+TOO_LARGE_TEXT: Final = f"The request is too large: it results in a write of more than {COMMAND_BYTES_MAX:,} bytes."
 NOT_ACTIVE_TEXT: Final = "The access key is not known, or no longer active."
 NOT_OFFERED_TEXT: Final = "This operation is not known, or not offered here."
 FAULT_TEXT: Final = "An internal failure occurred."

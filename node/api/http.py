@@ -156,7 +156,7 @@ class HttpParser:
         """
         request = self._whole.pop()
         if request.method == b"CONNECT":
-            self.refusal = HttpMalformed("No tunnels are opened here")
+            self.refusal = HttpMalformed("CONNECT is not supported")
             return b""
         self._parser = httptools.HttpRequestParser(self)
         lines = [b"%b: %b\r\n" % header for header in request.headers.items() if header[0] != b"upgrade"]
@@ -185,7 +185,7 @@ class HttpParser:
         self._head_received = 0
         self._in_head = self.is_within_request = True
         if len(self._whole) >= self._limits.pipelined_max:
-            self._refuse(HttpMalformed("Too many requests at once"))
+            self._refuse(HttpMalformed("Too many pipelined requests"))
 
     def on_url(self, part: bytes) -> None:
         self._target += part
@@ -205,13 +205,13 @@ class HttpParser:
         if 2 * len(headers) < count:
             self._headers = headers = self._merged()
         if b"transfer-encoding" in headers and headers[b"transfer-encoding"].lower() != b"chunked":
-            self._refuse(CodingUnknown("Of transfer codings only chunked is understood"))
+            self._refuse(CodingUnknown("Only the chunked transfer coding is supported"))
         if int(headers.get(b"content-length", b"0")) > self._limits.body_bytes_max:
             self._refuse(BodyTooLarge("The body is too long"))
         expected = headers.get(b"expect")
         if expected is not None:
             if expected.lower() != b"100-continue":
-                self._refuse(ExpectationFailed("Only 100-continue can be expected"))
+                self._refuse(ExpectationFailed("Only Expect: 100-continue is supported"))
             self.wants_continue = self._parser.get_http_version() != "1.0"  # HTTP/1.0 has no interim responses.
 
     def on_body(self, part: bytes) -> None:

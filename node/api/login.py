@@ -33,7 +33,7 @@ from keycluster.node.api.dispatch import NOT_ACTIVE_TEXT
 from keycluster.node.operations.caches.credential import Credential
 
 WRONG_PROOF_TEXT: Final = "The proof does not match: check the secret access key."
-NOT_CURRENT_TEXT: Final = "This node can't tell at the moment whether the access key is good. Try another node."
+NOT_CURRENT_TEXT: Final = "This node can't verify the access key at the moment. Try another node."
 
 
 class LoginHandshake:
@@ -63,7 +63,7 @@ class LoginHandshake:
             raise FrameMalformed("Hello twice")
         if hello.version != PROTOCOL_VERSION:
             raise UnsupportedOperationException(
-                f"Version {hello.version} of the native protocol is not spoken here; version {PROTOCOL_VERSION} is."
+                f"Version {hello.version} of the native protocol is not supported; use version {PROTOCOL_VERSION}."
             )
         self._hello = hello
         self._challenge = Challenge(nonce=self._random_bytes(NONCE_BYTES), region=self._region, node=self._node)

@@ -237,7 +237,7 @@ class _Connection(ConnectionHandler):
             if not bodies:
                 continue
             if len(bodies) > 1 or self._splitter.pending:
-                raise FrameMalformed("more than one message before the answer")
+                raise FrameMalformed("more than one message before the response")
             return bodies[0]
         return None
 
@@ -248,7 +248,7 @@ class _Connection(ConnectionHandler):
 
     async def _join(self, message: Join) -> None:
         if self._server.join is None:
-            raise UnknownOperationException("Nobody can join here at the moment.")
+            raise UnknownOperationException("This node doesn't accept joins at the moment.")
         self._server.joins.enter()
         try:
             self.deadlines.read_within(self._limits.join_seconds)

@@ -29,7 +29,7 @@ DEPTH_MAX: Final = 4
 NAME_TOLD_MAX: Final = 64
 """Maximum number of characters of a name from a form that an error message quotes."""
 MALFORMED_TEXT: Final = "The form can't be read"
-NUMBERING_TEXT: Final = "The members of a list are numbered from 1 on, without gaps"
+NUMBERING_TEXT: Final = "List members must be numbered from 1, without gaps"
 
 T = TypeVar("T", bound=Shape)
 Fields = dict[str, "str | Fields"]
@@ -51,7 +51,7 @@ def read_form(body: bytes, *, version: str) -> tuple[str, Fields]:
     if not isinstance(action, str) or not isinstance(asked, str):
         raise SerializationException(MALFORMED_TEXT)
     if not action:
-        raise UnknownOperationException("The form names no Action")
+        raise UnknownOperationException("The form has no Action")
     if asked != version:
         found = asked[:NAME_TOLD_MAX] or "NO_VERSION_SPECIFIED"
         raise UnknownOperationException(f"Could not find operation {action[:NAME_TOLD_MAX]} for version {found}")
@@ -60,7 +60,7 @@ def read_form(body: bytes, *, version: str) -> tuple[str, Fields]:
 
 def _fields(body: bytes) -> Fields:
     if body.count(b"&") >= FIELDS_MAX:
-        raise SerializationException(f"A form may have {FIELDS_MAX} fields")
+        raise SerializationException(f"A form may have at most {FIELDS_MAX} fields")
     if _BAD_ESCAPE.search(body):
         raise SerializationException(MALFORMED_TEXT)
     fields: Fields = {}

@@ -78,7 +78,7 @@ class PendingRequest(msgspec.Struct, frozen=True, gc=False):
 
     def __repr__(self) -> str:
         """Omits the request and the computed values, which may be secret."""
-        return f"Waiting({self.route.name}, {self.number})"
+        return f"PendingRequest({self.route.name}, {self.number})"
 
 
 class RequestOptions(msgspec.Struct, frozen=True, gc=False):

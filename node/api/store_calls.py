@@ -152,7 +152,7 @@ class StoreCalls:
         now = trio.current_time()
         for call in calls:
             if call.terms.deadline <= now:
-                reason = "no HSM answered in time"
+                reason = "no HSM responded in time"
                 call.result = call.refusal or self._failed(call, unreachable(call.waiting.route.name, reason))
             else:
                 self._advance(call, partial(self._again, call.waiting, call.terms))

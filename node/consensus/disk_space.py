@@ -22,9 +22,7 @@ FLOOR_BYTES: Final = 512 << 20
 """A voter with less free space than this counts as full. This still leaves space for writes in flight, logs and a
 snapshot."""
 MEASURE_EVERY_S: Final = 2.0  # A region writes less than 50 MB in this time.
-NO_ROOM_TEXT: Final = (
-    "The disks of the region's nodes are nearly full: until there is room it takes nothing new. Deletions go on"
-)
+NO_ROOM_TEXT: Final = "The region's disks are nearly full: writes that add data are rejected, but deletions still work"
 
 
 class DiskSpaceMonitor:
@@ -78,4 +76,4 @@ class DiskSpaceMonitor:
         if self.may_grow():
             return None
         full = ", ".join(node for node in self._membership().all_voters if node in self._full)
-        return f"the region takes no new keys, texts and aliases: nearly full are the disks of {full}; make room there"
+        return f"disk nearly full on {full}: writes that add data are rejected; free some space"

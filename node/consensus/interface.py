@@ -34,7 +34,7 @@ class NoLeader(DependencyTimeoutException):
     """This node hasn't known or reached a leader for longer than an election takes. Another node may succeed."""
 
     def __init__(self) -> None:
-        super().__init__("This node doesn't reach a leader. Try another node of the region.")
+        super().__init__("This node can't reach a leader. Try another node of the region.")
 
 
 class NoSpaceForCopy(Exception):

@@ -86,7 +86,7 @@ class FrameReader:
             if len(self._buffer) >= LENGTH_BYTES:
                 length = int.from_bytes(self._buffer[:LENGTH_BYTES], "big")
                 if length > PEER_FRAME_BYTES_MAX:
-                    raise PeerProtocolError(f"a frame of {length} bytes")
+                    raise PeerProtocolError(f"a frame of {length} bytes is too large")
                 end = LENGTH_BYTES + length
                 if len(self._buffer) >= end:
                     body = bytes(self._buffer[LENGTH_BYTES:end])
@@ -124,7 +124,7 @@ def agree(ours: Versions, theirs: Versions) -> int:
     """Returns the newest version that both ends support. Raises PeerProtocolError if there is none."""
     version = min(ours.newest, theirs.newest)
     if version < max(ours.oldest, theirs.oldest):
-        raise PeerProtocolError(f"the peer knows {theirs}, this node {ours}: upgrade a region one release at a time")
+        raise PeerProtocolError(f"the peer supports {theirs}, this node {ours}: upgrade a region one release at a time")
     return version
 
 
@@ -140,5 +140,5 @@ def decode_opening(body: bytes, *, region: str, versions: Versions) -> Opening:
     if isinstance(opening, Hello):
         agree(versions, opening.versions)
         if opening.region != region:
-            raise PeerProtocolError(f"the peer is of region {opening.region}")
+            raise PeerProtocolError(f"the peer belongs to region {opening.region}")
     return opening

@@ -61,8 +61,8 @@ OUTBOX_BYTES_MAX = 24 * 1024 * 1024  # Exceeds Raft's in-flight window for one m
 MESSAGE_BYTES_OVERHEAD = 64  # Added to each queued message's size, so that the number of small ones is bounded too.
 FRAME_FILL_BYTES = 1024 * 1024  # No more messages are added to a frame once it holds this much.
 SEND_S_MAX = 5.0  # If sending one frame takes longer, the stream is closed and redialled.
-NOT_TAKEN: Final = "the peer does not take what is sent"
-TOO_OLD: Final = "the peer's release doesn't know the region's version"
+NOT_TAKEN: Final = "sending to the peer timed out"
+TOO_OLD: Final = "the peer's release doesn't support the region's version"
 HELLO_S_MAX = 5.0
 DIAL_AGAIN_FIRST_S = 0.03
 DIAL_AGAIN_LONGEST_S = 1.0
@@ -343,17 +343,17 @@ class Peers:
             if isinstance(answer, Rejection):
                 raise RejectedByPeer(answer.reason)
             if answer is None or answer.node != peer:
-                raise PeerProtocolError("the peer did not answer the hello")
+                raise PeerProtocolError("the peer did not respond to the hello")
             if answer.versions.newest < receiver.region_version():
                 raise PeerProtocolError(TOO_OLD)
             receiver.learn_known_of_me(peer, answer.known_of_you)
             return answer.versions
-        raise PeerProtocolError("the peer did not answer the hello in time")
+        raise PeerProtocolError("the peer did not respond to the hello in time")
 
     def _decode_opening(self, body: bytes) -> Opening:
         opening = decode_opening(body, region=self._region, versions=self._versions)
         if isinstance(opening, Hello) and opening.timing != self._timing:
-            raise PeerProtocolError("the peer has another lease_ms or election_ms: they must be equal in a region")
+            raise PeerProtocolError("the peer has a different lease_ms or election_ms: all nodes need the same")
         return opening
 
     def _hello(self, peer: NodeId) -> Hello:
@@ -433,7 +433,7 @@ class Peers:
         farewell = self._directory.farewell_to(stream.peer_certificate) if stream.peer_certificate else None
         if farewell is None:
             return
-        log.warning("a node was turned away", source=stream.peer_address, told=farewell)
+        log.warning("rejected a connection from a non-member", source=stream.peer_address, told=farewell)
         with trio.move_on_after(HELLO_S_MAX), suppress(PeerProtocolError):
             await FrameReader(stream).read()
             await stream.send_all(encode_opening(Rejection(farewell)))
@@ -452,7 +452,7 @@ class Peers:
             raise PeerProtocolError("the hello names another node")
         version = self._require_receiver().region_version()
         if hello.versions.newest < version:
-            farewell = f"the region is in version {version}, which this release doesn't know: install a newer one"
+            farewell = f"the region is in version {version}, which this release doesn't support: install a newer one"
             await self._send(stream, encode_opening(Rejection(farewell)))
             raise PeerProtocolError(TOO_OLD)
         self._require_receiver().learn_known_of_me(peer, hello.known_of_you)

@@ -230,10 +230,12 @@ class Proposals:
     def transfer_leadership(self, to: NodeId | None) -> None:
         core, now = self._replica.core, self._clock.now()
         if core.leader != self._node:
-            raise ConflictException(f"This node does not lead; ask {core.leader or 'again later: nobody leads'}.")
+            remedy = f"send the request to {core.leader}" if core.leader else "there is none now, so retry later"
+            raise ConflictException(f"This node is not the leader; {remedy}.")
         target = to or best_successor(core, now)
         if target is None or not core.membership.is_voter(target):
-            raise ValidationException(f"There is no other voter {target or ''}to hand over to.")
+            reason = "no other voter is available" if target is None else f"{target} is not a voter"
+            raise ValidationException(f"Can't transfer leadership: {reason}.")
         if target == self._node:
             return
         try:

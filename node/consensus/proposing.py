@@ -25,6 +25,6 @@ async def carry_out(consensus: ServerConsensus, node: NodeId, body: CommandBody)
             refusal = error
         if refusal is None:
             return True
-    reason = "no answer in time" if refusal is None else refusal.message
-    log.info("the region's own work has to wait", command=type(body).__name__, reason=reason)
+    reason = "timed out" if refusal is None else refusal.message
+    log.info("internal command deferred", command=type(body).__name__, reason=reason)
     return False

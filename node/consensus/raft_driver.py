@@ -292,7 +292,7 @@ class RaftDriver:
         try:
             await self.state.replace(meta.index, install)
         except SnapshotRefused as error:
-            log.warning("a snapshot was refused", index=meta.index, reason=str(error))
+            log.warning("snapshot rejected", index=meta.index, reason=str(error))
             self._snapshots.erase_incoming()
             self.replica.snapshot_refused(meta, self._clock.now())
             self.pump()

@@ -150,12 +150,14 @@ class SnapshotFiles:
             self._warn_of_lack_of_room()
             await self._disk.run(lambda: self._disk.remove(stores.outgoing))
             return None
-        log.info("snapshot made", index=self._outgoing.index)
+        log.info("snapshot created", index=self._outgoing.index)
         return self._outgoing
 
     def _warn_of_lack_of_room(self) -> None:
         if self._clock.now() >= self._warn_again_at:
-            log.warning("no snapshots for members that lag: the disk is too full", folder=str(self._stores.folder))
+            log.warning(
+                "can't create snapshots for lagging members: the disk is too full", folder=str(self._stores.folder)
+            )
             self._warn_again_at = self._clock.now() + LOOK_AGAIN_S * SECOND
 
     def _is_fetched(self, *, besides: NodeId) -> bool:

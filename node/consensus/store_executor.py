@@ -45,7 +45,7 @@ class StoreExecutor:
 
     async def _repeat(self, work: Callable[[], T]) -> T:
         if not self._held_up:
-            log.warning("the disk is full: this node stores nothing until there is room", folder=str(self._folder))
+            log.warning("the disk is full: this node can't write until space is freed", folder=str(self._folder))
         self._held_up += 1
         try:
             while True:
@@ -58,7 +58,7 @@ class StoreExecutor:
         finally:
             self._held_up -= 1
             if not self._held_up:
-                log.info("the disk has room again", folder=str(self._folder))
+                log.info("the disk has free space again", folder=str(self._folder))
 
     async def measure(self) -> int:
         """Returns the number of free bytes on the disk, and remembers it for `warning`."""
@@ -73,10 +73,10 @@ class StoreExecutor:
     def warning(self) -> str | None:
         """Returns a warning if the disk is full or nearly full, or None."""
         if self._held_up:
-            return f"the disk of {self._folder} is full: this node answers nothing until there is room"
+            return f"the disk of {self._folder} is full: this node can't serve requests until space is freed"
         if self._free is None or self._free >= LOW_BYTES:
             return None
-        return f"the disk of {self._folder} has only {self._free >> 20:,} MiB left: make room before it is full"
+        return f"the disk of {self._folder} has only {self._free >> 20:,} MiB left: free some space before it is full"
 
 
 def is_for_lack_of_room(error: Exception) -> bool:

@@ -129,9 +129,9 @@ class ServerPool:
     def warning(self) -> str | None:
         for server in self.servers:
             if server.condition.trouble:
-                return f"request server {server.number} answers nothing: {server.condition.trouble}"
+                return f"request server {server.number} is not serving: {server.condition.trouble}"
             if server.last_end and not server.stops:
-                return f"request server {server.number} has ended, and isn't back yet: {server.last_end}"
+                return f"request server {server.number} exited and isn't back yet: {server.last_end}"
         return None
 
     # Methods for the rest of the member process.

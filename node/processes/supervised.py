@@ -149,7 +149,7 @@ class SupervisedServer:
             self.last_end = await self._live(host)
             if self.stops:
                 return  # type: ignore[unreachable]  # Another task sets it.
-            log.warning("a request server has ended, and is started again", server=self.number, reason=self.last_end)
+            log.warning("a request server exited, restarting it", server=self.number, reason=self.last_end)
             if trio.current_time() - began > HEALTHY_AFTER_S:
                 pause = RESTART_FIRST_S
             await trio.sleep(pause)
@@ -270,7 +270,7 @@ class SupervisedServer:
             return
         if life.state is ServerState.READY:
             _RECALLED.hit()
-            log.warning("a request server is late, and may not serve until it has caught up", server=self.number)
+            log.warning("a request server is late and stops serving until it has caught up", server=self.number)
         self._recall(life, ServerState.LATE)
         life.late_in_a_row += 1
         if life.late_in_a_row >= LATE_IN_A_ROW_MAX:

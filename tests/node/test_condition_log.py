@@ -57,13 +57,13 @@ def test_changes_are_logged_once() -> None:
     assert bench.logged() == []
     bench.peers = [N1, N2]
     assert bench.logged(leader=N1, serving=True) == [
-        ("info", "another node leads"),
-        ("info", "peer reached"),
-        ("info", "peer reached"),
-        ("info", "this node serves"),
+        ("info", "another node is the leader"),
+        ("info", "peer connected"),
+        ("info", "peer connected"),
+        ("info", "this node is serving"),
     ]
     bench.peers = [N2]
-    assert bench.logged(leader=N0) == [("info", "this node leads"), ("warning", "peer lost")]
+    assert bench.logged(leader=N0) == [("info", "this node is the leader"), ("warning", "peer lost")]
 
 
 def test_a_lapse_between_two_looks_is_logged() -> None:
@@ -72,7 +72,7 @@ def test_a_lapse_between_two_looks_is_logged() -> None:
     bench.logged(leader=N1, serving=True)
     [(level, text)] = bench.logged(lapses=1)
     assert level == "warning"
-    assert "did not serve for a moment" in text
+    assert "was briefly not serving" in text
 
 
 @pytest.mark.parametrize(
@@ -92,8 +92,8 @@ def test_a_node_that_does_not_serve_says_why(leader: NodeId | None, warnings: di
     bench.status_now = replace(bench.status_now, leader=leader, serving=False)
     with structlog.testing.capture_logs() as lines:
         bench._log.look()
-    [line] = [line for line in lines if line["event"] == "this node does not serve"]
+    [line] = [line for line in lines if line["event"] == "this node is not serving"]
     assert reason in line["reason"]
     assert {line["event"] for line in lines} >= set(warnings.values())
     bench.warnings = {}
-    assert bench.logged().count(("info", "warning is over")) == len(warnings)
+    assert bench.logged().count(("info", "warning cleared")) == len(warnings)

@@ -158,4 +158,4 @@ async def test_the_leader_stays_free_for_others_while_an_account_keeps_it_busy_w
 def lapses(region: DevRegion) -> int:
     logs = list(region.folder.rglob("node.log"))
     assert len(logs) == len(NODES)
-    return sum(log.read_text().count("not serve") for log in logs)
+    return sum(log.read_text().count("not serving") for log in logs)

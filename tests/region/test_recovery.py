@@ -95,7 +95,7 @@ async def test_one_of_three_goes_on_with_every_acknowledged_key(machines: Machin
     assert machines.end_of("c1") == 1
     said = machines.log("c1").splitlines()[-1]
     assert "the region continues without c1" in said
-    assert "a node was turned away" in "".join(machines.log(name) for name in ("a1", "d1", "e1"))
+    assert "rejected a connection from a non-member" in "".join(machines.log(name) for name in ("a1", "d1", "e1"))
     async with KeyClient.from_endpoints(machines.endpoints) as client:
         for name in ("a1", "d1", "e1"):
             key, blob = made.popitem()

@@ -132,7 +132,7 @@ def test_clock_off(reader: Reader) -> None:
     machine.run("systemctl restart keycluster; echo 120 > /run/clock-offset")
     until(lambda: "clock is off" in str(reader.status()[node_of(machine)]["warnings"]))
     with section("Clock off") as step:
-        assert re.search(r"clock is off by \+1\d\d s .* does not serve", step(reader.desk))
+        assert re.search(r"clock is off by \+1\d\d s .* is not serving", step(reader.desk))
         step(machine)
         reader.until_serves(machine)
         step(reader.desk)

@@ -72,5 +72,5 @@ async def test_others_hardly_notice_a_greedy_account(region: DevRegion, tmp_path
     assert beside < FACTOR_MAX * quiet
     logs = [path.read_text() for path in region.folder.rglob("*.log")]
     assert len(logs) >= len(region.nodes())
-    assert not any(lapse in text for text in logs for lapse in ("does not serve", "did not serve"))
-    assert sum(text.count("this node leads") for text in logs) == 1
+    assert not any("not serving" in text for text in logs)
+    assert sum(text.count("this node is the leader") for text in logs) == 1

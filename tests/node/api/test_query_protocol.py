@@ -155,7 +155,7 @@ def test_any_bytes_are_a_request_or_a_refusal(body: bytes) -> None:
         (b"UserName=%ff", "The form can't be read"),
         (b"UserName=%ed%a0%80", "The form can't be read"),
         (b"a" + b".b" * DEPTH_MAX + b"=c", "The form can't be read"),
-        (b"&".join(b"f%d=" % number for number in range(FIELDS_MAX)), f"A form may have {FIELDS_MAX} fields"),
+        (b"&".join(b"f%d=" % number for number in range(FIELDS_MAX)), f"A form may have at most {FIELDS_MAX} fields"),
         (b"UserName.x=a", "Expected `str`, got `object` - at `$.UserName`"),
         (b"UserName=a&Tags=a", "Expected `array`, got `str` - at `$.Tags`"),
         (b"UserName=a&Tags.1.Key=a", "Expected `array`, got `object` - at `$.Tags`"),
@@ -184,8 +184,8 @@ def test_number_is_written_in_digits(number: str) -> None:
 @pytest.mark.parametrize(
     ("body", "text"),
     [
-        (b"", "The form names no Action"),
-        (b"Version=1", "The form names no Action"),
+        (b"", "The form has no Action"),
+        (b"Version=1", "The form has no Action"),
         (b"Action=ListUsers", "Could not find operation ListUsers for version NO_VERSION_SPECIFIED"),
         (b"Action=ListUsers&Version=2", "Could not find operation ListUsers for version 2"),
         (b"Action=" + b"a" * 9_999 + b"&Version=2", f"Could not find operation {'a' * 64} for version 2"),

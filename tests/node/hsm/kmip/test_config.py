@@ -33,5 +33,5 @@ def test_kmip_has_its_own_port(tmp_path: Path) -> None:
 
 
 def test_clients_need_an_address(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="write the address that others reach this node at"):
+    with pytest.raises(ConfigError, match="must be an address at which others can reach this node"):
         parse_hsm_config(REST.encode(), folder=tmp_path)
