@@ -1,4 +1,4 @@
-"""`keycluster completion`: prints a shell's completion script, made from the command line's own definition."""
+"""`keycluster completion`: prints a shell completion script, generated from the argument parser."""
 
 import argparse
 from collections.abc import Iterator
@@ -8,7 +8,6 @@ from keycluster.cli.common.output import Output
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds the command."""
     parser = commands.add_parser(
         "completion",
         help="print the completion of commands and options for a shell",

@@ -1,9 +1,9 @@
-"""`make demo`: the main job in under a minute, on real processes.
+"""`make demo`: shows the main features on real processes in under a minute.
 
-Starts a region in three zones, makes keys, and uses them at different nodes with `KeyClient` and boto3. Then it
-envelope-encrypts a file of 64 MiB and kills the leader half-way; everything goes on. The summary says what failed and
-how long writes stopped. The audit trail says who used the key. At last a key in dedicated HSMs is used, while one of
-them dies and then the other. All files are in a temporary folder, which is removed at the end.
+Starts a region in three AZs, creates keys, and uses them on different nodes with `KeyClient` and boto3. Then it
+envelope-encrypts a 64 MiB file and kills the leader halfway. The summary shows any failed calls and how long writes
+paused, and the audit trail shows who used the key. Finally it uses a key in dedicated HSMs while first one HSM and then
+the other is killed. All files are in a temporary directory, which is removed at the end.
 """
 
 import hashlib
@@ -36,7 +36,7 @@ from keycluster.node.audit_tools.reading.sources import DirectorySource
 
 REGION = "us-east-1"
 FILE_BYTES = 64 * 1024 * 1024
-KILL_AT = 0.5  # The part of the file after which the leader is killed.
+KILL_AT = 0.5  # The fraction of the file after which the leader is killed.
 START_S_MAX = 60.0
 RECOVER_S_MAX = 10.0
 DELIVER_S_MAX = 30.0
@@ -48,7 +48,7 @@ console = Console(highlight=False)
 
 @dataclass
 class Load:
-    """A steady load of calls, and how they went."""
+    """A steady stream of calls, with its statistics."""
 
     calls: int = 0
     failed: list[str] = field(default_factory=list)
@@ -71,7 +71,7 @@ def main() -> int:
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="keycluster-demo-") as folder:
         console.print("[bold]Keycluster[/bold]  a region of three zones on this machine, from nothing\n")
-        complaints = Path(folder) / "complaints"  # Takes the message about the killed leader, off the progress bar.
+        complaints = Path(folder) / "complaints"  # Keeps the message about the killed leader off the progress bar.
         with complaints.open("wb") as stderr:
             region = subprocess.Popen(
                 [sys.executable, "-m", "keycluster", "dev", "--dir", folder, "--regions", REGION, "--hsm", "2"],
@@ -239,7 +239,7 @@ def _summary(leader: str, successor: str | None, writes: Load, uses: Load, *, sa
 async def _who_used(client: KeyClient, folder: Path, nodes: set[str], killed: str, key: str) -> None:
     """Counts the calls with the key in the files that the nodes deliver."""
     alive = nodes - {killed}
-    for name in alive:  # Records are delivered in their order: files with these have all before them, too.
+    for name in alive:  # Records are delivered in order, so this call's record marks the end of each node's trail.
         await client.at(name).get_key_rotation_status(key_id=key)
     with console.status("the nodes deliver their audit records"), trio.fail_after(DELIVER_S_MAX):
         while len(_last_of(records := await trio.to_thread.run_sync(_records, folder / OBJECTS, key))) < len(alive):
@@ -258,12 +258,12 @@ def _records(objects: Path, key: str) -> list[MatchedRecord]:
 
 
 def _last_of(records: list[MatchedRecord]) -> set[str]:
-    """The nodes' lives whose last call is there."""
+    """Returns the node incarnations whose marker call has been delivered."""
     return {one.event.chain.incarnation for one in records if one.event.event_name == "GetKeyRotationStatus"}
 
 
 async def _lose_both_hsms(client: KeyClient, hsm: dict[str, Any]) -> None:
-    """A key that no node of the region has goes with the HSMs that have it."""
+    """Shows that a key in a custom key store survives the loss of one HSM, and is unusable without both."""
     console.print()
     began = time.monotonic()
     created = await client.create_key(origin="AWS_CLOUDHSM", custom_key_store_id=hsm["custom_key_store_id"])

@@ -1,8 +1,8 @@
 """Runs the chosen command and returns its exit status.
 
-Exit status: 0 done, 1 failed (with the reason in one line on stderr), 2 wrong command line. For commands that search
-for bugs or check a signature, 1 means that they found something wrong; their failures have status 2
-(`set_defaults(failed=2)`). A user's mistake never shows a traceback.
+Exit status: 0 success, 1 failure (with a one-line reason on stderr), 2 usage error. Commands that search for bugs or
+verify something use 1 for a negative result, and 2 for their own failures (`set_defaults(failed=2)`). A user's mistake
+never shows a traceback.
 """
 
 import argparse
@@ -57,7 +57,7 @@ GROUPS: Final = (
     ("tests and measurements of Keycluster itself", (bench_command, simulate_command, torture_command)),
     ("this command line", (completion_command,)),
 )
-"""In the order in which --help shows them."""
+"""The command groups, in the order of --help."""
 INTERRUPTED: Final = 130  # As in shells: 128 plus the number of SIGINT.
 
 
@@ -102,7 +102,6 @@ class _Version(argparse.Action):
 
 
 def build_parser() -> argparse.ArgumentParser:
-    """The whole command line."""
     parser = _WholeParser(prog="keycluster", description=DESCRIPTION, epilog=EPILOG)
     parser.add_argument("-V", "--version", action=_Version, nargs=0, help="show the version and exit")
     parser.set_defaults(failed=1, root_parser=parser)
@@ -118,9 +117,9 @@ def build_parser() -> argparse.ArgumentParser:
 
 
 def main(arguments: Sequence[str] | None = None, *, catch_interrupts: bool = False) -> int:
-    """Runs one command. Returns its exit status; argparse exits by itself with 2 (or 0 for --help).
+    """Runs one command and returns its exit status. argparse exits by itself with 2, or with 0 for --help.
 
-    With `catch_interrupts` Ctrl-C is handled from here on; before, it ends the process.
+    With `catch_interrupts` this installs the Ctrl-C handler. Until then, Ctrl-C terminates the process.
     """
     failed = 1
     output = Output(json=False)
@@ -129,7 +128,7 @@ def main(arguments: Sequence[str] | None = None, *, catch_interrupts: bool = Fal
             signal.signal(signal.SIGINT, signal.default_int_handler)
         for stream in (sys.stdout, sys.stderr):
             if isinstance(stream, io.TextIOWrapper):
-                # File names may not be valid text, and a terminal may not know every character of ours.
+                # File names may not be valid Unicode, and the terminal's encoding may lack some characters.
                 stream.reconfigure(errors="backslashreplace")
         words = _plain(sys.argv[1:] if arguments is None else list(arguments))
         _Parser.asks_for_json = "--json" in words
@@ -148,7 +147,7 @@ def main(arguments: Sequence[str] | None = None, *, catch_interrupts: bool = Fal
         if group.split(KeyboardInterrupt)[1] is not None:
             raise
         return INTERRUPTED
-    except BrokenPipeError:  # The reader of our output has ended, as in `keycluster … | head`.
+    except BrokenPipeError:  # The reader of our output has exited, as in `keycluster … | head`.
         _discard_output()
         return 1
     except OSError as error:
@@ -159,7 +158,7 @@ def main(arguments: Sequence[str] | None = None, *, catch_interrupts: bool = Fal
 
 
 def _plain(words: list[str]) -> list[str]:
-    """`help`, `help COMMAND` and `version` as options, which argparse knows."""
+    """Translates `help`, `help COMMAND` and `version` to the equivalent options."""
     if words[:1] == ["help"]:
         return [*words[1:], "--help"]
     return ["--version"] if words == ["version"] else words

@@ -1,9 +1,9 @@
-"""The process of one request server, as a node starts it. It is no command for people.
+"""The entry point of a request server process. Only a node starts it.
 
     python -m keycluster.cli.request_server_process RELEASE LOG_LEVEL LOG_FORMAT INHERITANCE
 
-Another release may have been installed since the node started. So every release has this module, with the release as
-its first argument.
+Another release may have been installed since the node started. So every release must have this module, and take the
+release as its first argument.
 """
 
 import signal
@@ -12,8 +12,7 @@ import sys
 
 def main(release: str, *words: str) -> int:
     """Returns the exit status."""
-    # A service manager may send these to all processes of the node at once. The member's process ends this one in
-    # order.
+    # A service manager may signal all of the node's processes. The member process shuts this one down gracefully.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
     from keycluster.node.system.hardening import harden
@@ -30,7 +29,7 @@ def main(release: str, *words: str) -> int:
 def _serve(log_level: str, log_format: str, inheritance: str) -> int:
     from keycluster.node.system.children import inherit, inherited_usage
 
-    parent, network = inherit(inheritance)  # Before the slow imports: from here on this process ends with its parent.
+    parent, network = inherit(inheritance)  # Before the slow imports: from here on this process exits with its parent.
     from dataclasses import replace
 
     import trio

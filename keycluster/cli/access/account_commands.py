@@ -1,7 +1,7 @@
 """`keycluster account list`.
 
-A region has no register of accounts. An account begins with the access key of its root, or as a service's account. A
-root's access key is deactivated but never deleted, so these two lists name every account.
+A region has no table of accounts. An account is created by its root access key, or by registering a service. Root
+access keys are deactivated but never deleted, so the lists of access keys and services cover every account.
 """
 
 import argparse
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds `account` to the command line."""
     accounts = commands.add_parser("account", help="the region's accounts").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
@@ -43,7 +42,7 @@ def _list(options: argparse.Namespace, output: Output) -> None:
 async def _accounts(client: "KeyClient") -> list[dict[str, Any]]:
     access_keys, services = await all_access_keys(client), await all_services(client)
     events = [(key.created, key.account) for key in access_keys] + [(s.registered, s.account) for s in services]
-    created = {account: time for time, account in sorted(events, reverse=True)}  # The earliest comes last, and stays.
+    created = {account: time for time, account in sorted(events, reverse=True)}  # The earliest time wins.
     active = Counter(key.account for key in access_keys if key.active)
     service_names = {service.account: service.name for service in services}
     accounts = []

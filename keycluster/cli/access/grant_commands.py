@@ -1,4 +1,4 @@
-"""`keycluster grant …`: rights on one key for one user, role or account."""
+"""`keycluster grant …`: creates, lists, revokes and retires grants."""
 
 import argparse
 from typing import TYPE_CHECKING, Any, Final
@@ -18,7 +18,6 @@ WHO: Final = "an ARN, or its end, as in user/alice, role/backup or service/objec
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds `grant` to the command line."""
     grants = commands.add_parser("grant", help="rights on one key that come and go").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )

@@ -1,6 +1,6 @@
-"""`keycluster iam …`: users, roles, their policies and access keys, and why a call is allowed or refused.
+"""The arguments of `keycluster iam …`: users, roles, policies, access keys, sessions, issuers and simulation.
 
-What a command does is in `iam_identities.py`, `iam_policies.py`, `iam_credentials.py`, `iam_sessions.py`,
+The commands are implemented in `iam_identities.py`, `iam_policies.py`, `iam_credentials.py`, `iam_sessions.py`,
 `iam_issuers.py` and `iam_simulate.py`.
 """
 
@@ -29,7 +29,6 @@ ROLE_DESCRIPTION: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds `iam` to the command line."""
     parser = commands.add_parser("iam", help="users, roles, their rights and access keys", description=DESCRIPTION)
     group = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     _add_users(_group(group, "user", "people and programs with access keys that last"))

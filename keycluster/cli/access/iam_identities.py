@@ -17,7 +17,7 @@ HOUR_S = 3_600
 
 
 async def all_pages(page: Callable[[str | None], Awaitable[Any]], member: str) -> list[Any]:
-    """The members of all pages of one of IAM's lists. `page` takes the marker."""
+    """Collects the field `member` from all pages of an IAM list operation. `page` fetches the page at a marker."""
     found: list[Any] = []
     marker, more = None, True
     while more:
@@ -122,7 +122,7 @@ def change_trust(options: argparse.Namespace, output: Output) -> None:
 
 
 async def _trust_policy(client: "KeyClient", options: argparse.Namespace) -> str:
-    """The trust policy that the options ask for. Raises CommandFailed."""
+    """Builds the trust policy from the options. Raises CommandFailed."""
     if (options.issuer is None) is not (options.subject is None):
         raise CommandFailed(
             "--issuer and --subject go together", hint="a role for all tokens of an issuer: --subject '*'"

@@ -1,4 +1,4 @@
-"""`keycluster iam issuer …`: whose identity tokens may take roles. These commands need an operator's access key."""
+"""`keycluster iam issuer …`: manages OIDC identity providers. These commands need an operator access key."""
 
 import argparse
 from typing import TYPE_CHECKING, Final
@@ -12,13 +12,14 @@ if TYPE_CHECKING:
     from keycluster.cluster.wire.admin import Issuer
 
 AUDIENCE: Final = "sts.amazonaws.com"
-"""What AWS's SDKs and Kubernetes' webhook for them expect."""
+"""The default audience, which the AWS SDKs and the EKS pod identity webhook use."""
 KEYS_BYTES_MAX: Final = 131_072
 ISSUERS_PER_PAGE: Final = 1_000
 
 
 def register(options: argparse.Namespace, output: Output) -> None:
-    keys = read_text_file(options.keys, "an issuer's public keys", bytes_max=2 * KEYS_BYTES_MAX).encode()  # UTF-16.
+    # UTF-16 doubles the size.
+    keys = read_text_file(options.keys, "an issuer's public keys", bytes_max=2 * KEYS_BYTES_MAX).encode()
     answer = with_client(
         options,
         lambda client: client.register_issuer(url=options.url, audiences=options.audience or [AUDIENCE], keys=keys),

@@ -1,4 +1,4 @@
-"""`keycluster iam policy …`: the policies that are written into a user or role."""
+"""`keycluster iam policy …`: manages the inline policies of users and roles."""
 
 import argparse
 from typing import TYPE_CHECKING, Any
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def _owner(options: argparse.Namespace) -> tuple[str, dict[str, Any]]:
-    """`user` or `role`, and the members by which IAM's operations name it."""
+    """Returns `user` or `role`, and the keyword argument that names the policy's owner in IAM operations."""
     if options.user is not None:
         return "user", {"user_name": options.user}
     return "role", {"role_name": options.role}
@@ -44,7 +44,7 @@ def put_policy(options: argparse.Namespace, output: Output) -> None:
 
 
 async def _resource(client: "KeyClient", key: str) -> str:
-    """As policies name it. A key's alias is no resource of its own for what uses the key."""
+    """Resolves a key to the ARN for a policy's Resource. An alias ARN there would not match operations on the key."""
     if key == "*" or (key.startswith("arn:") and ":alias/" not in key):
         return key
     return (await client.describe_key(key_id=key)).key_metadata.arn or key

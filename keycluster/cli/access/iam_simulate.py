@@ -1,4 +1,4 @@
-"""`keycluster iam simulate`: whether somebody may do something, and why."""
+"""`keycluster iam simulate`: shows whether a principal may perform an action, and why."""
 
 import argparse
 import json
@@ -40,14 +40,14 @@ def simulate(options: argparse.Namespace, output: Output) -> int:
 
 
 def _token(who: str) -> str | None:
-    """The identity token in the file that `token:FILE` names. None if `who` is somebody."""
+    """Reads the identity token that `token:FILE` names. Returns None if `who` is a principal."""
     if not who.startswith(FROM_FILE):
         return None
     return read_text_file(Path(who.removeprefix(FROM_FILE)), "an identity token", bytes_max=TOKEN_BYTES_MAX).strip()
 
 
 def _conditions(texts: list[str]) -> "list[ConditionKeyValues] | None":
-    """Those given several times have several values."""
+    """Parses --condition options. A repeated name becomes a multivalued condition key."""
     found: dict[str, list[str]] = {}
     for name, value in map(pair, texts):
         found.setdefault(name, []).append(value)
@@ -95,7 +95,7 @@ def _missing(answer: "SimulateAccessResponse", action: str) -> dict[str, Any]:
 
 
 def _named(principal: str) -> str:
-    """A role for its sessions, whose names may differ from one to the next."""
+    """Replaces a session's ARN with its role's ARN, because session names vary."""
     _, partition, _, _, account, name = principal.split(":", 5)
     kind, *names = name.split("/")
     return f"arn:{partition}:iam::{account}:role/{names[0]}" if kind == "assumed-role" else principal

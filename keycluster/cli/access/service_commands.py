@@ -1,4 +1,4 @@
-"""`keycluster service …`: programs that use keys for other accounts, as AWS's own services do."""
+"""`keycluster service …`: manages services that use keys on behalf of other accounts, as AWS services do."""
 
 import argparse
 from typing import TYPE_CHECKING, Any
@@ -13,7 +13,6 @@ if TYPE_CHECKING:
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds `service` to the command line."""
     services = commands.add_parser("service", help="programs that use keys for other accounts").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
@@ -42,7 +41,7 @@ def _create(options: argparse.Namespace, output: Output) -> None:
     try:
         hand_over(options, output, create)
     except CommandFailed as failure:
-        if registered:  # A second `service create` would be refused.
+        if registered:  # Repeating `service create` would fail.
             retry = (
                 f"the service is registered: `keycluster access-key create --account {registered[0]}` gives it a key"
             )

@@ -1,4 +1,4 @@
-"""The commands for auditors: `keycluster audit …`. They read delivered files, and need no region."""
+"""`keycluster audit …` and its `query` command, which reads delivered files and needs no running region."""
 
 import argparse
 import itertools
@@ -22,15 +22,14 @@ if TYPE_CHECKING:
 
 COLUMNS: Final = ("TIME", "OPERATION", "KEY", "ACCOUNT", "CALLER", "ACCESS KEY", "FROM", "ERROR")
 ROWS: Final = 1_000
-"""Of the table, unless --limit says otherwise."""
+"""The default --limit for table output."""
 CELL_CHARACTERS_MAX: Final = 80
-"""Callers can send names of any length. --json has them whole."""
+"""Longer cells are truncated, because callers can send names of any length. --json prints them in full."""
 
 Add = Callable[["argparse._SubParsersAction[argparse.ArgumentParser]"], None]
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds `audit` to the command line."""
     audit = commands.add_parser("audit", help="search and check the audit trail").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
@@ -70,7 +69,7 @@ def _add_query(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 SUBCOMMANDS: Final[tuple[Add, ...]] = (_add_query, verify.add_to)
-"""Each adds a command to `audit`. Those of other modules belong here, too."""
+"""The functions that add subcommands to `audit`, including those in other modules."""
 
 
 def _query(options: argparse.Namespace, output: Output) -> int:
@@ -136,7 +135,7 @@ def _question(options: argparse.Namespace) -> "Query":
 
 
 def _check_key(name: str) -> None:
-    """Called after a search without results: the record of a refused call has whatever its caller sent as a key."""
+    """Validates --key, but only after an empty search: a rejected call's record may have any string as its key."""
     from keycluster.node.audit_tools.reading.filters import NeverMatches, check_key_name
 
     try:
@@ -146,7 +145,7 @@ def _check_key(name: str) -> None:
 
 
 def _with_sessions(question: "Query", sources: "Sequence[Source]", unreadable: dict[str, str]) -> "Query":
-    """Adds the sessions that the caller started, if it is an access key. Notes damaged files in `unreadable`."""
+    """Adds the sessions that the caller started, if it is an access key. Records damaged files in `unreadable`."""
     from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files
     from keycluster.node.audit_tools.reading.filters import caller_named
     from keycluster.node.audit_tools.reading.sessions import sessions_started_by
@@ -184,13 +183,13 @@ def _period(begin: datetime | None, end: datetime | None) -> "Period":
 
 
 def _print_records(found: "Iterable[MatchedRecord]") -> None:
-    """A terminal gets escapes for characters that could command it; JSON's readers take them for the same."""
-    if sys.stdout is None:  # The user closed it.
+    """Prints one record per line. On a terminal, control characters become equivalent JSON escapes."""
+    if sys.stdout is None:  # Standard output is closed.
         return
     write = sys.stdout.buffer.write
     is_terminal = sys.stdout.isatty()
     for one in found:
-        text = b" ".join(one.text.splitlines())  # Nodes write a record in one line. Other tools may fold it.
+        text = b" ".join(one.text.splitlines())  # Other tools may have reformatted the record onto several lines.
         if is_terminal:
             text = _harmless(text.decode(errors="replace")).encode()
         write(text + b"\n")
@@ -221,7 +220,7 @@ def _short(text: str) -> str:
 
 
 def _last_moment(text: str) -> datetime:
-    """The end of the day or the second that the text names."""
+    """Parses --to as the end of the given day or second."""
     length = timedelta(days=1) if len(text) <= len("2026-12-20") else timedelta(seconds=1)
     return min(moment_of(text), datetime.max.replace(tzinfo=UTC) - length) + length
 

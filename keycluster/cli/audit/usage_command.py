@@ -1,4 +1,4 @@
-"""`keycluster usage`: what an account used in a month, by the audit trail's delivered files, and what that costs."""
+"""`keycluster usage`: reports an account's monthly usage and cost from the delivered audit files."""
 
 import argparse
 import csv
@@ -20,14 +20,13 @@ if TYPE_CHECKING:
 COLUMNS: Final = (
     "account", "month", "kind", "region", "key", "item", "quantity", "refused", "free", "amount", "currency",
 )  # fmt: skip
-"""Of the CSV. `kind` is `calls`, `key-hours` or `charge`."""
+"""The CSV columns. `kind` is `calls`, `key-hours` or `charge`."""
 
 FORMULA: Final = "=+-@"
-"""Spreadsheets calculate cells that begin so, or with a wide form of these."""
+"""Spreadsheets evaluate a cell that begins with one of these characters, or with its full-width form."""
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds the command."""
     help_text = "count what an account used in a month, and what it costs"
     parser = commands.add_parser("usage", help=help_text, description=f"{help_text}. See docs/audit-search.md.")
     add_places(parser)
@@ -133,7 +132,7 @@ def _print_tables(usage: "Usage", bill: "Bill | None", output: Output) -> None:
 
 
 def _time(moment: datetime | None) -> str | None:
-    """As records have it."""
+    """Formats a time as in audit records."""
     return None if moment is None else moment.strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
@@ -180,7 +179,7 @@ def _as_json(usage: "Usage", bill: "Bill | None", remarks: list[str], unreadable
 
 
 def _rows(usage: "Usage", bill: "Bill | None") -> Iterator[tuple[object, ...]]:
-    """Of the CSV."""
+    """Yields the CSV rows."""
     whose = usage.account, str(usage.month)
     for count in usage.calls:
         yield *whose, "calls", *count.key, count.operation, count.calls, count.refused, "", "", ""
@@ -192,7 +191,7 @@ def _rows(usage: "Usage", bill: "Bill | None") -> Iterator[tuple[object, ...]]:
 
 
 def _cell(value: object) -> str:
-    """Text stays text: spreadsheets calculate formulas, and some begin a new row at any line end."""
+    """Escapes a cell against CSV injection: formulas, and line breaks that some spreadsheets read as a new row."""
     text = printable(str(value))
     first = unicodedata.normalize("NFKC", text[:1])
     return f"'{text}" if first and first in FORMULA else text

@@ -1,6 +1,6 @@
-"""The commands that prove an audit trail: `keycluster audit verify`, `head` and `serve`.
+"""`keycluster audit verify`, `head` and `serve`: check the integrity of an audit trail.
 
-`verify` and `serve` read files alone, and need no region. `head` asks the region.
+`verify` and `serve` only read files and need no running region. `head` queries the region.
 """
 
 import argparse
@@ -48,7 +48,6 @@ SERVE_DESCRIPTION: Final = (
 
 
 def add_to(audit: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds these commands to `keycluster audit`."""
     verify = _command(audit, "verify", "check that no record is missing or changed", VERIFY_DESCRIPTION, _verify)
     _add_files(verify)
     verify.add_argument("--head", metavar="FILE", help="what `audit head` printed earlier; - is standard input")
@@ -134,7 +133,7 @@ def _summary(report: "Report") -> dict[str, Any]:
 
 
 def _verdict(report: "Report", *, is_pinned: bool, is_noted: bool) -> Iterator[str]:
-    """The last lines for people: what was checked, and what no check of these files alone can tell."""
+    """Yields the summary: the result, the amount checked, and the limits of an offline check."""
     count = len(report.findings)
     findings = f": {count} finding{'' if count == 1 else 's'}" if count else ""
     checked = f"{report.digests:,} digests, {report.logs:,} files, {report.records:,} records"
@@ -174,7 +173,7 @@ def _read_head(file: str | None) -> "TrailHead | None":
 def _public_keys(
     options: argparse.Namespace, sources: "Sequence[Source]", head: "TrailHead | None" = None
 ) -> "dict[str, RSAPublicKey]":
-    """The keys that may have signed: those that the user names or a witness noted, else the trail's own."""
+    """Loads the trusted signing keys from --public-key or --head, or else from the trail itself."""
     from keycluster.node.audit_tools.checking.digest_files import InvalidPublicKey, load_public_keys
     from keycluster.node.audit_tools.checking.files import public_keys
 
@@ -230,7 +229,7 @@ def _head(options: argparse.Namespace, output: Output) -> None:
                 key = b"" if page.public_key is None else to_pem(page.public_key)
                 return TrailHead(region, key.decode(), tuple(digests))
 
-    # For people too: the file that a witness keeps is what `audit verify --head` reads.
+    # Always JSON, because `audit verify --head` reads this output.
     Output(json=True).result(with_client(options, ask))
 
 
@@ -260,7 +259,8 @@ def _tell_how_to_ask(server: "TrailServer", output: Output) -> None:
     endpoint = f"http://{HOST}:{server.server_port}"
     variables = {
         "AWS_ENDPOINT_URL_CLOUDTRAIL": endpoint,
-        "AWS_ENDPOINT_URL_S3": endpoint,  # AWS_ENDPOINT_URL would leave the one that readers of a bucket have set.
+        # A service-specific variable that is already set would override AWS_ENDPOINT_URL.
+        "AWS_ENDPOINT_URL_S3": endpoint,
         "AWS_ACCESS_KEY_ID": server.access_key_id,
         "AWS_SECRET_ACCESS_KEY": "any",
         "AWS_DEFAULT_REGION": trails[0].home_region if trails else "us-east-1",

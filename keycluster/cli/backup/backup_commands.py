@@ -24,13 +24,13 @@ if TYPE_CHECKING:
     from keycluster.node.identity.recovery_key import OpenRecoveryKey, RecoveryKey
 
 COPY_S: Final = 300.0
-"""The longest that a node may take to copy its state."""
+"""The timeout for a node to copy its state."""
 SECOND_NS: Final = 10**9
 VERIFY: Final = "verify"
 BUCKET_SCHEME: Final = "s3://"
 HOURS_MAX: Final = 24 * 366
 REFUSED: Final = "ConflictException"
-"""The region has a recovery key already."""
+"""The error code if the region already has a recovery key."""
 
 BACKUP_DESCRIPTION: Final = (
     "`keycluster backup FILE` writes all that a region knows, as of now, into a file that only its recovery key opens. "
@@ -44,7 +44,6 @@ RESTORE_DESCRIPTION: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds these commands to the command line."""
     backup = region_command(
         commands, "backup", "write a region's backup into a file, or check one", _backup, description=BACKUP_DESCRIPTION
     )
@@ -119,7 +118,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
 
 
-# Making and checking backups.
+# Creating and verifying backups.
 
 
 def _backup(options: argparse.Namespace, output: Output) -> None:
@@ -183,7 +182,7 @@ async def _fetch(client: "KeyClient", path: Path, options: argparse.Namespace, o
     head: BackupHead | None = None
 
     def check_origin(old: Path) -> None:
-        """The writer calls this again before it replaces the file, and then the new head is known."""
+        """The writer calls this again just before it replaces the file. By then the new backup's head is known."""
         if head is not None and not options.force and old.stat().st_size:
             _check_same_region(old, head)
 
@@ -226,7 +225,7 @@ def _record(head: "BackupHead", options: argparse.Namespace) -> None:
 
 
 def _record_or_warn(head: "BackupHead", options: argparse.Namespace) -> None:
-    """The backup is good even if the region can't be told of it."""
+    """Reports the backup to the region. A failure is only a warning, because the backup itself is valid."""
     from keycluster.cluster.schema.commands import RecordBackup
 
     if head.version < RecordBackup.since:
@@ -275,7 +274,7 @@ def _address(name: str) -> "Path | Bucket":
 
 
 def _read(path: Path, name: str) -> "BackupFile":
-    """Verifies the file. `name` is how the user named it."""
+    """Reads and verifies a backup file. `name` is its name in error messages."""
     from keycluster.node.backup.file import BackupFile
     from keycluster.node.backup.format import BackupRefused
     from keycluster.node.system.environment import RealDisk
@@ -371,9 +370,9 @@ def _restore_from(
 def _source(
     path: Path, name: str, config: "NodeConfig", environment: "Environment"
 ) -> "tuple[str, Callable[[OpenRecoveryKey], AbstractContextManager[OpenedBackup]]]":
-    """The id of the recovery key that opens a backup's file or a node's data folder, and how it does that.
+    """Returns the id of the recovery key for a backup file or a node's data directory, and a function that opens it.
 
-    Raises CommandFailed for what can't be restored, before people come together to type their shares.
+    Raises CommandFailed if the source can't be restored, so that this is known before the share holders are called in.
     """
     from keycluster.cluster.store.errors import StoreError
     from keycluster.node.backup.data_directory import opened_folder, read_recovery_key
@@ -437,8 +436,8 @@ def _create_recovery_key(options: argparse.Namespace, output: Output) -> None:
     region = read_region(endpoints_file(options), options.region).region
     made = new_recovery_key(options, region, RealEntropy())
     key = made.key
-    with uninterrupted():  # Ctrl-C between the two steps would silently leave shares that open nothing.
-        made.hand_out()  # First: a region must not have a recovery key that nobody can put together.
+    with uninterrupted():  # Ctrl-C between the two steps would silently leave useless shares.
+        made.hand_out()  # Shares first: a region must never have a recovery key that nobody can reconstruct.
         _set_recovery_key(key, options)
     name = recovery_key_id(key.public_key)
     output.result(

@@ -1,4 +1,4 @@
-"""`keycluster confirm-restore`: repeats the revocations that a backup lacks, and ends the hold on a restored region."""
+"""`keycluster confirm-restore`: replays the revocations that a backup lacks, and lifts a restored region's hold."""
 
 import argparse
 import sys
@@ -34,7 +34,6 @@ DESCRIPTION: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds the command."""
     help_text = "repeat the revocations made since the backup, and let older access keys work again"
     parser = region_command(commands, "confirm-restore", help_text, _run, description=DESCRIPTION)
     parser.add_argument(
@@ -179,7 +178,7 @@ def _times(restore: "DescribeRestoreResponse", since: datetime | None) -> tuple[
 
 
 def _public_keys(options: argparse.Namespace, restore: "DescribeRestoreResponse") -> "dict[str, RSAPublicKey]":
-    """Never the key that the trail brings along: whoever can write to the store could sign records with their own."""
+    """Loads the trusted signing keys. Ignores the trail's own key: anyone with write access could replace it."""
     from keycluster.cli.common.text_files import read_text_file
     from keycluster.node.audit.digests.signing_key import to_pem
     from keycluster.node.audit_tools.checking.digest_files import InvalidPublicKey, load_public_keys
@@ -256,7 +255,7 @@ async def _send_one(client: "KeyClient", task: "Task", *, dry_run: bool, seconds
         errors.InvalidAliasNameException,
         errors.InvalidGrantIdException,
         errors.TagException,
-    ) as refusal:  # About this one revocation. Any other error would stop the rest too.
+    ) as refusal:  # These errors concern only this revocation. Any other error aborts the replay.
         task.status, task.note = Status.FAILED, refusal.message or refusal.code
         return
     if not response.changed and not task.contradicts:

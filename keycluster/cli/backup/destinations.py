@@ -1,7 +1,7 @@
-"""Keeps a region's backups in a directory or a bucket: makes one when it is due, and removes the oldest.
+"""Stores a region's backups in a directory or a bucket on a schedule, and deletes the oldest.
 
-A file is removed only if it has a name that this command gives, its head shows that it is this region's, and a newer
-backup is stored and verified. The name alone proves nothing: two regions may have the same one.
+A file is deleted only if its name has this command's format, its head shows that it belongs to this region, and a newer
+backup is stored and verified. The file name alone proves nothing, because two regions may have the same name.
 """
 
 import os
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 SUFFIX: Final = ".kcbackup"
 STAMP: Final = "%Y%m%dT%H%M%SZ"
 TRY_AGAIN: Final = timedelta(minutes=10)
-"""After a failure, if the next backup is due later."""
+"""The retry delay after a failure, unless the backup interval is shorter."""
 VERSIONS_REMAIN: Final = (
     "the bucket keeps versions, so removed backups remain as old versions, with keys that were deleted since: "
     "expire them with a lifecycle rule"
@@ -34,14 +34,14 @@ QUIET: Final = Output(json=True)
 """Shows no progress bar."""
 
 Make = Callable[[Path], None]
-"""Writes a new backup into the file, and verifies it. Raises CommandFailed or OSError."""
+"""Writes a new backup to the file and verifies it. Raises CommandFailed or OSError."""
 
 
 class Destination(Protocol):
     """A directory or a bucket. Methods raise CommandFailed or OSError."""
 
     keeps_versions: bool
-    """Whether a removed backup remains as an old version. It is known after `add`."""
+    """Whether the bucket is versioned, so that a deleted backup remains as an old version. Set by `add`."""
 
     def names(self) -> list[str]: ...
 
@@ -76,7 +76,7 @@ class DirectoryDestination:
 
 
 class BucketDestination:
-    """Each backup passes through the directory for temporary files."""
+    """Stores backups in an S3 bucket. Each is staged in the temporary directory."""
 
     def __init__(self, bucket: "Bucket", output: Output = QUIET) -> None:
         """Raises CommandFailed."""
@@ -172,10 +172,10 @@ def keep_backups(
     origin: Callable[[], BackupOrigin | None] = lambda: None,
     record: Callable[[BackupHead], None] = lambda _: None,
 ) -> None:
-    """Makes a backup, or with `every` one whenever the newest is that old, until the process is stopped.
+    """Takes one backup. With `every`, keeps running and takes one whenever the newest is that old.
 
-    After a restart it keeps the schedule, because the place shows when the newest was made.
-    `origin` asks the region who it is; an older release doesn't say. `record` tells it that a backup is stored.
+    The schedule survives a restart, because it is derived from the stored backups. `origin` fetches the region's
+    identity, or None from an older release. `record` reports a stored backup to the region.
     """
     while True:
         try:
@@ -192,7 +192,7 @@ def keep_backups(
 
 
 def backups_of(region: str, names: list[str]) -> list[str]:
-    """The names that backups of a region with this name would have, oldest first."""
+    """Returns the names that match this region's backup name format, oldest first."""
     form = re.compile(rf"{re.escape(region)}-\d{{8}}T\d{{6}}Z{re.escape(SUFFIX)}", re.ASCII)
     return sorted(name for name in names if form.fullmatch(name))
 
@@ -208,7 +208,7 @@ def _add(
 ) -> None:
     try:
         earlier = backups_of(region, place.names())
-    except CommandFailed:  # Without --keep, credentials that may only write are enough.
+    except CommandFailed:  # Without --keep, write-only credentials are enough.
         if keep is not None:
             raise
         earlier = []
@@ -234,7 +234,7 @@ def _add(
 
 
 def _store(place: Destination, name: str, make: Make) -> BackupHead | str:
-    """Adds a backup and returns its head, read from the local file: the bucket's credentials may only allow writing."""
+    """Adds a backup and returns its head, read from the local file because the credentials may be write-only."""
     heads: list[BackupHead | str] = []
 
     def make_and_read(path: Path) -> None:
@@ -248,7 +248,7 @@ def _store(place: Destination, name: str, make: Make) -> BackupHead | str:
 def _remove_oldest(
     place: Destination, names: list[str], origin: BackupOrigin, *, keep: int
 ) -> tuple[list[str], dict[str, str]]:
-    """Returns the removed names, and the reason for each name that isn't provably this region's."""
+    """Returns the deleted names, and the reason for each file that was skipped because its origin is unproven."""
     own: list[tuple[int, str]] = []
     skipped: dict[str, str] = {}
     for name in names:
@@ -256,7 +256,7 @@ def _remove_oldest(
         if isinstance(head, str):
             skipped[name] = head
         elif origin.made(head):
-            own.append((head.taken, name))  # Cluster time: the name has the time of whichever machine wrote it.
+            own.append((head.taken, name))  # Sort by cluster time: the name has the writing machine's time.
         else:
             skipped[name] = f"it is of {head.origin}"
     removed = [name for _, name in sorted(own)[: max(0, len(own) - keep)]]
@@ -279,7 +279,7 @@ def _next(place: Destination, region: str, origin: BackupOrigin | None, every: t
     """The time until the next backup is due. Another region's backups don't postpone it."""
     for name in reversed(backups_of(region, place.names())):
         head = _head(place, name)
-        # An unreadable one counts: with credentials that can't read, backups would otherwise be made without a pause.
+        # An unreadable backup counts. Otherwise write-only credentials would cause backups in a tight loop.
         if origin is None or isinstance(head, str) or origin.made(head):
             newest = datetime.strptime(name.removeprefix(f"{region}-"), STAMP + SUFFIX).replace(tzinfo=UTC)
             return min(max(newest + every - _now(), timedelta()), every)

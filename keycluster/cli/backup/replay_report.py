@@ -1,4 +1,4 @@
-"""Prints the writes since a backup, and what `keycluster confirm-restore` does about each."""
+"""Prints the writes since a backup, and how `keycluster confirm-restore` handles each."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -18,7 +18,7 @@ TARGETS: Final = (
     "aliasName", "userName", "roleName", "roleArn", "policyName", "accessKeyId", "awsServiceName", "url", "nodeId",
     "customKeyStoreId", "clusterId", "account",
 )  # fmt: skip
-"""The parameters that say what a write is about, besides its key."""
+"""The request parameters that identify a write's target, besides its key."""
 OBSTACLES: Final = {
     Status.UNSIGNED: "unsigned records would change the region",
     Status.INCOMPLETE: "records don't say enough to be replayed",
@@ -48,7 +48,7 @@ class Review:
         return [*found, f"the trail is damaged or incomplete ({len(self.problems):,})"] if self.problems else found
 
     def print(self, output: Output) -> None:
-        """Prints the writes as a table, and below it all that an operator has to know."""
+        """Prints the writes as a table, followed by notes and warnings."""
         listed = self._listed()
         output.table(COLUMNS, [_row(write) for write in listed], value=None)
         counts = Counter(write.status for write in listed)
@@ -74,7 +74,7 @@ class Review:
             yield f"not covered: {_time(gap.begin)} to {_time(gap.end)}: {gap.reason}"
 
     def outcome(self, tasks: Sequence[Task]) -> Iterator[str]:
-        """The lines for people after these tasks were sent."""
+        """Yields the human-readable result of sending these tasks."""
         for task in tasks:
             if task.status is Status.FAILED:
                 yield printable(f"failed: {task.event_id}: {task.note}")

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def pair(text: str) -> tuple[str, str]:
-    """The parts of KEY=VALUE. Raises CommandFailed."""
+    """Splits KEY=VALUE. Raises CommandFailed."""
     name, equals, value = text.partition("=")
     if not equals or not name:
         raise CommandFailed(f"'{text}' is not KEY=VALUE")
@@ -24,7 +24,7 @@ def context_of(texts: list[str]) -> dict[str, str] | None:
 
 
 def moment_of(text: str) -> datetime:
-    """Parses a day, or a time. Without a time zone it is in UTC."""
+    """Parses an ISO 8601 date or time. The default time zone is UTC."""
     try:
         moment = datetime.fromisoformat(text)
         return moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment.astimezone(UTC)

@@ -9,11 +9,11 @@ if TYPE_CHECKING:
 
 HOUR_S: Final = 3600
 BACKUP_AGE_S_MAX: Final = 36 * HOUR_S
-"""One nightly backup was missed. The alert KeyclusterBackupOld has the same limit."""
+"""An older backup means that a nightly one was missed. The alert KeyclusterBackupOld has the same limit."""
 
 
 def backup_summary(status: "NodeStatusResponse | None") -> dict[str, Any] | None:
-    """For --json. None if no node responded, or one of an older release."""
+    """Returns the backup status for --json, or None if no node responded or the node runs an older release."""
     if status is None or status.backups is None:
         return None
     return {

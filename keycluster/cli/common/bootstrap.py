@@ -1,8 +1,8 @@
-"""`keycluster init` and `restore`: make a region's first node, and the endpoints file with its only access key.
+"""Creates a region's first node and the endpoints file with its only access key, for `init` and `restore`.
 
-The order matters. The access key is durable in the endpoints file before the region that knows it is founded, so that a
-crash in between can't lose it. The CA's certificate is written last, beside that file. While it is missing, the same
-command continues where it was interrupted.
+The order matters. The access key is durable in the endpoints file before the region is created, so that a crash in
+between can't lose it. The CA certificate is written last, next to that file. While it is missing, running the same
+command again resumes the work.
 """
 
 import os
@@ -46,7 +46,7 @@ EXPECTED: Final = (
     RestoreFailed,
     OSError,
 )
-"""Errors whose text says what an operator has to do."""
+"""Errors whose messages are meant for the operator."""
 
 
 class _PartialEndpoints(msgspec.Struct):
@@ -70,9 +70,9 @@ def init_region(
     environment: Environment,
     recovery: NewRecoveryKey | None = None,
 ) -> None:
-    """Founds a region and writes its endpoints file. Blocking. Raises CommandFailed or OSError.
+    """Creates a region and writes its endpoints file. Blocking. Raises CommandFailed or OSError.
 
-    No shares of the recovery key are handed out if an earlier `init` has founded the region.
+    No recovery shares are output if an earlier `init` has already created the region.
     """
 
     def found(access_key: AccessKeySecret) -> FoundedRegion:
@@ -95,7 +95,7 @@ def begin_region(
     endpoints: Path,
     environment: Environment,
 ) -> None:
-    """Has `make` make a region's first node, unless an earlier call has, and writes the endpoints file. Blocking.
+    """Creates the first node with `make`, unless it exists, and writes the endpoints file. Blocking.
 
     Raises CommandFailed or OSError.
     """
@@ -131,7 +131,7 @@ def begin_region(
 
 
 def _begun(path: Path, ca_file: Path, wanted: Endpoints) -> AccessKeySecret | None:
-    """The access key of an earlier `init` that was interrupted, or None. Raises CommandFailed if a file isn't its."""
+    """Returns the access key of an interrupted earlier `init`, or None. Raises CommandFailed for unrelated files."""
     try:
         found = msgspec.json.decode(read_text(path.read_bytes()), type=_PartialEndpoints)
     except FileNotFoundError:
@@ -156,8 +156,7 @@ def _begun(path: Path, ca_file: Path, wanted: Endpoints) -> AccessKeySecret | No
 
 
 def _check_unused(config: NodeConfig, environment: Environment) -> None:
-    """Raises CommandFailed if the data folder is taken, before anything is written. `found_region` checks again, under
-    the folder's lock."""
+    """Raises CommandFailed if the data directory holds a node. `found_region` checks again under the lock."""
     if holds_node(config.data, environment.disk):
         raise CommandFailed(f"{config.data} holds a node already: choose another folder")
 
@@ -168,9 +167,9 @@ def _client_ca(
     access_key: AccessKeySecret,
     environment: Environment,
 ) -> bytes:
-    """The certificate of the region's client CA. Makes the node unless that is done."""
+    """Creates the node unless it exists, and returns the certificate of the region's client CA."""
     if not holds_node(config.data, environment.disk):
         return make(access_key).client_ca
-    environment.disk.remove(config.data / MARK_NAME)  # It is gone, but perhaps not for good yet.
+    environment.disk.remove(config.data / MARK_NAME)  # An earlier removal may not be durable yet.
     seal = open_seal(config, disk=environment.disk)
     return open_secrets(seal, region=config.region, node=config.node, data=config.data, disk=environment.disk).client_ca

@@ -1,4 +1,4 @@
-"""Connects a command to a region, by an endpoints file that an option or an environment variable names."""
+"""Connects a command to a region, using the endpoints file that an option or an environment variable names."""
 
 import argparse
 import os
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-ENDPOINTS_FILE = "endpoints.json"  # In the folder of a `keycluster dev` region.
+ENDPOINTS_FILE = "endpoints.json"  # In the directory of a `keycluster dev` region.
 ENDPOINTS_VARIABLE = "KEYCLUSTER_ENDPOINTS"
 DEFAULT_TIMEOUT_S = 30.0
 TIMEOUT_S_MAX = 3600.0
@@ -28,7 +28,7 @@ EXPLAINED: Final = {
     "KeyUnavailableException": "the node that was asked can't use the key now; its log says why",
     "KMSInternalException": "the node that was asked met a fault; its log says more",
 }
-"""What the CLI says where AWS, and so a node, sends an error without a message."""
+"""Messages for the errors that AWS, and therefore a node, returns without one."""
 
 HINTS: Final = (
     ("Invalid keyId", "a key is named by its id, its ARN, or an alias, which begins with alias/"),
@@ -38,11 +38,11 @@ HINTS: Final = (
     ("The security token included in the request is expired", "take the role again: `keycluster iam assume-role`"),
     ("Roles may not be assumed by root", "--endpoints FILE with the access key of a user whom the role trusts"),
 )
-"""What to do about refusals whose text begins so."""
+"""Hints for error messages, by prefix."""
 
 
 def add_connection_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the options that every command on a region takes."""
+    """Adds the options that select a region and set the timeout."""
     group = parser.add_argument_group("region")
     group.add_argument("--dir", type=Path, metavar="DIR", help="the folder of a `keycluster dev` region")
     group.add_argument(
@@ -69,7 +69,7 @@ def region_command(
     *,
     description: str = "",
 ) -> argparse.ArgumentParser:
-    """Adds a command on a region, with the options that all of these take."""
+    """Adds a command that calls a region, with --json and the connection options."""
     parser = commands.add_parser(name, help=help_text, description=description or help_text)
     parser.add_argument("--json", action="store_true", help="print JSON")
     add_connection_options(parser)
@@ -90,7 +90,7 @@ def endpoints_file(options: argparse.Namespace) -> Path:
 
 
 def read_region(path: Path, region: str | None) -> "Endpoints":
-    """One region of an endpoints file. Raises CommandFailed."""
+    """Reads one region from an endpoints file. Raises CommandFailed."""
     from keycluster.client.endpoints import read_endpoints
 
     try:
@@ -114,10 +114,9 @@ def region_names(path: Path) -> list[str]:
 
 
 def client_for(endpoints: "Endpoints", seconds_max: float, *, az: str | None = None) -> "KeyClient":
-    """A client that the caller has to open with `async with`. Prefers nodes in `az`. Raises CommandFailed if the CA's
-    file can't be used.
+    """Returns an unopened client that prefers nodes in `az`. Raises CommandFailed if the CA file is unusable.
 
-    It keeps to the nodes in `endpoints`: a command is over soon, and only what it was asked for shall be on record.
+    Node discovery is off: a command is short-lived, and only the requested calls should appear in the audit trail.
     """
     import ssl
 
@@ -128,7 +127,7 @@ def client_for(endpoints: "Endpoints", seconds_max: float, *, az: str | None = N
             f"{endpoints.ca_file} is not there: the certificate by which clients know the region's nodes",
             hint="`keycluster dev` writes it again when it starts; else copy it from where the endpoints file is from",
         ) from None
-    except OSError as error:  # It doesn't name the file, and OpenSSL's text for a malformed one doesn't help.
+    except OSError as error:  # The error lacks the file name, and OpenSSL's message for a malformed file is cryptic.
         why = "no certificate is in it" if isinstance(error, ssl.SSLError) else error.strerror
         raise CommandFailed(f"{endpoints.ca_file}: {why}") from None
 
@@ -145,14 +144,14 @@ def with_client(options: argparse.Namespace, act: "Callable[[KeyClient], Awaitab
 
 
 def run_calls(run: "Callable[[], Awaitable[T]]") -> T:
-    """Runs what calls a region. Raises CommandFailed for all expected errors."""
+    """Runs an async function that calls a region. Raises CommandFailed for all expected errors."""
     import trio
 
     try:
         return trio.run(run)
     except keycluster.errors.KmsError as refusal:
         raise refused(refusal) from None
-    except BrokenPipeError:  # The reader of our output has ended.
+    except BrokenPipeError:  # The reader of our output has exited.
         raise
     except OSError as error:
         raise CommandFailed(reason(error)) from None
@@ -161,7 +160,7 @@ def run_calls(run: "Callable[[], Awaitable[T]]") -> T:
 
 
 def refused(refusal: "KmsError") -> CommandFailed:
-    """A node's refusal for people: with a text of ours if it has none, and with what to do where that isn't plain."""
+    """Converts a node's error to CommandFailed, and adds a default message and a hint if there are any."""
     text = refusal.message or EXPLAINED.get(refusal.code, "refused")
     hint = next((hint for beginning, hint in HINTS if text.startswith(beginning)), None)
     return CommandFailed(text, code=refusal.code, hint=hint)

@@ -21,11 +21,11 @@ class EndpointNode:
     aws: str
     pid: int | None
     metrics: str | None = None
-    """Where monitoring systems find it, if that is known to be on this machine."""
+    """The metrics URL, if the node is known to run on this machine."""
 
     @classmethod
     def of(cls, config: NodeConfig, *, pid: int | None) -> "EndpointNode":
-        """From a node's own configuration. `pid`: its process, if that is known to run on this machine."""
+        """Builds the entry from a node's configuration. `pid` is set if the node is known to run on this machine."""
         metrics = None if pid is None or config.metrics is None else f"http://{config.metrics.listen}/metrics"
         return cls(
             id=config.node,
@@ -59,7 +59,7 @@ class Endpoints:
     secret_access_key: str
     ca_file: str
     hsm: dict[str, Any] | None = None
-    """Dedicated HSM nodes on this machine, if there are some."""
+    """The dedicated HSM nodes on this machine, if any."""
 
     def __repr__(self) -> str:
         return f"Endpoints(regions={sorted(self.regions)}, account={self.account})"

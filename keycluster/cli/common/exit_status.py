@@ -23,7 +23,7 @@ _PERMANENT_ERRNOS: Final = frozenset({errno.EACCES, errno.EPERM, errno.EROFS, er
 
 
 def status_of(error: BaseException) -> int:
-    """The status for an expected error. In a group, one that a restart can't fix decides."""
+    """Returns the exit status for an expected error. In a group, a permanent error takes precedence."""
     if isinstance(error, BaseExceptionGroup):
         return min(map(status_of, error.exceptions))
     if isinstance(error, InvariantBroken):
@@ -40,7 +40,7 @@ def restartable() -> Iterator[None]:
     try:
         yield
     except CommandFailed as failure:
-        # Other commands open nodes too and exit with 1, so the status is set here, by the error that was being handled.
+        # Other commands also open nodes but must exit with 1, so the status is derived here from the original error.
         if failure.status is None and failure.__context__ is not None:
             failure.status = status_of(failure.__context__)
         raise

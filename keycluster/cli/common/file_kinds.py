@@ -9,7 +9,7 @@ from typing import BinaryIO, Final
 from keycluster.cluster.text import read_text
 
 TEXT_BYTES_MAX: Final = 1 << 20
-"""Longer files are none of the text kinds."""
+"""Longer files are not checked for any of the text kinds."""
 KEY_FILE_BYTES: Final = 32
 CONFIG_DIRECTORY: Final = Path("/etc/keycluster")
 BACKUP_MAGIC: Final = b"KCBACK\x00"
@@ -121,8 +121,10 @@ def _is_in_data_directory(path: Path) -> bool:
 
 
 def _is_named_as_seal(path: Path) -> bool:
-    """Whether a configuration beside the file, in the working directory or in the usual place mentions it. A key file
-    is 32 random bytes, so its content doesn't show what it is."""
+    """Whether a configuration next to the file, in the working directory or in /etc/keycluster mentions it.
+
+    A key file is 32 random bytes, so it can't be recognised by its content.
+    """
     named = re.compile(rf"""["'/]{re.escape(path.name)}["']""")
     for config in (file for place in (path.parent, Path(), CONFIG_DIRECTORY) for file in place.glob("*.toml")):
         with suppress(OSError, ValueError):

@@ -1,12 +1,12 @@
-"""The one writer for the files that commands create, with the one overwrite rule.
+"""Writes every file that commands create, and enforces the overwrite rule.
 
-The rule: an existing file is replaced only if it is empty or of the same kind as the new one (file_kinds.py). So a
-backup replaces a backup, and a new secret replaces nothing. --force lifts the rule, except for files whose loss would
-lock their owner out.
+An existing file is replaced only if it is empty or of the same kind as the new one (file_kinds.py). So a backup
+replaces a backup, and a new secret replaces nothing. --force lifts the rule, except for files whose loss would lock
+their owner out.
 
-A regular file appears, or is replaced, only once it is whole. Until then it has no name if the file system can do that
-(O_TMPFILE), so that nothing is left of it, however the process ends. Elsewhere it has a hidden one, which is removed at
-every signal that can be caught. Anything else, such as a device, a pipe or /dev/stdout, is written to as it is.
+Regular files are written atomically. If the file system supports O_TMPFILE, the file has no name until it is complete,
+so even a killed process leaves nothing behind. Otherwise it has a hidden name, which is removed on every catchable
+fatal signal. Devices, pipes and /dev/stdout are written to directly.
 """
 
 import io
@@ -29,11 +29,11 @@ LINKS_MAX: Final = 40  # As many as the kernel follows.
 _DESCRIPTOR: Final = re.compile(r"(?:/proc/(\d+)(?:/task/\d+)?|/dev)/fd/(\d+)")  # Linux, macOS.
 
 Check = Callable[[Path], None]
-"""Raises CommandFailed if the file that is there must not be replaced."""
+"""Raises CommandFailed if the existing file must not be replaced."""
 
 
 class Target(io.FileIO):
-    """An open file that is written for the user. Its errors name it, and `write` writes all that it is given."""
+    """An output file whose errors include its name, and whose `write` never writes partially."""
 
     def __init__(self, descriptor: int, shown: Path) -> None:
         super().__init__(descriptor, "wb")
@@ -50,7 +50,7 @@ class Target(io.FileIO):
 
     @property
     def is_standard_output(self) -> bool:
-        """Whether what this process prints goes to the same file."""
+        """Whether this file is also the process's standard output."""
         try:
             return os.path.samestat(os.fstat(self.fileno()), os.fstat(1))
         except OSError:  # Standard output is closed.
@@ -114,14 +114,14 @@ def written(
                 yield file
                 if reserve:
                     file.truncate()
-    except OSError as error:  # It may name a file that the user never heard of, or none.
+    except OSError as error:  # The error may name a temporary file, or none.
         raise OSError(error.errno, error.strerror, str(path)) from None
 
 
 def write_file(
     path: Path, content: bytes, *, replaces: FileKind | None, force: bool | None = None, is_public: bool = False
 ) -> None:
-    """Writes a whole file by `written`. Raises CommandFailed or OSError."""
+    """Writes a complete file through `written`. Raises CommandFailed or OSError."""
     with written(path, replaces=replaces, force=force, is_public=is_public) as file:
         file.write(content)
 
@@ -166,7 +166,7 @@ def _check_kind(target: Path, shown: Path, kind: FileKind, *, force: bool | None
 def _kind_by_content(file: Target, target: Path) -> FileKind:
     """The kind of a new file whose writer doesn't know it, for comparison with the target that it would replace."""
     found = kind_of(target)
-    if found is FileKind.OTHER:  # The user's own data, which looks the same as an earlier output.
+    if found is FileKind.OTHER:  # The user's own data, which can't be told from an earlier output.
         return found
     with open(file.fileno(), "rb", closefd=False) as new:
         new.seek(0)
@@ -177,9 +177,9 @@ def _kind_by_content(file: Target, target: Path) -> FileKind:
 
 
 def _resolved(path: Path) -> tuple[Path, int | None]:
-    """The file behind all links, and the descriptor of this process that the path names, if it names one.
+    """Resolves all symlinks. Also returns the descriptor of this process that the path names, if any.
 
-    Such a descriptor has a position and may append. A file that was opened anew by its name would have neither.
+    Such a descriptor has an offset and may be in append mode. Reopening the file by name would lose both.
     """
     here = os.path.abspath(path)
     for _ in range(LINKS_MAX):
@@ -212,8 +212,8 @@ def _give_name(unnamed: int, target: Path, check: Check) -> None:
     try:
         system.link_unnamed(unnamed, target)
     except FileExistsError:
-        check(target)  # Again: it may have been created in the meantime.
-        # No system call replaces a file by one without a name. It has a second name for a moment.
+        check(target)  # Check again: the target may have been created in the meantime.
+        # No system call replaces a file with an unnamed one, so link it under a temporary name first.
         with system.signals_blocked():
             hidden = target.parent / _hidden_name(target.parent)
             system.link_unnamed(unnamed, hidden)
@@ -221,7 +221,7 @@ def _give_name(unnamed: int, target: Path, check: Check) -> None:
 
 
 def _hidden_name(folder: Path) -> str:
-    """A name that nothing has. It is short, whatever the target's length."""
+    """Returns an unused temporary name. It omits the target's name, which may already have the maximum length."""
     names = (f".keycluster-{os.getpid()}-{number}" for number in itertools.count())
     return next(name for name in names if not os.path.lexists(folder / name))
 
@@ -238,7 +238,7 @@ def _named(target: Path, shown: Path, check: Check) -> Iterator[Target]:
                 yield file
                 os.fsync(file.fileno())
                 if target.exists():
-                    check(target)  # Again: it may have been created in the meantime.
+                    check(target)  # Check again: the target may have been created in the meantime.
             os.replace(hidden, target)
         except BaseException:
             hidden.unlink(missing_ok=True)
@@ -247,7 +247,7 @@ def _named(target: Path, shown: Path, check: Check) -> Iterator[Target]:
 
 @contextmanager
 def _removed_at_signals(path: Path) -> Iterator[None]:
-    """Removes the file before a signal ends this process."""
+    """Removes the file before a signal terminates this process."""
 
     def end(number: int, frame: FrameType | None) -> None:
         with suppress(OSError):  # Windows doesn't remove an open file.

@@ -23,7 +23,7 @@ PASSWORD_BYTES = 20
 
 
 def new_password(entropy: Entropy) -> str:
-    """32 letters and digits, which is as long as a user's password may be."""
+    """Generates 32 letters and digits, the maximum length of an HSM user's password."""
     return b32encode(entropy.random_bytes(PASSWORD_BYTES)).decode().lower()
 
 
@@ -33,7 +33,7 @@ CA: Final = "ca.pem"
 
 
 def client_files(identity: TlsIdentity, ca: bytes) -> dict[str, bytes]:
-    """What a client is configured with, PEM, by the files' names."""
+    """Returns a client's key, certificate and CA certificate in PEM, by file name."""
     key = load_der_private_key(identity.private_key, None)
     return {
         KEY: key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()),
@@ -43,7 +43,7 @@ def client_files(identity: TlsIdentity, ca: bytes) -> dict[str, bytes]:
 
 
 CLIENT_NAME: Final = "kms"
-"""In the region's certificate. The HSM nodes' status and logs show it."""
+"""The name in the region's client certificate. It appears in the HSM nodes' status and logs."""
 
 
 async def tell_region(

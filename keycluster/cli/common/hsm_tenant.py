@@ -1,4 +1,4 @@
-"""Opens the tenant's folder for the officer's commands, and runs them."""
+"""Opens the tenant directory for the HSM officer's commands, and runs them."""
 
 import argparse
 import codecs
@@ -30,7 +30,7 @@ from keycluster.node.system.environment import real_environment
 EXPECTED: Final = (OfficerFailed, TenantMissing, SealError, StoreError, TokenError, LinkLost, ConfigError)
 PASSPHRASE_QUESTION: Final = "Passphrase of the tenant's directory"  # noqa: S105
 NOT_REACHED: Final = 1
-"""The exit status if a member doesn't know of the change yet, or doesn't serve."""
+"""The exit status if a member hasn't acknowledged an update, or isn't serving."""
 REGIONS_TEXT: Final = (
     "regions with a connected store learn of this within seconds. If a store is disconnected or FAILED, or a region or "
     "member runs release 0.2.0, run `keycluster hsm register` again"
@@ -40,8 +40,7 @@ T = TypeVar("T")
 
 
 def read_secret(path: Path | None, question: str, *, confirm: bool = False) -> str:
-    """The first line of a file, or what is typed at the terminal or comes through standard input. Raises
-    CommandFailed."""
+    """Reads a secret from the first line of a file, the terminal or standard input. Raises CommandFailed."""
     return read_secret_variants(path, question, confirm=confirm)[0]
 
 
@@ -96,12 +95,12 @@ def warn_of_missing(missing: Mapping[NodeId, str]) -> None:
 
 
 def unless_at(missing: Mapping[NodeId, str]) -> str:
-    """The end of a "there is no ..." message, if some members couldn't be asked."""
+    """Returns a suffix for a "there is no ..." message that names the members that didn't respond."""
     return f", unless at {', '.join(missing)}, which didn't respond" if missing else ""
 
 
 def report_change(output: Output, value: Mapping[str, Any], lines: Sequence[str], missing: Sequence[NodeId]) -> int:
-    """Prints the result of a change that all members must learn. Returns the exit status."""
+    """Prints the result of an update that must reach all members. Returns the exit status."""
     if missing:
         lines = [*lines, f"not yet at {', '.join(missing)}: they learn of it once they reach another member"]
     output.result({**value, "Missing": list(missing)}, lines=[printable(line) for line in lines])
@@ -119,7 +118,7 @@ def run_officer(act: Callable[[], Awaitable[T]]) -> T:
 
 
 class OfficerSession:
-    """The opened tenant's directory. The passphrase is read once, however often `run` is called."""
+    """An unlocked tenant directory. The passphrase is read once, however often `run` is called."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         """Raises CommandFailed."""
@@ -132,7 +131,7 @@ class OfficerSession:
             raise CommandFailed(str(error)) from None
 
     def run(self, act: Callable[[Officer, KnownCluster, Environment], Awaitable[T]]) -> T:
-        """Runs `act`, and notes who the members are now. Raises CommandFailed."""
+        """Runs `act`, and saves the current member list. Raises CommandFailed."""
         disk = self._environment.disk
 
         async def run() -> T:
@@ -146,12 +145,12 @@ class OfficerSession:
                 try:
                     if known != before:
                         write_known(self._folder, known, disk=disk)
-                except OSError as error:  # The command's result must not be lost over this: it may hold a secret.
+                except OSError as error:  # Only warn: the command's result may hold a secret and must not be lost.
                     warn(f"the list of members in {self._folder} can't be updated: {reason(error)}")
 
         return run_officer(run)
 
 
 def with_officer(options: argparse.Namespace, act: Callable[[Officer, KnownCluster, Environment], Awaitable[T]]) -> T:
-    """Opens the folder, runs `act`, and notes who the members are now. Raises CommandFailed."""
+    """Unlocks the tenant directory, runs `act`, and saves the current member list. Raises CommandFailed."""
     return OfficerSession(options).run(act)

@@ -1,6 +1,6 @@
-"""Key specs, usages and algorithms as people type and read them.
+"""Parses and displays key specs, key usages and algorithms.
 
-A name is AWS's, in either case and with - or _. Some have a short one too, by which other tools know them.
+AWS's names are accepted in any case and with - or _. Some also have the short name that other tools use.
 """
 
 import argparse
@@ -34,7 +34,7 @@ _SHORT_OF_USAGE: Final = {usage: short for short, usage in SHORT_USAGES.items()}
 
 
 def one_of(names: Iterable[str], short: Mapping[str, str] | None = None) -> Callable[[str], str]:
-    """An option's type, which gives AWS's spelling."""
+    """Returns an argparse type that accepts these names and converts them to AWS's spelling."""
     spelled = tuple(names)
     known = {_folded(name): name for name in spelled} | {_folded(word): name for word, name in (short or {}).items()}
 
@@ -54,13 +54,13 @@ def _folded(name: str) -> str:
 
 
 def add_algorithm_option(parser: argparse.ArgumentParser, usage: str, default: str, name: str = "--algorithm") -> None:
-    """Adds an option that takes the algorithms of one usage. `default` says what is taken without it."""
+    """Adds an option that accepts the algorithms of one key usage. `default` describes the default in --help."""
     names = dict.fromkeys(algorithm for spec in KEY_SPECS.values() for algorithm in spec.algorithms.get(usage, ()))
     parser.add_argument(name, type=one_of(names), metavar="NAME", help=f"{', '.join(names)} (default: {default})")
 
 
 def add_kind_options(parser: argparse.ArgumentParser) -> None:
-    """Adds what `key create` takes to make another key than a symmetric one."""
+    """Adds --spec, --usage and --origin to `key create`."""
     parser.add_argument(
         "--spec",
         type=one_of(KEY_SPECS, SHORT_SPECS),
@@ -81,13 +81,14 @@ def add_kind_options(parser: argparse.ArgumentParser) -> None:
 
 
 def usage_for(spec_name: str | None, usage: str | None) -> str | None:
-    """The usage to ask for. Raises CommandFailed if the spec doesn't have it, or if it would be a guess."""
+    """Returns the key usage to request. Raises CommandFailed if the spec doesn't support it, or it is ambiguous."""
     if spec_name is None and usage is None:
         return None
     spec = KEY_SPECS[spec_name or key_specs.SYMMETRIC_DEFAULT]
     if usage in spec.algorithms:
         return usage
-    if usage is None and spec.family is not Family.RSA:  # RSA keys are as often made for the one as for the other.
+    # RSA has no default: signing and encryption are equally common.
+    if usage is None and spec.family is not Family.RSA:
         return key_specs.SIGN_VERIFY if key_specs.SIGN_VERIFY in spec.algorithms else next(iter(spec.algorithms))
     if spec_name is None:
         fitting = ", ".join(name for name, other in KEY_SPECS.items() if usage in other.algorithms)
@@ -97,7 +98,7 @@ def usage_for(spec_name: str | None, usage: str | None) -> str | None:
 
 
 def algorithms_of(key: "KeyMetadata") -> tuple[str, ...]:
-    """Those of the key's one usage."""
+    """Returns the algorithms that the key supports."""
     return (
         key.encryption_algorithms
         or key.signing_algorithms

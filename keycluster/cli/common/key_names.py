@@ -1,4 +1,4 @@
-"""Lets every command take a key by its alias, though most of AWS's operations want the key's id or ARN."""
+"""Resolves aliases and store names for every command, because most AWS operations need an id or an ARN."""
 
 import argparse
 import re
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from keycluster.cluster.wire.operations import AliasListEntry, CustomKeyStoresListEntry
 
 KEY_HELP: Final = "key id, ARN, alias or alias ARN"
-ALIASES_PER_PAGE: Final = 100  # The most that ListAliases returns at once.
+ALIASES_PER_PAGE: Final = 100  # The maximum page size of ListAliases.
 
 T = TypeVar("T")
 
@@ -26,7 +26,7 @@ def is_alias(key: str) -> bool:
 def with_key(options: argparse.Namespace, act: "Callable[[KeyClient, str], Awaitable[T]]") -> tuple[T, str]:
     """Runs `act` with the id or ARN of the command's key. Raises CommandFailed.
 
-    Also returns the key's name for messages. It shows which key an alias stood for, because aliases move.
+    Also returns the key's name for messages. For an alias it includes the key id, because aliases can be reassigned.
     """
 
     async def run(client: "KeyClient") -> tuple[T, str]:

@@ -1,7 +1,6 @@
-"""Gives a new access key to its user: printed, or in a file that a program can use at once.
+"""Delivers a new access key to its user: on standard output, or in a file that programs can use directly.
 
-The file is opened, and its disk space reserved, before the key is created. If the key can't be delivered all the same,
-it is revoked.
+The file is opened, and its disk space reserved, before the key is created. If delivery still fails, the key is revoked.
 """
 
 import argparse
@@ -27,17 +26,17 @@ SECRET_BYTES_MAX: Final = 8_192
 @dataclass(frozen=True, slots=True)
 class NewCredentials:
     answer: Any
-    """The region's, for --json."""
+    """The region's response, for --json."""
     access_key_id: str
     secret_access_key: str
     session_token: str = ""
-    """Of temporary credentials."""
+    """Set only for temporary credentials."""
     expires: float | None = None
     account: str = ""
-    """Empty: the account of the caller."""
+    """Empty for the caller's own account."""
     revoke: "Callable[[KeyClient], Awaitable[object]] | None" = None
     revoke_command: str = ""
-    """The `keycluster` command that does the same."""
+    """The `keycluster` command that revokes these credentials."""
 
     @classmethod
     def of_root(cls, response: "admin.CreateAccessKeyResponse") -> Self:
@@ -83,7 +82,7 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
 
 
 def hand_over(options: argparse.Namespace, output: Output, create: Callable[[], NewCredentials]) -> None:
-    """Calls `create`, and prints or saves the new access key as the options say, or else revokes it."""
+    """Calls `create`, and prints or saves the new access key. Revokes the key if that fails."""
     path: Path | None = options.save or options.save_env
     with uninterrupted():
         if path is None:
@@ -107,7 +106,8 @@ def _save(path: Path, options: argparse.Namespace, output: Output, create: Calla
     from keycluster.cli.common.files import written
 
     render = _endpoints if options.save else _variables
-    size = len(render(NewCredentials(None, "", ""), options)) + SECRET_BYTES_MAX  # Raises now what it would raise then.
+    # Rendering now raises any error before the key exists.
+    size = len(render(NewCredentials(None, "", ""), options)) + SECRET_BYTES_MAX
     with ExitStack() as delivery, written(path, replaces=FileKind.EMPTY, reserve=size) as file:
         made = create()
         delivery.enter_context(_delivering(made, options))  # It also covers the sync and the naming of the file.
@@ -132,7 +132,7 @@ def _delivering(made: NewCredentials, options: argparse.Namespace) -> AbstractCo
 
 
 def _endpoints(made: NewCredentials, options: argparse.Namespace) -> str:
-    """An endpoints file with the addresses in the command's own, and the new access key."""
+    """Renders an endpoints file with the current file's addresses and the new access key."""
     from keycluster.client.endpoints import read_json
 
     path = endpoints_file(options)
@@ -152,7 +152,7 @@ def _endpoints(made: NewCredentials, options: argparse.Namespace) -> str:
 
 
 def _variables(made: NewCredentials, options: argparse.Namespace) -> str:
-    """Lines that shells, systemd and `docker --env-file` read alike."""
+    """Renders an environment file that shells, systemd and `docker --env-file` all accept."""
     from keycluster.client.endpoints import read_json
 
     path = endpoints_file(options)

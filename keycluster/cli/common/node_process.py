@@ -1,8 +1,8 @@
-"""`keycluster node`: runs one node in this process, until a signal stops it or it must not go on.
+"""`keycluster node`: runs one node in this process, until a signal or a fatal error stops it.
 
 The node is opened first, with blocking calls that need the seal; then the event loop starts. A node that must not serve
-(damaged or rolled-back store, removed from the region, wrong seal) ends with one line and status 1. The region goes on
-without it. Faults that a restart may fix have other statuses (`exit_status.py`).
+(damaged or rolled-back store, removed from the region, wrong seal) prints one line and exits with status 1. The region
+continues without it. Faults that a restart may fix have other statuses (`exit_status.py`).
 """
 
 import sys
@@ -44,17 +44,17 @@ CACHE_PART: Final = 8
 CACHE_BYTES_DEFAULT_MAX: Final = 1 << 30
 PROCESSES_DEFAULT_MAX: Final = 4
 PROCESS_MEMORY: Final = 512 << 20
-"""By default a node has no more processes than its memory has of these. Each takes 80 MiB, and its cache."""
+"""By default a node runs at most one process per this much memory. Each needs 80 MiB plus its cache."""
 
 STOPPED_BY = (StoreError, RolledBack, StateDiverged, RejectedByPeer, InvariantBroken, OSError)
-"""The errors that may end a node and whose text helps an operator. Any other one is a bug and shows its traceback."""
+"""Fatal errors whose messages are meant for the operator. Any other exception is a bug and prints a traceback."""
 
 log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class OpenDataDirectory:
-    """A stopped node's data folder, locked, unsealed and verified."""
+    """A stopped node's data directory, locked, unsealed and verified."""
 
     seal: Seal
     secrets: NodeSecrets
@@ -65,16 +65,17 @@ class OpenDataDirectory:
 def open_node(
     config: NodeConfig, *, environment: Environment, hardening: Hardening, logging: Logging | None = None
 ) -> tuple[Node, Callable[[], None]]:
-    """A node that isn't running yet, and the function that closes it. Blocking. Raises CommandFailed.
+    """Opens a node without starting it. Returns it and a function that closes it. Blocking. Raises CommandFailed.
 
-    `logging`: for its request servers. Without it the node is one process.
+    `logging` configures its request servers. Without it the node runs as a single process.
     """
     sys.setswitchinterval(SWITCH_S)
     with ExitStack() as opened:
         folder = open_folder(config, environment=environment)
         opened.callback(folder.close)
         memory, processes = usable_memory(), 1
-        if logging is not None and sys.maxsize > 1 << 32:  # The words that they share must be written in one piece.
+        # The processes share 64-bit words, which must be written atomically.
+        if logging is not None and sys.maxsize > 1 << 32:
             processes = config.processes or default_processes(usable_cores(), memory)
             children = _children(config, environment, logging)
             opened.callback(children.close)
@@ -95,23 +96,23 @@ def open_node(
 
 
 def _children(config: NodeConfig, environment: Environment, logging: Logging) -> RealChildren:
-    python = [sys.executable, "-P", "-m", REQUEST_SERVER_MODULE]  # -P: nothing from the working folder.
+    python = [sys.executable, "-P", "-m", REQUEST_SERVER_MODULE]  # -P: don't import from the working directory.
     command = [*python, version("keycluster"), logging.level, "json" if logging.json else "text"]
     return RealChildren(command, data=config.data, network=cast(RealNetwork, environment.network), log=logging.file)
 
 
 def default_processes(cores: int, memory: int) -> int:
-    """For a node that may take so many cores and so much memory."""
+    """Returns the default number of processes for a node with these cores and this much memory."""
     return max(1, min(cores, memory // PROCESS_MEMORY, PROCESSES_DEFAULT_MAX))
 
 
 def default_cache_bytes(memory: int) -> int:
-    """For a process that may take so much memory. The cache grows only as keys are used."""
+    """Returns the default cache limit for a process with this much memory. The cache grows only as keys are used."""
     return max(CACHE_BYTES_MAX, min(memory // CACHE_PART, CACHE_BYTES_DEFAULT_MAX))
 
 
 def open_folder(config: NodeConfig, *, environment: Environment) -> OpenDataDirectory:
-    """Opens the node's folder; the caller closes it. Blocking. Raises CommandFailed."""
+    """Opens the node's data directory; the caller closes it. Blocking. Raises CommandFailed."""
     learn_struct_types()
     if not holds_node(config.data, environment.disk):
         raise CommandFailed(f"{config.data} holds no node yet", hint="run `keycluster init`, or `keycluster join`")
@@ -145,7 +146,7 @@ def open_folder(config: NodeConfig, *, environment: Environment) -> OpenDataDire
 
 
 async def run_node(node: Node) -> None:
-    """Runs the node until SIGINT or SIGTERM. Raises CommandFailed if it must not go on."""
+    """Runs the node until SIGINT or SIGTERM. Raises CommandFailed after a fatal error."""
     log.info("node starts", release=version("keycluster"), compiled=IS_COMPILED)
     try:
         await run_until_signal(node, node.member.consensus.may_serve)
@@ -162,7 +163,7 @@ def failure_of(node: Node, group: BaseExceptionGroup[BaseException]) -> CommandF
 
 
 def run_node_process(config: NodeConfig, *, environment: Environment, hardening: Hardening, logging: Logging) -> None:
-    """Opens, runs and closes the node. Blocks until it ends. Raises CommandFailed."""
+    """Opens, runs and closes the node. Blocks until it stops. Raises CommandFailed."""
     node, close = open_node(config, environment=environment, hardening=hardening, logging=logging)
     try:
         spare_collector()

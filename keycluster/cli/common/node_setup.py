@@ -17,7 +17,7 @@ DEFAULT_ACCOUNT = "123456789012"
 
 
 def hardened() -> "Hardening":
-    """Protects this process before it has secrets. Raises CommandFailed."""
+    """Hardens this process before it loads any secret. Raises CommandFailed."""
     from keycluster.node.system.hardening import (  # Before the import of any module that handles secrets.
         HardeningRefused,
         harden,
@@ -30,7 +30,7 @@ def hardened() -> "Hardening":
 
 
 def config_and_environment(options: argparse.Namespace) -> "tuple[NodeConfig, Environment]":
-    """The configuration that --config names. Raises CommandFailed."""
+    """Loads the configuration that --config names, and creates the real environment. Raises CommandFailed."""
     from keycluster.node.config import ConfigError, load_config
     from keycluster.node.system.environment import real_environment
 
@@ -41,6 +41,6 @@ def config_and_environment(options: argparse.Namespace) -> "tuple[NodeConfig, En
 
 
 def check_owner(data: Path) -> None:
-    """For commands that write into a node's data folder. Raises CommandFailed if it is another user's."""
+    """Raises CommandFailed if another user owns the data directory. The node couldn't read files written there."""
     if data.exists() and data.stat().st_uid != os.geteuid():
         raise CommandFailed(f"run this as the user who owns {data}: the node couldn't read your files")

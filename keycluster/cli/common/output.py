@@ -9,8 +9,10 @@ from unicodedata import east_asian_width
 
 
 class CommandFailed(Exception):
-    """The command failed. `code` is the service's error code if the service refused a call. `status` is the exit status
-    if it differs from the command's usual one."""
+    """An expected failure, reported without a traceback.
+
+    `code` is the error code if the service rejected a request. `status` overrides the command's usual exit status.
+    """
 
     def __init__(
         self, message: str, *, code: str | None = None, hint: str | None = None, status: int | None = None
@@ -56,7 +58,7 @@ class Output:
 
 
 def reason(error: OSError) -> str:
-    """The system's error with the file that it is about, if it names one."""
+    """Formats an OSError with its file name, if it has one."""
     text = error.strerror or str(error)
     return text if error.filename is None else f"{error.filename}: {text}"
 
@@ -86,7 +88,7 @@ def _width(text: str) -> int:
 
 
 def _plain(value: Any) -> Any:
-    """The value in JSON's types. Responses get AWS's member names, bytes become Base64 and times Unix seconds."""
+    """Converts to JSON types. Responses get AWS's field names, bytes become Base64 and times Unix seconds."""
     import msgspec  # Slow to import, and `--help` needs none.
 
     if isinstance(value, Mapping):
@@ -99,7 +101,7 @@ def _plain(value: Any) -> Any:
 
 
 def when(unix_seconds: float | None) -> str:
-    """A time in UTC, for people."""
+    """Formats a time in UTC for display."""
     if unix_seconds is None:
         return "-"
     return datetime.fromtimestamp(unix_seconds, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

@@ -1,4 +1,4 @@
-"""Policy documents: read from the user's files, or written for what the command line says."""
+"""Reads policy documents from files, or builds them from command-line options."""
 
 import json
 from pathlib import Path
@@ -10,12 +10,12 @@ from keycluster.cli.common.text_files import read_text_file
 if TYPE_CHECKING:
     from keycluster import KeyClient
 
-POLICY_BYTES_MAX: Final = 131_072  # 32 KiB at most, in UTF-16 or with line ends.
+POLICY_BYTES_MAX: Final = 131_072  # Allows for a policy of 32 KiB in UTF-16 or with CRLF line endings.
 VERSION: Final = "2012-10-17"
 
 
 def read_document(path: Path) -> str:
-    """The text of a JSON file. Raises CommandFailed for any other: a node would only say that it is malformed."""
+    """Reads a policy file. Raises CommandFailed with the JSON error, which a node's response wouldn't include."""
     text = read_text_file(path, "a policy", bytes_max=POLICY_BYTES_MAX)
     try:
         json.loads(text)
@@ -40,7 +40,7 @@ def trusting(principals: list[str]) -> str:
 
 
 def trusting_tokens(partition: str, account: str, issuer: str, subject: str) -> str:
-    """The trust policy for whoever has an identity token of `issuer` for `subject`."""
+    """Builds a trust policy for the identity tokens that `issuer` issues for `subject`."""
     name = issuer.removeprefix("https://")
     operator = "StringLike" if "*" in subject or "?" in subject else "StringEquals"
     return document(
@@ -64,8 +64,10 @@ async def whose_account(client: "KeyClient") -> tuple[str, str]:
 
 
 async def whole_arn(client: "KeyClient", who: str) -> str:
-    """The ARN of a user, role or account that may be given by its end: `user/alice`. `service/objects` is the role that
-    the service has in the caller's account."""
+    """Expands a name such as `user/alice` to an ARN in the caller's account.
+
+    `service/objects` stands for that service's service-linked role.
+    """
     if who.startswith("arn:"):
         return who
     partition, account = await whose_account(client)

@@ -11,12 +11,12 @@ if TYPE_CHECKING:
     from rich.progress import ProgressColumn
 
 Show = Callable[[int], None]
-"""Takes how much is done so far."""
+"""A progress callback. Takes the amount completed so far."""
 
 
 @contextmanager
 def byte_progress(title: str, total: int | None, output: Output) -> Iterator[Show]:
-    """For work on one file."""
+    """Shows progress in bytes."""
     if output.json or not sys.stderr.isatty():
         yield _show_nothing
         return
@@ -28,7 +28,7 @@ def byte_progress(title: str, total: int | None, output: Output) -> Iterator[Sho
 
 @contextmanager
 def file_progress(title: str, total: int | None, *, prints: bool) -> Iterator[Show]:
-    """For work on many files. `prints`: whether results are printed meanwhile. On one terminal they would mix."""
+    """Shows progress in files. With `prints`, the bar is hidden if results would go to the same terminal."""
     if not sys.stderr.isatty() or (prints and sys.stdout is not None and sys.stdout.isatty()):
         yield _show_nothing
         return
@@ -40,7 +40,7 @@ def file_progress(title: str, total: int | None, *, prints: bool) -> Iterator[Sh
 
 @contextmanager
 def percent_progress(title: str, output: Output) -> Iterator[Show]:
-    """For work that the region does."""
+    """Shows progress as a percentage."""
     if output.json or not sys.stderr.isatty():
         yield _show_nothing
         return
@@ -60,7 +60,7 @@ def _bar(title: str, total: int | None, *columns: "ProgressColumn") -> Iterator[
     from rich.progress import BarColumn, Progress, TextColumn
 
     described = TextColumn("{task.description}")
-    # Whatever is printed meanwhile must go to where it belongs: by default rich takes it to the bar's terminal.
+    # By default rich would redirect standard output to the bar's terminal.
     with Progress(
         described, BarColumn(), *columns, console=Console(stderr=True), transient=True, redirect_stdout=False
     ) as bar:

@@ -1,7 +1,7 @@
-"""Hands out the shares of a new recovery key, and asks for them when a backup is to be opened.
+"""Outputs the shares of a new recovery key, and reads shares to open a backup.
 
-Shares are printed at a terminal, or written to files that the user names. They never go to where a terminal isn't: all
-of them together, in some log, would be the recovery key.
+Shares are printed to a terminal, or written to files that the user names. They are never printed to a pipe or a file,
+because a log with all of them would contain the recovery key.
 """
 
 import argparse
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 
 DEFAULT_SHARES: Final = (3, 5)
 WORDS_IN_LINE: Final = 6
-INPUT_BYTES_MAX: Final = 262_144  # A share with its heading has about 1,200 in UTF-16.
+INPUT_BYTES_MAX: Final = 262_144  # A share with its heading is about 1,200 bytes in UTF-16.
 CLEARED: Final = "\x1b[H\x1b[2J\x1b[3J"
-"""Clears a terminal, with what scrolled out of it."""
+"""Clears a terminal and its scrollback."""
 
 
 def add_share_options(parser: argparse.ArgumentParser) -> None:
-    """How many shares a new recovery key has, and where they go."""
+    """Adds --shares and --shares-to."""
     threshold, count = DEFAULT_SHARES
     parser.add_argument(
         "--shares",
@@ -57,7 +57,7 @@ def add_asking_options(parser: argparse.ArgumentParser) -> None:
 
 
 def new_recovery_key(options: argparse.Namespace, region: str, entropy: "Entropy") -> "NewRecoveryKey":
-    """Makes a recovery key whose shares go where the options say. Raises CommandFailed."""
+    """Generates a recovery key whose shares are output as the options specify. Raises CommandFailed."""
     from keycluster.node.identity.recovery_key import (
         SECRET_BYTES,
         NewRecoveryKey,
@@ -89,14 +89,14 @@ def new_recovery_key(options: argparse.Namespace, region: str, entropy: "Entropy
 
 
 def can_hand_out(options: argparse.Namespace, *, json: bool) -> bool:
-    """Whether there is somebody, or a folder, to give the shares to."""
+    """Whether there is a terminal or a directory to receive the shares."""
     return options.shares_to is not None or (not json and sys.stdout is not None and sys.stdout.isatty())
 
 
 def ask_for_recovery_key(files: "list[Path]", wanted: str) -> "OpenRecoveryKey":
-    """The recovery key from its shares: from files, the terminal or the lines of standard input.
+    """Reconstructs the recovery key from shares in files, at the terminal or on standard input.
 
-    `wanted`: the id of the key that opens what shall be opened. Raises CommandFailed.
+    `wanted` is the id of the key that the backup needs. Raises CommandFailed.
     """
     from keycluster.cli.common.share_input import ShareCollector
     from keycluster.node.identity.recovery_shares import ShareOfOtherSet, ShareRefused

@@ -13,7 +13,7 @@ from keycluster.client import system
 
 
 def check_stdout() -> None:
-    """Raises CommandFailed if standard output is closed. Python would discard what is printed, without an error."""
+    """Raises CommandFailed if standard output is closed, because Python would silently discard the secret."""
     if sys.stdout is None:
         raise CommandFailed("standard output is closed, so the new secret couldn't be shown: nothing was created")
 
@@ -36,7 +36,7 @@ def uninterrupted() -> Iterator[None]:
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
         received.append(number)
-        with suppress(OSError):  # Not `print`: this may interrupt one.
+        with suppress(OSError):  # `print` isn't reentrant, and the signal may have interrupted it.
             os.write(2, b"keycluster: finishing first, so that no secret is lost; a second signal stops immediately\n")
 
     for number in before:
@@ -46,13 +46,13 @@ def uninterrupted() -> Iterator[None]:
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
-    if received:  # Not after an error: its message says what became of the secret.
+    if received:  # Not reached after an error, whose message about the secret must be shown.
         signal.raise_signal(received[0])
 
 
 @contextmanager
 def revoked_unless_delivered(what: str, revoke: Callable[[], object], *, by_hand: str) -> Iterator[None]:
-    """Calls `revoke` if the block, which prints or saves a new secret, fails. Raises CommandFailed that says both.
+    """Calls `revoke` and raises CommandFailed if the block fails to print or save a new secret.
 
     `what` names the secret without revealing it. `by_hand` says how to revoke it if `revoke` fails too.
     """

@@ -1,6 +1,6 @@
-"""What processes of all kinds of nodes need: their log, an orderly end, and word of both to the service manager.
+"""Logging, graceful shutdown and service manager notification for KMS and HSM node processes.
 
-It imports no node, so that an HSM node starts without the code of the other kind.
+This module imports neither kind of node, so that an HSM node starts without loading the KMS node's code.
 """
 
 import gc
@@ -18,26 +18,29 @@ from structlog.typing import EventDict, Processor, WrappedLogger
 from keycluster.cli.common import service_manager
 
 SWITCH_S: Final = 0.0001
-"""How long a thread that comes back from the disk waits for a busy event loop. Python's 5 ms are many times what the
-disk takes."""
+"""The GIL switch interval: the longest that a thread returning from disk I/O waits for a busy event loop. Python's
+default of 5 ms is many times longer than the I/O itself."""
 COLLECTS_AFTER: Final = (5_000, 2)
-"""New objects, and collections of them before older ones are visited. Python's 700 are what 64 requests have while they
-wait for their records: it would visit each of them in vain, which takes a twentieth of their time."""
+"""Garbage collector thresholds. With Python's default of 700 objects, 64 requests that wait for their audit records
+already trigger a collection, which frees nothing and costs 5% of their time."""
 
 
 @dataclass(frozen=True, slots=True)
 class Logging:
-    """How this process logs, for its children to do the same."""
+    """This process's logging settings, which its child processes inherit."""
 
     level: str
     file: TextIO | None
-    """None: stderr."""
+    """None means standard error."""
     json: bool
 
 
 def spare_collector() -> None:
-    """Spares the garbage collector all that is there by now: modules, types and tables stay to the end. To visit them
-    would stop the node for some tens of milliseconds at each full collection. Requests under way are spared too."""
+    """Freezes all existing objects and raises the garbage collector's thresholds.
+
+    Modules, types and tables live until exit. Scanning them would pause the node for tens of milliseconds at each full
+    collection. The higher thresholds avoid scanning requests in flight.
+    """
     gc.collect()
     gc.freeze()
     gc.set_threshold(*COLLECTS_AFTER)
@@ -81,13 +84,13 @@ def _plain_values(logger: WrappedLogger, method: str, event: EventDict) -> Event
 
 
 class RunsUntilStopped(Protocol):
-    """A node of either kind."""
+    """A KMS node or an HSM node."""
 
     async def run(self, stop: trio.Event, task_status: trio.TaskStatus[None]) -> None: ...
 
 
 async def run_until_signal(node: RunsUntilStopped, serves: Callable[[], bool]) -> None:
-    """Runs the node until SIGINT or SIGTERM. `serves` says whether it answers callers now."""
+    """Runs the node until SIGINT or SIGTERM. `serves` returns whether it is currently serving requests."""
     stop = trio.Event()
     async with trio.open_nursery() as nursery:
         await nursery.start(stop_on_signal, stop)

@@ -1,7 +1,8 @@
-"""Tells the service manager that started a node when it serves and when it stops.
+"""Notifies the service manager when a node is ready and when it is stopping.
 
-This is systemd's protocol for services of `Type=notify`: datagrams to the socket that NOTIFY_SOCKET names. Others speak
-it too. Without the variable nothing is told.
+This is systemd's protocol for `Type=notify` services, which other managers support too: datagrams to the socket that
+NOTIFY_SOCKET names. Without that variable nothing is sent.
+
 Source: sd_notify(3).
 """
 
@@ -17,12 +18,12 @@ VARIABLE: Final = "NOTIFY_SOCKET"
 TELL_SECONDS: Final = 5.0
 LOOK_EVERY_SECONDS: Final = 0.1
 SERVES_WITHIN_SECONDS: Final = 60.0
-"""How long `systemctl start` waits for a node to serve. After a power cut the region's other machines may take longer,
-and this machine's start must not wait for them."""
+"""The longest that `systemctl start` waits for a node to serve. After a power cut the region's other machines may take
+longer, and this machine's boot must not wait for them."""
 
 
 async def report(serves: Callable[[], bool], stop: trio.Event) -> None:
-    """To be called when the node is up. Says that it is ready once it serves, and at `stop` that it stops."""
+    """Reports readiness once the running node serves, and shutdown once `stop` is set."""
     address = os.environ.get(VARIABLE)
     if not address:
         return
@@ -37,7 +38,7 @@ async def report(serves: Callable[[], bool], stop: trio.Event) -> None:
 
 
 async def _tell(address: str, state: str) -> None:
-    """A service manager that doesn't listen is no reason for the node to stop."""
+    """Sends a notification. Errors are ignored: an unresponsive service manager must not stop the node."""
     name = f"\0{address[1:]}" if address.startswith("@") else address  # Linux's abstract sockets.
     with suppress(OSError), trio.socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
         with trio.move_on_after(TELL_SECONDS):

@@ -1,7 +1,7 @@
-"""Finds recovery shares in text as people keep and paste it, and collects them until they give the recovery key.
+"""Extracts recovery shares from pasted or saved text, and collects them until the recovery key is complete.
 
-A share may come with its heading or other notes, on any number of lines. A bad share never costs the next one: a share
-is recognised by its checksum wherever it begins, and shares of different recovery keys are collected separately.
+A share may come with its heading or other notes, on any number of lines. A bad share never affects the next one: a
+share is recognised by its checksum wherever it begins, and shares of different recovery keys are collected separately.
 """
 
 import re
@@ -28,7 +28,7 @@ _FIRST_WORD: Final = re.compile(r"\W*1\W+[^\W\d_]+\W+2\W")
 
 
 class ShareSplitter:
-    """Splits lines into the texts of shares. A text that it yields may be no valid share."""
+    """Splits lines into candidate shares, which may still be invalid."""
 
     def __init__(self) -> None:
         self._pending: list[str] = []
@@ -62,7 +62,7 @@ class ShareSplitter:
 
     def _end_share(self) -> Iterator[str]:
         words, self._pending = self._pending, []
-        # Anything else may be a greeting, or a passphrase, of which no error must quote a word.
+        # Drop other text: it may be a passphrase, which error messages must not quote.
         if _mostly_share_words(words):
             yield " ".join(words)
 
@@ -95,7 +95,7 @@ class ShareCollector:
         shares.add(text)
         self._sets.append(shares)
         key = self._key_if_complete(shares)
-        if key is None and len(self._sets) > 1:  # It stays: the earlier ones may be the wrong ones.
+        if key is None and len(self._sets) > 1:  # Keep the share: the earlier ones may be the wrong ones.
             raise ShareOfOtherSet("this share is of another recovery key than the ones before")
         return key
 

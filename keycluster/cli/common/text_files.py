@@ -1,6 +1,6 @@
-"""The one reader for the text files that commands take: UTF-8 or UTF-16, with or without a BOM, with any line ends.
+"""Reads every text file that commands take: UTF-8 or UTF-16, with or without a BOM, with any line endings.
 
-Binary input (plaintexts, messages, key files) doesn't come here: `files.open_source` opens it unchanged.
+Binary input (plaintexts, messages, key files) is opened unchanged by `files.open_source` instead.
 """
 
 import codecs

@@ -1,4 +1,4 @@
-"""What the commands that read the audit trail's delivered files have in common."""
+"""Shared arguments, sources and progress reporting for the commands that read delivered audit files."""
 
 import argparse
 import re
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 
 ACCOUNT: Final = re.compile("[0-9]{12}")
 MISTAKEN: Final = 2
-"""The exit status if the place is wrong, or can't be reached as it should."""
+"""The exit status for a usage error, or a trail location that is wrong or inaccessible."""
 SHOWN_EVERY: Final = 500
-"""So many files: showing takes longer than listing."""
+"""The progress bar is updated once per this many files, because an update is slower than listing a file."""
 
 
 def add_places(parser: argparse.ArgumentParser) -> None:
-    """Adds the argument that says where the files are."""
+    """Adds the PLACE argument."""
     parser.add_argument(
         "places",
         nargs="+",
@@ -35,7 +35,7 @@ def add_places(parser: argparse.ArgumentParser) -> None:
 
 
 def parse_place(text: str) -> "Path | Bucket":
-    """Parses a folder or a bucket on the command line."""
+    """Parses a directory or an s3:// URL."""
     from keycluster.node.config import ConfigError, parse_objects
 
     try:
@@ -47,7 +47,7 @@ def parse_place(text: str) -> "Path | Bucket":
 
 @contextmanager
 def open_sources(places: "Sequence[Path | Bucket]") -> "Iterator[list[Source]]":
-    """Where the files are. Raises CommandFailed if one of the places has no trail: an empty answer would mislead."""
+    """Opens the trail locations. Raises CommandFailed if one has no trail, because an empty result would mislead."""
     from keycluster.node.audit_tools.reading.sources import SourceFailed, folders_in
 
     found: list[Source] = []
@@ -96,7 +96,7 @@ def _no_trail(place: "Path | Bucket") -> CommandFailed:
 
 @contextmanager
 def listing() -> "Iterator[Callable[[int], object]]":
-    """For the listing of files: a progress bar, which takes how many there are so far, and the exit status."""
+    """Yields a progress callback for listing files, and converts an OSError to CommandFailed."""
     try:
         with file_progress("listing", None, prints=False) as show:
             yield lambda count: None if count % SHOWN_EVERY else show(count)
@@ -105,11 +105,11 @@ def listing() -> "Iterator[Callable[[int], object]]":
 
 
 class ReadProgress:
-    """Shows how the reading of files goes on, and remembers those that can't be read."""
+    """Shows progress while files are read, and records the unreadable ones."""
 
     def __init__(self, show: Show) -> None:
         self.unreadable: dict[str, str] = {}
-        """For each such file, why."""
+        """The reason for each unreadable file, by location."""
         self._show = show
         self._done = 0
 
@@ -129,20 +129,20 @@ class ReadProgress:
 
 @contextmanager
 def readings(count: int, *, prints: bool = False) -> Iterator[ReadProgress]:
-    """With a progress bar over so many files. `prints`: as in `file_progress`."""
+    """Yields a `ReadProgress` with a bar over `count` files. See `file_progress` for `prints`."""
     with file_progress("reading", count, prints=prints) as show:
         yield ReadProgress(show)
 
 
 def account(text: str) -> str:
-    """Parses an account on the command line."""
+    """Parses a 12-digit account id."""
     if not ACCOUNT.fullmatch(text):
         raise argparse.ArgumentTypeError("twelve digits")
     return text
 
 
 def word(text: str) -> str:
-    """Parses a text to look for. No record has what isn't valid Unicode."""
+    """Parses a search term. Rejects invalid Unicode, which no record contains."""
     try:
         text.encode()
     except UnicodeEncodeError:

@@ -1,4 +1,4 @@
-"""`keycluster dev`: its arguments."""
+"""The arguments of `keycluster dev`."""
 
 import argparse
 from pathlib import Path

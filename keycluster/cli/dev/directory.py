@@ -1,6 +1,6 @@
-"""The files that `keycluster dev` writes into its folder, and whether one that is there already is its own.
+"""The files in a `keycluster dev` directory, and checks that existing ones were written by `dev`.
 
-A user may name any folder. Nothing in it is replaced or removed before that is known.
+A user may name any directory, so no file in it is replaced or removed before it has passed these checks.
 """
 
 import fcntl
@@ -29,14 +29,14 @@ OBJECTS: Final = "objects"
 
 
 class _Credentials(msgspec.Struct):
-    """The field of an endpoints file by which `dev` knows its own."""
+    """The field by which `dev` recognises its own endpoints file."""
 
     access_key_id: str
 
 
 @contextmanager
 def locked(folder: Path) -> Iterator[None]:
-    """Locks the folder for this process. The lock ends with the process, even if that is killed."""
+    """Locks the directory. The lock is released when the process exits, even if it is killed."""
     descriptor = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -48,7 +48,7 @@ def locked(folder: Path) -> Iterator[None]:
 
 
 def check_new(folder: Path) -> None:
-    """Raises CommandFailed if the folder has no settings of `dev`, and something that `dev` would write over."""
+    """Raises CommandFailed if the directory has no `dev` settings, but has files that `dev` would overwrite."""
     if (folder / FILE_NAME).exists() or not folder.is_dir():
         return
     disk = RealDisk()
@@ -63,7 +63,7 @@ def check_new(folder: Path) -> None:
 
 
 def check_own(folder: Path, settings: DevSettings) -> None:
-    """Raises CommandFailed if a file was put where `dev` has its own."""
+    """Raises CommandFailed if the endpoints file or the CA file wasn't written by `dev`."""
     endpoints, ca_file = folder / ENDPOINTS, folder / CA_FILE
     if endpoints.exists() and not _has_access_key(endpoints, settings):
         _refuse(endpoints)
@@ -72,7 +72,7 @@ def check_own(folder: Path, settings: DevSettings) -> None:
 
 
 def remove_endpoints(folder: Path, settings: DevSettings) -> None:
-    """Removes the endpoints file, unless it is another one by now."""
+    """Removes the endpoints file, unless the user has replaced it."""
     if _has_access_key(folder / ENDPOINTS, settings):
         (folder / ENDPOINTS).unlink(missing_ok=True)
 
@@ -90,7 +90,7 @@ def _has_access_key(endpoints: Path, settings: DevSettings) -> bool:
 
 
 def _has_authorities(ca_file: Path, settings: DevSettings) -> bool:
-    """Whether the file has certificates of the folder's regions alone. They may be older than the regions are now."""
+    """Whether all certificates in the file are named for this directory's regions. They may be outdated."""
     try:
         certificates = x509.load_pem_x509_certificates(read_text(ca_file.read_bytes()).encode())
     except (OSError, ValueError):

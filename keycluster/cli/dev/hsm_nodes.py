@@ -1,11 +1,11 @@
-"""The HSM nodes of `keycluster dev --hsm N`. It takes the tenant's steps (docs/hsm.md), and keeps what the officer has.
+"""Runs the HSM nodes of `keycluster dev --hsm N`. Performs the tenant's setup (docs/hsm.md) and stores its secrets.
 
-    DIR/hsm/tenant/             the tenant's folder
-    DIR/hsm/officer-password    its pass phrase
+    DIR/hsm/tenant/             the tenant directory
+    DIR/hsm/officer-password    its passphrase
     DIR/hsm/kmip/               the certificate and key of a KMIP client
     DIR/hsm/NODE/               node.toml, seal.key, data/, softhsm/, node.log
 
-Each node is a process, also if the region's only node runs inside `dev`.
+Each HSM node is a separate process, even if the region's only KMS node runs inside `dev`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -59,24 +59,24 @@ PASSWORD_FILE: Final = "officer-password"  # noqa: S105
 KMIP_NAME: Final = "dev"
 LOOK_AGAIN_S: Final = 0.1
 START_S_MAX: Final = 180.0
-"""Long, because SoftHSM2 may look for a transport key's primes for half a minute on a busy machine."""
+"""Generous, because SoftHSM2 may need half a minute to generate an RSA transport key on a busy machine."""
 
 
 class DevHsms:
     """The HSM nodes of one run of `keycluster dev`."""
 
     def __init__(self, folder: Path, settings: DevHsmCluster, processes: Processes, environment: Environment) -> None:
-        """`folder` is that of `dev`."""
+        """`folder` is the directory given to `dev`."""
         self._folder = folder / FOLDER
         self._settings = settings
         self._processes = processes
         self._environment = environment
         self._pids: dict[str, int] = {}
         self.officer: Officer
-        """Once `start` has returned."""
+        """Set by `start`."""
 
     async def start(self) -> None:
-        """Makes nodes that don't exist yet. Returns once all serve. Raises CommandFailed."""
+        """Creates missing nodes, starts all, and returns once they serve. Raises CommandFailed."""
         with explained(), trio.move_on_after(START_S_MAX) as scope:
             tenant = await trio.to_thread.run_sync(self._open_tenant)
             await self._start_members(tenant)
@@ -90,8 +90,8 @@ class DevHsms:
         missing = [node for node in self._settings.nodes if not self._is_member(node)]
         if len(missing) == len(self._settings.nodes):
             first = missing.pop(0)
-            self._settings.has_store = False  # If there was one, it was another cluster's, which is lost.
-            password = new_password(self._environment.entropy)  # Nobody needs it: the store gets a new one.
+            self._settings.has_store = False  # Any earlier store belonged to a cluster that is gone.
+            password = new_password(self._environment.entropy)  # Discarded: the store gets a new password.
             await found_cluster(self._config(first), tenant, password=password, environment=self._environment)
         for node in self._settings.nodes:
             if node not in missing:
@@ -119,7 +119,7 @@ class DevHsms:
         return tenant
 
     def _write_officers_files(self, tenant: Tenant) -> None:
-        """So that `keycluster hsm` finds the members, and a KMIP client has a certificate."""
+        """Writes the member list for `keycluster hsm`, and a KMIP client certificate."""
         disk, entropy = self._environment.disk, self._environment.entropy
         known = read_known(self._folder / "tenant", disk=disk)
         known.cluster_id, known.members = tenant.cluster_id, self.officer.members
@@ -128,7 +128,7 @@ class DevHsms:
         if not (kmip / CA).exists():
             identity = new_client(tenant, KMIP_CLIENT + KMIP_NAME, entropy=entropy, now=self._environment.clock.wall())
             disk.make_folder(kmip)
-            for name, content in client_files(identity, tenant.ca).items():  # The CA's comes last.
+            for name, content in client_files(identity, tenant.ca).items():  # The CA certificate is written last.
                 write_private(kmip / name, content.decode())
 
     # Nodes.
@@ -140,7 +140,7 @@ class DevHsms:
         return [member for node in self._settings.nodes if (member := self._member(node)) is not None]
 
     def _member(self, node: DevHsm) -> HsmMember | None:
-        """None until it has been made."""
+        """Returns None if the node hasn't joined the cluster yet."""
         config, disk = self._config(node), self._environment.disk
         if not disk.size(config.data / SEALED_NAME):
             return None
@@ -155,7 +155,10 @@ class DevHsms:
         self._pids[node.id] = self._processes.start(self._name(node.id), "hsm", "node", config=path)
 
     async def _until_it_serves(self, node: DevHsm, *, joining: str = "") -> None:
-        """Or until it only waits for `joining`, whose join was cut off. Forgets it if the officer has removed it."""
+        """Waits until the node serves, or only waits for `joining` to finish an interrupted join.
+
+        Forgets the node if the officer has removed it.
+        """
         name = NodeId(node.id)
         await self._processes.until_it_listens(self._name(name), node.link_port)
         while name in self._pids:
@@ -170,7 +173,7 @@ class DevHsms:
                 await trio.sleep(LOOK_AGAIN_S)
 
     def _name(self, node: str) -> str:
-        """As people are told."""
+        """Returns the node's name for messages."""
         return f"{node} of {self._settings.region}"
 
     def _node_folder(self, node: DevHsm) -> Path:
@@ -199,10 +202,10 @@ class DevHsms:
         variables = softhsm.variables(self._node_folder(node) / "softhsm")
         return TokenConfig(TokenKind.PKCS11, node.id, module, tuple(variables.items()))
 
-    # What users are told.
+    # Output.
 
     def endpoints(self, store: str | None) -> dict[str, Any]:
-        """The member `hsm` of endpoints.json."""
+        """Returns the `hsm` field of endpoints.json."""
         nodes = [node for node in self._settings.nodes if node.id in self._pids]
         kmip = self._folder / "kmip"
         return {
@@ -223,7 +226,7 @@ class DevHsms:
         }
 
     def lines(self, store: str | None) -> list[str]:
-        """The same for people."""
+        """Returns the human-readable summary of the cluster."""
         tokens = "SoftHSM2 tokens"
         if self._settings.token is TokenKind.SOFTWARE:
             tokens = "software tokens (no SoftHSM2 was there: `make softhsm` gets it, for a new folder)"
@@ -243,7 +246,7 @@ def _is_ready(status: HsmStatus, joining: str) -> bool:
 
 @contextmanager
 def explained() -> Iterator[None]:
-    """Raises CommandFailed for what HSM nodes and their officer may refuse."""
+    """Converts the expected errors of HSM nodes and the officer to CommandFailed."""
     try:
         yield
     except (*EXPECTED, HsmRefusal) as error:

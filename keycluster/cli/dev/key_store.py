@@ -1,4 +1,4 @@
-"""The custom key store of `keycluster dev --hsm N`: made and connected once, and then the user's."""
+"""Creates and connects the custom key store of `keycluster dev --hsm N` once. Afterwards the user manages it."""
 
 import sys
 from collections.abc import Sequence
@@ -19,19 +19,19 @@ from keycluster.node.identity.pki import to_pem
 
 STORES_MAX = 1_000
 LOOK_AGAIN_S = 0.02
-TRY_AGAIN_S = 0.2  # Each attempt is on record.
+TRY_AGAIN_S = 0.2  # Each attempt is audited.
 ATTEMPTS = 2
-"""To connect. An earlier run's attempt may have failed because its HSM nodes ended."""
+"""Connection attempts. An earlier run's attempt may have failed because its HSM nodes exited."""
 USABLE_S_MAX = 15.0
 
 
 async def provide_store(
     client: KeyClient, nodes: Sequence[str], officer: Officer, *, environment: Environment, is_new: bool
 ) -> str | None:
-    """The id of the store that uses the officer's cluster. Returns once all nodes can use it, and all HSMs are used.
+    """Returns the id of the store for the officer's cluster, once all nodes can use it and all HSMs have a session.
 
-    Without `is_new` the user may have disconnected or deleted it since, and it stays so. Raises CommandFailed, or what
-    the client raises.
+    Without `is_new`, a store that the user has disconnected or deleted is left that way. Raises CommandFailed or the
+    client's errors.
     """
     if is_new:
         with explained():
@@ -51,13 +51,13 @@ async def provide_store(
 
 
 async def _find(client: KeyClient, officer: Officer) -> CustomKeyStoresListEntry | None:
-    """There is at most one."""
+    """Finds the cluster's store. A cluster has at most one."""
     stores = (await client.describe_custom_key_stores(limit=STORES_MAX)).custom_key_stores
     return next((store for store in stores if store.cloud_hsm_cluster_id == officer.tenant.cluster_id), None)
 
 
 async def _connect_new(client: KeyClient, officer: Officer, environment: Environment) -> None:
-    """Goes on where an earlier run was ended."""
+    """Creates and connects the store, resuming an interrupted earlier run."""
     await _register(client, officer, environment)
     attempts = 0
     while True:
@@ -78,7 +78,7 @@ async def _connect_new(client: KeyClient, officer: Officer, environment: Environ
 
 
 async def _register(client: KeyClient, officer: Officer, environment: Environment) -> None:
-    """A new region refuses this until it has found out that all its nodes can do it."""
+    """Registers the cluster. Retries, because a new region rejects this until it has raised its version."""
     deadline = trio.current_time() + USABLE_S_MAX
     while True:
         try:
@@ -115,7 +115,7 @@ async def _until_usable(node: RegionOperations, store: str) -> None:
 
 
 async def _until_logged_in(officer: Officer) -> None:
-    """Returns once the region is logged in at each HSM that answers. Until then the loss of one would show."""
+    """Waits until the region is logged in at every responding HSM. Before that, losing one could fail requests."""
     while True:
         statuses = [status for status in (await officer.statuses()).values() if isinstance(status, HsmStatus)]
         if all(any(user.name == KMS_USER and user.client for user in status.users) for status in statuses):

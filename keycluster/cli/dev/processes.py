@@ -1,6 +1,6 @@
 """The node processes that `keycluster dev` has started.
 
-They are this process's children, in its process group, and end with it (PDEATHSIG). One that dies isn't restarted.
+They are children of this process, in its process group, and exit with it (PDEATHSIG). They are never restarted.
 """
 
 import os
@@ -22,17 +22,17 @@ LOOK_AGAIN_S = 0.05
 
 
 class Processes:
-    """Each is known by a name that people are told, such as `n1 of us-east-1`."""
+    """The child processes, by display name, such as `n1 of us-east-1`."""
 
     def __init__(self) -> None:
         self._children: dict[str, subprocess.Popen[bytes]] = {}
         self._logs: dict[str, Path] = {}
 
     def start(self, name: str, *command: str, config: Path) -> int:
-        """Runs `keycluster COMMAND --config CONFIG`, whose output goes to `node.log` beside that. Returns its pid."""
+        """Starts `keycluster COMMAND --config CONFIG`, logging to `node.log` next to CONFIG. Returns its pid."""
         self._logs[name] = config.with_name("node.log")
         with self._logs[name].open("ab") as node_log:
-            # Not through trio: it starts processes in a thread, and PDEATHSIG comes when the starting thread ends.
+            # Don't use trio: it starts processes in a worker thread, and PDEATHSIG fires when that thread exits.
             child = subprocess.Popen(
                 [sys.executable, "-m", "keycluster", *command, "--config", str(config), "--parent", str(os.getpid())],
                 stdin=subprocess.DEVNULL,
@@ -47,7 +47,7 @@ class Processes:
         return iter(list(self._children))
 
     def check_alive(self, name: str) -> None:
-        """Raises CommandFailed with its last words if it has ended. Does nothing for an unknown name."""
+        """Raises CommandFailed with the process's last log line if it has exited. Ignores an unknown name."""
         child = self._children.get(name)
         if child is not None and child.poll() is not None:
             lines = self._logs[name].read_text(errors="replace").splitlines()
@@ -55,7 +55,7 @@ class Processes:
             raise CommandFailed(f"node {name} ended: {said}", hint=f"{self._logs[name]} says more")
 
     async def until_it_listens(self, name: str, port: int) -> None:
-        """Raises CommandFailed if it ends before."""
+        """Waits until the port accepts connections. Raises CommandFailed if the process exits first."""
         while True:
             self.check_alive(name)
             try:
@@ -67,13 +67,13 @@ class Processes:
                 return
 
     async def ended(self, name: str) -> int:
-        """Waits for its end, and returns its status."""
+        """Waits for the process to exit, and returns its status."""
         child = self._children[name]
         await wait_for_end(child)
         return int(child.returncode)
 
     async def stop(self) -> None:
-        """Ends all that live, after `STOP_S_MAX` by force."""
+        """Sends SIGTERM to all running processes, and SIGKILL after `STOP_S_MAX`."""
         living = [child for child in self._children.values() if child.poll() is None]
         for child in living:
             child.send_signal(signal.SIGTERM)

@@ -1,20 +1,20 @@
-"""`keycluster dev`: one or more regions of real node processes on one machine.
+"""`keycluster dev`: runs one or more regions of real node processes on one machine.
 
-It takes the steps that an operator takes on three machines (docs/operations.md): it founds the region at the first node
-and lets each further node join with a token. In addition it keeps its settings in the folder (settings.py). So the
-same folder starts again with its keys, even after a run that was interrupted while it made them.
+It automates an operator's steps (docs/operations.md): it creates the region on the first node, and joins each further
+node with a token. It saves its settings in the directory (settings.py), so a restart finds the same keys, even if the
+previous run was interrupted during setup.
 
     DIR/dev.json            settings and credentials (0600), written before anything else
     DIR/lock                held while this process runs
-    DIR/endpoints.json      exists while all nodes answer
-    DIR/ca.pem              the certificate authorities that clients trust
+    DIR/endpoints.json      written once all nodes serve, and removed on exit
+    DIR/ca.pem              the CA certificates that clients trust
     DIR/dev.log             the log of nodes inside this process
-    DIR/objects/            the audit trail of all nodes, unless --objects names another place
+    DIR/objects/            the audit trail of all nodes, unless --objects names another location
     DIR/REGION/NODE/        node.toml, seal.key, data/, node.log
     DIR/hsm/                HSM nodes and their tenant (hsm_nodes.py)
 
-Nodes are this process's children and end with it. A node that dies isn't restarted, so that users can try out what a
-region does without it. If every region has one node, nodes run inside this process.
+Nodes are children of this process and exit with it. A node that dies isn't restarted, so that users can observe a
+failover. If every region has one node, the nodes run inside this process.
 """
 
 import argparse
@@ -77,25 +77,25 @@ from keycluster.node.system.hardening import Hardening
 
 START_S_MAX = 60.0
 LOOK_AGAIN_S = 0.05
-PATIENCE_S_MIN, PATIENCE_S_MAX = 0.3, 5.0  # The time-out of one attempt to reach a starting node; grows with each one.
+PATIENCE_S_MIN, PATIENCE_S_MAX = 0.3, 5.0  # The timeout per attempt to reach a starting node; grows each time.
 RISE_S_MAX = 5.0
-"""For how long a region may rise to the newest version before its addresses are told. A node that is away holds it."""
+"""The longest wait for a region to reach the newest version before it is announced. A node that is down blocks that."""
 DELIVER_SECONDS = 10
-"""Whoever tries out a region wants to see its audit trail soon."""
-DIGEST_SECONDS = 60  # Nobody who tries things out waits an hour.
+"""Short, so that the audit trail appears quickly during development."""
+DIGEST_SECONDS = 60  # The default of an hour is too long for development.
 
 Key = tuple[str, str]  # A region's name and a node's id.
 
 
 def run_dev(options: argparse.Namespace, output: Output, hardening: Hardening) -> None:
-    """Runs until a signal stops it or no node lives any more. Raises CommandFailed or OSError."""
+    """Runs until a signal arrives or all nodes have exited. Raises CommandFailed or OSError."""
     folder: Path = options.dir.absolute()
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     check_new(folder)
     with locked(folder):
         settings = settle(options, folder)
         check_own(folder, settings)
-        remove_endpoints(folder, settings)  # It is there after a run that was killed.
+        remove_endpoints(folder, settings)  # A killed run leaves it behind.
         dev = Dev(folder, settings, output, hardening)
         dev.check_place()
         try:
@@ -115,7 +115,7 @@ class Dev:
         self._output = output
         self._hardening = hardening
         self.logging: Logging | None = None
-        """For the request servers of nodes inside this process."""
+        """The logging settings for the request servers of in-process nodes."""
         self._environment = real_environment()
         self._objects = parse_objects("objects", settings.objects or str(folder / OBJECTS), folder)
         self._authorities: dict[str, str] = {}  # By region: its client CA, PEM.
@@ -128,8 +128,7 @@ class Dev:
         self._is_one_process = all(len(nodes) == 1 for nodes in settings.regions.values())
 
     def check_place(self) -> None:
-        """Waits until nodes of a killed run have ended, and checks that the ports are free and that a bucket can be
-        used. Raises CommandFailed."""
+        """Waits for the nodes of a killed run to exit, and checks the ports and the bucket. Raises CommandFailed."""
         if isinstance(self._objects, Bucket):
             try:
                 self._environment.open_bucket(self._objects)
@@ -150,7 +149,7 @@ class Dev:
                     )
 
     def _places(self) -> Iterator[tuple[str, str, Path, Sequence[int]]]:
-        """Each node's region, name, folder and ports."""
+        """Yields each node's region, name, directory and ports."""
         for region, nodes in self._settings.regions.items():
             for node in nodes:
                 yield region, node.id, self._node_folder(region, node), (*node.ports, node.metrics_port)
@@ -166,11 +165,12 @@ class Dev:
         return False
 
     async def run(self) -> None:
-        """Starts all nodes, prints their addresses, waits for the end and stops all nodes."""
+        """Starts all nodes, prints their addresses, waits for a stop signal, and stops all nodes."""
         try:
             async with trio.open_nursery() as nursery:
                 await nursery.start(stop_on_signal, self._stop)
-                async with trio.open_nursery() as inside:  # Nodes in this process end by themselves, in order.
+                # In-process nodes shut down gracefully, without cancellation.
+                async with trio.open_nursery() as inside:
                     with trio.CancelScope() as until_stopped:
                         nursery.start_soon(self._cancel_when_stopped, until_stopped)
                         await self._start_and_watch(inside)
@@ -225,15 +225,15 @@ class Dev:
                 await self._until_it_has_risen(region, node)
 
     async def _until_it_has_risen(self, region: str, node: DevNode) -> None:
-        """So that whoever calls right after the start finds all operations. A new region begins in version 1."""
+        """Waits for the newest region version, so that all operations are available. A new region starts at 1."""
         async with self._client(region, [node]) as client:
             while ((await client.node_status()).version or 0) < KNOWN.newest:
                 await trio.sleep(LOOK_AGAIN_S)
 
     def _found_if_new(self, region: str) -> str:
-        """Founds the region unless one of its nodes exists. Returns its client CA, PEM. Blocking.
+        """Creates the region unless one of its nodes exists. Returns its client CA in PEM. Blocking.
 
-        If only the first node's folder was removed, that node joins again: founding would make another region.
+        If only the first node's directory was removed, that node joins again instead of creating a second region.
         """
         nodes = self._settings.regions[region]
         made = [node for node in nodes if self._is_made(self._config(region, node))]
@@ -305,7 +305,7 @@ class Dev:
             close()
 
     async def _until_it_serves(self, region: str, node: DevNode) -> None:
-        """Waits until the node has a lease and its configured role. Raises CommandFailed if it ends before."""
+        """Waits until the node has a lease and its configured role. Raises CommandFailed if it exits first."""
         await self._processes.until_it_listens(self._name(region, node.id), node.native_port)
         patience = PATIENCE_S_MIN
         while True:
@@ -380,7 +380,7 @@ class Dev:
         )
 
     def _name(self, region: str, node: str) -> str:
-        """As people are told."""
+        """Returns the node's name for messages."""
         return f"{node} of {region}"
 
     def _node_folder(self, region: str, node: DevNode) -> Path:
@@ -417,7 +417,7 @@ class Dev:
         )
         return KeyClient(endpoints, timeout=timeout)
 
-    # While nodes run, and their end.
+    # Running and stopping.
 
     def _announce(self) -> None:
         endpoints = self._endpoints()
@@ -437,7 +437,7 @@ class Dev:
         sys.stdout.flush()
 
     async def _watch(self, name: str) -> None:
-        """Reports the end of a node, which isn't restarted."""
+        """Reports when a node exits. It isn't restarted."""
         status = await self._processes.ended(name)
         if not self._stop.is_set():
             print(f"node {name} has ended with status {status}", file=sys.stderr, flush=True)

@@ -1,7 +1,7 @@
-"""The settings that `keycluster dev` keeps in its folder: regions, nodes, HSM nodes, ports and credentials.
+"""The settings that `keycluster dev` saves in its directory: regions, nodes, HSM nodes, ports and credentials.
 
-They are written before any node is made. A folder's ports, account and access key never change, because certificates,
-the replicated state and users' copies of endpoints.json contain them.
+They are written before any node is created. A directory's ports, account and access key never change, because
+certificates, the replicated state and users' copies of endpoints.json contain them.
 """
 
 import argparse
@@ -36,14 +36,14 @@ DEFAULT_REGION = "us-east-1"
 DEFAULT_NODES = 3
 NODES_MAX = 9
 HSMS_MIN = 2
-"""A key counts once it is in two AZs."""
+"""A new key must be stored in two AZs."""
 HSMS_MAX = 9
 AZ_LETTERS = "abc"
-PORTS_FROM, PORTS_BELOW = 20_000, 32_768  # Below those that Linux gives to outgoing connections.
+PORTS_FROM, PORTS_BELOW = 20_000, 32_768  # Below Linux's ephemeral port range.
 
 
 class DevNode(Struct):
-    """One node's settings."""
+    """The settings of one KMS node."""
 
     id: str
     az: str
@@ -52,16 +52,16 @@ class DevNode(Struct):
     native_port: int
     aws_port: int
     metrics_port: int = 0
-    """0 until one is chosen: folders of older releases have none."""
+    """0 until one is chosen. Directories from older releases have none."""
 
     @property
     def ports(self) -> tuple[int, int, int]:
-        """Those that others have to know."""
+        """The advertised ports, which exclude the metrics port."""
         return (self.peer_port, self.native_port, self.aws_port)
 
 
 class DevHsm(Struct):
-    """One HSM node's settings."""
+    """The settings of one HSM node."""
 
     id: str
     az: str
@@ -74,15 +74,15 @@ class DevHsm(Struct):
 
 
 class DevHsmCluster(Struct):
-    """The HSM nodes, which are all of one cluster."""
+    """The settings of the HSM cluster."""
 
     region: str
-    """Whose custom key store uses them."""
+    """The region whose custom key store uses the cluster."""
     token: TokenKind
-    """Of all nodes. It can't change."""
+    """The token kind of all nodes. It can't change."""
     nodes: list[DevHsm]
     has_store: bool = False
-    """Whether `dev` has made and connected a store. From then on that is the user's."""
+    """Whether `dev` has created and connected a store. Afterwards the user manages it."""
 
 
 class DevSettings(Struct):
@@ -93,12 +93,12 @@ class DevSettings(Struct):
     secret_access_key: str
     regions: dict[str, list[DevNode]]
     objects: str = ""
-    """Where audit records go, if not to the folder's own `objects/`: a path or a bucket's URL."""
+    """The destination of audit records, as a path or a bucket URL. Empty means DIR/objects."""
     hsm: DevHsmCluster | None = None
     tls: bool = False
-    """Whether the AWS API speaks TLS."""
+    """Whether the AWS API uses TLS."""
     processes: int = 1
-    """Of each node. Several nodes share this machine's cores already."""
+    """Processes per node. The default is 1, because several nodes already share this machine's cores."""
 
     @property
     def access_key(self) -> AccessKeySecret:
@@ -114,9 +114,9 @@ class DevSettings(Struct):
 
 
 def settle(options: argparse.Namespace, folder: Path) -> DevSettings:
-    """The folder's settings, with new regions and nodes from the command line. They are durable when this returns.
+    """Merges the command line into the saved settings, saves them durably, and returns them.
 
-    Raises CommandFailed if the command line contradicts the folder.
+    Raises CommandFailed if the command line contradicts the saved settings.
     """
     settings = _remembered(folder / FILE_NAME) or _new_settings(options)
     for given, kept, what in (
@@ -145,7 +145,7 @@ def settle(options: argparse.Namespace, folder: Path) -> DevSettings:
 
 
 def remember(settings: DevSettings, folder: Path) -> None:
-    """Writes the folder's settings. They are durable when this returns."""
+    """Saves the settings durably."""
     write_private(folder / FILE_NAME, msgspec.json.encode(settings).decode())
 
 
@@ -241,7 +241,7 @@ def _add_hsms(wanted: int, settings: DevSettings, ports: "_Ports") -> None:
 
 
 def _choose_metrics_ports(settings: DevSettings) -> None:
-    """Random ones, even with --port-base: from that on there may be just enough free ones for the others."""
+    """Chooses random ports even with --port-base, whose range may only be large enough for the advertised ports."""
     nodes = [node for region in settings.regions.values() for node in region]
     ports = _Ports(None, [*settings.ports, *(node.metrics_port for node in nodes)])
     for node in nodes:

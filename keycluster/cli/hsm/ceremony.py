@@ -113,7 +113,7 @@ def join(options: argparse.Namespace, output: Output) -> None:
 
 
 def renew(options: argparse.Namespace, output: Output) -> int:
-    """Returns 1 if a member doesn't know the new address yet. Raises CommandFailed."""
+    """Returns 1 if a member hasn't acknowledged the new address. Raises CommandFailed."""
     config, pins = _config(options), _pins(options)
 
     async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> Renewal:

@@ -1,7 +1,7 @@
-"""The tenant's commands for dedicated HSMs: `keycluster hsm …`.
+"""The arguments of `keycluster hsm …`, the tenant's commands for dedicated HSMs.
 
-All but `hsm node` are the officer's. They need the tenant's folder and its pass phrase, and may run on any machine that
-reaches the members; `init`, `join` and `renew` run on the member's.
+All except `hsm node` are run by the officer, and need the tenant directory and its passphrase. `init`, `join` and
+`renew` run on the member's machine; the others run on any machine that reaches the members.
 """
 
 import argparse
@@ -55,7 +55,6 @@ Run = Callable[[argparse.Namespace, Output], int | None]
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds these commands to the command line."""
     parser = commands.add_parser("hsm", help="dedicated HSM nodes and their officer", description=DESCRIPTION)
     group = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     _add_node(group)
@@ -117,7 +116,7 @@ def _add_node(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         choices=["debug", "info", "warning", "error"],
         help="what is logged on stderr (default: info)",
     )
-    node.add_argument("--parent", type=int, help=argparse.SUPPRESS)  # From `dev`: the node ends with it.
+    node.add_argument("--parent", type=int, help=argparse.SUPPRESS)  # Set by `dev`: the node exits with this process.
     node.set_defaults(run=_node)
 
 
@@ -215,7 +214,7 @@ def _node(options: argparse.Namespace, output: Output) -> None:
 
 
 def _later(module: str, name: str) -> Run:
-    """A function of another module, which is imported only when the command runs."""
+    """Returns a command that imports its implementation only when it runs."""
 
     def run(options: argparse.Namespace, output: Output) -> int | None:
         hardened()

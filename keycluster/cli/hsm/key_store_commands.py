@@ -27,7 +27,6 @@ CAUSES: Final = {
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds `key-store` to the command line."""
     stores = commands.add_parser("key-store", help="custom key stores: keys in your own HSM cluster").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )

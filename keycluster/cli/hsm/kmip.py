@@ -35,7 +35,7 @@ from keycluster.node.hsm_link import HsmLink, LinkLost
 from keycluster.node.identity.pki import CertificateRefused, from_pem, new_private_key, public_key_of_private, to_pem
 
 NAME_CHARS_MAX: Final = 64
-"""Of a certificate's common name (RFC 5280), including `kmip/`."""
+"""The limit on a certificate's common name (RFC 5280), including `kmip/`."""
 LIST_HINT: Final = "`keycluster hsm kmip-certs list` shows the certificates"
 UNLISTED_HINT: Final = f"{LIST_HINT}; --force is for one that release 0.2.0 issued and that hasn't been used since"
 UPGRADE_TEXT: Final = "the members must first run release 0.3.0 or later"
@@ -106,7 +106,7 @@ def list_certificates(options: argparse.Namespace, output: Output) -> None:
 
 
 def revoke_certificate(options: argparse.Namespace, output: Output) -> int:
-    """Returns 1 if a member doesn't know of it yet."""
+    """Returns 1 if a member hasn't acknowledged the revocation."""
     serial = options.serial.lower().removeprefix("serial=").replace(":", "").lstrip("0")  # As OpenSSL prints it.
     if not re.fullmatch("[0-9a-f]{1,40}", serial):
         raise CommandFailed(f"{options.serial!r} is not a serial number in hexadecimal", hint=LIST_HINT)
@@ -126,7 +126,7 @@ def revoke_certificate(options: argparse.Namespace, output: Output) -> int:
 
 
 def shut_out(options: argparse.Namespace, output: Output) -> int:
-    """Carries out `users delete kmip/NAME`. Returns 1 if a member doesn't know of it yet."""
+    """Implements `users delete kmip/NAME`. Returns 1 if a member hasn't acknowledged the deletion."""
     name = options.user
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> tuple[Spread, bool]:
@@ -151,7 +151,7 @@ def shut_out(options: argparse.Namespace, output: Output) -> int:
 
 
 async def check_may_restore(name: str, link: HsmLink) -> None:
-    """Raises CommandFailed if this member would let the client in with its old certificates. Newer ones check this."""
+    """Raises CommandFailed if the member runs an older release, which would accept the client's old certificates."""
     if (await read_status(link)).link_version < REVOCATIONS_SINCE:
         raise CommandFailed(f"{name} can't be let in, because its old certificates would work again: {UPGRADE_TEXT}")
 
@@ -168,7 +168,7 @@ def _checked_owner(name: str) -> str:
 
 def _requested_key(path: Path) -> bytes:
     content = read_bytes(path, "a certificate signing request")
-    with suppress(ValueError):  # DER is no text.
+    with suppress(ValueError):  # DER isn't valid text.
         if "-----BEGIN" in (text := read_text(content)):
             content = text.encode()
     try:
@@ -193,7 +193,7 @@ def _deliver(certificate: ClientCertificate, private_key: bytes, ca: bytes, *, t
 
 
 def _certificates(records: MemberRecords, tenant: Path) -> list[ClientCertificate]:
-    """The certificates that members have recorded or the tenant's directory has, by client and age."""
+    """Returns the certificates known to the members or the tenant directory, sorted by client and issue time."""
     found = {each.serial: each for each in map(recorded_certificate, records.facts.values()) if each is not None}
     for path in (tenant / CLIENTS_NAME).glob("*.pem"):
         try:

@@ -1,7 +1,7 @@
-"""`keycluster hsm log`: reads a member's own log and checks its chain of hashes.
+"""`keycluster hsm log`: reads a member's audit log and verifies its hash chain.
 
-The tenant's folder remembers what each member's log had come to. A log that was cut off or written anew since then is
-found out by that.
+The tenant directory stores the last verified position of each member's log. This detects a log that has since been
+truncated or rewritten.
 """
 
 import argparse
@@ -21,7 +21,7 @@ from keycluster.node.hsm_link import HsmLink, LinkLost
 
 
 def show_log(options: argparse.Namespace, output: Output) -> int:
-    """Prints each entry. Returns 1 if the log was changed."""
+    """Prints each entry. Returns 1 if the log was modified."""
     if options.data is not None:
         if not (options.data / LOG_FOLDER).is_dir():
             raise CommandFailed(f"{options.data} holds no HSM node's log")
@@ -56,7 +56,7 @@ async def _show_remote(node: str | None, officer: Officer, known: KnownCluster, 
 
 
 def _show(checker: LogChecker, files: "Iterator[tuple[str, bytes]] | list[tuple[str, bytes]]", output: Output) -> str:
-    """Returns what is wrong with the log, or nothing."""
+    """Prints the files' entries. Returns a description of the damage, or an empty string."""
     try:
         for file, content in files:
             for entry in checker.take(file, content):
@@ -95,7 +95,7 @@ def _files(folder: Path) -> Iterator[tuple[str, bytes]]:
 
 
 async def _remote_files(link: HsmLink) -> AsyncIterator[tuple[str, bytes]]:
-    """Each file as a whole, as far as it was written when it was read."""
+    """Yields the name and content of each log file, as of the time it is read."""
     name, offset, content = "", 0, bytearray()
     while True:
         part = await link.ask(ReadLog(name, offset), LogPart)

@@ -23,15 +23,14 @@ from keycluster.node.identity.sealing import SealError
 from keycluster.node.system.environment import real_environment
 
 STOPPED_BY: Final = (StoreError, TokenError, InvariantBroken, OSError)
-"""The errors that may end an HSM node and whose text helps the officer. Any other one is a bug and shows its
-traceback."""
+"""Fatal errors whose messages are meant for the officer. Any other exception is a bug and prints a traceback."""
 
 
 log = structlog.get_logger(__name__)
 
 
 def run_hsm_node_process(path: Path) -> None:
-    """Blocks until the node ends. Raises CommandFailed."""
+    """Runs the node and blocks until it stops. Raises CommandFailed."""
     learn_struct_types()
     try:
         config, environment = load_hsm_config(path), real_environment()

@@ -1,4 +1,4 @@
-"""The officer's commands at a cluster that runs: members, users, keys, and the end of all of them."""
+"""The officer's commands for a running HSM cluster: status, members, users, keys and zeroisation."""
 
 import argparse
 import sys
@@ -28,10 +28,10 @@ from keycluster.node.hsm.tenant import KMIP_CLIENT, KnownCluster
 
 
 def status(options: argparse.Namespace, output: Output) -> int:
-    """How each member is. Returns 1 if one doesn't serve."""
+    """Prints each member's status. Returns 1 if a member isn't serving."""
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> dict[NodeId, HsmStatus | str]:
-        with suppress(OfficerFailed):  # Then the table says why.
+        with suppress(OfficerFailed):  # The table shows the reason.
             await officer.learn_members()
         return await officer.statuses()
 
@@ -72,7 +72,7 @@ def _member_json(answer: HsmStatus, trouble: str) -> dict[str, Any]:
 
 
 def remove(options: argparse.Namespace, output: Output) -> int:
-    """Returns 1 if a member doesn't know of it yet."""
+    """Returns 1 if a member hasn't acknowledged the removal."""
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
         force = getattr(options, "force", False)
@@ -134,7 +134,7 @@ def list_users(options: argparse.Namespace, output: Output) -> None:
 
 
 def set_user(options: argparse.Namespace, output: Output) -> int:
-    """Returns 1 if a member doesn't know of it yet."""
+    """Returns 1 if a member hasn't acknowledged the new password."""
     given = None if options.password_file is None else read_secret(options.password_file, "Password")
     if given is None:
         check_stdout()
@@ -162,7 +162,7 @@ def set_user(options: argparse.Namespace, output: Output) -> int:
 
 
 def delete_user(options: argparse.Namespace, output: Output) -> int:
-    """Returns 1 if a member doesn't know of it yet."""
+    """Returns 1 if a member hasn't acknowledged the deletion."""
     if options.user.startswith(KMIP_CLIENT):
         return shut_out(options, output)
 
@@ -179,7 +179,7 @@ def delete_user(options: argparse.Namespace, output: Output) -> int:
 
 
 def list_keys(options: argparse.Namespace, output: Output) -> None:
-    """A key that no KMS key has may be left of a CreateKey that nobody repeated: it was never used."""
+    """Lists the keys with their use counts. An abandoned CreateKey can leave an orphan that was never used."""
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Responses[list[KeyDescribed]]:
         return await officer.ask_living(officer.keys)
@@ -206,7 +206,7 @@ def list_keys(options: argparse.Namespace, output: Output) -> None:
 
 
 def delete_key(options: argparse.Namespace, output: Output) -> int:
-    """Returns 1 if a member doesn't know of it yet."""
+    """Returns 1 if a member hasn't acknowledged the deletion."""
     try:
         name = bytes.fromhex(options.key)
     except ValueError:
@@ -215,7 +215,7 @@ def delete_key(options: argparse.Namespace, output: Output) -> int:
         raise CommandFailed(f"{options.key!r} is no key's name", hint="`keycluster hsm keys list` shows them")
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
-        # A member accepts any name, because a region repeats its requests.
+        # Check here that the key exists. Members accept any name, because a region may retry a deletion.
         responses = await officer.ask_living(officer.keys)
         if not any(key.key == name for keys in responses.answers.values() for key in keys):
             message = f"there is no key {options.key}{unless_at(responses.missing)}"

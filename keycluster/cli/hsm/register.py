@@ -1,7 +1,7 @@
-"""`keycluster hsm register`: tells a region of the tenant's HSM cluster, so that an account can use it for keys.
+"""`keycluster hsm register`: registers the tenant's HSM cluster with a region, so that an account can use it.
 
-The region makes a key pair for the cluster, the tenant's CA certifies it, and the region gets the certificate. Calling
-it again is harmless, and tells the region who the members are now.
+The region generates a key pair for the cluster, the tenant's CA certifies it, and the region stores the certificate.
+The command is idempotent, and updates the region's list of members.
 """
 
 import argparse
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def register(options: argparse.Namespace, output: Output) -> None:
-    """The officer's part comes first, because each half has an event loop of its own."""
+    """Fetches the member list, then calls the region. Each step runs its own event loop."""
 
     async def learn(officer: Officer, _known: KnownCluster, environment: Environment) -> tuple[Officer, Environment]:
         for node, why in (await officer.learn_members()).items():

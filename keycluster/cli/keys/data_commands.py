@@ -1,7 +1,7 @@
 """The commands that use keys: `keycluster encrypt`, `decrypt`, `encrypt-file`, …
 
-Files are envelope-encrypted: each under a data key of its own, which stands at the head of the output, encrypted under
-the CMK (the AWS Encryption SDK's message format). keycluster/cli/common/files.py says how they are written.
+Files are envelope-encrypted in the AWS Encryption SDK's message format. Each has its own data key, which is stored in
+the header, encrypted under the KMS key. `common/files.py` describes how files are written.
 """
 
 import argparse
@@ -32,12 +32,11 @@ if TYPE_CHECKING:
     from keycluster import KeyClient
 
 PLAINTEXT_BYTES_MAX = 4096
-CIPHERTEXT_BYTES_MAX = 65_536  # 6,144 at most, in Base64, in UTF-16, with line ends or within JSON.
+CIPHERTEXT_BYTES_MAX = 65_536  # Allows for 6,144 bytes in Base64 and UTF-16, with line breaks or inside JSON.
 FRAME_BYTES_MAX = 32 * 1024 * 1024  # As in client/envelope/decryptor.py.
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds the data plane's commands."""
     encrypt = _command(commands, "encrypt", "encrypt up to 4,096 bytes under a key; prints Base64", _encrypt)
     encrypt.add_argument("--key", required=True, metavar="KEY", help=KEY_HELP)
     _input_option(encrypt, "the plaintext")
@@ -196,7 +195,7 @@ def _re_encrypt(options: argparse.Namespace, output: Output) -> None:
     )
 
     async def call(client: "KeyClient", source: str | None, destination: str | None) -> Any:
-        # The context is for the symmetric keys. If there is none it is sent all the same, and the region refuses it.
+        # The context applies to the symmetric keys. If both keys are RSA it is still sent, and the region rejects it.
         from_rsa, to_rsa = algorithms.is_rsa(source), algorithms.is_rsa(destination)
         return await client.re_encrypt(
             ciphertext_blob=ciphertext,
@@ -309,7 +308,7 @@ def _file_to_file(
             ):
                 result = with_client(options, lambda client: work(client, source, sink, count))
                 stream = sys.stderr if sink.is_standard_output else sys.stdout
-        except BrokenPipeError:  # The reader of our output has ended.
+        except BrokenPipeError:  # The reader of our output has exited.
             raise
         except OSError as error:
             raise CommandFailed(reason(error)) from None

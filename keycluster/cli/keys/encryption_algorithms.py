@@ -1,7 +1,7 @@
-"""Finds the algorithm for `encrypt`, `decrypt` and `re-encrypt` where none is given.
+"""Chooses the algorithm for `encrypt`, `decrypt` and `re-encrypt` if none is given.
 
-Asking for the key's spec would cost each use of a symmetric key a second call, and a right that who only encrypts
-doesn't have. So the symmetric algorithm is tried first, and RSA's if the region says that it doesn't fit the key.
+Looking up the key spec would cost every use of a symmetric key a second request, and a permission that an encrypt-only
+caller lacks. So the symmetric algorithm is tried first, and RSA only if the region rejects it for this key.
 """
 
 from collections.abc import Awaitable, Callable, Iterable
@@ -21,12 +21,12 @@ RSA_CIPHERTEXT_BYTES: Final = frozenset(spec.size // 8 for spec in KEY_SPECS.val
 
 
 def to_encrypt(given: str | None) -> list[str | None]:
-    """The algorithms to try. None is the symmetric one."""
+    """Returns the algorithms to try. None stands for the symmetric algorithm."""
     return [None, RSA_DEFAULT] if given is None else [given]
 
 
 def to_decrypt(given: str | None, ciphertext: bytes, key: str | None) -> list[str | None]:
-    """The same for a ciphertext. RSA's are as long as their key, and don't name it."""
+    """Returns the algorithms to try. An RSA ciphertext is as long as the modulus, and doesn't identify its key."""
     return to_encrypt(given) if key is not None and len(ciphertext) in RSA_CIPHERTEXT_BYTES else [given]
 
 
@@ -35,13 +35,13 @@ def is_rsa(algorithm: str | None) -> bool:
 
 
 async def first_fitting(choices: Iterable[A], call: Callable[[A], Awaitable[T]]) -> T:
-    """The answer for the first choice that fits the key. Other refusals are raised at once."""
+    """Returns the response for the first choice that fits the key. Other errors are raised immediately."""
     misfits: list[KmsError] = []
     for choice in choices:
         try:
             return await call(choice)
-        # An RSA ciphertext may by chance begin as a symmetric one does, and then seems to name another key.
+        # An RSA ciphertext may by chance start like a symmetric one, and then seems to name another key.
         except (keycluster.errors.InvalidKeyUsageException, keycluster.errors.IncorrectKeyException) as refusal:
             misfits.append(refusal)
-    # A refusal of an algorithm that the user never named tells least.
+    # Prefer any other error to one about an algorithm that the user never chose.
     raise min(misfits, key=lambda refusal: refusal.message.startswith("Algorithm "))

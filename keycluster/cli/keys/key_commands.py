@@ -26,7 +26,6 @@ Act = Callable[["KeyClient", str, argparse.Namespace], Awaitable[Any]]
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds `key` and `alias` to the command line."""
     key = commands.add_parser("key", help="create, look at and manage keys").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
@@ -235,7 +234,7 @@ def _create(options: argparse.Namespace, output: Output) -> None:
             key_id = created.key_metadata.key_id
             try:
                 await client.create_alias(alias_name=options.alias, target_key_id=key_id, timeout=options.timeout)
-            except keycluster.errors.KmsError as refusal:  # Somebody took it a moment ago.
+            except keycluster.errors.KmsError as refusal:  # It may have been taken since the check.
                 text = f"key {key_id} is created, but its alias is refused: {refused(refusal).message}"
                 raise CommandFailed(text, code=refusal.code) from None
         return created.key_metadata
@@ -245,7 +244,7 @@ def _create(options: argparse.Namespace, output: Output) -> None:
 
 
 async def _check_free(client: "KeyClient", options: argparse.Namespace) -> None:
-    """Raises CommandFailed if the alias can't be made: otherwise each attempt would leave a key behind."""
+    """Raises CommandFailed if the alias can't be created. Otherwise each failed attempt would leave a key behind."""
     from keycluster.cluster.schema.limits import check_new_alias_name
 
     alias = options.alias

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from keycluster.cluster.wire import operations as wire
 
 GRANTS_MAX: Final = 100
-"""One page. A key may have 50,000, which `grant list` shows."""
+"""Only one page is fetched. A key may have 50,000 grants; `grant list` shows them all."""
 GRANT_LINES_MAX: Final = 10
 
 
@@ -33,7 +33,6 @@ class _Part:
 
 
 def describe(options: argparse.Namespace, output: Output) -> None:
-    """Runs the command."""
     found: dict[str, Any] = {}
     errors: dict[str, str] = {}
 
@@ -82,7 +81,7 @@ async def _aliases(client: "KeyClient", arn: str) -> list[str]:
 
 
 async def _tags(client: "KeyClient", arn: str) -> "tuple[Tag, ...]":
-    return (await client.list_resource_tags(key_id=arn)).tags  # A page holds the 50 that a key may have.
+    return (await client.list_resource_tags(key_id=arn)).tags  # One page holds the maximum of 50 tags.
 
 
 def _rotation_lines(status: "wire.GetKeyRotationStatusResponse") -> list[str]:

@@ -18,12 +18,11 @@ if TYPE_CHECKING:
     from keycluster import KeyClient
     from keycluster.cluster.wire.operations import ImportKeyMaterialResponse
 
-FILE_BYTES_MAX: Final = 65_536  # An RSA-4096 key in PEM has 3,300, and may come with its certificates.
+FILE_BYTES_MAX: Final = 65_536  # An RSA-4096 key in PEM is 3,300 bytes, and may come with certificates.
 WRAPPING_KEY_SPECS: Final = ("RSA_2048", "RSA_3072", "RSA_4096")
 
 
 def add_to(key_commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds the commands to those of `key`."""
     parser = region_command(
         key_commands,
         "import",

@@ -19,14 +19,13 @@ if TYPE_CHECKING:
     from keycluster import KeyClient
     from keycluster.cluster.wire.operations import KeyListEntry, KeyMetadata
 
-KEYS_PER_PAGE: Final = 1000  # The most that ListKeys returns at once.
+KEYS_PER_PAGE: Final = 1000  # The maximum page size of ListKeys.
 DESCRIBED_AT_ONCE: Final = 32
 COLUMNS: Final = ("KEY", "ARN", "ALIASES")
 LONG_COLUMNS: Final = ("KEY", "STATE", "SPEC", "USAGE", "ORIGIN", "EXPIRES", "ALIASES", "DESCRIPTION")
 
 
 def list_keys(options: argparse.Namespace, output: Output) -> None:
-    """Runs the command."""
 
     async def act(client: "KeyClient") -> "tuple[list[KeyListEntry], bool, dict[str, list[str]] | None]":
         return *await _listed(client, options.limit), await _aliases_by_key(client)
@@ -56,7 +55,7 @@ def list_keys(options: argparse.Namespace, output: Output) -> None:
 
 
 async def _aliases_by_key(client: "KeyClient") -> dict[str, list[str]] | None:
-    """None if the caller may not list aliases."""
+    """Returns the alias names by key id, or None if the caller may not list aliases."""
     try:
         aliases = await all_aliases(client)
     except keycluster.errors.AccessDeniedException:
@@ -78,7 +77,7 @@ async def _listed(client: "KeyClient", limit: int) -> "tuple[list[KeyListEntry],
 
 
 async def _described(client: "KeyClient", key_ids: list[str]) -> "dict[str, KeyMetadata | str]":
-    """An error's code stands for a key that the caller may not describe, or that has been deleted meanwhile."""
+    """Describes the keys concurrently. A key that is denied or was deleted meanwhile maps to the error code."""
     import trio
 
     found: dict[str, KeyMetadata | str] = {}

@@ -1,7 +1,7 @@
 """Reads key material from a user's file, and wraps it for ImportKeyMaterial.
 
-A key takes one material for life, so nothing is guessed: 64 hex digits may stand for an HMAC key of 32 bytes, or be one
-of 64. No error quotes the file.
+A key is permanently bound to its material, so the encoding is never guessed: 64 hex digits may encode a 32-byte HMAC
+key, or be a 64-byte one. Error messages never quote the file.
 """
 
 import base64
@@ -21,7 +21,7 @@ from keycluster.cluster.crypto.key_pairs import CURVES, pkcs8
 from keycluster.cluster.key_specs import Family, KeySpec
 from keycluster.cluster.text import read_text
 
-WRAPPING_ALGORITHM: Final = "RSA_AES_KEY_WRAP_SHA_256"  # It takes material of every length.
+WRAPPING_ALGORITHM: Final = "RSA_AES_KEY_WRAP_SHA_256"  # Supports material of any length.
 AES_KEY_BYTES: Final = 32
 
 _TEXT: Final = re.compile(r"[ -~\t\n]+")
@@ -30,7 +30,7 @@ _UNREADABLE: Final = (ValueError, UnsupportedAlgorithm, InternalError)
 
 
 def material_of(content: bytes, spec: KeySpec, encoding: str | None) -> bytes:
-    """The material as the region wants it: a secret's bytes, or PKCS #8 in DER. Raises CommandFailed."""
+    """Returns the material in the import format: a secret's bytes, or PKCS #8 in DER. Raises CommandFailed."""
     if not content:
         raise CommandFailed("the file is empty")
     text = _text(content)
@@ -49,7 +49,7 @@ def material_of(content: bytes, spec: KeySpec, encoding: str | None) -> bytes:
 
 
 def wrap(material: bytes, wrapping_key: bytes) -> bytes:
-    """A new AES key under the region's RSA key, then the material under that AES key (RFC 5649)."""
+    """Encrypts a new AES key under the region's RSA key, and wraps the material under that AES key (RFC 5649)."""
     public_key = serialization.load_der_public_key(wrapping_key)
     if not isinstance(public_key, rsa.RSAPublicKey):
         raise CommandFailed("the region's wrapping key is not an RSA key")
@@ -59,7 +59,7 @@ def wrap(material: bytes, wrapping_key: bytes) -> bytes:
 
 
 def _text(content: bytes) -> str | None:
-    """None unless the file is PEM, whose comments may be in any language, or all in ASCII's printable characters."""
+    """Returns the text if the file is printable ASCII, or PEM with comments in any language. Otherwise None."""
     with suppress(ValueError):
         text = read_text(content)
         if "-----BEGIN " in text or _TEXT.fullmatch(text):
@@ -91,7 +91,7 @@ def _from_pem(text: str) -> PrivateKeyTypes:
 
 
 def _from_bytes(material: bytes, spec: KeySpec) -> PrivateKeyTypes:
-    """DER, or the bare secret of an elliptic curve, as wallets keep it."""
+    """Parses DER, or a raw elliptic-curve secret as wallets store it."""
     try:
         return serialization.load_der_private_key(material, None, unsafe_skip_rsa_key_validation=True)
     except TypeError:

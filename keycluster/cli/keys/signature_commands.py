@@ -1,9 +1,9 @@
-"""The commands on signatures and MACs: `keycluster sign`, `verify`, `mac` and `public-key`.
+"""The commands for signatures and MACs: `keycluster sign`, `verify`, `mac` and `public-key`.
 
-The algorithm follows from the key, which takes a call of its own. With --algorithm that call is left out, so that a
-caller needs no other right than the one to sign. Only ML-DSA needs the public key in any case.
+The default algorithm depends on the key, which takes an extra request to look up. --algorithm skips that request, so
+that a caller needs only the permission to sign. ML-DSA always needs the public key.
 
-A check has status 1 for what doesn't fit, and 2 if it couldn't be made: an outage must not look like a forgery.
+Verification exits with 1 if the signature is invalid, and with 2 on any error: an outage must not look like a forgery.
 """
 
 import argparse
@@ -28,9 +28,9 @@ from keycluster.cluster.key_specs import GENERATE_VERIFY_MAC, KEY_SPECS, SIGN_VE
 if TYPE_CHECKING:
     from keycluster.cli.keys.signature_inputs import SavedSignature
 
-RSA_DEFAULT: Final = "RSASSA_PSS_SHA_256"  # RFC 8017, 8 wants PSS in new applications.
-SIGNATURE_BYTES_MAX: Final = 6_144  # AWS's limit. The longest, of ML-DSA-87, has 4,627.
-SAVED_BYTES_MAX: Final = 65_536  # The same in hex, in UTF-16, with line ends.
+RSA_DEFAULT: Final = "RSASSA_PSS_SHA_256"  # RFC 8017, section 8 requires PSS in new applications.
+SIGNATURE_BYTES_MAX: Final = 6_144  # AWS's limit. The longest signature, ML-DSA-87's, has 4,627 bytes.
+SAVED_BYTES_MAX: Final = 65_536  # Allows for hex, UTF-16 and line breaks.
 NOT_VALID: Final = 1
 NOT_CHECKED: Final = 2
 
@@ -39,7 +39,7 @@ _STATUSES: Final = f"Exit status: 0 valid, {NOT_VALID} not valid, {NOT_CHECKED} 
 
 
 class _Signing(NamedTuple):
-    """What Sign and Verify are sent."""
+    """The parameters of a Sign or Verify request."""
 
     algorithm: str
     message: bytes
@@ -49,7 +49,6 @@ class _Signing(NamedTuple):
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds the commands."""
     by_key = f"the key's only one, {RSA_DEFAULT} for RSA"
     sign = region_command(
         commands,
@@ -111,7 +110,7 @@ def _sign(options: argparse.Namespace, output: Output) -> None:
                 signing_algorithm=signing.algorithm,
             ),
         )
-        # The call names the key as the user did, since a policy may allow it by its alias alone.
+        # Name the key as the user did, because a policy may allow access only through its alias.
         if signing.only_for not in (None, answer.key_id):
             raise CommandFailed(f"{options.key} was moved to another key while the input was read", hint="sign again")
         content = answer.signature if options.out else base64.b64encode(answer.signature) + b"\n"
@@ -216,14 +215,14 @@ def _public_key(options: argparse.Namespace, output: Output) -> None:
 
 
 def _pem(public_key: bytes) -> bytes:
-    """RFC 7468, 13."""
+    """Encodes a public key as PEM (RFC 7468, section 13)."""
     body = textwrap.fill(base64.b64encode(public_key).decode(), 64)
     return f"-----BEGIN PUBLIC KEY-----\n{body}\n-----END PUBLIC KEY-----\n".encode()
 
 
 @contextmanager
 def _looking_up(*, is_spared: bool) -> Iterator[None]:
-    """Tells who may use a key, but not look at it, how to do without."""
+    """Adds a hint about --algorithm if the caller isn't allowed to look up the key."""
     try:
         yield
     except CommandFailed as failure:
@@ -234,7 +233,7 @@ def _looking_up(*, is_spared: bool) -> Iterator[None]:
 
 @contextmanager
 def _verdict(code: str, text: str, *, hint: str | None = None) -> Iterator[None]:
-    """Gives the region's "not valid", which comes without a text, its words and its exit status."""
+    """Adds a message and exit status 1 to the region's error for an invalid signature or MAC, which has no message."""
     try:
         yield
     except CommandFailed as failure:
@@ -244,7 +243,7 @@ def _verdict(code: str, text: str, *, hint: str | None = None) -> Iterator[None]
 
 
 def _read_saved(path: Path, usage: str, *, member: str, algorithm_member: str) -> "SavedSignature":
-    """What can't be a signature is not valid. What can't be read isn't checked."""
+    """Reads a signature or a MAC. Malformed content counts as invalid (status 1), a read failure as an error."""
     from keycluster.cli.common.files import open_source
     from keycluster.cli.keys.signature_inputs import read_saved
 
@@ -280,7 +279,7 @@ def _source(options: argparse.Namespace) -> Iterator[BinaryIO]:
 
 @contextmanager
 def _reading(path: Path | None) -> Iterator[None]:
-    """Names the input in its errors, which would otherwise be taken for those of --out."""
+    """Adds the input's name to read errors, which would otherwise be attributed to --out."""
     try:
         yield
     except OSError as error:
@@ -288,12 +287,12 @@ def _reading(path: Path | None) -> Iterator[None]:
 
 
 Deliver = Callable[[Any, bytes, str], None]
-"""Takes the region's answer, the bytes to write, and what these are."""
+"""Takes the region's response, the bytes to write, and their description."""
 
 
 @contextmanager
 def _result(options: argparse.Namespace, output: Output, *, source: BinaryIO | None = None) -> Iterator[Deliver]:
-    """Sends a result to standard output or to --out. That is opened first: nothing is signed that can't be saved."""
+    """Delivers a result to standard output or --out. The file is opened first, so that a signature can be saved."""
     from keycluster.cli.common.files import written
 
     def check(target: Path) -> None:

@@ -1,7 +1,8 @@
-"""Reads the inputs of `sign`, `verify` and the MAC commands: messages, and saved signatures and MACs.
+"""Reads the inputs of `sign`, `verify` and `mac`: messages, and saved signatures and MACs.
 
-A node takes 4,096 bytes. Where the algorithm allows it the file is hashed here, and a short one too: its content never
-leaves this machine, and a policy on kms:MessageType treats all sizes alike. The signature is that of the file itself.
+A node accepts at most 4,096 bytes. If the algorithm allows it, the file is hashed locally, even a short one. So its
+content never leaves this machine, and a policy on kms:MessageType treats all sizes alike. The result is still a
+signature of the file itself.
 """
 
 import base64
@@ -37,7 +38,7 @@ def message_to_sign(
 
 
 def whole_message(source: BinaryIO, scheme: str, *, hint: str) -> bytes:
-    """For schemes that the node has to give the message itself. Raises CommandFailed or OSError."""
+    """Reads the message for a scheme that can't sign a digest. Raises CommandFailed or OSError."""
     message = source.read(MESSAGE_BYTES_MAX + 1)
     if not 0 < len(message) <= MESSAGE_BYTES_MAX:
         size = "is longer" if message else "is empty"
@@ -72,11 +73,11 @@ _FROM_URL_SAFE: Final = str.maketrans("-_", "+/")
 class SavedSignature(NamedTuple):
     content: bytes
     algorithm: str | None = None
-    """What JSON says beside it. The key that JSON names is never taken: whoever forges a signature would choose it."""
+    """The algorithm named in the JSON. Its key id is always ignored, because a forger could choose it."""
 
 
 def read_saved(content: bytes, *, member: str, algorithm_member: str) -> SavedSignature:
-    """The members are those of AWS's answer. Raises ValueError for JSON that hasn't the first."""
+    """Decodes raw bytes, hex, Base64, or an AWS response in JSON. Raises ValueError if the JSON lacks `member`."""
     try:
         text = read_text(content).strip()
         answer = json.loads(text) if text.startswith("{") else None

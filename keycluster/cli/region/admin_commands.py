@@ -23,7 +23,6 @@ RECOVER = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds the operators' commands."""
     region_command(commands, "status", "whether the region serves, who leads, and how every node is", _status)
     token = region_command(commands, "token", "print a join token: it admits one node, once, within an hour", _token)
     token.add_argument("--az", required=True, help="the AZ of the node that will join")

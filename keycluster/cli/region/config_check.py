@@ -1,8 +1,7 @@
-"""Finds out what is wrong with a node's configuration, and what will hurt.
+"""Finds errors and likely problems in a node's configuration.
 
-First the file alone is read, by the code that a starting node reads it with. If it has no error, what it names is
-looked at: addresses, the seal, and folders. Nothing is changed, and no other machine is asked, except that names of
-hosts are looked up.
+The file is first parsed by the same code that a starting node uses. If it has no errors, the addresses, the seal and
+the directories that it names are checked. Nothing is modified, and the only network traffic is host name resolution.
 """
 
 import ipaddress
@@ -50,12 +49,12 @@ from keycluster.node.identity.sealing import (
 from keycluster.node.system.environment import RealDisk
 
 OTHERS_WRITE: Final = 0o022
-_EVERYWHERE: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104  # It is looked for, not listened at.
+_EVERYWHERE: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104  # Only compared, never bound.
 LISTEN_SECONDS: Final = 5.0
-"""For the look-up of a host's name and all else that it takes to listen at a port."""
+"""The timeout for resolving a host name and binding a port."""
 
 _PLACES: Final = (re.compile(r"at `(\w+)"), re.compile(r"missing required field `(\w+)`"), re.compile(r"(\w+)[.:]"))
-"""Where a refusal of the configuration names the setting at fault."""
+"""Patterns that extract the offending setting's name from a configuration error."""
 
 _LISTENER: Final = {"listen": "127.0.0.1:1"}
 _STAND_INS: Final[dict[str, Any]] = {
@@ -67,23 +66,23 @@ _STAND_INS: Final[dict[str, Any]] = {
     "token": {"kind": "software"},
     **dict.fromkeys(("peer", "native", "aws", "link", "kmip"), _LISTENER),
 }
-"""Take the places of settings that were refused, so that the others are checked too."""
+"""Valid placeholders for rejected settings, so that the remaining settings can be checked too."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One line for the operator."""
+    """An error or a warning for the operator."""
 
     text: str
     is_error: bool = True
-    """The node won't start, or won't work. Otherwise it will, and something may hurt."""
+    """True if the node won't start or won't work. False for a warning."""
 
 
 Config = NodeConfig | HsmConfig
 
 
 def check_config(path: Path) -> list[Finding]:
-    """All that is wrong, errors first. Blocking. Raises `ConfigError` if the file can't be read or isn't TOML."""
+    """Returns all findings, errors first. Blocking. Raises `ConfigError` if the file is unreadable or isn't TOML."""
     try:
         table = read_toml(path.read_bytes())
         file_mode = path.stat().st_mode
@@ -110,7 +109,7 @@ def _warning(text: str) -> Finding:
 def _read(
     table: dict[str, Any], tables: Mapping[str, type[Struct]], check: Callable[[dict[str, Any]], Config]
 ) -> tuple[Config | None, list[Finding]]:
-    """What the file says, or None, and every error in it. The node itself stops at the first one."""
+    """Returns the configuration, or None if it has errors, and all errors. A node would stop at the first."""
     unknown = list(unknown_names(table, tables))
     for inner, name, _ in unknown:
         del inner[name]
@@ -127,7 +126,7 @@ def _read(
 
 
 def _replace_refused(table: dict[str, Any], error: str) -> bool:
-    """Returns False if that isn't possible: the error doesn't say where, or says the same place again."""
+    """Replaces or removes the rejected setting. Returns False if the error names none, or the same one again."""
     found = next(filter(None, (place.search(error) for place in _PLACES)), None)
     name = "" if found is None else found[1]
     if name in _STAND_INS and table.get(name) != _STAND_INS[name]:
@@ -137,7 +136,7 @@ def _replace_refused(table: dict[str, Any], error: str) -> bool:
 
 
 def _surroundings(config: Config, disk: Disk) -> Iterator[Finding]:
-    """What is wrong with the things that the configuration names."""
+    """Checks the addresses, files and directories that the configuration names."""
     yield from _addresses(config, runs=_runs(config.data, disk))
     yield from (found := list(_folder(config.data, disk)))
     if not any(finding.is_error for finding in found):
@@ -153,7 +152,7 @@ def _surroundings(config: Config, disk: Disk) -> Iterator[Finding]:
 
 
 def _addresses(config: Config, *, runs: bool) -> Iterator[Finding]:
-    """`runs`: the node runs now, so its ports are taken."""
+    """Checks the listeners' addresses. `runs` means that the node is running, so its ports are in use."""
     listeners = _listeners(config)
     clashing: set[str] = set()
     for (one, first), (other, second) in combinations(listeners.items(), 2):
@@ -178,7 +177,7 @@ def _listeners(config: Config) -> dict[str, ListenerConfig]:
 
 
 def _overlap(one: str, other: str) -> bool:
-    """Whether two ports can't listen at these addresses at the same time."""
+    """Whether listeners at these two addresses would conflict."""
     (host, port), (other_host, other_port) = split_address(one), split_address(other)
     return port == other_port and (host == other_host or not {host, other_host}.isdisjoint(_EVERYWHERE))
 
@@ -187,12 +186,12 @@ def _is_loopback(address: str) -> bool:
     host, _ = split_address(address)
     try:
         return ipaddress.ip_address(host).is_loopback
-    except ValueError:  # A name.
+    except ValueError:  # A host name.
         return host == "localhost"
 
 
 async def _listening_problem(address: str) -> str | None:
-    """Why no node could listen at this address now. None if it can."""
+    """Tries to listen at the address. Returns the reason for a failure, or None."""
     host, port = split_address(address)
     try:
         with trio.move_on_after(LISTEN_SECONDS):
@@ -204,11 +203,11 @@ async def _listening_problem(address: str) -> str | None:
     return f"can't listen at {address}: the look-up of the name takes too long"
 
 
-# Files and folders.
+# Files and directories.
 
 
 def _runs(data: Path, disk: Disk) -> bool:
-    """Whether a process uses the data folder."""
+    """Whether a process has locked the data directory."""
     if not os.access(data / LOCK_NAME, os.W_OK):
         return False
     try:
@@ -245,13 +244,13 @@ def _folder(data: Path, disk: Disk) -> Iterator[Finding]:
 
 
 def _seal(config: Config, disk: Disk) -> Iterator[Finding]:
-    """What is wrong with the seal, and with what it has to open."""
+    """Checks the seal, and that it opens the node's secrets."""
     seal, data = config.seal, config.data
     try:
         is_made = disk.size(data / SEALED_NAME) > 0 and not is_unfinished(data, disk)
         if disk.size(data / RESEALED_NAME):
             yield _warning("seal: a change was cut off. The next start keeps the file that the configured seal opens")
-            is_made = False  # Either file may be the one.
+            is_made = False  # Either of the two sealed files may be the valid one.
         if seal.kind is SealKind.KEY_FILE and seal.path is not None:
             if is_made:
                 _open(config, open_key_file(seal.path, data=data, disk=disk), disk)
@@ -262,7 +261,7 @@ def _seal(config: Config, disk: Disk) -> Iterator[Finding]:
         elif seal.path is not None and not seal.path.is_fifo():
             yield Finding(f"seal.path: a passphrase is read from a named pipe, and {seal.path} is none")
         elif is_made:
-            open_passphrase_seal(b"", data=data, disk=disk)  # Refuses a folder that was sealed with a key file.
+            open_passphrase_seal(b"", data=data, disk=disk)  # Rejects a directory that was sealed with a key file.
     except SealError as error:
         yield Finding(f"seal: {error}")
     except OSError as error:
@@ -274,7 +273,7 @@ def _seal(config: Config, disk: Disk) -> Iterator[Finding]:
 
 
 def _open(config: Config, seal: Seal, disk: Disk) -> None:
-    """Raises `SealError` unless the data folder is this node's."""
+    """Raises `SealError` unless the data directory belongs to this node."""
     if isinstance(config, NodeConfig):
         open_secrets(seal, region=config.region, node=config.node, data=config.data, disk=disk)
         return
@@ -294,7 +293,7 @@ def _objects(objects: Path | Bucket | None) -> Iterator[Finding]:
 
 
 def _can_be_made(path: Path) -> bool:
-    """Whether this user may write to the folder, or make the file or folder with the parents that it lacks."""
+    """Whether this user may write to the directory, or create the path with its missing parents."""
     there = next(parent for parent in (path, *path.parents) if parent.exists())
     return there.is_dir() and os.access(there, os.W_OK | os.X_OK)
 

@@ -1,4 +1,4 @@
-"""`keycluster config check`: what is wrong with a node's configuration, before the node is started with it."""
+"""`keycluster config check`: validates a node's configuration before the node is started."""
 
 import argparse
 from pathlib import Path
@@ -15,7 +15,6 @@ CHECK_DESCRIPTION: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds the command."""
     group = commands.add_parser("config", help="a node's configuration").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
@@ -26,7 +25,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 
 def _check(options: argparse.Namespace, output: Output) -> int:
-    hardened()  # It opens the node's secrets, to see whether they are this node's.
+    hardened()  # The check opens the node's secrets.
     from keycluster.cli.region.config_check import check_config
     from keycluster.node.config import ConfigError
 

@@ -1,4 +1,4 @@
-"""`keycluster endpoints update`: writes a region's present nodes into the endpoints file, and its authority."""
+"""`keycluster endpoints update`: refreshes the nodes in an endpoints file, and the region's CA certificate."""
 
 import argparse
 import json
@@ -21,7 +21,6 @@ DESCRIPTION: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds the command."""
     group = commands.add_parser("endpoints", help="the file by which programs find a region").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
@@ -53,7 +52,7 @@ def _update(options: argparse.Namespace, output: Output) -> None:
 
 
 def _renew_authority(path: Path, certificate: bytes) -> bool:
-    """Replaces the certificates of that name in the file, which may have other regions' too. False: it had it."""
+    """Replaces the certificates with the same subject, and keeps other regions'. Returns whether the file changed."""
     from cryptography import x509
     from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -67,13 +66,13 @@ def _renew_authority(path: Path, certificate: bytes) -> bool:
         return False
     mode = path.stat().st_mode
     write_private(path, "".join(one.public_bytes(Encoding.PEM).decode() for one in renewed))
-    path.chmod(mode)  # It is no secret, and other users' programs may read it.
+    path.chmod(mode)  # The file is public, and other users' programs may read it.
     return True
 
 
 def _entry(node: "RegionNode", known: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
-    """What the file says of a node. Whatever else it says of it stays."""
-    # The region doesn't know which nodes speak TLS at the AWS API. As a rule all do, or none.
+    """Builds a node's entry for the file. Other fields of an existing entry are preserved."""
+    # The region doesn't know which nodes serve the AWS API over TLS. Usually all do, or none.
     addresses = [str(other.get("aws")) for other in (known.get(node.node_id), *known.values()) if other]
     scheme = "https" if addresses[:1] and addresses[0].startswith("https:") else "http"
     return {

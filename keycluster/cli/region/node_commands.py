@@ -1,4 +1,4 @@
-"""The commands that make and run nodes: `keycluster node`, `init`, `join` and `recover`."""
+"""The commands that create and run nodes: `keycluster node`, `init`, `join` and `recover`."""
 
 import argparse
 import signal
@@ -37,7 +37,6 @@ RECOVER_DESCRIPTION = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds these commands to the command line."""
     for name, help_text, description, run in (
         ("node", "run one node of a region", NODE_DESCRIPTION, _node),
         ("init", "make the first node of a new region", INIT_DESCRIPTION, _init),
@@ -57,7 +56,8 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
                 choices=["debug", "info", "warning", "error"],
                 help="what is logged on stderr (default: info)",
             )
-            parser.add_argument("--parent", type=int, help=argparse.SUPPRESS)  # From `dev`: the node ends with it.
+            # Set by `dev`: the node exits with this process.
+            parser.add_argument("--parent", type=int, help=argparse.SUPPRESS)
         if name == "init":
             parser.add_argument(
                 "--account",
@@ -91,7 +91,7 @@ def _node(options: argparse.Namespace, output: Output) -> None:
     from keycluster.node.system.hardening import die_with_parent
 
     if options.parent is not None:
-        # SIGKILL works on a paused node too. After SIGTERM that would outlive its parent and keep its ports.
+        # SIGKILL also stops a paused node. With SIGTERM it would outlive its parent and keep its ports.
         die_with_parent(options.parent, signal_number=signal.SIGKILL)
     logging = set_up_logging(options.log_level, json=output.json)
     with restartable():

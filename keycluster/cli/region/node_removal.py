@@ -27,7 +27,7 @@ class Loss:
 
     text: str
     is_avoidable: bool = False
-    """The node runs, and will deliver them once its store works."""
+    """Whether the node is running, and will deliver the records once its object store works."""
 
 
 def check_records(options: argparse.Namespace, output: Output) -> None:
@@ -35,7 +35,7 @@ def check_records(options: argparse.Namespace, output: Output) -> None:
 
     Without a terminal only an avoidable loss stops the removal: scripts must be able to replace a dead node.
     """
-    if options.stolen:  # A thief's node isn't waited for.
+    if options.stolen:  # Don't wait for a stolen node.
         return
     loss = with_client(options, lambda client: _loss(client, options.node, options.timeout))
     if loss is None:

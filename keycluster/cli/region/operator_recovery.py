@@ -1,7 +1,8 @@
-"""`keycluster access-key recover`: a new operator's access key for whoever has a node's disk and seal.
+"""`keycluster access-key recover`: creates an operator access key, given a node's disk and seal.
 
-It runs the stopped node for a moment, which proposes the key as a command of the region's own. So no port offers this,
-and it gives nobody a right: with disk and seal every access key's secret can be read, and that leaves no record.
+It briefly runs the stopped node, which proposes the key as an internal command, so no network API exposes this. It
+grants no new privilege: anyone with the disk and the seal can already read every secret access key, without an audit
+record.
 """
 
 import argparse
@@ -63,7 +64,7 @@ def recover_access_key(options: argparse.Namespace, output: Output) -> None:
         account = AccountId(options.account or _first_operators_account(view))
         access_key = generate_access_key(environment.entropy)
         check_access_key(account, access_key)
-        _save(path, node, account, access_key)  # First, so that no key is made whose secret nobody has.
+        _save(path, node, account, access_key)  # Save first, so that no key is created whose secret is lost.
         is_made = trio.run(_run, node, account, access_key, environment.entropy)
     except InvalidAccessKey as error:
         raise CommandFailed(str(error)) from None
@@ -86,7 +87,7 @@ def recover_access_key(options: argparse.Namespace, output: Output) -> None:
 
 
 async def _run(node: Node, account: AccountId, access_key: AccessKeySecret, entropy: Entropy) -> bool:
-    """Runs the node until the region has the key. Returns whether it has."""
+    """Runs the node until the region has committed the key. Returns False on timeout."""
     stop, consensus, keyring = trio.Event(), node.member.consensus, node.member.stores.keyring
     async with trio.open_nursery() as nursery:
         await nursery.start(node.run, stop)

@@ -1,6 +1,6 @@
-"""`keycluster recover`: after most voters are lost for good, one stopped node goes on as its region alone.
+"""`keycluster recover`: makes one stopped node the only voter after a majority of voters is permanently lost.
 
-Nothing is changed before the operator has seen what may be lost, and has said yes.
+Nothing is changed until the operator has seen the possible data loss and confirmed.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""`keycluster domain-key` and `keycluster authority`: the region's own keys. They need an operator's access key."""
+"""`keycluster domain-key` and `keycluster authority`: rotate the domain key and the CAs. For operators only."""
 
 import argparse
 from typing import TYPE_CHECKING, Final
@@ -27,7 +27,6 @@ RENEW: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds the commands."""
     domain_key = commands.add_parser("domain-key", help="the key that seals all other keys").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )

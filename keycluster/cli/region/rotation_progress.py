@@ -17,7 +17,7 @@ ASK_AGAIN_S: Final = 0.25
 
 
 async def until_rotated(client: "KeyClient", options: argparse.Namespace, output: Output) -> "Rotation":
-    """Waits until nothing is due and all is sealed anew. Raises CommandFailed after the time-out without progress."""
+    """Waits until all rotations and resealing are done. Raises CommandFailed if progress stalls for the timeout."""
     with percent_progress("rotating", output) as show:
         return await _follow(client, options.timeout, show)
 

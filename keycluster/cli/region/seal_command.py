@@ -1,4 +1,4 @@
-"""`keycluster seal change`: another key file or passphrase for a stopped node."""
+"""`keycluster seal change`: replaces a stopped node's key file or passphrase."""
 
 import argparse
 from pathlib import Path
@@ -19,7 +19,6 @@ CHANGE_DESCRIPTION: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds the command."""
     group = commands.add_parser("seal", help="what opens a node's secrets").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )

@@ -1,7 +1,7 @@
-"""`keycluster status`: whether a region serves and takes changes, who leads it, and how every node is.
+"""`keycluster status`: shows whether a region serves and accepts writes, its leader, and the state of every node.
 
-The nodes in the endpoints file say who the region's members are, and members that the file lacks are asked too. Exit
-status 1 means that a region can't serve or can't take changes, and the first line says why.
+The nodes in the endpoints file report the membership, and members missing from the file are queried too. Exit status 1
+means that a region can't serve or can't accept writes; the first line says why.
 """
 
 import argparse
@@ -30,19 +30,19 @@ class NodeReport:
     status: "NodeStatusResponse | None"
     trouble: str = ""
     refuses: bool = False
-    """The node is there, and refuses the access key."""
+    """Whether the node responded, but rejected the access key."""
 
 
 @dataclass(slots=True)
 class RegionView:
-    """What the nodes of one region say."""
+    """The status reports from one region's nodes."""
 
     region: "Endpoints"
     answers: dict[str, NodeReport] = field(default_factory=dict)
 
     @property
     def newest(self) -> "NodeStatusResponse | None":
-        """The status from the node with the highest term: a node that is cut off doesn't know newer ones."""
+        """The status from the node with the highest term. A partitioned node doesn't know of newer terms."""
         known = [answer.status for answer in self.answers.values() if answer.status is not None]
         return max(known, key=lambda status: (status.term, status.serving), default=None)
 
@@ -56,11 +56,11 @@ class RegionView:
 
     @property
     def writes(self) -> bool:
-        """Whoever serves has a lease from a leader with a majority behind it."""
+        """Whether the region accepts writes. A serving node holds a lease from a leader that has a quorum."""
         return self.serves and self.newest is not None and self.newest.leader is not None
 
     def verdict(self) -> str:
-        """The first line."""
+        """Returns the summary line."""
         name, newest = self.region.region, self.newest
         if newest is None:
             troubles = "; ".join(sorted({answer.trouble for answer in self.answers.values()})) or "the file names none"
@@ -177,13 +177,13 @@ def _row(name: str, region: Mapping[str, Any], node: Mapping[str, Any]) -> list[
 
 
 def _processes(servers: Sequence[Mapping[str, Any]]) -> str:
-    """How many request servers are ready. An older release doesn't say."""
+    """Formats the number of ready request servers. An older release doesn't report them."""
     ready = sum(server["state"] == "ready" for server in servers)
     return "-" if not servers else str(ready) if ready == len(servers) else f"{ready} of {len(servers)}"
 
 
 def _audit(node: Mapping[str, Any]) -> str:
-    """How many audit records a node still has to deliver, and since when."""
+    """Formats the size and age of a node's undelivered audit records."""
     size, oldest = node["audit_bytes"], node["audit_oldest"]
     if size is None:
         return "-"
@@ -212,7 +212,7 @@ async def _ask_all(views: Sequence[RegionView], seconds_max: float) -> None:
 
 
 async def _look_at(view: RegionView, seconds_max: float) -> None:
-    """Asks the nodes of the file, then members that it lacks or that have moved."""
+    """Queries the nodes in the endpoints file, then members that are missing from it or have moved."""
     await _ask(view, view.region.nodes, seconds_max)
     known = {address.node: (address.host, address.port) for address in view.region.nodes}
     addresses = [_address_of(member) for member in view.members.values()]

@@ -1,5 +1,4 @@
-"""`keycluster bench`: measures nodes and client on this machine, beside yardsticks in the same run, or the answers of a
-region that exists."""
+"""`keycluster bench`: benchmarks nodes and the client against baselines, or measures an existing region's latency."""
 
 import argparse
 import gc
@@ -14,12 +13,11 @@ OPERATIONS: Final = ("encrypt", "decrypt", "generate-data-key", "describe-key")
 RATE_MAX: Final = 100_000.0
 SECONDS_MAX: Final = 86_400.0
 MEASURED_SECONDS: Final = 2.0
-ROUND_SECONDS_MAX: Final = 240.0  # A ready-made request's signature is good for five minutes.
+ROUND_SECONDS_MAX: Final = 240.0  # A pre-signed request is valid for five minutes.
 LOADED_SECONDS: Final = 10.0
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds the command."""
     help_text = "measure this machine, or with --rate the answers of a region"
     description = (
         "Without --rate: starts nodes of its own, and compares them and the client with bare servers. With --rate: "

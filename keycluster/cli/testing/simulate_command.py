@@ -1,7 +1,7 @@
-"""`keycluster simulate`: runs simulated regions under a virtual clock and faults, many seeds at once.
+"""`keycluster simulate`: runs simulated regions with a virtual clock and injected faults, many seeds in parallel.
 
-Exit status: 0 nothing found, 1 failures found, 2 wrong command line or runs that can't be done, 130 interrupted.
-With --json, standard output has one line for each seed and nothing else. Everything for people goes to standard error.
+Exit status: 0 nothing found, 1 failures found, 2 usage error or the runs couldn't be performed, 130 interrupted. With
+--json, standard output has only one line for each seed. Human-readable output goes to standard error.
 """
 
 import argparse
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
 FRESH_SEEDS = {"core": 100, "region": 10}
 SEED_BITS = 48
-LIMIT_S = 60.0  # Wall time that any run may take,
-LIMIT_S_PER_S = 6.0  # and what is added to it for each simulated second.
+LIMIT_S = 60.0  # The base wall time limit of a run.
+LIMIT_S_PER_S = 6.0  # Added to the limit for each simulated second.
 SHRINK_S = 60.0
 SECONDS_MIN, SECONDS_MAX = 0.001, 1e7  # For all options that take seconds. `RunSpec` has the same bounds.
 JOBS_MAX = 1_000
@@ -40,7 +40,6 @@ NOT_WITH_REPLAY: Final[dict[str, object]] = {
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds the command."""
     help_text = "search for bugs: run simulated regions under faults, from seeds"
     parser = commands.add_parser("simulate", help=help_text, description=f"{help_text}. See docs/simulation.md.")
     simulator = parser.add_mutually_exclusive_group()

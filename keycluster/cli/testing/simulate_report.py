@@ -34,7 +34,7 @@ REPLAY_LIMIT_S = 3_600.0
 
 
 class _NotDrawn(Exception):
-    """The time line that --timeline asks for could not be drawn."""
+    """The timeline that --timeline requests could not be drawn."""
 
 
 class Reporter:
@@ -56,7 +56,7 @@ class Reporter:
         self._quiet_tty = not sys.stderr.isatty()
 
     def run(self, *, coverage: bool) -> int:
-        """Returns the exit status. Ctrl-C ends the campaign; the summary then covers the runs done so far."""
+        """Returns the exit status. After Ctrl-C the summary covers the runs completed so far."""
         interrupted = False
         try:
             self._run_all()
@@ -241,8 +241,7 @@ def _about(finding: Finding) -> Iterator[str]:
 
 
 def replay(path: Path, *, limit_s: float | None, output: Output) -> int:
-    """Repeats a failed run and draws its time line. Returns the exit status, which is 1 also if the same code gives
-    another trace."""
+    """Replays a failed run and draws its timeline. Returns 1 if it fails, or if the same code gives another trace."""
     file, module = _read_replay(path)
     changes = file.origin.changes_to(origin())
     if changes:
@@ -285,7 +284,7 @@ def _read_replay(path: Path) -> tuple[ReplayFile, str]:
 
 
 def _print_replay(file: ReplayFile, drawing: Finding, *, changes: list[str]) -> None:
-    """Prints the time line first and the outcome last, since the time line may take pages."""
+    """Prints the timeline first and the outcome last, because the timeline may be pages long."""
     if drawing.text is not None:
         print(drawing.text.read_text())
         print(f"time line: {drawing.text}, {drawing.page}")

@@ -1,7 +1,7 @@
-"""`keycluster torture`: kills, pauses and cuts off the processes of a real region, and checks what its clients saw.
+"""`keycluster torture`: kills, pauses and partitions a real region's processes, and checks the clients' history.
 
-Exit status: 0 nothing found, 1 failures found, 2 wrong command line or a run that can't be done, 130 interrupted.
-With --json, standard output has one object and nothing else. Everything for people goes to standard error.
+Exit status: 0 nothing found, 1 failures found, 2 usage error or the run couldn't be performed, 130 interrupted. With
+--json, standard output has only one object. Human-readable output goes to standard error.
 """
 
 import argparse
@@ -27,7 +27,7 @@ SEED_BITS = 48
 SEED_MAX = 2**63 - 1
 TIME_S_MAX, TIME_S_DEFAULT = 1_000_000, 60.0
 NODES_MAX = 9  # As in `dev`.
-CLIENTS_MAX = 100  # Each has proxies of its own, all in one process.
+CLIENTS_MAX = 100  # Each client has its own proxies, all in one process.
 RATE_MAX = 10_000
 TEXT_SHOWN = 50
 INTERRUPTED = 130
@@ -41,7 +41,6 @@ DESCRIPTION = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    """Adds the command."""
     help_text = "search for bugs: a region of real processes under kills, pauses and cuts"
     parser = commands.add_parser("torture", help=help_text, description=DESCRIPTION)
     parser.add_argument("--dir", type=Path, required=True, metavar="DIR", help="as for `keycluster dev`, new or not")
