@@ -10,9 +10,9 @@ from keycluster.cli.common.output import Output
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
         "completion",
-        help="print the completion of commands and options for a shell",
-        description="Prints a completion script. For bash: `source <(keycluster completion bash)` in ~/.bashrc. For "
-        "zsh: `keycluster completion zsh > DIR/_keycluster`, where DIR is in its $fpath.",
+        help="print a shell completion script",
+        description="Prints a completion script. For bash, add `source <(keycluster completion bash)` to ~/.bashrc. "
+        "For zsh, run `keycluster completion zsh > DIR/_keycluster`, where DIR is in $fpath.",
     )
     parser.add_argument("shell", choices=["bash", "zsh"])
     parser.add_argument("--json", action="store_true", help="print JSON")

@@ -32,10 +32,10 @@ from keycluster.cli.region import (
 )
 from keycluster.cli.testing import bench_command, simulate_command, torture_command
 
-DESCRIPTION: Final = "A key management service on machines you own. To try it: `keycluster dev --dir DIR`."
-EPILOG: Final = (
-    "`keycluster help COMMAND` explains a command. Every command takes --json for output that machines read."
+DESCRIPTION: Final = (
+    "A self-hosted key management service, compatible with AWS KMS. To try it, run `keycluster dev --dir DIR`."
 )
+EPILOG: Final = "Run `keycluster help COMMAND` for details. Every command accepts --json for machine-readable output."
 GROUPS: Final = (
     (
         "regions and nodes",
@@ -51,11 +51,11 @@ GROUPS: Final = (
     ),
     ("backups", (backup_commands, confirm_restore)),
     ("keys and data", (key_commands, data_commands, signature_commands)),
-    ("who may do what", (account_commands, iam_commands, grant_commands, service_commands)),
+    ("access control", (account_commands, iam_commands, grant_commands, service_commands)),
     ("dedicated HSMs", (hsm_commands, key_store_commands)),
     ("audit trail and usage", (audit_commands, usage_command)),
-    ("tests and measurements of Keycluster itself", (bench_command, simulate_command, torture_command)),
-    ("this command line", (completion_command,)),
+    ("tests and benchmarks of Keycluster itself", (bench_command, simulate_command, torture_command)),
+    ("shell integration", (completion_command,)),
 )
 """The command groups, in the order of --help."""
 INTERRUPTED: Final = 130  # As in shells: 128 plus the number of SIGINT.

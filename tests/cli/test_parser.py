@@ -130,7 +130,7 @@ def test_help_keeps_tests_apart_from_operations(capsys: pytest.CaptureFixture[st
     with pytest.raises(SystemExit):
         main(["--help"])
     text = capsys.readouterr().out
-    tests = text.index("tests and measurements")
+    tests = text.index("tests and benchmarks")
     assert all((text.index(f"  {name} ") > tests) == (name in ("bench", "simulate", "torture")) for name in (
         "status", "key", "encrypt", "dev", "bench", "simulate", "torture"))  # fmt: skip
     assert all(f"\n  {words[0]} " in text for words in COMMANDS)

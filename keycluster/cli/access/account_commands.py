@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    accounts = commands.add_parser("account", help="the region's accounts").add_subparsers(
+    accounts = commands.add_parser("account", help="list the region's accounts").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
-    region_command(accounts, "list", "list the accounts, with their keys and access keys (operators)", _list)
+    region_command(accounts, "list", "list accounts with their numbers of keys and access keys (operators only)", _list)
 
 
 def _list(options: argparse.Namespace, output: Output) -> None:

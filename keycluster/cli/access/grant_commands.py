@@ -14,30 +14,35 @@ if TYPE_CHECKING:
     from keycluster import KeyClient
 
 GRANTS_PER_PAGE: Final = 100
-WHO: Final = "an ARN, or its end, as in user/alice, role/backup or service/objects"
+WHO: Final = "an ARN, or its resource part, such as user/alice, role/backup or service/objects"
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    grants = commands.add_parser("grant", help="rights on one key that come and go").add_subparsers(
+    grants = commands.add_parser("grant", help="manage grants on a key").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
-    create = region_command(grants, "create", "allow somebody operations on a key; prints the grant's id", _create)
+    create = region_command(grants, "create", "grant a principal operations on a key, and print the grant id", _create)
     create.add_argument("key", metavar="KEY", help=KEY_HELP)
     create.add_argument("who", metavar="WHO", help=WHO)
-    create.add_argument("--allow", required=True, metavar="OPERATION[,OPERATION]", help="as in Encrypt,Decrypt")
-    create.add_argument("--name", help="the same grant again, if it is created again under this name")
-    create.add_argument("--retired-by", metavar="WHO", help="who may delete it, beside the key's administrators")
+    create.add_argument(
+        "--allow",
+        required=True,
+        metavar="OPERATION[,OPERATION]",
+        help="the operations to allow, such as Encrypt,Decrypt",
+    )
+    create.add_argument("--name", help="a name that makes the request idempotent: repeating it returns the same grant")
+    create.add_argument("--retired-by", metavar="WHO", help="the retiring principal, which may retire the grant")
     create.add_argument(
         "--context",
         action="append",
         default=[],
         metavar="KEY=VALUE",
-        help="only with an encryption context that has this; may be given several times",
+        help="require this pair in the encryption context (repeatable)",
     )
-    create.add_argument("--exact-context", action="store_true", help="and nothing else")
+    create.add_argument("--exact-context", action="store_true", help="allow no other pairs in the encryption context")
     listed = region_command(grants, "list", "list a key's grants", _list)
     listed.add_argument("key", metavar="KEY", help=KEY_HELP)
-    revoke = region_command(grants, "revoke", "end a grant, everywhere at once", _revoke)
+    revoke = region_command(grants, "revoke", "revoke a grant, with immediate effect on all nodes", _revoke)
     revoke.add_argument("key", metavar="KEY", help=KEY_HELP)
     revoke.add_argument("grant_id", metavar="ID")
     retire = region_command(grants, "retire", "retire a grant, as its grantee or retiring principal", _retire)

@@ -13,16 +13,16 @@ if TYPE_CHECKING:
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    services = commands.add_parser("service", help="programs that use keys for other accounts").add_subparsers(
-        title="commands", metavar="COMMAND", required=True
-    )
-    create = region_command(services, "create", "register a service; prints its access key (operators)", _create)
-    create.add_argument("name", metavar="NAME", help="2 to 32 small letters and digits, as in objects")
+    services = commands.add_parser(
+        "service", help="manage services that use keys on behalf of other accounts"
+    ).add_subparsers(title="commands", metavar="COMMAND", required=True)
+    create = region_command(services, "create", "register a service and print its access key (operators only)", _create)
+    create.add_argument("name", metavar="NAME", help="2 to 32 lowercase letters and digits, such as objects")
     create.add_argument("--account", metavar="DIGITS", help="the service's own account (default: a new one)")
     add_file_options(create)
-    region_command(services, "list", "list the region's services (operators)", _list)
-    allow = region_command(services, "allow", "let a service use keys of this account; it gets one of its own", _allow)
-    remove = region_command(services, "remove", "throw a service out, everywhere at once", _remove)
+    region_command(services, "list", "list the region's services (operators only)", _list)
+    allow = region_command(services, "allow", "let a service use this account's keys, including a managed key", _allow)
+    remove = region_command(services, "remove", "revoke a service's access to this account", _remove)
     for parser in (allow, remove):
         parser.add_argument("name", metavar="NAME")
 

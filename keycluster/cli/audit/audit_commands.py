@@ -30,7 +30,7 @@ Add = Callable[["argparse._SubParsersAction[argparse.ArgumentParser]"], None]
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    audit = commands.add_parser("audit", help="search and check the audit trail").add_subparsers(
+    audit = commands.add_parser("audit", help="search and verify the audit trail").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
     for add in SUBCOMMANDS:
@@ -38,11 +38,11 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 
 def _add_query(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    help_text = "search the records of delivered files"
+    help_text = "search the delivered audit records"
     parser = commands.add_parser("query", help=help_text, description=f"{help_text}. See docs/audit-search.md.")
     add_places(parser)
-    which = parser.add_argument_group("which records", "With several of these, records that match all of them.")
-    which.add_argument("--key", type=word, help="a key's id, its ARN, or an alias as the caller gave it")
+    which = parser.add_argument_group("filters", "A record must match all filters.")
+    which.add_argument("--key", type=word, help="key id, key ARN, or an alias as the caller sent it")
     which.add_argument(
         "--caller",
         type=word,
@@ -50,21 +50,32 @@ def _add_query(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "also finds the role sessions that it started, and sessions chained from those",
     )
     which.add_argument(
-        "--no-sessions", action="store_true", help="only the access key's own calls; files before --from aren't read"
+        "--no-sessions", action="store_true", help="match only the access key's own calls, and skip files before --from"
     )
-    which.add_argument("--operation", type=word, metavar="NAME", help="such as Decrypt, kms:Decrypt or 'iam:Put*'")
-    which.add_argument("--writes", action="store_true", help="only operations that change the region")
-    which.add_argument("--error", type=word, metavar="CODE", help="such as AccessDenied")
-    which.add_argument("--refused", action="store_true", help="only calls that were refused, whatever the error")
     which.add_argument(
-        "--from", type=moment_of, dest="begin", metavar="TIME", help="a day or a time in UTC, as in 2026-12-20T04:00"
+        "--operation", type=word, metavar="NAME", help="an operation, such as Decrypt, kms:Decrypt or 'iam:Put*'"
     )
-    which.add_argument("--to", type=_last_moment, dest="end", metavar="TIME", help="the same, included")
-    parser.add_argument("--oldest-first", action="store_true", help="(default: newest first)")
+    which.add_argument("--writes", action="store_true", help="match only write operations")
+    which.add_argument("--error", type=word, metavar="CODE", help="an error code, such as AccessDenied")
+    which.add_argument("--refused", action="store_true", help="match only calls that failed, with any error")
+    which.add_argument(
+        "--from",
+        type=moment_of,
+        dest="begin",
+        metavar="TIME",
+        help="start date or time in UTC, such as 2026-12-20T04:00",
+    )
+    which.add_argument("--to", type=_last_moment, dest="end", metavar="TIME", help="end date or time in UTC, inclusive")
     parser.add_argument(
-        "--limit", type=_positive, metavar="N", help=f"how many at most (default: {ROWS:,}; with --json all)"
+        "--oldest-first", action="store_true", help="list the oldest records first (default: newest first)"
     )
-    parser.add_argument("--json", action="store_true", help="print JSON, one record a line, as it stands in its file")
+    parser.add_argument(
+        "--limit",
+        type=_positive,
+        metavar="N",
+        help=f"maximum number of records (default: {ROWS:,}; no limit with --json)",
+    )
+    parser.add_argument("--json", action="store_true", help="print the records as stored, in JSON, one per line")
     parser.set_defaults(run=_query)
 
 

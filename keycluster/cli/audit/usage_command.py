@@ -27,12 +27,12 @@ FORMULA: Final = "=+-@"
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    help_text = "count what an account used in a month, and what it costs"
+    help_text = "report an account's monthly usage and its cost"
     parser = commands.add_parser("usage", help=help_text, description=f"{help_text}. See docs/audit-search.md.")
     add_places(parser)
-    parser.add_argument("--account", type=account, required=True, metavar="DIGITS", help="twelve digits")
+    parser.add_argument("--account", type=account, required=True, metavar="DIGITS", help="the 12-digit account id")
     parser.add_argument("--month", type=_month, required=True, metavar="YYYY-MM", help="a calendar month in UTC")
-    parser.add_argument("--prices", type=Path, metavar="FILE", help="a price file: adds what the usage costs")
+    parser.add_argument("--prices", type=Path, metavar="FILE", help="calculate the cost from this price file")
     form = parser.add_mutually_exclusive_group()
     form.add_argument("--csv", action="store_true", help="print CSV")
     form.add_argument("--json", action="store_true", help="print JSON")

@@ -33,36 +33,38 @@ TRAILS_SHOWN: Final = 5
 STANDARD_INPUT: Final = "-"
 
 VERIFY_DESCRIPTION: Final = (
-    "Checks an audit trail from its files alone: signatures, the files that were signed, and the chain that records "
-    "form. Prints a line for each thing that is wrong. Exit status: 0 sound, 1 broken or incomplete, 2 wrong "
-    "command line."
+    "Verifies an audit trail offline: the digests' signatures, the files that they cover, and the hash chain of the "
+    "records. Prints one line for each finding. Exit status: 0 sound, 1 broken or incomplete, 2 usage error."
 )
 HEAD_DESCRIPTION: Final = (
-    "Prints the newest signed digest of every account, for a witness outside the region to keep. `audit verify --head` "
-    "then sees whether anything before it was changed, whoever did it."
+    "Prints the newest signed digest of every account. Store the output outside the region. With it, "
+    "`audit verify --head` detects any change to earlier records, even by an operator."
 )
 SERVE_DESCRIPTION: Final = (
-    "Lets `aws cloudtrail validate-logs` read a trail wherever it is: answers what it asks of CloudTrail and S3, on "
-    "loopback, until stopped with Ctrl-C. Changes nothing."
+    "Serves a trail on loopback through read-only CloudTrail and S3 APIs, so that `aws cloudtrail validate-logs` can "
+    "validate it wherever it is stored. Runs until Ctrl-C."
 )
 
 
 def add_to(audit: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    verify = _command(audit, "verify", "check that no record is missing or changed", VERIFY_DESCRIPTION, _verify)
+    verify = _command(audit, "verify", "verify that no record is missing or modified", VERIFY_DESCRIPTION, _verify)
     _add_files(verify)
-    verify.add_argument("--head", metavar="FILE", help="what `audit head` printed earlier; - is standard input")
+    verify.add_argument("--head", metavar="FILE", help="earlier output of `audit head`, or - for standard input")
     verify.add_argument(
         "--since",
         type=_day,
         metavar="DAY",
-        help="all files since then must be there: 2026-12-31 (default: all but those with a signed removal note)",
+        help="require all files since this date, such as 2026-12-31 (default: all except those with a signed removal "
+        "note)",
     )
     verify.set_defaults(failed=MISTAKEN)
-    head = _command(audit, "head", "print the newest digests, for a witness", HEAD_DESCRIPTION, _head)
+    head = _command(audit, "head", "print the newest digests, to be stored outside the region", HEAD_DESCRIPTION, _head)
     add_connection_options(head)
-    serve = _command(audit, "serve", "let the AWS CLI validate a trail", SERVE_DESCRIPTION, _serve)
+    serve = _command(audit, "serve", "serve a trail for `aws cloudtrail validate-logs`", SERVE_DESCRIPTION, _serve)
     _add_files(serve)
-    serve.add_argument("--port", type=_port, default=0, metavar="PORT", help="(default: a free one)")
+    serve.add_argument(
+        "--port", type=_port, default=0, metavar="PORT", help="the port to listen on (default: a free port)"
+    )
 
 
 def _command(
@@ -84,7 +86,7 @@ def _add_files(parser: argparse.ArgumentParser) -> None:
         "--public-key",
         type=Path,
         metavar="FILE",
-        help="the region's key that signs digests, PEM (default: the one that the trail brings along)",
+        help="the public key that verifies digests, in PEM (default: the key stored with the trail)",
     )
 
 

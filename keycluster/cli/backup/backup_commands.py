@@ -33,50 +33,59 @@ REFUSED: Final = "ConflictException"
 """The error code if the region already has a recovery key."""
 
 BACKUP_DESCRIPTION: Final = (
-    "`keycluster backup FILE` writes all that a region knows, as of now, into a file that only its recovery key opens. "
-    "The region goes on meanwhile. `keycluster backup verify FILE` says what a backup is of, and whether it is whole. "
-    "`keycluster backup --to PLACE --every 24 --keep 14` keeps those of the last two weeks."
+    "`keycluster backup FILE` writes a snapshot of a running region, encrypted to its recovery key. "
+    "`keycluster backup verify FILE` checks a backup's integrity and shows its region and time. "
+    "`keycluster backup --to PLACE --every 24 --keep 14` takes daily backups and keeps them for two weeks."
 )
 RESTORE_DESCRIPTION: Final = (
-    "Makes the first node of a new region from a backup, with the same keys, ARNs and policies. It asks for the shares "
-    "of the recovery key. What was cut off goes on when it is called again."
+    "Creates the first node of a new region from a backup, with the same keys, ARNs and policies. Prompts for the "
+    "shares of the recovery key. If it is interrupted, run it again to resume."
 )
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     backup = region_command(
-        commands, "backup", "write a region's backup into a file, or check one", _backup, description=BACKUP_DESCRIPTION
+        commands, "backup", "back up a region, or verify a backup", _backup, description=BACKUP_DESCRIPTION
     )
     backup.usage = (
         "keycluster backup [options] FILE\n       keycluster backup [options] --to PLACE [--every HOURS] [--keep N]\n"
         "       keycluster backup verify FILE [--open] [--record]"
     )
     backup.add_argument(
-        "words", nargs="*", metavar="[verify] FILE", help="the backup; verify also takes s3://BUCKET/NAME"
+        "words", nargs="*", metavar="[verify] FILE", help="the backup file; verify also accepts s3://BUCKET/NAME"
     )
     backup.add_argument("--force", action="store_true", help="replace FILE even if it isn't a backup of this region")
     backup.add_argument(
         "--to",
         type=parse_place,
         metavar="PLACE",
-        help="a folder or s3://BUCKET[/PREFIX] where each backup gets its own name",
+        help="store backups under timestamped names in this directory or s3://BUCKET[/PREFIX]",
     )
     backup.add_argument(
-        "--every", type=_hours, metavar="HOURS", help="with --to: goes on, and makes one whenever the newest is so old"
+        "--every",
+        type=_hours,
+        metavar="HOURS",
+        help="with --to: keep running, and take a backup whenever the newest is this old",
     )
     backup.add_argument(
-        "--keep", type=_positive, metavar="N", help="with --to: keep this region's newest N, remove its older ones"
+        "--keep",
+        type=_positive,
+        metavar="N",
+        help="with --to: keep this region's newest N backups and delete its older ones",
     )
     backup.add_argument(
-        "--open", action="store_true", help="with verify: open it with the recovery key, and check that it is authentic"
+        "--open",
+        action="store_true",
+        help="with verify: decrypt the backup with the recovery key and check its authenticity",
     )
     backup.add_argument(
         "--record",
         action="store_true",
-        help="with verify: tell the region of this backup, for `status` and alerts. Only needed if it went to a pipe",
+        help="with verify: report the backup to the region, for `status` and alerts; needed only if it was written "
+        "to a pipe",
     )
     add_asking_options(backup)
-    restore = commands.add_parser("restore", help="make a new region from a backup", description=RESTORE_DESCRIPTION)
+    restore = commands.add_parser("restore", help="create a new region from a backup", description=RESTORE_DESCRIPTION)
     restore.add_argument(
         "backup",
         metavar="BACKUP",
@@ -90,31 +99,31 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         type=Path,
         required=True,
         metavar="FILE",
-        help="where to write addresses and the new operator's access key (0600); it is shown nowhere else",
+        help="the endpoints file to create (mode 0600), with the only copy of the new operator access key",
     )
     restore.add_argument(
         "--account",
         default=DEFAULT_ACCOUNT,
         metavar="DIGITS",
-        help=f"whose root that access key is, twelve digits (default: {DEFAULT_ACCOUNT})",
+        help=f"the 12-digit account whose root user owns that access key (default: {DEFAULT_ACCOUNT})",
     )
     add_asking_options(restore)
     restore.add_argument("--json", action="store_true", help="print JSON")
     restore.set_defaults(run=_restore)
-    recovery_key = commands.add_parser("recovery-key", help="the key that opens backups").add_subparsers(
-        title="commands", metavar="COMMAND", required=True
-    )
+    recovery_key = commands.add_parser(
+        "recovery-key", help="manage the recovery key, which decrypts backups"
+    ).add_subparsers(title="commands", metavar="COMMAND", required=True)
     region_command(
         recovery_key, "status", "show the recovery key's id and the last verified backup", _recovery_key_status
     )
     create = region_command(
-        recovery_key, "create", "make a recovery key for a region, and show its shares once", _create_recovery_key
+        recovery_key, "create", "create the region's recovery key and show its shares once", _create_recovery_key
     )
     add_share_options(create)
     create.add_argument(
         "--replace",
         action="store_true",
-        help="the region may have one already; backups made until now need the old one's shares",
+        help="replace the current recovery key; existing backups still need the old shares",
     )
 
 

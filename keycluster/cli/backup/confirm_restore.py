@@ -26,15 +26,15 @@ KEY_BYTES_MAX: Final = 65_536
 CONFIRMED: Final = "noted: access keys from before the restore work again; deletions go on in 24 hours"
 
 DESCRIPTION: Final = (
-    "A backup lacks every later revocation, so a restored region refuses older access keys until this command confirms "
-    "the restore. With --trail it lists the writes since the backup, and changes nothing. With --trail and --replay it "
-    "repeats their revocations and then confirms, unless something is left for you to judge (exit status 1). Without "
-    "--trail it just confirms. See docs/restore-replay.md."
+    "A backup lacks all later revocations, so a restored region rejects older access keys until this command "
+    "confirms the restore. With --trail it only lists the writes since the backup. With --trail and --replay it "
+    "replays their revocations and then confirms, unless something needs your review (exit status 1). Without "
+    "--trail it confirms without checking. See docs/restore-replay.md."
 )
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    help_text = "repeat the revocations made since the backup, and let older access keys work again"
+    help_text = "replay revocations since the backup, and re-enable older access keys"
     parser = region_command(commands, "confirm-restore", help_text, _run, description=DESCRIPTION)
     parser.add_argument(
         "--trail",
@@ -44,8 +44,8 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         metavar="PLACE",
         help="the old region's audit trail: the directories of all its nodes, or s3://BUCKET[/PREFIX]",
     )
-    parser.add_argument("--replay", action="store_true", help="repeat the revocations, after asking")
-    parser.add_argument("--yes", action="store_true", help="with --replay: don't ask")
+    parser.add_argument("--replay", action="store_true", help="replay the revocations, after a confirmation prompt")
+    parser.add_argument("--yes", action="store_true", help="with --replay: don't prompt for confirmation")
     parser.add_argument(
         "--ignore",
         action="extend",
@@ -53,12 +53,12 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         type=word,
         default=[],
         metavar="EVENT",
-        help="treat these writes as if they had not been made, such as an attacker's",
+        help="skip the writes with these event ids, such as an attacker's",
     )
     parser.add_argument(
-        "--accept-unsigned", action="store_true", help="you have judged the unsigned records: use them like signed ones"
+        "--accept-unsigned", action="store_true", help="treat unsigned records as signed; review them first"
     )
-    older = parser.add_argument_group("for a backup made by release 0.2.0")
+    older = parser.add_argument_group("backups from release 0.2.0")
     older.add_argument("--since", type=moment_of, metavar="TIME", help="the backup's time, as `restore` printed it")
     older.add_argument(
         "--public-key", type=Path, metavar="FILE", help="the key that signed the trail (PEM), if the backup lacks it"

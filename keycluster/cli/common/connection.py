@@ -44,20 +44,20 @@ HINTS: Final = (
 def add_connection_options(parser: argparse.ArgumentParser) -> None:
     """Adds the options that select a region and set the timeout."""
     group = parser.add_argument_group("region")
-    group.add_argument("--dir", type=Path, metavar="DIR", help="the folder of a `keycluster dev` region")
+    group.add_argument("--dir", type=Path, metavar="DIR", help="the directory of a `keycluster dev` region")
     group.add_argument(
         "--endpoints",
         type=Path,
         metavar="FILE",
-        help=f"an endpoints file (default: ${ENDPOINTS_VARIABLE})",
+        help=f"the endpoints file, with node addresses and credentials (default: ${ENDPOINTS_VARIABLE})",
     )
-    group.add_argument("--region", metavar="NAME", help="which region of the file (default: its first)")
+    group.add_argument("--region", metavar="NAME", help="the region in the endpoints file (default: the first)")
     group.add_argument(
         "--timeout",
         type=seconds,
         default=DEFAULT_TIMEOUT_S,
         metavar="SECONDS",
-        help=f"how long to try, other nodes included (default: {DEFAULT_TIMEOUT_S:.0f})",
+        help=f"request timeout, including retries on other nodes (default: {DEFAULT_TIMEOUT_S:.0f})",
     )
 
 

@@ -64,19 +64,20 @@ def add_kind_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--spec",
         type=one_of(KEY_SPECS, SHORT_SPECS),
-        help=f"the kind of key: {', '.join(KEY_SPECS)}; or for short {', '.join(SHORT_SPECS)} "
-        f"(default: {key_specs.SYMMETRIC_DEFAULT})",
+        help=f"the key spec: {', '.join(KEY_SPECS)}; short names: {', '.join(SHORT_SPECS)} (default: "
+        f"{key_specs.SYMMETRIC_DEFAULT})",
     )
     parser.add_argument(
         "--usage",
         type=one_of(SHORT_USAGES.values(), SHORT_USAGES),
-        help=f"what it does, for life: {', '.join(SHORT_USAGES)}, or AWS's name for that. RSA keys need sign or "
-        "encrypt (default: sign for elliptic curves, else the spec's only one)",
+        help=f"the key usage, which can't be changed later: {', '.join(SHORT_USAGES)}, or the AWS name. RSA keys "
+        "require sign or encrypt (default: sign for elliptic curves, otherwise the spec's only usage)",
     )
     parser.add_argument(
         "--origin",
         type=one_of(("AWS_KMS", EXTERNAL)),
-        help="external: the key waits for `keycluster key import` (default: the region makes its material)",
+        help="external creates a key without key material, for `keycluster key import` (default: the region "
+        "generates the material)",
     )
 
 

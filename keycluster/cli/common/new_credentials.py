@@ -71,13 +71,13 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
         "--save",
         type=Path,
         metavar="FILE",
-        help="write it into a new endpoints file (0600) instead of printing it",
+        help="write the credentials to a new endpoints file (mode 0600) instead of printing them",
     )
     files.add_argument(
         "--save-env",
         type=Path,
         metavar="FILE",
-        help="the same as environment variables, by which AWS's SDKs and tools find region and key",
+        help="write the credentials and the endpoint to a new file of environment variables for AWS SDKs and tools",
     )
 
 

@@ -44,7 +44,7 @@ CACHE_PART: Final = 8
 CACHE_BYTES_DEFAULT_MAX: Final = 1 << 30
 PROCESSES_DEFAULT_MAX: Final = 4
 PROCESS_MEMORY: Final = 512 << 20
-"""By default a node runs at most one process per this much memory. Each needs 80 MiB plus its cache."""
+"""A node defaults to at most one process per this much memory. Each needs 80 MiB plus its cache."""
 
 STOPPED_BY = (StoreError, RolledBack, StateDiverged, RejectedByPeer, InvariantBroken, OSError)
 """Fatal errors whose messages are meant for the operator. Any other exception is a bug and prints a traceback."""

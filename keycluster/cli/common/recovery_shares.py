@@ -35,13 +35,13 @@ def add_share_options(parser: argparse.ArgumentParser) -> None:
         type=_numbers,
         default=DEFAULT_SHARES,
         metavar="M/N",
-        help=f"any M of N shares give the recovery key (default: {threshold}/{count})",
+        help=f"split the recovery key into N shares, of which any M recover it (default: {threshold}/{count})",
     )
     parser.add_argument(
         "--shares-to",
         type=Path,
         metavar="DIR",
-        help="write each share into a file of its own (0600) in this new folder, instead of printing it",
+        help="write each share to its own file (mode 0600) in this new directory instead of printing it",
     )
 
 
@@ -52,7 +52,7 @@ def add_asking_options(parser: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="FILE",
-        help="a file with a share; may be given several times (default: they are asked for)",
+        help="read a share from this file (repeatable; default: prompt for shares)",
     )
 
 

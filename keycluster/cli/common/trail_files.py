@@ -29,8 +29,8 @@ def add_places(parser: argparse.ArgumentParser) -> None:
         nargs="+",
         type=parse_place,
         metavar="PLACE",
-        help="where the trail is: the folder of a node or of a `keycluster dev` region, a copy of its files, or "
-        "s3://BUCKET[/PREFIX]; several are read as one",
+        help="the trail's location: the directory of a node or of a `keycluster dev` region, a copy of the files, or "
+        "s3://BUCKET[/PREFIX]; several locations are read as one trail",
     )
 
 

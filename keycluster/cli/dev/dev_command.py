@@ -12,51 +12,61 @@ if TYPE_CHECKING:
 
 
 DEV_DESCRIPTION = (
-    "Starts one or more regions of real node processes on this machine and runs until stopped, or until no node lives. "
-    "The same folder starts again with its keys, ports and credentials. DIR/endpoints.json is there while all nodes "
-    "answer. With --nodes 1 everything is in one process."
+    "Starts one or more regions as node processes on this machine, and runs until it is stopped or all nodes have "
+    "exited. Restarting with the same directory keeps the keys, ports, credentials and settings. DIR/endpoints.json "
+    "appears once all nodes are ready. With --nodes 1 the node runs inside this process."
 )
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    dev = commands.add_parser(
-        "dev", help="a region on this machine, for trying things out", description=DEV_DESCRIPTION
+    dev = commands.add_parser("dev", help="run a local region for development and testing", description=DEV_DESCRIPTION)
+    dev.add_argument(
+        "--dir", type=Path, required=True, metavar="DIR", help="the directory for all data, logs and settings"
     )
-    dev.add_argument("--dir", type=Path, required=True, metavar="DIR", help="the folder for everything")
-    dev.add_argument("--nodes", type=int, metavar="N", help="nodes a region, 1 to 9 (default: 3, or as before)")
-    dev.add_argument("--learners", type=int, default=0, metavar="N", help="how many new ones are learners (default: 0)")
+    dev.add_argument(
+        "--nodes", type=int, metavar="N", help="nodes per region, 1 to 9 (default: the saved setting, or 3)"
+    )
+    dev.add_argument(
+        "--learners", type=int, default=0, metavar="N", help="how many of the new nodes are learners (default: 0)"
+    )
     dev.add_argument(
         "--processes",
         type=int,
         metavar="N",
-        help="how many processes of each node answer callers, 1 to 16 (default: 1, or as before)",
+        help="request-serving processes per node, 1 to 16 (default: the saved setting, or 1)",
     )
-    dev.add_argument("--regions", metavar="NAME[,NAME]", help="(default: us-east-1, or as before)")
+    dev.add_argument(
+        "--regions", metavar="NAME[,NAME]", help="the regions to start (default: the saved setting, or us-east-1)"
+    )
     dev.add_argument(
         "--hsm",
         type=int,
         metavar="N",
-        help="HSM nodes, 2 to 9, and a custom key store that uses them (default: none, or as before)",
+        help="also start 2 to 9 HSM nodes and a custom key store that uses them (default: the saved setting, or none)",
     )
     dev.add_argument(
         "--port-base",
         type=int,
         metavar="PORT",
-        help="the first port for new nodes, three each, two for HSM nodes (default: free ones); a node keeps its ports",
+        help="the first port for new nodes: three per node, two per HSM node (default: free ports); existing nodes "
+        "keep their ports",
     )
     dev.add_argument(
         "--objects",
         metavar="PLACE",
-        help="where audit records go: a folder or s3://BUCKET[/PREFIX] (default: DIR/objects, or as before)",
+        help="the destination of audit records: a directory or s3://BUCKET[/PREFIX] (default: the saved setting, or "
+        "DIR/objects)",
     )
     dev.add_argument(
         "--tls",
         action=argparse.BooleanOptionalAction,
-        help="the AWS API speaks TLS; clients need ca.pem in DIR (default: plain HTTP, or as before)",
+        help="serve the AWS API over TLS; clients need DIR/ca.pem (default: the saved setting, or plain HTTP)",
     )
-    dev.add_argument("--account", metavar="DIGITS", help=f"twelve digits (default: {DEFAULT_ACCOUNT})")
-    dev.add_argument("--access-key-id", metavar="ID", help="(default: a generated one)")
-    dev.add_argument("--secret-access-key", metavar="SECRET", help="(default: a generated one)")
+    dev.add_argument("--account", metavar="DIGITS", help=f"the 12-digit account id (default: {DEFAULT_ACCOUNT})")
+    dev.add_argument("--access-key-id", metavar="ID", help="the operator's access key id (default: generated)")
+    dev.add_argument(
+        "--secret-access-key", metavar="SECRET", help="the operator's secret access key (default: generated)"
+    )
     dev.add_argument("--json", action="store_true", help="print JSON")
     dev.set_defaults(run=_dev)
 

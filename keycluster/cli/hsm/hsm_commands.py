@@ -16,35 +16,36 @@ from keycluster.cli.common.node_setup import hardened
 from keycluster.cli.common.output import Output
 
 DESCRIPTION: Final = (
-    "Dedicated HSM nodes: one tenant's keys, in two or more AZs, closed to the region's operator. docs/hsm.md has the "
-    "ceremony."
+    "Dedicated HSM nodes hold one tenant's keys in two or more AZs, out of reach of the region's operator. See "
+    "docs/hsm.md for the setup."
 )
 NODE_DESCRIPTION: Final = (
-    "Runs an HSM node that `hsm init` or `hsm join` made, until SIGINT or SIGTERM. It serves once another member has "
-    "told it what it missed."
+    "Runs an HSM node that `hsm init` or `hsm join` created, until SIGINT or SIGTERM. The node serves once it has "
+    "caught up with another member."
 )
 INIT_DESCRIPTION: Final = (
-    "Makes a cluster: the tenant's folder with its CA, the first member in its data folder, and the user kmsuser, "
-    "whose password is printed once. What was cut off goes on when it is called again."
+    "Creates an HSM cluster: the tenant directory with its CA, the first member's data directory, and the user "
+    "kmsuser, whose password is printed once. If it is interrupted, run it again to resume."
 )
 JOIN_DESCRIPTION: Final = (
-    "Makes another member in its data folder, through one that serves. What was cut off goes on when called again. A "
-    "member whose address has changed in the configuration moves there."
+    "Creates a new member's data directory and joins the cluster through a running member. If it is interrupted, run "
+    "it again to resume. For an existing member, it applies a changed address from the configuration."
 )
 REMOVE_DESCRIPTION: Final = (
-    "Removes a member permanently, once the other members have all its keys, KMIP objects, deletions and revocations. "
-    "It destroys its keys now, or when it next reaches another member. A member that nobody reaches counts as lost."
+    "Removes a member permanently, once the other members have all its keys, KMIP objects, deletions and "
+    "revocations. The member destroys its keys now, or when it next reaches another member. An unreachable member is "
+    "treated as lost."
 )
 RENEW_DESCRIPTION: Final = (
     "Gives a stopped member a new certificate for the addresses in its configuration, and announces a changed address "
     "to the other members. With PIN files, it also stores the token's changed PINs."
 )
 REGISTER_DESCRIPTION: Final = (
-    "Registers the cluster for an account of a region, or tells the region who the members are now. Then the account "
-    "can make a custom key store with it: aws kms create-custom-key-store."
+    "Registers the cluster for an account in a region, or updates the region's list of its members. The account can "
+    "then create a custom key store with `keycluster key-store create` or `aws kms create-custom-key-store`."
 )
 ZEROISE_DESCRIPTION: Final = (
-    "Destroys all keys in all members that can be reached, for ever, and all that was encrypted with them."
+    "Permanently destroys all keys on all reachable members. Data encrypted under them can never be decrypted again."
 )
 KMIP_CLIENT_DESCRIPTION: Final = (
     "Issues a certificate for a KMIP client, with a new key or for the key in a CSR, as PEM files. To renew one, issue "
@@ -55,32 +56,44 @@ Run = Callable[[argparse.Namespace, Output], int | None]
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    parser = commands.add_parser("hsm", help="dedicated HSM nodes and their officer", description=DESCRIPTION)
+    parser = commands.add_parser("hsm", help="run and administer dedicated HSM nodes", description=DESCRIPTION)
     group = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     _add_node(group)
     for name, help_text, description, run in (
-        ("init", "make a cluster and its first member", INIT_DESCRIPTION, _later("ceremony", "init")),
-        ("join", "make another member", JOIN_DESCRIPTION, _later("ceremony", "join")),
-        ("renew", "renew a member's certificate, or move it", RENEW_DESCRIPTION, _later("ceremony", "renew")),
+        ("init", "create an HSM cluster and its first member", INIT_DESCRIPTION, _later("ceremony", "init")),
+        ("join", "add a member to the cluster", JOIN_DESCRIPTION, _later("ceremony", "join")),
+        (
+            "renew",
+            "renew a member's certificate, or change its address",
+            RENEW_DESCRIPTION,
+            _later("ceremony", "renew"),
+        ),
     ):
         command = _officers(group, name, help_text, run, description=description)
         _add_config(command)
         for flag, whose in (("--so-pin-file", "security officer's"), ("--user-pin-file", "user's")):
             command.add_argument(
-                flag, type=Path, metavar="FILE", help=f"the {whose} PIN of a PKCS #11 token that you have initialised"
+                flag,
+                type=Path,
+                metavar="FILE",
+                help=f"read the {whose} PIN from this file, for a PKCS #11 token that you initialised",
             )
     remove = _officers(
-        group, "remove", "remove a member for ever", _later("officer", "remove"), description=REMOVE_DESCRIPTION
+        group, "remove", "remove a member permanently", _later("officer", "remove"), description=REMOVE_DESCRIPTION
     )
     remove.add_argument("node", metavar="NODE")
-    remove.add_argument("--force", action="store_true", help="don't compare its records: what only it has is destroyed")
-    _officers(group, "status", "how every member is", _later("officer", "status"))
+    remove.add_argument(
+        "--force",
+        action="store_true",
+        help="skip the comparison of records: anything that only this member has is destroyed",
+    )
+    _officers(group, "status", "show the status of every member", _later("officer", "status"))
     _add_users(group)
     _add_keys(group)
     register = _officers(
         group,
         "register",
-        "tell a region of the cluster",
+        "register the cluster with a region",
         _later("register", "register"),
         description=REGISTER_DESCRIPTION,
     )
@@ -89,21 +102,25 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     client = _officers(
         group,
         "kmip-client",
-        "certify a client of KMIP",
+        "issue a KMIP client certificate",
         _later("kmip", "certify_client"),
         description=KMIP_CLIENT_DESCRIPTION,
     )
     client.add_argument("name", metavar="NAME", help="CLIENT, or GROUP/CLIENT: a group's clients share their objects")
-    client.add_argument("--out", type=Path, required=True, metavar="DIR", help="a new folder for the client's files")
+    client.add_argument("--out", type=Path, required=True, metavar="DIR", help="a new directory for the client's files")
     client.add_argument("--csr", type=Path, metavar="FILE", help="certify this request's key instead of generating one")
     _add_certificates(group)
-    log = _officers(group, "log", "read and check a member's own log", _later("log", "show_log"), needs_tenant=False)
-    log.add_argument("node", metavar="NODE", nargs="?", help="(default: the only member)")
-    log.add_argument("--data", type=Path, metavar="DIR", help="read it in a stopped node's data folder instead")
-    zeroise = _officers(
-        group, "zeroise", "destroy all keys for ever", _later("officer", "zeroise"), description=ZEROISE_DESCRIPTION
+    log = _officers(
+        group, "log", "print and verify a member's audit log", _later("log", "show_log"), needs_tenant=False
     )
-    zeroise.add_argument("--cluster", required=True, metavar="ID", help="the cluster's id, to be sure")
+    log.add_argument("node", metavar="NODE", nargs="?", help="the member (default: the only one)")
+    log.add_argument(
+        "--data", type=Path, metavar="DIR", help="read the log from a stopped node's data directory instead"
+    )
+    zeroise = _officers(
+        group, "zeroise", "destroy all keys permanently", _later("officer", "zeroise"), description=ZEROISE_DESCRIPTION
+    )
+    zeroise.add_argument("--cluster", required=True, metavar="ID", help="the cluster id, as confirmation")
 
 
 def _add_node(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -114,28 +131,31 @@ def _add_node(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "--log-level",
         default="info",
         choices=["debug", "info", "warning", "error"],
-        help="what is logged on stderr (default: info)",
+        help="minimum level of the log on standard error (default: info)",
     )
     node.add_argument("--parent", type=int, help=argparse.SUPPRESS)  # Set by `dev`: the node exits with this process.
     node.set_defaults(run=_node)
 
 
 def _add_users(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    users = group.add_parser("users", help="who may use keys").add_subparsers(
+    users = group.add_parser("users", help="manage HSM users").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
     _officers(users, "list", "list the users", _later("officer", "list_users"))
     change = _officers(
-        users, "set", "make a user, or give one a new password: that unlocks it", _later("officer", "set_user")
+        users, "set", "create a user, or reset its password and unlock it", _later("officer", "set_user")
     )
     change.add_argument("user", metavar="NAME")
     change.add_argument(
-        "--password-file", type=Path, metavar="FILE", help="its new password (default: a generated one, printed once)"
+        "--password-file",
+        type=Path,
+        metavar="FILE",
+        help="read the new password from this file (default: generate one and print it once)",
     )
     delete = _officers(
         users,
         "delete",
-        "delete a user, or shut a KMIP client out and revoke its certificates",
+        "delete a user, or block a KMIP client and revoke its certificates",
         _later("officer", "delete_user"),
     )
     delete.add_argument("user", metavar="NAME", help="a user, or kmip/CLIENT")
@@ -155,22 +175,22 @@ def _add_certificates(group: "argparse._SubParsersAction[argparse.ArgumentParser
 
 
 def _add_keys(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    keys = group.add_parser("keys", help="the cluster's keys, and those that no region knows").add_subparsers(
+    keys = group.add_parser("keys", help="list and delete the cluster's keys").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
     _officers(
         keys,
         "list",
-        "list the keys; one that was never used may belong to no KMS key",
+        "list the keys; a key that was never used may be orphaned",
         _later("officer", "list_keys"),
     )
     delete = _officers(
         keys,
         "delete",
-        "delete a key for ever, with all that was encrypted under it",
+        "delete a key permanently; data encrypted under it is lost",
         _later("officer", "delete_key"),
     )
-    delete.add_argument("key", metavar="KEY", help="its name, 32 hexadecimal digits")
+    delete.add_argument("key", metavar="KEY", help="the key's name: 32 hexadecimal digits")
 
 
 def _add_config(parser: argparse.ArgumentParser) -> None:
@@ -188,12 +208,13 @@ def _officers(
 ) -> argparse.ArgumentParser:
     parser = group.add_parser(name, help=help_text, description=description or help_text)
     parser.add_argument("--json", action="store_true", help="print JSON")
-    parser.add_argument("--tenant", type=Path, required=needs_tenant, metavar="DIR", help="the tenant's folder")
+    parser.add_argument("--tenant", type=Path, required=needs_tenant, metavar="DIR", help="the tenant directory")
     parser.add_argument(
         "--passphrase-file",
         type=Path,
         metavar="FILE",
-        help="the folder's pass phrase (default: the terminal, or the first line of standard input)",
+        help="read the tenant directory's passphrase from this file (default: prompt, or the first line of standard "
+        "input)",
     )
     parser.set_defaults(run=run)
     return parser

@@ -27,10 +27,10 @@ CAUSES: Final = {
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    stores = commands.add_parser("key-store", help="custom key stores: keys in your own HSM cluster").add_subparsers(
-        title="commands", metavar="COMMAND", required=True
-    )
-    create = region_command(stores, "create", "create a store for a registered HSM cluster; prints its id", _create)
+    stores = commands.add_parser(
+        "key-store", help="manage custom key stores backed by your HSM cluster"
+    ).add_subparsers(title="commands", metavar="COMMAND", required=True)
+    create = region_command(stores, "create", "create a store for a registered HSM cluster, and print its id", _create)
     create.add_argument("name", metavar="NAME")
     create.add_argument("--cluster", required=True, metavar="ID", help="the id that `hsm register` printed")
     create.add_argument(
@@ -40,15 +40,17 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "--password-file",
         type=Path,
         metavar="FILE",
-        help="kmsuser's password (default: asked for, or the first line of standard input)",
+        help="read kmsuser's password from this file (default: prompt, or the first line of standard input)",
     )
     region_command(stores, "list", "list the account's custom key stores", _list)
     update = region_command(stores, "update", "rename a store, or change its password or cluster", _update)
-    update.add_argument("--name", help="its new name")
-    update.add_argument("--cluster", metavar="ID", help="its new HSM cluster")
+    update.add_argument("--name", help="the new name")
+    update.add_argument("--cluster", metavar="ID", help="the id of the new HSM cluster")
     password = update.add_mutually_exclusive_group()
-    password.add_argument("--password", action="store_true", help="ask for kmsuser's current password")
-    password.add_argument("--password-file", type=Path, metavar="FILE", help="read it from this file")
+    password.add_argument("--password", action="store_true", help="prompt for kmsuser's current password")
+    password.add_argument(
+        "--password-file", type=Path, metavar="FILE", help="read kmsuser's current password from this file"
+    )
     for parser in (
         update,
         region_command(stores, "describe", "show a store and the state of its connection", _describe),
@@ -56,7 +58,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         region_command(stores, "disconnect", "disconnect a store: its keys stop working at every node", _disconnect),
         region_command(stores, "delete", "delete a disconnected store that has no keys", _delete),
     ):
-        parser.add_argument("store", metavar="STORE", help="its name or id")
+        parser.add_argument("store", metavar="STORE", help="the store's name or id")
 
 
 def _password(options: argparse.Namespace) -> str:

@@ -37,55 +37,68 @@ FRAME_BYTES_MAX = 32 * 1024 * 1024  # As in client/envelope/decryptor.py.
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    encrypt = _command(commands, "encrypt", "encrypt up to 4,096 bytes under a key; prints Base64", _encrypt)
+    encrypt = _command(commands, "encrypt", "encrypt up to 4,096 bytes and print the ciphertext in Base64", _encrypt)
     encrypt.add_argument("--key", required=True, metavar="KEY", help=KEY_HELP)
     _input_option(encrypt, "the plaintext")
     _algorithm_option(encrypt)
-    decrypt = _command(commands, "decrypt", "decrypt what `encrypt` printed", _decrypt)
-    decrypt.add_argument("--key", metavar="KEY", help="refuse anything that another key encrypted; needed for RSA")
-    _input_option(decrypt, "the ciphertext, Base64")
+    decrypt = _command(commands, "decrypt", "decrypt the output of `encrypt`", _decrypt)
+    decrypt.add_argument(
+        "--key", metavar="KEY", help="fail unless this key encrypted the ciphertext; required for RSA keys"
+    )
+    _input_option(decrypt, "the ciphertext in Base64")
     _algorithm_option(decrypt)
-    re_encrypt = _command(commands, "re-encrypt", "decrypt and encrypt again under another key", _re_encrypt)
-    re_encrypt.add_argument("--key", required=True, metavar="KEY", help="the key to encrypt under")
-    _input_option(re_encrypt, "the ciphertext, Base64")
+    re_encrypt = _command(commands, "re-encrypt", "re-encrypt a ciphertext under another key", _re_encrypt)
+    re_encrypt.add_argument("--key", required=True, metavar="KEY", help="the destination key")
+    _input_option(re_encrypt, "the ciphertext in Base64")
     _algorithm_option(re_encrypt)
-    re_encrypt.add_argument("--source-key", metavar="KEY", help="the key that encrypted it; needed for RSA")
+    re_encrypt.add_argument(
+        "--source-key", metavar="KEY", help="the key that encrypted the ciphertext; required for RSA keys"
+    )
     _algorithm_option(re_encrypt, "--source-algorithm")
-    data_key = _command(commands, "generate-data-key", "make a data key; prints it and its ciphertext", _data_key)
+    data_key = _command(
+        commands, "generate-data-key", "generate a data key and print its plaintext and ciphertext", _data_key
+    )
     data_key.add_argument("--key", required=True, metavar="KEY", help=KEY_HELP)
-    data_key.add_argument("--without-plaintext", action="store_true", help="print the ciphertext alone")
-    random = _command(commands, "random", "random bytes from the region; prints Base64", _random, context=False)
-    random.add_argument("bytes", type=int, help="1 to 1024")
+    data_key.add_argument("--without-plaintext", action="store_true", help="print only the ciphertext")
+    random = _command(commands, "random", "generate random bytes and print them in Base64", _random, context=False)
+    random.add_argument("bytes", type=int, help="the number of bytes, 1 to 1024")
     for name, help_text, run in (
-        ("encrypt-file", "encrypt a file of any size under a data key of its own", _encrypt_file),
-        ("decrypt-file", "decrypt what `encrypt-file` wrote", _decrypt_file),
+        ("encrypt-file", "encrypt a file of any size with envelope encryption", _encrypt_file),
+        ("decrypt-file", "decrypt the output of `encrypt-file`", _decrypt_file),
     ):
         parser = _command(commands, name, help_text, run)
         parser.add_argument("source", type=Path, metavar="FROM")
         if name == "encrypt-file":
             parser.add_argument(
-                "sink", type=Path, metavar="TO", help="may be an older encrypted file, which is replaced"
+                "sink", type=Path, metavar="TO", help="the output file; an existing encrypted file is replaced"
             )
             parser.add_argument("--key", required=True, metavar="KEY", help=KEY_HELP)
             parser.add_argument(
                 "--suite",
                 choices=["signed", "unsigned"],
                 default="signed",
-                help="with a signature or without (default: signed)",
+                help="the algorithm suite, with or without a signature (default: signed)",
             )
             parser.add_argument("--force", action="store_true", help="replace TO even if it isn't an encrypted file")
         else:
-            parser.add_argument("sink", type=Path, metavar="TO", help="replaced if it is there, once the work is done")
-            parser.add_argument("--key", metavar="KEY", help=f"{KEY_HELP}: refuse what another key encrypted")
             parser.add_argument(
-                "--force", action="store_true", help="replace TO even if it is a backup, a configuration or encrypted"
+                "sink",
+                type=Path,
+                metavar="TO",
+                help="the output file; an existing file is replaced only after decryption succeeds",
+            )
+            parser.add_argument("--key", metavar="KEY", help=f"fail unless this key encrypted the file: {KEY_HELP}")
+            parser.add_argument(
+                "--force",
+                action="store_true",
+                help="replace TO even if it is a backup, a configuration or an encrypted file",
             )
             parser.add_argument(
                 "--frame-bytes-max",
                 type=int,
                 default=FRAME_BYTES_MAX,
                 metavar="BYTES",
-                help="the longest frame of a message to hold in memory (default: 32 MiB)",
+                help="the largest frame to hold in memory (default: 32 MiB)",
             )
 
 
@@ -105,7 +118,7 @@ def _command(
             action="append",
             default=[],
             metavar="KEY=VALUE",
-            help="encryption context: bound to the ciphertext, not secret; may be given several times",
+            help="a pair of the encryption context, which is authenticated but not secret (repeatable)",
         )
     add_connection_options(parser)
     parser.set_defaults(run=run)
@@ -113,11 +126,13 @@ def _command(
 
 
 def _input_option(parser: argparse.ArgumentParser, what: str) -> None:
-    parser.add_argument("--in", dest="input", type=Path, metavar="FILE", help=f"{what} (default: standard input)")
+    parser.add_argument(
+        "--in", dest="input", type=Path, metavar="FILE", help=f"read {what} from this file (default: standard input)"
+    )
 
 
 def _algorithm_option(parser: argparse.ArgumentParser, name: str = "--algorithm") -> None:
-    add_algorithm_option(parser, ENCRYPT_DECRYPT, f"by the key, {algorithms.RSA_DEFAULT} for RSA", name)
+    add_algorithm_option(parser, ENCRYPT_DECRYPT, f"chosen by key spec, {algorithms.RSA_DEFAULT} for RSA", name)
 
 
 def _read_input(options: argparse.Namespace, limit: int) -> bytes:

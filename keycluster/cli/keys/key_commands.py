@@ -26,7 +26,7 @@ Act = Callable[["KeyClient", str, argparse.Namespace], Awaitable[Any]]
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    key = commands.add_parser("key", help="create, look at and manage keys").add_subparsers(
+    key = commands.add_parser("key", help="create, inspect and manage KMS keys").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
     _add_key_lookups(key)
@@ -34,7 +34,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     key_import.add_to(key)
     _add_rotation(key)
     _add_tags(key)
-    alias = commands.add_parser("alias", help="names for keys").add_subparsers(
+    alias = commands.add_parser("alias", help="manage key aliases").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
     _add_aliases(alias)
@@ -76,25 +76,31 @@ def _positive(text: str) -> int:
 
 def _add_key_lookups(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = _command(commands, "list", "list the account's keys with their aliases", list_keys, key=False)
-    parser.add_argument("--limit", type=_positive, default=1000, help="how many at most (default: 1000)")
+    parser.add_argument("--limit", type=_positive, default=1000, help="maximum number of keys (default: 1000)")
     parser.add_argument(
-        "-l", "--long", action="store_true", help="with each key's state, spec, usage, origin and expiry"
+        "-l", "--long", action="store_true", help="also show each key's state, spec, usage, origin and expiry"
     )
     parser = _command(
         commands, "describe", "show a key with its aliases, tags, rotation, grants and last use", describe
     )
-    parser.add_argument("--brief", action="store_true", help="only the key's metadata, by a single request")
+    parser.add_argument(
+        "--brief", action="store_true", help="show only the key's metadata, which takes a single request"
+    )
     _command(commands, "policy", "print a key's policy", _policy)
 
 
 def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    create = _command(commands, "create", "create a key: a symmetric one, or as --spec says", _create, key=False)
+    create = _command(commands, "create", "create a key (symmetric by default)", _create, key=False)
     add_kind_options(create)
-    create.add_argument("--key-store", metavar="STORE", help="create it in this custom key store: its name or id")
-    create.add_argument("--description", default="", help="what the key is for")
-    create.add_argument("--tag", action="append", default=[], metavar="KEY=VALUE", help="may be given several times")
+    create.add_argument(
+        "--key-store", metavar="STORE", help="create the key in the custom key store with this name or id"
+    )
+    create.add_argument("--description", default="", help="a description of the key")
+    create.add_argument("--tag", action="append", default=[], metavar="KEY=VALUE", help="add a tag (repeatable)")
     create.add_argument("--alias", help="also create this alias for it, such as alias/app")
-    create.add_argument("--policy", type=Path, metavar="FILE", help="its key policy, JSON (default: IAM decides)")
+    create.add_argument(
+        "--policy", type=Path, metavar="FILE", help="the key policy, in JSON (default: a policy that delegates to IAM)"
+    )
     _command(
         commands,
         "enable",
@@ -104,15 +110,15 @@ def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentPars
     _command(
         commands,
         "disable",
-        "disable a key: from the moment this returns it works nowhere",
+        "disable a key, with immediate effect on all nodes",
         _call(lambda client, key, _: client.disable_key(key_id=key), "{key} is disabled"),
     )
     deletion = _command(commands, "schedule-deletion", "delete a key after a waiting period", _schedule_deletion)
-    deletion.add_argument("--days", type=int, default=30, help="7 to 30 (default: 30)")
+    deletion.add_argument("--days", type=int, default=30, help="the waiting period, 7 to 30 (default: 30)")
     _command(
         commands,
         "cancel-deletion",
-        "keep a key that was to be deleted; it stays disabled",
+        "cancel a scheduled deletion; the key stays disabled",
         _call(
             lambda client, key, _: client.cancel_key_deletion(key_id=key),
             "{key} is kept, and disabled",
@@ -123,7 +129,7 @@ def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentPars
     update = _command(
         commands,
         "update-description",
-        "change what is said about a key",
+        "change a key's description",
         _call(
             lambda client, key, o: client.update_key_description(key_id=key, description=o.description),
             "{key} is described anew",
@@ -136,36 +142,36 @@ def _add_rotation(commands: "argparse._SubParsersAction[argparse.ArgumentParser]
     _command(
         commands,
         "rotate",
-        "give a key new material now; what the old encrypted stays readable",
+        "rotate a key now; existing ciphertexts remain decryptable",
         _call(lambda client, key, _: client.rotate_key_on_demand(key_id=key), "{key} is rotated"),
     )
     enable = _command(
         commands,
         "enable-rotation",
-        "rotate a key automatically",
+        "enable automatic rotation",
         _call(
             lambda client, key, o: client.enable_key_rotation(key_id=key, rotation_period_in_days=o.days),
             "{key} is rotated every {days} days",
         ),
     )
-    enable.add_argument("--days", type=int, default=365, help="90 to 2560 (default: 365)")
+    enable.add_argument("--days", type=int, default=365, help="the rotation period, 90 to 2560 (default: 365)")
     _command(
         commands,
         "disable-rotation",
-        "stop rotating a key automatically",
+        "disable automatic rotation",
         _call(
             lambda client, key, _: client.disable_key_rotation(key_id=key),
             "{key} is not rotated automatically any more",
         ),
     )
-    _command(commands, "rotations", "show a key's rotation and what came of it", _rotations)
+    _command(commands, "rotations", "show a key's rotation status and history", _rotations)
 
 
 def _add_tags(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     tag = _command(
         commands,
         "tag",
-        "set tags",
+        "add or update tags",
         _call(
             lambda client, key, o: client.tag_resource(key_id=key, tags=_tags(o.tags)),
             "{key} is tagged",
@@ -190,19 +196,19 @@ def _add_aliases(commands: "argparse._SubParsersAction[argparse.ArgumentParser]"
     for name, help_text, act in (
         (
             "create",
-            "make an alias for a key",
+            "create an alias for a key",
             lambda client, key, o: client.create_alias(alias_name=o.alias, target_key_id=key),
         ),
         (
             "update",
-            "let an alias name another key",
+            "point an alias to another key",
             lambda client, key, o: client.update_alias(alias_name=o.alias, target_key_id=key),
         ),
     ):
         parser = _command(commands, name, help_text, _call(act, "{alias} names {key}"), key=False)
-        parser.add_argument("alias", metavar="ALIAS", help="such as alias/app")
+        parser.add_argument("alias", metavar="ALIAS", help="the alias name, such as alias/app")
         parser.add_argument("key", metavar="KEY", help=KEY_HELP)
-    delete = _command(commands, "delete", "remove an alias; its key stays", _delete_alias, key=False)
+    delete = _command(commands, "delete", "delete an alias, but not its key", _delete_alias, key=False)
     delete.add_argument("alias", metavar="ALIAS")
 
 

@@ -26,36 +26,43 @@ def add_to(key_commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser = region_command(
         key_commands,
         "import",
-        "give a key of origin external its material",
+        "import key material into a key with origin EXTERNAL",
         _import,
-        description="Wraps a secret or a private key on this machine, and imports it into a key that was created with "
-        "--origin external. A key takes one material for life. Keep a copy: only the same brings the key back once it "
-        "has expired or was deleted.",
+        description="Wraps a secret or a private key on this machine, and imports it into a key that was created "
+        "with --origin external. The key is permanently bound to this material. Keep a copy: if the material expires "
+        "or is deleted, only the same material can be imported again.",
     )
     parser.add_argument("key", metavar="KEY", help=KEY_HELP)
     parser.add_argument(
-        "file", type=Path, metavar="FILE", help="a secret's bytes, or a private key: PEM, DER or a curve's bare secret"
+        "file",
+        type=Path,
+        metavar="FILE",
+        help="the key material: a secret's bytes, or a private key as PEM, DER or a raw elliptic-curve secret",
     )
     parser.add_argument(
-        "--encoding", type=str.lower, choices=["raw", "hex", "base64"], help="needed if FILE is text other than PEM"
+        "--encoding",
+        type=str.lower,
+        choices=["raw", "hex", "base64"],
+        help="the encoding of FILE; required if it is text other than PEM",
     )
     parser.add_argument(
         "--expires",
         type=_expiry,
         metavar="WHEN",
-        help="in so many days, as in 90d, or at a day's start or a time in UTC; within 365 days (default: never)",
+        help="when the material expires: a number of days such as 90d, or a date or time in UTC; at most 365 days "
+        "ahead (default: never)",
     )
     parser.add_argument(
         "--wrapping-key-spec",
         type=one_of(WRAPPING_KEY_SPECS),
         default="RSA_4096",
         metavar="SPEC",
-        help=f"of the key that wraps it on its way: {', '.join(WRAPPING_KEY_SPECS)} (default: RSA_4096)",
+        help=f"the spec of the wrapping key: {', '.join(WRAPPING_KEY_SPECS)} (default: RSA_4096)",
     )
     parser = region_command(
         key_commands,
         "delete-material",
-        "delete imported material now: the key works nowhere until the same is imported again",
+        "delete imported key material; the key is unusable until it is reimported",
         _delete_material,
     )
     parser.add_argument("key", metavar="KEY", help=KEY_HELP)

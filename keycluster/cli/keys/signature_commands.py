@@ -34,8 +34,8 @@ SAVED_BYTES_MAX: Final = 65_536  # Allows for hex, UTF-16 and line breaks.
 NOT_VALID: Final = 1
 NOT_CHECKED: Final = 2
 
-_SAVED_FORMS: Final = "as bytes, in Base64 or hex, or as --json prints it"
-_STATUSES: Final = f"Exit status: 0 valid, {NOT_VALID} not valid, {NOT_CHECKED} it couldn't be checked."
+_SAVED_FORMS: Final = "raw bytes, Base64, hex, or the output of --json"
+_STATUSES: Final = f"Exit status: 0 valid, {NOT_VALID} invalid, {NOT_CHECKED} error."
 
 
 class _Signing(NamedTuple):
@@ -49,39 +49,45 @@ class _Signing(NamedTuple):
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    by_key = f"the key's only one, {RSA_DEFAULT} for RSA"
+    by_key = f"the key's only algorithm, or {RSA_DEFAULT} for RSA"
     sign = region_command(
         commands,
         "sign",
-        "sign a file; prints Base64",
+        "sign a file and print the signature in Base64",
         _sign,
         description="Signs a file of any size, which is hashed on this machine, and prints the signature in Base64. "
         "Ed25519 keys sign up to 4,096 bytes.",
     )
-    _add_key_and_input(sign, "what to sign")
+    _add_key_and_input(sign, "the file to sign")
     add_algorithm_option(sign, SIGN_VERIFY, by_key)
-    _add_out(sign, "write the signature there as bytes, which OpenSSL reads")
+    _add_out(sign, "write the signature to this file as raw bytes, which OpenSSL reads")
     verify = region_command(
-        commands, "verify", "check a file's signature", _verify, description=f"Checks a file's signature. {_STATUSES}"
+        commands,
+        "verify",
+        "verify a file's signature",
+        _verify,
+        description=f"Verifies a file's signature. {_STATUSES}",
     )
-    _add_key_and_input(verify, "what was signed")
+    _add_key_and_input(verify, "the signed file")
     verify.add_argument("--signature", required=True, type=Path, metavar="FILE", help=_SAVED_FORMS)
     add_algorithm_option(verify, SIGN_VERIFY, by_key)
     verify.set_defaults(failed=NOT_CHECKED)
     mac = region_command(
         commands,
         "mac",
-        "make or check the HMAC of up to 4,096 bytes",
+        "generate or verify the HMAC of up to 4,096 bytes",
         _mac,
-        description=f"Prints the HMAC of up to 4,096 bytes in Base64, or checks one with --check. {_STATUSES}",
+        description=f"Prints the HMAC of up to 4,096 bytes in Base64, or verifies one with --check. {_STATUSES}",
     )
     _add_key_and_input(mac, "the message")
-    mac.add_argument("--check", type=Path, metavar="FILE", help=f"check this MAC: {_SAVED_FORMS}")
-    add_algorithm_option(mac, GENERATE_VERIFY_MAC, "the key's only one")
-    public_key = region_command(commands, "public-key", "print a key pair's public key, as PEM", _public_key)
+    mac.add_argument("--check", type=Path, metavar="FILE", help=f"verify the MAC in this file: {_SAVED_FORMS}")
+    add_algorithm_option(mac, GENERATE_VERIFY_MAC, "the key's only algorithm")
+    public_key = region_command(commands, "public-key", "print an asymmetric key's public key in PEM", _public_key)
     _add_key(public_key)
-    public_key.add_argument("--der", action="store_true", help="as bytes: SubjectPublicKeyInfo in DER")
-    _add_out(public_key, "write it there")
+    public_key.add_argument(
+        "--der", action="store_true", help="output a DER-encoded SubjectPublicKeyInfo instead of PEM"
+    )
+    _add_out(public_key, "write the public key to this file")
 
 
 def _add_key(parser: argparse.ArgumentParser) -> None:
@@ -95,7 +101,7 @@ def _add_key_and_input(parser: argparse.ArgumentParser, what: str) -> None:
 
 def _add_out(parser: argparse.ArgumentParser, help_text: str) -> None:
     parser.add_argument("--out", type=Path, metavar="FILE", help=help_text)
-    parser.add_argument("--force", action="store_true", help="replace that file if it is there")
+    parser.add_argument("--force", action="store_true", help="overwrite the --out file if it exists")
 
 
 def _sign(options: argparse.Namespace, output: Output) -> None:

@@ -17,59 +17,82 @@ if TYPE_CHECKING:
     from keycluster.cluster.wire.admin import AccessKeyEntry, AccountQuota, CreateAccessKeyResponse
 
 RECOVER = (
-    "Makes an operator's access key when the last one is lost. Run it on a node's own machine, as the node's user, "
-    "while that node is stopped and the rest of the region runs. The audit trail gets the event RecoverAccessKey."
+    "Creates an operator access key after the last one was lost. Run it on a node's machine, as the node's user, "
+    "while that node is stopped and the rest of the region is running. It is audited as the event RecoverAccessKey."
 )
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    region_command(commands, "status", "whether the region serves, who leads, and how every node is", _status)
-    token = region_command(commands, "token", "print a join token: it admits one node, once, within an hour", _token)
+    region_command(commands, "status", "show the region's health, its leader, and the state of every node", _status)
+    token = region_command(commands, "token", "print a single-use join token, valid for one hour", _token)
     token.add_argument("--az", required=True, help="the AZ of the node that will join")
-    token.add_argument("--role", choices=["voter", "learner"], default="voter", help="(default: voter)")
-    remove = region_command(commands, "remove", "take a node out of the region for ever", _remove)
+    token.add_argument(
+        "--role",
+        choices=["voter", "learner"],
+        default="voter",
+        help="the role of the node that will join (default: voter)",
+    )
+    remove = region_command(commands, "remove", "remove a node from the region permanently", _remove)
     remove.add_argument("node", metavar="NODE")
     remove.add_argument(
         "--stolen",
         action="store_true",
-        help="somebody has its disk and seal: also replace both authorities, and list the access keys to replace",
+        help="the node's disk and seal are compromised: also replace both CAs, and list the access keys to replace",
     )
-    remove.add_argument("--yes", action="store_true", help="don't ask, even if audit records would be lost")
-    transfer = region_command(commands, "transfer", "let another voter lead", _transfer)
-    transfer.add_argument("node", metavar="NODE", nargs="?", help="(default: the one whose log is the longest)")
-    access_key = commands.add_parser("access-key", help="credentials for callers and operators").add_subparsers(
+    remove.add_argument(
+        "--yes", action="store_true", help="don't prompt for confirmation, even if audit records would be lost"
+    )
+    transfer = region_command(commands, "transfer", "transfer leadership to another voter", _transfer)
+    transfer.add_argument(
+        "node", metavar="NODE", nargs="?", help="the new leader (default: the voter with the longest log)"
+    )
+    access_key = commands.add_parser("access-key", help="manage root and operator access keys").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
-    create = region_command(access_key, "create", "make an access key; its secret is shown once", _create_access_key)
-    create.add_argument("--account", required=True, metavar="DIGITS", help="twelve digits: whose root it is")
-    create.add_argument("--operator", action="store_true", help="it may also carry out these commands")
+    create = region_command(
+        access_key, "create", "create an access key; its secret is shown only once", _create_access_key
+    )
+    create.add_argument(
+        "--account", required=True, metavar="DIGITS", help="the 12-digit account whose root user owns the key"
+    )
+    create.add_argument("--operator", action="store_true", help="also allow the key to run operator commands")
     create.add_argument(
         "--scope",
         choices=["read", "backup", "all"],
-        help="implies --operator. read: only status and lists; backup: only `keycluster backup`; all: the default. "
-        "A read or backup key can't use the account's keys",
+        help="limit an operator key (implies --operator): read allows only status and lists, backup allows only "
+        "`keycluster backup`, all is the default. A read or backup key can't use the account's KMS keys",
     )
     add_file_options(create)
     region_command(access_key, "list", "list the region's access keys, without their secrets", _list_access_keys)
     deactivate = region_command(
-        access_key, "deactivate", "end an access key, everywhere at once", _deactivate_access_key
+        access_key, "deactivate", "deactivate an access key, with immediate effect on all nodes", _deactivate_access_key
     )
     deactivate.add_argument("access_key_id", metavar="ID")
-    recover = access_key.add_parser("recover", help="make an operator's key without one", description=RECOVER)
-    recover.add_argument("--config", type=Path, required=True, metavar="FILE", help="of a node that is stopped")
-    recover.add_argument("--save", type=Path, required=True, metavar="FILE", help="the new endpoints file (0600)")
+    recover = access_key.add_parser(
+        "recover", help="create an operator access key after the last one was lost", description=RECOVER
+    )
     recover.add_argument(
-        "--account", metavar="DIGITS", help="whose root it is (default: the oldest operator's account)"
+        "--config", type=Path, required=True, metavar="FILE", help="the configuration of a stopped node (TOML)"
+    )
+    recover.add_argument(
+        "--save", type=Path, required=True, metavar="FILE", help="the endpoints file to create (mode 0600)"
+    )
+    recover.add_argument(
+        "--account",
+        metavar="DIGITS",
+        help="the account whose root user owns the key (default: the oldest operator's account)",
     )
     recover.add_argument("--json", action="store_true", help="print JSON")
     recover.set_defaults(run=_recover_access_key)
-    quota = region_command(commands, "quota", "show or change what an account may have", _quota)
-    quota.add_argument("account", metavar="ACCOUNT", help="twelve digits")
-    quota.add_argument("--keys", type=int, metavar="N", help="most keys")
-    quota.add_argument("--aliases", type=int, metavar="N", help="most aliases of each key")
-    quota.add_argument("--bytes", type=int, metavar="N", help="most bytes of its keys' descriptions, policies and tags")
+    quota = region_command(commands, "quota", "show or set an account's quotas", _quota)
+    quota.add_argument("account", metavar="ACCOUNT", help="the 12-digit account id")
+    quota.add_argument("--keys", type=int, metavar="N", help="maximum number of keys")
+    quota.add_argument("--aliases", type=int, metavar="N", help="maximum number of aliases per key")
+    quota.add_argument(
+        "--bytes", type=int, metavar="N", help="maximum total size of the keys' descriptions, policies and tags"
+    )
     region_command(
-        commands, "confirm-time", "say that the clocks are right, after time leapt: deletions go on", _confirm_time
+        commands, "confirm-time", "confirm the clocks after a time jump, so that deletions resume", _confirm_time
     )
 
 

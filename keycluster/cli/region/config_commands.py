@@ -8,17 +8,20 @@ from keycluster.cli.common.node_setup import hardened
 from keycluster.cli.common.output import CommandFailed, Output
 
 CHECK_DESCRIPTION: Final = (
-    "Reads the configuration of a node or an HSM node as the node would, and looks at the addresses, files and folders "
-    "that it names. Prints a line for each error, with which the node wouldn't start or work, and for each warning. "
-    "Exit status 1 if there are errors. Run it as the node's user: others may do other things with its files."
+    "Reads the configuration of a node or an HSM node as the node would, and checks the addresses, files and "
+    "directories that it names. Prints one line for each error or warning. An error would keep the node from "
+    "starting or working, and gives exit status 1. Run it as the node's user, because file permissions differ "
+    "between users."
 )
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    group = commands.add_parser("config", help="a node's configuration").add_subparsers(
+    group = commands.add_parser("config", help="check a node's configuration").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
-    check = group.add_parser("check", help="say what is wrong with a configuration", description=CHECK_DESCRIPTION)
+    check = group.add_parser(
+        "check", help="report errors and warnings in a configuration file", description=CHECK_DESCRIPTION
+    )
     check.add_argument("file", type=Path, metavar="FILE", help="the configuration (TOML)")
     check.add_argument("--json", action="store_true", help="print JSON")
     check.set_defaults(run=_check)

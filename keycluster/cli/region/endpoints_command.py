@@ -14,17 +14,19 @@ if TYPE_CHECKING:
     from keycluster.cluster.wire.nodes import RegionNode
 
 DESCRIPTION: Final = (
-    "Writes the region's present nodes into the endpoints file. A program needs one of its nodes to start, and then "
-    "learns the others from the region: so update the file before all of them have been replaced. If the "
-    "region's authority was renewed, its certificate takes the old one's place in the file that `ca_file` names."
+    "Writes the region's current nodes to the endpoints file. A client needs one reachable node from the file and "
+    "discovers the others, so update the file before all its nodes have been replaced. If the region's CA was "
+    "renewed, the new certificate replaces the old one in the file that `ca_file` names."
 )
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    group = commands.add_parser("endpoints", help="the file by which programs find a region").add_subparsers(
-        title="commands", metavar="COMMAND", required=True
+    group = commands.add_parser(
+        "endpoints", help="manage the endpoints file that clients use to find a region"
+    ).add_subparsers(title="commands", metavar="COMMAND", required=True)
+    region_command(
+        group, "update", "write the region's current nodes to the endpoints file", _update, description=DESCRIPTION
     )
-    region_command(group, "update", "write the present nodes into the file", _update, description=DESCRIPTION)
 
 
 def _update(options: argparse.Namespace, output: Output) -> None:

@@ -15,33 +15,33 @@ if TYPE_CHECKING:
 
 
 NODE_DESCRIPTION = (
-    "Runs a node that `init` or `join` made, until SIGINT or SIGTERM: a leader hands over first. A passphrase, if that "
-    "is its seal, is read from the terminal or from the first line of standard input."
+    "Runs a node that `init` or `join` created, until SIGINT or SIGTERM. A leader transfers leadership before it "
+    "exits. If the node is sealed with a passphrase, that is read from the configured named pipe, the terminal, or "
+    "the first line of standard input."
 )
 INIT_DESCRIPTION = (
-    "Makes the first node of a new region in its data folder, with the region's keys and authorities, and writes an "
-    "endpoints file with the first access key. What was cut off goes on when it is called again. At a terminal it also "
-    "prints the shares of the region's recovery key, which opens its backups."
+    "Creates the first node of a new region in its data directory, with the region's keys and CAs, and writes an "
+    "endpoints file with the first access key. At a terminal it also prints the shares of the recovery key, which "
+    "decrypts backups. If it is interrupted, run it again to resume."
 )
 JOIN_DESCRIPTION = (
-    "Lets a region admit this node, by a token from `keycluster token`, and makes it in its data folder. What was cut "
-    "off goes on when it is called again."
+    "Joins a region with a token from `keycluster token`, and creates the node's data directory. If it is "
+    "interrupted, run it again to resume."
 )
 
 RECOVER_DESCRIPTION = (
-    "For a region that has lost most of its voters for good, or whose disks were all rolled back: makes this node, "
-    "which must be stopped, the only voter. First it says how much of the region the node has and which members it "
-    "forgets, and it changes nothing unless it is told yes. Forgotten members can't come back; new machines join as "
-    "always."
+    "Makes this stopped node the only voter of its region. Use it when a majority of the voters is permanently lost, "
+    "or all disks were rolled back. It first shows how recent the node's data is and which members would be dropped, "
+    "and asks for confirmation. Dropped members can't return; new nodes join as usual."
 )
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     for name, help_text, description, run in (
         ("node", "run one node of a region", NODE_DESCRIPTION, _node),
-        ("init", "make the first node of a new region", INIT_DESCRIPTION, _init),
-        ("join", "make a further node of a region", JOIN_DESCRIPTION, _join),
-        ("recover", "go on with one node after most voters are lost", RECOVER_DESCRIPTION, _recover),
+        ("init", "create the first node of a new region", INIT_DESCRIPTION, _init),
+        ("join", "create a node and join it to a region", JOIN_DESCRIPTION, _join),
+        ("recover", "recover a region from one node after losing the quorum", RECOVER_DESCRIPTION, _recover),
     ):
         parser = commands.add_parser(name, help=help_text, description=description)
         parser.add_argument(
@@ -54,7 +54,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
                 "--log-level",
                 default="info",
                 choices=["debug", "info", "warning", "error"],
-                help="what is logged on stderr (default: info)",
+                help="minimum level of the log on standard error (default: info)",
             )
             # Set by `dev`: the node exits with this process.
             parser.add_argument("--parent", type=int, help=argparse.SUPPRESS)
@@ -63,14 +63,14 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
                 "--account",
                 default=DEFAULT_ACCOUNT,
                 metavar="DIGITS",
-                help=f"whose root the first access key is, twelve digits (default: {DEFAULT_ACCOUNT})",
+                help=f"the 12-digit account whose root user owns the first access key (default: {DEFAULT_ACCOUNT})",
             )
             parser.add_argument(
                 "--endpoints",
                 type=Path,
                 required=True,
                 metavar="FILE",
-                help="where to write addresses and the first access key (0600); it is shown nowhere else",
+                help="the endpoints file to create (mode 0600), with the only copy of the first access key",
             )
             add_share_options(parser)
         if name == "join":
@@ -78,10 +78,10 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
                 "--token-file",
                 type=Path,
                 metavar="FILE",
-                help="where the join token stands (default: the first line of standard input)",
+                help="read the join token from this file (default: the first line of standard input)",
             )
         if name == "recover":
-            parser.add_argument("--yes", action="store_true", help="don't ask: what may be lost is accepted")
+            parser.add_argument("--yes", action="store_true", help="accept possible data loss without a prompt")
 
 
 def _node(options: argparse.Namespace, output: Output) -> None:

@@ -17,27 +17,27 @@ if TYPE_CHECKING:
     from keycluster.cluster.wire.admin import DescribeRotationResponse as Rotation
 
 ROTATE: Final = (
-    "Makes a new domain key, and returns once all keys and secrets are sealed under it. Callers notice nothing. The "
-    "region does this by itself every 90 days, and whenever a node is removed."
+    "Generates a new domain key, and returns once all keys and secrets are re-encrypted under it. Clients are not "
+    "affected. The region also rotates it automatically every 90 days, and whenever a node is removed."
 )
 RENEW: Final = (
-    "Gives both authorities twenty more years. The region does this by itself when ten are left. Clients go on with "
-    "the certificate that they have; `keycluster endpoints update` gets them the new one."
+    "Renews both CAs for twenty years. The region does this automatically when ten years are left. Clients keep "
+    "working with their current CA certificate; `keycluster endpoints update` fetches the new one."
 )
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    domain_key = commands.add_parser("domain-key", help="the key that seals all other keys").add_subparsers(
-        title="commands", metavar="COMMAND", required=True
-    )
-    region_command(domain_key, "rotate", "make a new one now", _rotate, description=ROTATE)
-    region_command(domain_key, "status", "the generations that are in use", _domain_keys)
-    authority = commands.add_parser("authority", help="the region's two certificate authorities").add_subparsers(
-        title="commands", metavar="COMMAND", required=True
-    )
-    renew = region_command(authority, "renew", "renew both now", _renew, description=RENEW)
-    renew.add_argument("--new-keys", action="store_true", help="also replace their keys, and all nodes' certificates")
-    region_command(authority, "status", "their fingerprints, and when they end", _authorities)
+    domain_key = commands.add_parser(
+        "domain-key", help="manage the domain key, which encrypts all other keys"
+    ).add_subparsers(title="commands", metavar="COMMAND", required=True)
+    region_command(domain_key, "rotate", "rotate the domain key now", _rotate, description=ROTATE)
+    region_command(domain_key, "status", "list the domain key generations in use", _domain_keys)
+    authority = commands.add_parser(
+        "authority", help="manage the region's two certificate authorities (CAs)"
+    ).add_subparsers(title="commands", metavar="COMMAND", required=True)
+    renew = region_command(authority, "renew", "renew both CAs now", _renew, description=RENEW)
+    renew.add_argument("--new-keys", action="store_true", help="also replace the CAs' keys and all node certificates")
+    region_command(authority, "status", "show the CAs' fingerprints and expiry dates", _authorities)
 
 
 def _rotate(options: argparse.Namespace, output: Output) -> None:

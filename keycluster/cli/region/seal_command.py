@@ -11,33 +11,35 @@ if TYPE_CHECKING:
     from keycluster.node.config import SealConfig
 
 CHANGE_DESCRIPTION: Final = (
-    "Puts the secrets of a stopped KMS node under a new key file or passphrase, and writes that into [seal] of its "
-    "configuration. Passphrases are asked for at the terminal, or are lines of standard input: first the old one, if "
-    "the node has one, then the new one. If it is cut off the node still starts, and the same command goes on. Earlier "
+    "Re-encrypts a stopped KMS node's secrets under a new key file or passphrase, and updates [seal] in its "
+    "configuration. Passphrases are read from the terminal, or as lines of standard input: first the old one, if "
+    "any, then the new one. If it is interrupted, the node still starts, and running it again resumes. Earlier "
     "copies of the disk still open with the old seal. Run it as the node's user."
 )
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    group = commands.add_parser("seal", help="what opens a node's secrets").add_subparsers(
-        title="commands", metavar="COMMAND", required=True
+    group = commands.add_parser(
+        "seal", help="manage the key file or passphrase that protects a node's secrets"
+    ).add_subparsers(title="commands", metavar="COMMAND", required=True)
+    change = group.add_parser(
+        "change", help="change a stopped node's key file or passphrase", description=CHANGE_DESCRIPTION
     )
-    change = group.add_parser("change", help="give a stopped node another seal", description=CHANGE_DESCRIPTION)
     change.add_argument("--config", type=Path, required=True, metavar="FILE", help="the node's configuration (TOML)")
     kind = change.add_mutually_exclusive_group(required=True)
     kind.add_argument(
         "--key-file",
         type=Path,
         metavar="FILE",
-        help="the new key file, outside the data folder; made if it isn't there",
+        help="the new key file, outside the data directory; created if it doesn't exist",
     )
-    kind.add_argument("--passphrase", action="store_true", help="the new seal is a passphrase of 12 bytes or more")
+    kind.add_argument("--passphrase", action="store_true", help="seal with a passphrase of at least 12 bytes")
     change.add_argument(
         "--pipe",
         type=Path,
         metavar="FILE",
-        help="the named pipe from which the node reads the passphrase at each start; a service needs one (default: as "
-        "before, or the terminal or standard input)",
+        help="the named pipe from which the node reads the passphrase at startup; required for a service (default: "
+        "the current setting, or the terminal or standard input)",
     )
     change.add_argument("--json", action="store_true", help="print JSON")
     change.set_defaults(run=_change)

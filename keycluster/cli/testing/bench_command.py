@@ -18,29 +18,36 @@ LOADED_SECONDS: Final = 10.0
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    help_text = "measure this machine, or with --rate the answers of a region"
+    help_text = "benchmark this machine, or with --rate measure a region's latency"
     description = (
-        "Without --rate: starts nodes of its own, and compares them and the client with bare servers. With --rate: "
-        "calls a region that exists so often, whether or not it answers, and says how long answers take."
+        "Without --rate, starts its own nodes and compares them and the client with minimal baseline servers. With "
+        "--rate, sends requests to an existing region at that fixed rate (open loop) and reports their latency."
     )
     parser = commands.add_parser("bench", help=help_text, description=description)
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.add_argument(
         "--seconds",
         type=float,
-        help=f"of each measurement (default: {MEASURED_SECONDS:.0f}, with --rate {LOADED_SECONDS:.0f})",
+        help=f"duration of each measurement (default: {MEASURED_SECONDS:.0f}, or {LOADED_SECONDS:.0f} with --rate)",
     )
-    parser.add_argument("--rounds", type=int, default=3, help="of each comparison (default: 3)")
-    parser.add_argument("--keys", type=int, default=10_000, help="how many are many (default: 10,000)")
+    parser.add_argument("--rounds", type=int, default=3, help="rounds per comparison (default: 3)")
+    parser.add_argument(
+        "--keys", type=int, default=10_000, help="number of keys in the many-keys benchmark (default: 10,000)"
+    )
     parser.add_argument(
         "--emulators",
         action="store_true",
-        help="instead compare the AWS API with moto, local-kms and fakecloud, where they are installed",
+        help="instead compare the AWS API with moto, local-kms and fakecloud, if installed",
     )
-    load = parser.add_argument_group("load on a region that exists")
-    load.add_argument("--rate", type=float, metavar="N", help="calls a second, spread over the region's AZs")
-    load.add_argument("--operation", choices=OPERATIONS, default=OPERATIONS[0], help=f"(default: {OPERATIONS[0]})")
-    load.add_argument("--key", help="the key to use (default: a new one, whose deletion is scheduled in the end)")
+    load = parser.add_argument_group("load on an existing region")
+    load.add_argument("--rate", type=float, metavar="N", help="requests per second, spread over the region's AZs")
+    load.add_argument(
+        "--operation",
+        choices=OPERATIONS,
+        default=OPERATIONS[0],
+        help=f"the operation to call (default: {OPERATIONS[0]})",
+    )
+    load.add_argument("--key", help="the key to use (default: a new key, scheduled for deletion afterwards)")
     add_connection_options(parser)
     parser.set_defaults(run=_bench)
 

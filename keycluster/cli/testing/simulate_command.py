@@ -40,55 +40,70 @@ NOT_WITH_REPLAY: Final[dict[str, object]] = {
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    help_text = "search for bugs: run simulated regions under faults, from seeds"
+    help_text = "search for bugs with deterministic simulation and fault injection"
     parser = commands.add_parser("simulate", help=help_text, description=f"{help_text}. See docs/simulation.md.")
     simulator = parser.add_mutually_exclusive_group()
-    simulator.add_argument("--core", action="store_true", help="Raft cores and leases on a bare event heap (default)")
-    simulator.add_argument("--region", action="store_true", help="whole nodes and clients")
-    simulator.add_argument("--replay", type=Path, metavar="FILE", help="run a failed run again, and draw its time line")
+    simulator.add_argument("--core", action="store_true", help="simulate only the Raft cores and leases (default)")
+    simulator.add_argument("--region", action="store_true", help="simulate complete nodes and clients")
+    simulator.add_argument("--replay", type=Path, metavar="FILE", help="replay a failed run and draw its timeline")
     seeds = parser.add_mutually_exclusive_group()
-    seeds.add_argument("--seed", type=_seed, metavar="N", help="this one")
-    seeds.add_argument("--seeds", type=_seeds, metavar="N..M", help="these, both ends included")
-    seeds.add_argument("--count", type=_count, metavar="N", help="so many fresh ones (core: 100, region: 10)")
-    seeds.add_argument("--for", type=_seconds, metavar="S", dest="wall_s", help="fresh ones for so many real seconds")
-    parser.add_argument(
-        "--time", type=_seconds, metavar="S", help="simulated seconds with faults (core: 60, region: 20)"
+    seeds.add_argument("--seed", type=_seed, metavar="N", help="run this seed")
+    seeds.add_argument("--seeds", type=_seeds, metavar="N..M", help="run this range of seeds, inclusive")
+    seeds.add_argument(
+        "--count", type=_count, metavar="N", help="run this many random seeds (default: 100 for core, 10 for region)"
     )
-    parser.add_argument("--faults", metavar="KIND,…", help="only these kinds, or none (default: all)")
-    parser.add_argument("--nodes", type=_nodes, metavar="N", help="founding voters (default: drawn)")
-    parser.add_argument("--clients", type=_clients, metavar="N", help="default: drawn")
-    parser.add_argument("--rate", type=_rate, metavar="OPS", help="operations a simulated second (default: drawn)")
+    seeds.add_argument(
+        "--for", type=_seconds, metavar="S", dest="wall_s", help="run random seeds for this many seconds of wall time"
+    )
+    parser.add_argument(
+        "--time",
+        type=_seconds,
+        metavar="S",
+        help="simulated seconds of fault injection (default: 60 for core, 20 for region)",
+    )
+    parser.add_argument("--faults", metavar="KIND,…", help="inject only these kinds of faults, or none (default: all)")
+    parser.add_argument("--nodes", type=_nodes, metavar="N", help="initial number of voters (default: random)")
+    parser.add_argument("--clients", type=_clients, metavar="N", help="number of clients (default: random)")
+    parser.add_argument("--rate", type=_rate, metavar="OPS", help="operations per simulated second (default: random)")
     parser.add_argument(
         "--before",
         metavar="DIR",
-        help="region: upgrades begin at this checkout's release (default: at this one, without its newest version)",
+        help="with --region: start upgrades from the release in this checkout (default: this release without its "
+        "newest region version)",
     )
-    parser.add_argument("--coverage", action="store_true", help="fail if a mark or a kind of fault was never seen")
-    parser.add_argument("--jobs", type=_jobs, metavar="N", help="runs at once (default: one a core)")
-    parser.add_argument("--limit", type=_seconds, metavar="S", help="real seconds that one run may take")
+    parser.add_argument(
+        "--coverage", action="store_true", help="fail if a coverage mark or a kind of fault was never hit"
+    )
+    parser.add_argument("--jobs", type=_jobs, metavar="N", help="number of parallel runs (default: one per core)")
+    parser.add_argument("--limit", type=_seconds, metavar="S", help="wall time limit of one run, in seconds")
     parser.add_argument(
         "--compiled",
         action=argparse.BooleanOptionalAction,
-        help="core: the same code as machine code, by mypyc, which is faster (default: where it is made or pays)",
+        help="with --core: run code compiled by mypyc, which is faster (default: if it is already built, or the run "
+        "is long enough)",
     )
-    parser.add_argument("--on", metavar="tcp://HOST:PORT", help="let the workers of this Dask scheduler do the runs")
+    parser.add_argument(
+        "--on", metavar="tcp://HOST:PORT", help="distribute the runs to the workers of this Dask scheduler"
+    )
     parser.add_argument(
         "--out",
         type=Path,
         default=OUT,
         metavar="DIR",
-        help="for failures (default: %(default)s)",
+        help="the directory for the files of failed runs (default: %(default)s)",
     )
-    parser.add_argument("--timeline", action="store_true", help="draw the time line of a run that didn't fail, too")
+    parser.add_argument("--timeline", action="store_true", help="draw the timeline even if the run passes")
     parser.add_argument(
         "--shrink-time",
         type=_seconds_or_0,
         default=SHRINK_S,
         metavar="S",
-        help="for all failures (default: %(default)s)",
+        help="total seconds to spend on shrinking failures (default: %(default)s)",
     )
-    parser.add_argument("--no-shrink", action="store_const", const=0.0, dest="shrink_time", help="as --shrink-time 0")
-    parser.add_argument("--json", action="store_true", help="print JSON, one line a seed")
+    parser.add_argument(
+        "--no-shrink", action="store_const", const=0.0, dest="shrink_time", help="same as --shrink-time 0"
+    )
+    parser.add_argument("--json", action="store_true", help="print JSON, one line per seed")
     parser.set_defaults(run=_simulate, failed=2)
 
 

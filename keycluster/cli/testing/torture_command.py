@@ -34,32 +34,36 @@ INTERRUPTED = 130
 WIDTH = 118
 FAILURES_SHOWN = 20
 DESCRIPTION = (
-    "Starts the region of `keycluster dev` in DIR, lets clients use it while its nodes are killed, paused and cut off "
-    "from each other, and checks what the clients saw. Ends all that it started. DIR/history.jsonl has every call; "
-    "where something was found, DIR/torture.txt and .html have the time line. See docs/simulation.md."
+    "Starts a `keycluster dev` region in DIR, runs clients against it while its nodes are killed, paused and "
+    "partitioned, and checks the clients' history. Stops all its processes at the end. DIR/history.jsonl records "
+    "every call. If a check fails, DIR/torture.txt and DIR/torture.html show the timeline. See docs/simulation.md."
 )
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    help_text = "search for bugs: a region of real processes under kills, pauses and cuts"
+    help_text = "search for bugs by killing, pausing and partitioning real processes"
     parser = commands.add_parser("torture", help=help_text, description=DESCRIPTION)
-    parser.add_argument("--dir", type=Path, required=True, metavar="DIR", help="as for `keycluster dev`, new or not")
+    parser.add_argument(
+        "--dir", type=Path, required=True, metavar="DIR", help="a new or existing `keycluster dev` directory"
+    )
     seconds, seeds = _between(1.0, TIME_S_MAX, "seconds"), _between(0, SEED_MAX, "for a seed")
     nodes, clients = _between(1, NODES_MAX, "nodes"), _between(1, CLIENTS_MAX, "clients")
     rate, load = _between(1.0, RATE_MAX, "operations a second"), _between(0, CLIENTS_MAX, "clients")
     parser.add_argument(
-        "--time", type=seconds, default=TIME_S_DEFAULT, metavar="S", help="seconds with faults (default: 60)"
+        "--time", type=seconds, default=TIME_S_DEFAULT, metavar="S", help="seconds of fault injection (default: 60)"
     )
     parser.add_argument(
-        "--seed", type=seeds, metavar="N", help="of faults, and of how clients work (default: a fresh one)"
+        "--seed", type=seeds, metavar="N", help="the seed for faults and client behaviour (default: random)"
     )
-    parser.add_argument("--nodes", type=nodes, metavar="N", help="of a new region (default: 3, or as before)")
-    parser.add_argument("--clients", type=clients, metavar="N", help="(default: 6)")
-    parser.add_argument("--rate", type=rate, metavar="OPS", help="operations a second, of all clients (default: 40)")
+    parser.add_argument("--nodes", type=nodes, metavar="N", help="number of nodes (default: the saved setting, or 3)")
+    parser.add_argument("--clients", type=clients, metavar="N", help="number of clients (default: 6)")
+    parser.add_argument("--rate", type=rate, metavar="OPS", help="total operations per second (default: 40)")
     parser.add_argument(
-        "--load", type=load, default=0, metavar="N", help="more clients, which encrypt as fast as they are answered"
+        "--load", type=load, default=0, metavar="N", help="additional clients that encrypt as fast as possible"
     )
-    parser.add_argument("--faults", metavar="KIND,…", help="only these kinds, or none (default: a choice of all)")
+    parser.add_argument(
+        "--faults", metavar="KIND,…", help="inject only these kinds of faults, or none (default: a random subset)"
+    )
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.set_defaults(run=_torture, failed=2)
 
