@@ -24,8 +24,8 @@ from keycluster.cluster.schema.commands import (
     UpdateKeyDescription,
     encode_command,
 )
-from keycluster.cluster.schema.records import Table
-from keycluster.cluster.types import SECOND, AccountId, Instant, LogIndex, NodeId, Term, WallTime
+from keycluster.cluster.schema.records import KeyRecord, KeyState, Table, encode_record
+from keycluster.cluster.types import SECOND, AccountId, ClusterTime, Instant, KeyId, LogIndex, NodeId, Term, WallTime
 from keycluster.cluster.wire.errors import LimitExceededException, ThrottlingException
 from keycluster.node.consensus import proposals as module
 from keycluster.node.consensus.command_cost import UNIT_BYTES
@@ -678,7 +678,10 @@ async def test_commands_count_by_what_they_rewrite(nursery: trio.Nursery) -> Non
     bench = Bench(waiting_max=400)  # So an account has a share of 400 units.
     await nursery.start(bench.proposals.run)
     bench.lead(ME, 1)
-    bench.state.put(Table.KEYS, b"large", bytes(39 * UNIT_BYTES + 1))  # Each change counts for 40.
+    large = KeyRecord(
+        KeyId("large"), AccountId("1"), ClusterTime(1), KeyState.ENABLED, (), description="x" * 39 * UNIT_BYTES
+    )
+    bench.state.put(Table.KEYS, b"large", encode_record(large))  # Each change counts for 40.
     for number in range(9):
         nursery.start_soon(bench.propose, of_account("1", UpdateKeyDescription("large", str(number))))
     await trio.testing.wait_all_tasks_blocked()
