@@ -4,7 +4,7 @@ from typing import Final
 
 from keycluster.node.monitoring.catalogue import METRICS, Metric
 
-_HEAD: Final = "| metric | kind | labels | what it says |\n| --- | --- | --- | --- |\n"
+_HEAD: Final = "| metric | kind | labels | meaning |\n| --- | --- | --- | --- |\n"
 
 
 def with_metrics(page: str) -> str:
