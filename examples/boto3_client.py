@@ -1,6 +1,6 @@
-"""Keycluster from boto3, AWS's own SDK: only the endpoint and the credentials are different.
+"""Uses boto3, AWS's SDK for Python. Only the endpoint and the credentials differ from AWS.
 
-keycluster dev --dir my-region    # in another shell, until it says that the region serves
+keycluster dev --dir my-region    # in another shell; wait until the region is serving
 python examples/boto3_client.py my-region/endpoints.json
 """
 

@@ -1,10 +1,10 @@
-"""Signs a release with a key that never leaves the region. Whoever downloads it checks it with OpenSSL alone.
+"""Signs a release with a key that never leaves the region. Anybody can verify the signature with OpenSSL.
 
-keycluster dev --dir my-region    # in another shell, until it says that the region serves
+keycluster dev --dir my-region    # in another shell; wait until the region is serving
 python examples/sign_release.py my-region/endpoints.json app-1.0.tar.gz
 
-It writes app-1.0.tar.gz.sig and app-1.0.tar.gz.pem. Publish the public key once, and by another way than the releases:
-who can replace a download could replace a key that lies beside it.
+It writes app-1.0.tar.gz.sig and app-1.0.tar.gz.pem. Publish the public key once, and separately from the releases:
+an attacker who can replace a download could also replace a key stored next to it.
 """
 
 import base64
@@ -21,7 +21,7 @@ KEY = "alias/example-releases"
 
 
 async def sign(endpoints: str, digest: bytes) -> tuple[bytes, bytes]:
-    """The signature and the public key. The first release makes the key."""
+    """Returns the signature and the public key. The key is created for the first release."""
     async with KeyClient.from_endpoints(endpoints) as client:
         try:
             public = await client.get_public_key(key_id=KEY)
@@ -37,13 +37,13 @@ async def sign(endpoints: str, digest: bytes) -> tuple[bytes, bytes]:
 
 def main(endpoints: str, release: str) -> None:
     with open(release, "rb") as file:
-        digest = hashlib.file_digest(file, "sha256").digest()  # The region sees these 32 bytes, not the release.
+        digest = hashlib.file_digest(file, "sha256").digest()  # Only these 32 bytes are sent to the region.
     signature, public_key = trio.run(sign, endpoints, digest)
     Path(f"{release}.sig").write_bytes(signature)
     pem = b"-----BEGIN PUBLIC KEY-----\n" + base64.encodebytes(public_key) + b"-----END PUBLIC KEY-----\n"
     Path(f"{release}.pem").write_bytes(pem)
 
-    # The other side needs neither the region nor any right in it.
+    # Verifying needs only the public key, and no access to the region.
     check = ["openssl", "dgst", "-sha256", "-verify", f"{release}.pem", "-signature", f"{release}.sig", release]
     print(*check, flush=True)
     subprocess.run(check, check=True)

@@ -1,6 +1,6 @@
-"""Keycluster from trio: a key, a secret, a file.
+"""Uses KeyClient with trio: creates a key, and encrypts a secret, many rows and a file.
 
-keycluster dev --dir my-region    # in another shell, until it says that the region serves
+keycluster dev --dir my-region    # in another shell; wait until the region is serving
 python examples/trio_client.py my-region/endpoints.json
 """
 
@@ -17,7 +17,7 @@ async def main(endpoints: str) -> None:
         key_id = (await client.create_key(description="trio example")).key_metadata.key_id
         print("made key", key_id)
 
-        context = {"table": "customers"}  # Not secret, but needed again to decrypt. It binds the ciphertext to its use.
+        context = {"table": "customers"}  # The encryption context isn't secret, but decryption needs the same one.
         sealed = await client.encrypt(key_id=key_id, plaintext=b"4111 1111 1111 1111", encryption_context=context)
         opened = await client.decrypt(ciphertext_blob=sealed.ciphertext_blob, encryption_context=context)
         print("decrypted", opened.plaintext.decode())
@@ -27,7 +27,7 @@ async def main(endpoints: str) -> None:
         except errors.InvalidCiphertextException:
             print("refused under another context")
 
-        # Calls made together share frames on one connection: 200 take about as long as ten.
+        # Concurrent calls are batched on one connection, so 200 take about as long as ten.
         async with trio.open_nursery() as nursery:
             for number in range(200):
                 nursery.start_soon(lambda text: client.encrypt(key_id=key_id, plaintext=text), b"row %d" % number)

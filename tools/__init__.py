@@ -1,10 +1,14 @@
-"""What developers run by hand; none of it is installed. `make api` generates code and docs from AWS's API model:
+"""Generators of code and docs, which `make api` runs. They aren't installed with the package.
 
-describe_api.py    botocore's model of AWS KMS -> kms_api.txt
-kms_api.txt        the facts of that model: operations, types and their constraints
-generate.py        kms_api.txt and the catalogue of operations -> the three files below
-wire_types.py      cluster/wire/operations.py: requests and responses
-client_methods.py  client/operations.py: one method per operation
-docs_page.py       docs/api.md: what is served, and what is not
-api.py             the model as these modules see it, and the text form of kms_api.txt
+describe_api.py      converts botocore's API models to kms_api.txt, iam_api.txt and sts_api.txt
+api.py               the model of an API, and the format of those files
+python_types.py      maps AWS's field names and types to Python's
+generate.py          runs the generators below
+wire_types.py        cluster/wire/operations.py, iam.py and sts.py: requests and responses
+client_methods.py    client/operations.py, iam.py and sts.py: one method per operation
+sync_methods.py      client/sync_operations.py: the blocking methods
+client_reference.py  docs/client-reference.md
+docs_page.py         docs/api.md
+settings_page.py     docs/configuration.md
+metrics_table.py     the table of metrics in docs/monitoring.md
 """

@@ -1,6 +1,6 @@
-"""The API of one of AWS's services as plain values, and as text, like kms_api.txt, whose head explains the syntax.
+"""A model of an AWS service's API, and its text format. The header of kms_api.txt explains the syntax.
 
-`write_api` gives an API one text only, so the differences between two texts are those between the APIs.
+`write_api` is canonical, so a diff of two files shows exactly the differences between the two APIs.
 """
 
 import re
@@ -15,7 +15,7 @@ TITLES: Final = {
     "iam": "What is offered of AWS IAM's API, version 2010-05-08",
     "sts": "What is offered of AWS STS's API, version 2011-06-15",
 }
-"""The services that are described, by the names that botocore and the catalogue of operations have for them."""
+"""The title of each service's file, keyed by the service's name in botocore and in the catalogue of operations."""
 
 _HEAD: Final = """\
 # {title}. Made from botocore's model by `make api`; don't edit it.
@@ -41,20 +41,20 @@ T = TypeVar("T")
 
 
 class Malformed(ValueError):
-    """The text can't be read, or contradicts itself. The message has the statement or the name."""
+    """The API description has a syntax error or is inconsistent. The message quotes the statement or name."""
 
 
 @dataclass(frozen=True, slots=True)
 class Type:
-    """A named type with its constraints. Types without any are not named: members say `string`, `[string]` …"""
+    """A named type with constraints. Unconstrained types have no name, and are written as `string`, `[string]`, etc."""
 
     kind: str
     """A primitive, or `[NAME]` for a list."""
     bounds: tuple[int, int | None] | None = None
-    """Least and most, of an integer's value or of a length. The most may be missing."""
+    """The minimum and maximum of an integer's value or of a length. A maximum of None means unbounded."""
     pattern: str | None = None
     values: tuple[str, ...] = ()
-    """Of an enumeration."""
+    """The allowed values, if the type is an enumeration."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ class Member:
 class Operation:
     request: tuple[Member, ...]
     response: tuple[Member, ...]
-    """Empty if the operation returns nothing but success."""
+    """Empty if the response has no fields."""
     errors: tuple[str, ...]
 
 
@@ -81,12 +81,11 @@ class Api:
 
 
 def api_file(service: str) -> Path:
-    """Where the service's API is described."""
     return Path(__file__).with_name(f"{service}_api.txt")
 
 
 def list_element(type_name: str) -> str | None:
-    """What a list consists of: `Tag` for `[Tag]`. None if the type isn't a list."""
+    """Returns a list's element type, such as `Tag` for `[Tag]`, or None if the type isn't a list."""
     return type_name[1:-1] if type_name.startswith("[") else None
 
 
@@ -108,7 +107,7 @@ def _operation_lines(name: str, operation: Operation) -> Iterator[str]:
 
 
 def _wrapped(text: str) -> str:
-    """Never breaks between a member and its type."""
+    """Wraps a statement, keeping each field on the same line as its type."""
     text = text.replace(": ", _UNBROKEN)
     lines = textwrap.fill(text, _WIDTH, subsequent_indent=" " * 8, break_long_words=False, break_on_hyphens=False)
     return lines.replace(_UNBROKEN, ": ")
@@ -145,7 +144,7 @@ _MEMBER: Final = re.compile(rf"({_NAME})(\??)(?:: ({_REFERENCE}))?")
 
 
 def read_api(text: str) -> Api:
-    """Raises Malformed."""
+    """Parses an API description. Raises `Malformed` if it is invalid."""
     api = Api()
     for statement in _statements(text):
         if found := _ENUMERATION.fullmatch(statement):
@@ -166,7 +165,7 @@ def read_api(text: str) -> Api:
 
 
 def _statements(text: str) -> Iterator[str]:
-    """Each with the indented lines that continue it, as one line."""
+    """Yields each statement as one line, joined with its indented continuation lines."""
     lines = [line for line in text.splitlines() if line and not line.startswith("#")]
     for statement in re.split(r"\n(?! )", "\n".join(lines)):
         yield re.sub(r"\n +", " ", statement)

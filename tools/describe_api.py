@@ -1,7 +1,7 @@
-"""Writes kms_api.txt, iam_api.txt and sts_api.txt from the API models of the installed botocore:
-`python -m tools.describe_api`.
+"""Generates kms_api.txt, iam_api.txt and sts_api.txt from the API models of the installed botocore.
 
-It takes the models' facts over, and none of their documentation.
+Run it as `python -m tools.describe_api`. It copies the models' operations, types and constraints, but none of their
+documentation.
 """
 
 from collections.abc import Container, Iterable
@@ -14,14 +14,17 @@ from tools.api import TITLES, Api, Member, Operation, Type, api_file, write_api
 
 
 def installed_api(service: str) -> Api:
-    """All of KMS. Of other services the operations in the catalogue, because most of IAM will never be offered."""
+    """Returns all of KMS's API, or for another service only the operations in the catalogue.
+
+    Most of IAM will never be supported.
+    """
     model = Loader().load_service_model(service, "service-2")
     offered = {operation.title for operation in OPERATIONS.values() if operation.service == service}
     return describe(model, model["operations"] if service == Service.KMS else offered)
 
 
 def describe(model: dict[str, Any], names: Container[str]) -> Api:
-    """The named operations of a model in botocore's form (`service-2.json`), and what they consist of."""
+    """Converts the named operations of a botocore model (`service-2.json`), with the types that they use."""
     shapes: dict[str, Any] = model["shapes"]
     offered = {name: operation for name, operation in model["operations"].items() if name in names}
 
@@ -32,7 +35,7 @@ def describe(model: dict[str, Any], names: Container[str]) -> Api:
         return f"[{reference(shape['member']['shape'])}]" if shape["type"] == "list" else str(shape["type"])
 
     def reference(name: str) -> str:
-        """The name of a type only if that says more than its kind."""
+        """Returns the type's name if it is a structure or has constraints, and otherwise its kind."""
         shape = shapes[name]
         return name if is_named(shape) else kind_of(shape)
 
@@ -66,7 +69,7 @@ def describe(model: dict[str, Any], names: Container[str]) -> Api:
 
 
 def _used(shapes: dict[str, Any], names: Iterable[str]) -> set[str]:
-    """The names of these shapes and of all that they consist of."""
+    """Returns the names of these shapes and of every shape that they contain, recursively."""
     found: set[str] = set()
     ahead = list(names)
     while ahead:

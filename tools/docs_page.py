@@ -1,4 +1,4 @@
-"""Writes docs/api.md: which operations a region serves, and which of AWS's it doesn't."""
+"""Generates docs/api.md, which lists the supported operations and the unsupported ones of AWS."""
 
 import textwrap
 from collections import Counter

@@ -1,8 +1,7 @@
-"""Writes all that is generated from the described APIs, the catalogue of operations and the settings of nodes:
-`python -m tools.generate`.
+"""Generates code and docs from the API descriptions, the catalogues of operations and metrics, and nodes' settings.
 
-A new row of the catalogue is enough: nothing imported here needs the generated modules, so the types of an operation
-may be missing still.
+Run it as `python -m tools.generate`. To add an operation, add its row to the catalogue. Nothing imported here depends
+on the generated modules, so the operation's types don't have to exist yet.
 """
 
 import subprocess
@@ -24,7 +23,7 @@ ROOT: Final = Path(__file__).parent.parent
 
 
 def generate() -> dict[str, str]:
-    """The text of each generated file, by its path in the repository."""
+    """Returns the content of each generated file, keyed by its path in the repository."""
     apis = {service: read_api(api_file(service).read_text()) for service in TITLES}
     operations = {
         service: [operation for operation in OPERATIONS.values() if operation.service is service] for service in Service
@@ -54,7 +53,7 @@ def generate() -> dict[str, str]:
 
 
 def _formatted(source: str) -> str:
-    """Without unused imports and the gaps that they leave, and as `make lint` wants it."""
+    """Removes unused imports, and formats the source as `make lint` requires."""
     for arguments in (["check", "--fix-only", "--select", "F401,I001"], ["format"]):
         command = [sys.executable, "-m", "ruff", *arguments, "--quiet", "--stdin-filename", str(ROOT / "x.py"), "-"]
         source = subprocess.run(command, input=source, capture_output=True, text=True, check=True).stdout

@@ -1,4 +1,4 @@
-"""Writes the table of metrics in docs/monitoring.md from the catalogue of a node's metrics."""
+"""Generates the table of metrics in docs/monitoring.md from the metrics catalogue."""
 
 from typing import Final
 
@@ -8,7 +8,7 @@ _HEAD: Final = "| metric | kind | labels | meaning |\n| --- | --- | --- | --- |\
 
 
 def with_metrics(page: str) -> str:
-    """The page with an up-to-date table. The rest of it is written by hand."""
+    """Returns the page with its table of metrics regenerated. The rest of the page is left unchanged."""
     before, head, rest = page.partition(_HEAD)
     if not head:
         raise ValueError("docs/monitoring.md has no table of metrics any more")

@@ -1,4 +1,4 @@
-"""How members of AWS's API are named and typed in Python."""
+"""Maps the field names and types of AWS's APIs to Python's."""
 
 import re
 from typing import Final
@@ -9,12 +9,15 @@ _BUILT_IN: Final = {"string": "str", "blob": "bytes", "integer": "int", "boolean
 
 
 def attribute_name(member: str) -> str:
-    """`key_id` for `KeyId`, `aws_account_id` for `AWSAccountId`."""
+    """Converts a field name to snake case: `KeyId` to `key_id`, and `AWSAccountId` to `aws_account_id`."""
     return re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", member).lower()
 
 
 def plain_type(api: Api, type_name: str, *, sequence: str = "tuple[{}, ...]", ours: str = "{}") -> str:
-    """The Python type without constraints. `sequence` and `ours` are the forms of lists and of the wire's own types."""
+    """Returns the Python type, without constraints.
+
+    `sequence` is the format string for lists, and `ours` for the types that cluster/wire/ defines.
+    """
     element = list_element(type_name)
     if element is not None:
         return sequence.format(plain_type(api, element, sequence=sequence, ours=ours))

@@ -1,7 +1,7 @@
-"""Writes docs/configuration.md: every setting of a node's and of an HSM node's configuration.
+"""Generates docs/configuration.md, the reference of every setting of a node and an HSM node.
 
-Names, types and whether a setting is needed come from the structures that the file is read into, and what it does from
-their docstrings. A default is what reading a file without the setting gives.
+Each setting's name and type come from the configuration's structs, and its description from the field's docstring.
+Defaults are found by parsing a minimal file.
 """
 
 import ast
@@ -38,9 +38,9 @@ RELEASED: Final[dict[str, dict[str, str]]] = {
         "kmip.active_keys_of limits.uses_per_second limits.log_bytes",
     },
 }
-"""The settings that each release brought. They stay for ever: a file that works must work with every later release."""
+"""The settings that each release added. None may be removed, because later releases must accept older files."""
 NEXT: Final = "next"
-"""The release under way, which brings all others."""
+"""The label for unreleased settings: those that `RELEASED` doesn't list."""
 
 _SMALLEST: Final = {
     NODE: """
@@ -63,10 +63,10 @@ _SMALLEST: Final = {
         kmip = {advertised = "127.0.0.1:2"}
     """,
 }
-"""Files that say only what they must."""
+"""Minimal configuration files, with only the required settings."""
 
 _LIKE: Final = {"advertised": "listen", "label": "node"}
-"""Settings that are as another one unless they are given."""
+"""Maps a setting to the other setting that it defaults to."""
 
 _TYPES: Final = {str: "text", int: "number", bool: "`true` or `false`", dict: "table of texts", tuple: "list of texts"}
 
@@ -109,7 +109,7 @@ def write_settings_page() -> str:
 
 
 def settings(tables: Mapping[str, type[Struct]]) -> Iterator[str]:
-    """The names of all settings, with their tables: `aws.tls`."""
+    """Yields the name of every setting, qualified by its table, such as `aws.tls`."""
     for place, table in tables.items():
         for field in msgspec.structs.fields(table):
             if field.encode_name not in tables:
@@ -117,7 +117,7 @@ def settings(tables: Mapping[str, type[Struct]]) -> Iterator[str]:
 
 
 def _tables(kind: str, tables: Mapping[str, type[Struct]], defaults: dict[str, Any]) -> Iterator[str]:
-    """The lines of one kind of node."""
+    """Yields the Markdown lines for one kind of node."""
     smallest = tomllib.loads(textwrap.dedent(_SMALLEST[kind]))
     inner = _docstrings(tables[""])
     for place, table in tables.items():
@@ -148,7 +148,7 @@ def _default(name: str, values: Mapping[str, Any]) -> str:
 
 
 def _type(kind: Any) -> str:
-    """In words. The type of a setting that may be left out is a union with UnsetType."""
+    """Describes a type in words. An optional setting's type is a union with UnsetType, which is left out."""
     if UnsetType in get_args(kind):
         [kind] = (part for part in get_args(kind) if part is not UnsetType)
     return _TYPES[get_origin(kind) or kind]
@@ -159,7 +159,7 @@ def _since(kind: str, setting: str) -> str:
 
 
 def _docstrings(table: type[Struct]) -> dict[str, str]:
-    """What stands below each field of the structure, or of those that it is made from, in one line."""
+    """Returns each field's docstring as a single line, including those of inherited fields."""
     found: dict[str, str] = {}
     for kind in reversed(table.__mro__):
         if not issubclass(kind, Struct) or kind is Struct:

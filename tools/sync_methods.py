@@ -70,7 +70,7 @@ def _method(method: ast.AsyncFunctionDef, source: str, run: str, types: str) -> 
     names = []
     for parameter in (*parameters.args[1:], *parameters.kwonlyargs):
         names.append(parameter.arg)
-        if parameter.arg in ("source", "sink"):  # Without the async alternative.
+        if parameter.arg in ("source", "sink"):  # A blocking method doesn't accept async files.
             parameter.annotation = ast.Name(parameter.arg.capitalize())
     assert method.returns is not None
     signature = f"({ast.unparse(parameters)}) -> {ast.unparse(method.returns)}".replace("wire.", f"{types}.")

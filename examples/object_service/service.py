@@ -3,7 +3,7 @@
     PUT /BUCKET/NAME    stores an object of any size
     GET /BUCKET/NAME    returns it
 
-README.md shows it at work. Objects pass through in portions, and only ciphertext is stored.
+README.md shows how to run it. Objects are streamed, and only ciphertext is stored.
 """
 
 import argparse
@@ -23,11 +23,11 @@ from web import Exchange, Refused, WebServer
 
 from keycluster import KeyClient, Suite, errors, read_endpoints
 
-KEY_HEADER = "encryption-key"  # Names a key of the tenant's, or OWN.
+KEY_HEADER = "encryption-key"  # The id, ARN or alias of a tenant's key, or OWN.
 OWN = "service"
 OWN_KEY = "alias/objects"  # In the service's own account.
-DEFAULT_KEY = "alias/aws/objects"  # In the tenant's account, made when it let the service in.
-WITH_OWN_KEY, WITH_TENANTS_KEY = b"S", b"T"  # A stored object's first byte. The encrypted message follows.
+DEFAULT_KEY = "alias/aws/objects"  # In the tenant's account, created when it allows the service.
+WITH_OWN_KEY, WITH_TENANTS_KEY = b"S", b"T"  # The first byte of a stored object, before the encrypted message.
 
 T = TypeVar("T")
 
@@ -40,14 +40,15 @@ class ObjectService:
         self._folder = folder
 
     async def handle(self, exchange: Exchange) -> None:
-        """Answers one request. Raises `Refused`."""
+        """Handles one request. Raises `Refused` for an error response."""
         token = exchange.headers.get("authorization", "").removeprefix("Bearer ")
         account = await account_of(token, self._tenants_file)
         place = re.fullmatch(r"/([a-z0-9.-]{1,63})/[^?#]+", exchange.target)
         if place is None:
             raise Refused(400, "an object's address is /BUCKET/NAME")
-        path = trio.Path(self._folder, account, sha256(exchange.target.encode()).hexdigest())  # No name leads outside.
-        # Data keys are used again only with the same context. So it has no object's name, as S3's with bucket keys.
+        # Hashing prevents path traversal.
+        path = trio.Path(self._folder, account, sha256(exchange.target.encode()).hexdigest())
+        # The context omits the object's name, as with S3 Bucket Keys, because cached data keys are per context.
         context = {"account": account, "bucket": place[1]}
         try:
             if exchange.method == "PUT":
@@ -70,7 +71,7 @@ class ObjectService:
         try:
             async with await trio.open_file(part, "xb") as file:
                 await file.write(WITH_OWN_KEY if is_own else WITH_TENANTS_KEY)
-                # Unsigned: a signature tells apart who may encrypt and who may only decrypt. Here that is one service.
+                # A signature would keep those who may only decrypt from forging objects. Here one service does both.
                 encrypt = partial(
                     KeyClient.encrypt_stream,
                     source=exchange,
@@ -83,7 +84,7 @@ class ObjectService:
                 made = await self._with_rights(account, encrypt, is_own=is_own)
                 await file.flush()
                 await trio.to_thread.run_sync(os.fsync, file.fileno())
-            await part.replace(path)  # Readers see the old object or the new one, whole.
+            await part.replace(path)  # Atomic: readers see either the old object or the new one.
         finally:
             with trio.CancelScope(shield=True):
                 await part.unlink(missing_ok=True)
@@ -105,12 +106,12 @@ class ObjectService:
         await exchange.finish()
 
     async def _with_rights(self, account: str, work: Callable[[KeyClient], Awaitable[T]], *, is_own: bool) -> T:
-        """Works with the service's own rights, or with those that the tenant's account gives it."""
+        """Runs `work` with the service's own credentials, or with its role in the tenant's account."""
         if not is_own:
             return await self._tenants.use(account, work)
         try:
             return await work(self._own)
-        except errors.KmsError:  # Its text names our key, which is none of the tenants' business.
+        except errors.KmsError:  # The message names the service's key, which tenants must not see.
             logging.exception("the service's own key")
             raise Refused(503, "the key can't be used now") from None
 

@@ -1,7 +1,7 @@
-"""Who the tenants are, and clients with the rights that their accounts give this service.
+"""Authenticates tenants, and keeps a client for the service's role in each tenant's account.
 
-The tenants file has a line for each: the SHA-256 of its token, and its account. It is read for each request, so that a
-tenant whose line is deleted has no access from then on.
+Each line of the tenants file has the SHA-256 of a tenant's token, and the tenant's account. The file is read for every
+request, so deleting a line revokes that tenant's access immediately.
 """
 
 from collections import defaultdict
@@ -18,13 +18,13 @@ from keycluster import Credentials, DataKeyCacheLimits, Endpoints, KeyClient, er
 
 ROLE = "arn:aws:iam::{}:role/aws-service-role/objects.amazonaws.com/AWSServiceRoleForObjects"
 SESSION_SECONDS = 900
-CACHE = DataKeyCacheLimits(seconds_max=60)  # For writing alone: each read asks the region.
+CACHE = DataKeyCacheLimits(seconds_max=60)  # Caches for writes only: every read goes to the region.
 
 T = TypeVar("T")
 
 
 async def account_of(token: str, tenants_file: Path) -> str:
-    """Tokens are long and random, so a plain hash gives nothing away."""
+    """Returns the token's account. Tokens are long and random, so an unsalted hash is safe."""
     known = dict(line.split() for line in (await trio.Path(tenants_file).read_text()).splitlines())
     account = known.get(sha256(token.encode()).hexdigest())
     if account is None:
@@ -34,14 +34,14 @@ async def account_of(token: str, tenants_file: Path) -> str:
 
 @dataclass(frozen=True)
 class Session:
-    """A role taken, and the client that uses it."""
+    """A role session and the client that uses it."""
 
     client: KeyClient
     is_over: trio.Event = field(default_factory=trio.Event)
 
 
 class TenantClients:
-    """A client for each account, with the role that the account made for this service."""
+    """Keeps one client per account, logged in as the service-linked role in that account."""
 
     def __init__(self, own: KeyClient, endpoints: Endpoints, nursery: trio.Nursery) -> None:
         self._own = own
@@ -51,9 +51,9 @@ class TenantClients:
         self._sessions: dict[str, Session] = {}
 
     async def use(self, account: str, work: Callable[[KeyClient], Awaitable[T]]) -> T:
-        """Does `work`, and again from its beginning if the session turns out to have ended: by time, or by the account.
+        """Runs `work` with the account's client. If the session has expired or was revoked, retries with a new one.
 
-        Envelope encryption asks the region before it reads or writes a byte of the object, so it can begin again.
+        The retry is safe because envelope encryption calls the region before it reads or writes any of the object.
         """
         session = await self._session(account)
         try:
@@ -69,7 +69,7 @@ class TenantClients:
             return self._sessions[account]
 
     async def _keep_session(self, account: str, *, task_status: trio.TaskStatus[Session]) -> None:
-        """Takes the role, and keeps a client open as long as its session lasts."""
+        """Assumes the role, and keeps a client open until the session is revoked or about to expire."""
         try:
             taken = await self._own.sts.assume_role(
                 role_arn=ROLE.format(account), role_session_name="objects", duration_seconds=SESSION_SECONDS

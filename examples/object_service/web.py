@@ -1,7 +1,7 @@
-"""HTTP/1.1 on trio: h11 knows the protocol, and this file waits for the other side, but never for long.
+"""A small HTTP/1.1 server on trio and h11, with timeouts.
 
-An `Exchange` is one request and its response. To envelope encryption it is a file: `read` gives the request's body,
-`write` sends the response's.
+An `Exchange` is one request and its response. Envelope encryption uses it as a file: `read` returns the request body,
+and `write` sends the response body.
 """
 
 import logging
@@ -10,15 +10,15 @@ from collections.abc import Awaitable, Callable
 import h11
 import trio
 
-CONNECTIONS_MAX = 200  # One more is closed at once.
-HEAD_BYTES_MAX = 16 * 1024  # A longer one is refused unless all of it arrives at once.
+CONNECTIONS_MAX = 200  # Further connections are closed immediately.
+HEAD_BYTES_MAX = 16 * 1024  # Longer request headers are rejected, unless they arrive in a single read.
 PORTION_BYTES = 64 * 1024
-PORTION_SECONDS_MAX = 30.0  # For a request's head, and for each portion of a body: a whole object may take hours.
+PORTION_SECONDS_MAX = 30.0  # For the headers, and for each chunk of a body. A whole object may take hours.
 DRAIN_SECONDS_MAX = 2.0
 
 
 class Refused(Exception):
-    """A handler raises it to answer with this status and this line."""
+    """Raised by a handler to send an error response with this status and message."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
@@ -38,10 +38,10 @@ class Exchange:
         self.headers = {name.decode(): value.decode("latin-1") for name, value in request.headers}
         self.body_bytes: int | None = int(self.headers.get("content-length", 0))
         if "transfer-encoding" in self.headers:
-            self.body_bytes = None  # Only its end will tell.
+            self.body_bytes = None  # The length is unknown until the body ends.
 
     async def read(self, _count: int = PORTION_BYTES, /) -> bytes:
-        """About `PORTION_BYTES` of the request's body, fewer only at its end, and then none."""
+        """Returns about `PORTION_BYTES` of the request body: fewer at its end, and then an empty string."""
         portion = bytearray()
         with trio.fail_after(PORTION_SECONDS_MAX):
             while len(portion) < PORTION_BYTES and self._connection.their_state is h11.SEND_BODY:
@@ -51,7 +51,7 @@ class Exchange:
         return bytes(portion)
 
     async def write(self, content: memoryview, /) -> int:
-        """Sends up to `PORTION_BYTES` of the response's body, and before the first of them that all is well."""
+        """Sends up to `PORTION_BYTES` of the response body. The first call also sends the status 200."""
         portion = bytes(content[:PORTION_BYTES])
         if not self.is_answered:
             await self._send(h11.Response(status_code=200, headers=[("Content-Type", "application/octet-stream")]))
@@ -59,7 +59,7 @@ class Exchange:
         return len(portion)
 
     async def finish(self, status: int = 200, text: str = "") -> None:
-        """Ends the response. Status and text are for one that nothing was written to."""
+        """Completes the response. `status` and `text` are used only if `write` hasn't been called."""
         if self.is_answered:
             await self._send(h11.EndOfMessage())
         else:
@@ -69,7 +69,7 @@ class Exchange:
 
     @property
     def is_answered(self) -> bool:
-        """Whether the response has begun. Then an error can't be told any more, only shown by breaking off."""
+        """Whether the response has started. After that, the only way to report an error is to close the connection."""
         return self._connection.our_state is not h11.SEND_RESPONSE
 
     async def _send(self, event: h11.Event) -> None:
@@ -80,7 +80,7 @@ class Exchange:
 async def next_event(stream: trio.SocketStream, connection: h11.Connection) -> object:
     """Waits for the next part of a request."""
     while (event := connection.next_event()) is h11.NEED_DATA:
-        if connection.they_are_waiting_for_100_continue:  # A refused client never sends its large body.
+        if connection.they_are_waiting_for_100_continue:  # Sent only when the handler reads, to skip rejected uploads.
             await stream.send_all(connection.send(h11.InformationalResponse(status_code=100, headers=[])))
         connection.receive_data(await stream.receive_some(PORTION_BYTES))
     return event
@@ -95,7 +95,7 @@ def short_response(connection: h11.Connection, status: int, text: str) -> bytes:
 
 class WebServer:
     def __init__(self, handler: Callable[[Exchange], Awaitable[None]]) -> None:
-        """`handler` finishes each exchange, or raises `Refused`."""
+        """`handler` must finish each exchange, or raise `Refused`."""
         self._handler = handler
         self._connections = 0
 
@@ -113,7 +113,7 @@ class WebServer:
                 if connection.our_state in (h11.IDLE, h11.SEND_RESPONSE):
                     await stream.send_all(short_response(connection, error.error_status_hint, "BadRequest"))
             await stream.send_eof()
-            with trio.move_on_after(DRAIN_SECONDS_MAX):  # With unread bytes left, the client could lose the response.
+            with trio.move_on_after(DRAIN_SECONDS_MAX):  # Closing with unread data could discard the response.
                 while await stream.receive_some(PORTION_BYTES):
                     pass
         except CONNECTION_FAILED:
@@ -122,7 +122,7 @@ class WebServer:
             self._connections -= 1
 
     async def _exchange(self, stream: trio.SocketStream, connection: h11.Connection) -> bool:
-        """Returns whether the connection is good for another one."""
+        """Handles one request, and returns whether the connection can be reused."""
         with trio.fail_after(PORTION_SECONDS_MAX):
             request = await next_event(stream, connection)
         if not isinstance(request, h11.Request):
