@@ -99,7 +99,7 @@ def test_an_open_file_is_appended_to(name: str, tmp_path: Path) -> None:
 def test_a_signal_leaves_nothing_behind(number: signal.Signals, unnamed: bool, tmp_path: Path) -> None:
     """What was written so far is cleartext. The process ends by the signal, as its parent expects."""
     program = (
-        "import sys, time; from pathlib import Path; from keycluster.cli import files\n"
+        "import sys, time; from pathlib import Path; from keycluster.cli.common import files\n"
         "if sys.argv[2] == 'False': del files.os.O_TMPFILE\n"
         "with files.written(Path(sys.argv[1])) as file:\n"
         "    file.write(b'secret'); print('ready', flush=True)\n"

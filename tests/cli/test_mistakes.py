@@ -16,7 +16,8 @@ import keycluster
 ENCRYPT_FILE = """
 import sys
 from types import SimpleNamespace
-from keycluster.cli import data_commands, main
+from keycluster.cli import main
+from keycluster.cli.keys import data_commands
 data_commands.with_client = lambda options, act: SimpleNamespace(key_id="k")  # The region has done its part.
 raise SystemExit(main.main(["encrypt-file", "--key", "k", *sys.argv[1:]]))
 """
@@ -123,7 +124,7 @@ def test_ctrl_c_is_quiet_in_odd_places(body: str) -> None:
     code = f"""
 import signal, sys
 from keycluster import __main__
-from keycluster.cli import admin_commands
+from keycluster.cli.region import admin_commands
 from keycluster.cli.common.output import CommandFailed
 def interrupt(*_): signal.raise_signal(signal.SIGINT)
 def command(options, output): {body}
