@@ -15,7 +15,7 @@ async def main(endpoints: str) -> None:
         key_id = (await client.create_key(description="asyncio example")).key_metadata.key_id
         await client.create_alias(alias_name=f"alias/{key_id}", target_key_id=key_id)
         alias = f"alias/{key_id}"
-        print("made key", key_id)
+        print("created key", key_id)
 
         texts = [b"one", b"two", b"three"]
         sealed = await asyncio.gather(*(client.encrypt(key_id=alias, plaintext=text) for text in texts))

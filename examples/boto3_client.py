@@ -22,7 +22,7 @@ def main(endpoints: str) -> None:
         aws_secret_access_key=region_file["secret_access_key"],
     )
     key_id = kms.create_key(Description="boto3 example")["KeyMetadata"]["KeyId"]
-    print("made key", key_id)
+    print("created key", key_id)
 
     sealed = kms.encrypt(KeyId=key_id, Plaintext=b"a secret", EncryptionContext={"table": "customers"})
     opened = kms.decrypt(CiphertextBlob=sealed["CiphertextBlob"], EncryptionContext={"table": "customers"})

@@ -15,7 +15,7 @@ from keycluster import KeyClient, errors
 async def main(endpoints: str) -> None:
     async with KeyClient.from_endpoints(endpoints) as client:
         key_id = (await client.create_key(description="trio example")).key_metadata.key_id
-        print("made key", key_id)
+        print("created key", key_id)
 
         context = {"table": "customers"}  # The encryption context isn't secret, but decryption needs the same one.
         sealed = await client.encrypt(key_id=key_id, plaintext=b"4111 1111 1111 1111", encryption_context=context)

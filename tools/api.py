@@ -12,13 +12,13 @@ from typing import Final, TypeVar
 
 TITLES: Final = {
     "kms": "AWS KMS's API, version 2014-11-01",
-    "iam": "What is offered of AWS IAM's API, version 2010-05-08",
-    "sts": "What is offered of AWS STS's API, version 2011-06-15",
+    "iam": "The supported part of AWS IAM's API, version 2010-05-08",
+    "sts": "The supported part of AWS STS's API, version 2011-06-15",
 }
 """The title of each service's file, keyed by the service's name in botocore and in the catalogue of operations."""
 
 _HEAD: Final = """\
-# {title}. Made from botocore's model by `make api`; don't edit it.
+# {title}. `make api` generates this file from botocore's model.
 #
 # type NAME = KIND LEAST..MOST matching PATTERN    the bounds are those of an integer's value, otherwise of a length;
 #                                                  `any` is no upper bound

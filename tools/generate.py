@@ -33,7 +33,7 @@ def generate() -> dict[str, str]:
         f"{service}:{name}" for service in apis for name in names[service] if name not in apis[service].operations
     )
     if unknown:
-        raise ValueError(f"the catalogue has operations that AWS hasn't: {', '.join(unknown)}")
+        raise ValueError(f"the catalogue has operations that AWS doesn't have: {', '.join(unknown)}")
     kms = apis["kms"]
     files = {
         "cluster/wire/operations.py": write_wire_types(kms, names["kms"]),
