@@ -155,7 +155,7 @@ class RequestServer:
         self.use_reports = KeyUseReporter(
             uses, node=config.node, consensus=consensus, spool=self.spool, period_s=config.digest_seconds
         )
-        session_of = self.context.rights.session
+        session_of = self.context.authoriser.session
         self.trail = AuditRecorder(self.spool, cluster_time=consensus.cluster_time, uses=uses, session_of=session_of)
         self.gate = Gate(self.trail, recorded=self._recorded, store_refusal=self.context.store_refusal, room=room)
         self.dispatch = Dispatch(

@@ -81,7 +81,7 @@ class Conditions:
         names_of_key = {name for name, _ in of_key} | (_OF_KEYS if of_key else frozenset())
         for key in self.keys:
             if key.name in names_of_key:
-                raise ValidationException(f"{key.name} follows from the key")
+                raise ValidationException(f"{key.name} is determined by the key, so it can't be given")
             if key.actions and action not in key.actions:
                 raise ValidationException(f"No request for {action} has {key.name}")
         return {at: values for at, values in self.given.items() if at not in _TIMES}
@@ -89,13 +89,13 @@ class Conditions:
 
 def _check(key: ConditionKey, name: str, values: tuple[str, ...]) -> None:
     if key.source is not Source.REQUEST:
-        raise ValidationException(f"{name} follows from who asks for what, or is the same in all requests")
+        raise ValidationException(f"{name} is determined by the principal and action, so it can't be given")
     if key.name in _FOLLOWING:
-        raise ValidationException(f"{name} follows from {_FOLLOWING[key.name]}")
+        raise ValidationException(f"{name} is determined by {_FOLLOWING[key.name]}, so it can't be given")
     if len(values) > 1 and not key.is_multi_valued:
         raise ValidationException(f"{name} has one value")
     if key.name == "kms:GrantOperations" and not set(values) <= set(OPERATIONS):
-        raise ValidationException(f"{name} has something that no grant can allow")
+        raise ValidationException(f"{name} contains an operation that grants don't support")
     read = _READERS.get(key.type, str)
     try:
         for value in values:

@@ -135,7 +135,7 @@ def find_principal(
     except InvalidPrincipal:
         named = None
     if named is None or not arn.startswith(f"arn:{partition}:"):
-        raise ValidationException(f"{text} names no user, role, role's session or account's root")
+        raise ValidationException(f"{text} is not a user, role, role session or account root")
     if named.accounts:
         itself = replace(asker, principal=arn, identity="")
         return arn, SimulatedCaller(
@@ -184,17 +184,17 @@ class SimulatedRequest:
         """Raises KmsError if the request is impossible: an unknown action or key, or an inapplicable condition key."""
         action, resource = self.asked.action, self.asked.resource
         if (action == _ASSUME_AS_BEARER) is not (self.who.token is not None):
-            raise ValidationException(f"An identity token is for {_ASSUME_AS_BEARER}, and nothing else is")
+            raise ValidationException(f"{_ASSUME_AS_BEARER} needs an identity token, and no other action takes one")
         if action in (_ASSUME_ROLE, _ASSUME_AS_BEARER):
             return self._on_role(resource or "")
         operation = _ACTIONS.get(action)
         if operation is None or action == "kms:RetireGrant":
-            raise ValidationException(f"{action} can't be simulated: policies alone don't decide about it here")
+            raise ValidationException(f"{action} can't be simulated: it isn't decided by policies alone")
         is_on_key = operation.service is Service.KMS and operation.key_states is not None
         if not is_on_key or action in _NO_KEY_POLICY:
             return self._on(self._resource())
         if resource is None:
-            raise ValidationException(f"{action} is about a key: name one")
+            raise ValidationException(f"{action} needs a key as its resource")
         if action.endswith("Alias") and ALIAS_PREFIX in resource:  # These need permissions on both alias and key.
             alias = resource[resource.index(ALIAS_PREFIX) :]
             return self._on(alias_arn(self.region, self.who.caller.account, alias))
@@ -208,7 +208,7 @@ class SimulatedRequest:
         if not action.startswith("iam:") and action != "kms:ListRetirableGrants":
             return "*"
         if resource is None:
-            raise ValidationException(f"{action} is about a user or role: name one")
+            raise ValidationException(f"{action} needs a user or role as its resource")
         return find_principal(self.state, self.region, self.who.caller, resource)[0]
 
     def _on(self, resource: str) -> SimulationResult:

@@ -34,8 +34,6 @@ LENGTH_BYTES = 4
 FRAME_BYTES_MAX = 1_048_576
 """The frame size limit after login. 64 of the largest requests fit: 6,144 bytes of ciphertext, 8 KiB of context and
 tokens."""
-FRAME_REQUESTS_MAX = 4_096
-"""The maximum number of requests in one frame. A server executes 256 of them, and throttles the others."""
 GREETING_BYTES_MAX = 16_384
 """The frame size limit before login. It bounds the memory that an unauthenticated connection can use. The longest
 message is a `Join` with its keys and proofs."""
@@ -209,8 +207,8 @@ def encode_requests(requests: Sequence[Request[T]]) -> bytes:
 def decode_requests(body: bytes) -> list[Request[Raw]]:
     """Decodes a frame's body that a server received after login, but not each `input`. Raises `FrameMalformed`."""
     length_bytes = _ARRAY_LENGTH_BYTES.get(body[:1])
-    if length_bytes and int.from_bytes(body[1 : 1 + length_bytes], "big") > FRAME_REQUESTS_MAX:
-        raise FrameMalformed(f"a frame has at most {FRAME_REQUESTS_MAX:,} requests")
+    if length_bytes and int.from_bytes(body[1 : 1 + length_bytes], "big") > REQUESTS_PER_FRAME_MAX:
+        raise FrameMalformed(f"a frame has at most {REQUESTS_PER_FRAME_MAX:,} requests")
     try:
         return _requests.decode(body)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):

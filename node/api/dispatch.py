@@ -484,7 +484,7 @@ class Dispatch:
             credential = self._context.credential(caller.access_key_id)
             if credential is None:
                 raise UnrecognizedClientException(NOT_ACTIVE_TEXT)
-            self._context.rights.check_credential(credential.record)
+            self._context.authoriser.check_credential(credential.record)
 
     def _carry_out(self, waiting: PendingRequest) -> msgspec.Struct:
         route = waiting.route

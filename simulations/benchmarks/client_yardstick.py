@@ -79,7 +79,7 @@ async def measure(*, tasks: int = 64, seconds: float = 2.0, rounds: int = 3) -> 
             for _ in range(rounds):
                 async with _plain_client(endpoints) as call:
                     result.plain_client.append(await _rate(call, tasks, seconds))
-                async with KeyClient(endpoints, follows=False) as client:
+                async with KeyClient(endpoints, discover_nodes=False) as client:
 
                     async def encrypt(client: KeyClient = client) -> object:
                         return await client.encrypt(key_id=KEY_ID, plaintext=PLAINTEXT)

@@ -200,7 +200,7 @@ class SimClient:
             for name, node in self.world.nodes().items()
         )
         endpoints = Endpoints(self.world.region, addresses, credentials, ca_file="")
-        async with KeyClient(endpoints, az=self.az, timeout=OPENING_SECONDS, surroundings=environment) as client:
+        async with KeyClient(endpoints, az=self.az, timeout=OPENING_SECONDS, environment=environment) as client:
             yield NativeApiClient(client)
 
     @asynccontextmanager

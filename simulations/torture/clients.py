@@ -125,7 +125,7 @@ class TortureClient:
     async def _native(self, credentials: Credentials) -> AsyncIterator[ApiClient]:
         endpoints = self.region.endpoints(self.ports, credentials)
         az = self.rng.choice(endpoints.nodes).az
-        async with KeyClient(endpoints, az=az, timeout=OPENING_SECONDS, surroundings=CLIENT_ENVIRONMENT) as client:
+        async with KeyClient(endpoints, az=az, timeout=OPENING_SECONDS, environment=CLIENT_ENVIRONMENT) as client:
             yield _HeardClient(client, self.answers)
 
     @asynccontextmanager

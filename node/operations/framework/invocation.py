@@ -72,7 +72,7 @@ class Invocation:
 
     def authorise(self) -> None:
         """Raises AccessDeniedException unless the caller may perform an operation that targets no particular key."""
-        self.node.rights.check_on(self.caller, self.operation.action, "*", self.request)
+        self.node.authoriser.check_on(self.caller, self.operation.action, "*", self.request)
         if self.operation.key_states is None or self.operation.key_states is _ANY_STATE:
             self.clearances += 1
 
@@ -80,7 +80,7 @@ class Invocation:
         """Raises AccessDeniedException unless the caller may perform the operation on this user's or role's ARN."""
         if is_role(resource):
             self.details.resources[resource] = Audience.CALLER
-        self.node.rights.check_on(self.caller, self.operation.action, resource, self.request)
+        self.node.authoriser.check_on(self.caller, self.operation.action, resource, self.request)
         self.clearances += 1
 
     def resolve(self, reference: str) -> CachedKey:

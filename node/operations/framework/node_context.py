@@ -93,7 +93,7 @@ class NodeContext:
         self.consensus = consensus
         self.uses = uses or KeyUses()
         self.cache = RowCache(cache_bytes_max)
-        self.rights = Authoriser(self)
+        self.authoriser = Authoriser(self)
         # Caches key ids by account and key reference. Only an alias can later refer to a different key.
         self._resolutions: dict[str, KeyId] = {}
         self._resolutions_max = cache_bytes_max // CACHE_BYTES_A_RESOLUTION
@@ -132,11 +132,11 @@ class NodeContext:
         InvalidArnException or AccessDeniedException.
         """
         key_id = self._resolutions.get(f"{caller.account} {text}")
-        key = None if key_id is None else self.hot_key(key_id)
+        key = None if key_id is None else self.cached_key(key_id)
         if key is None:
             key = self._find(text, caller, action)
         if not is_root_by_default(caller, key.record):
-            self.rights.check(caller, action, key, request)
+            self.authoriser.check(caller, action, key, request)
         return key
 
     def key_id_of(self, text: str, caller: Caller, *, action: str) -> KeyId | None:
@@ -156,7 +156,7 @@ class NodeContext:
                 for old in oldest_of(self._resolutions):
                     del self._resolutions[old]
             self._resolutions[f"{caller.account} {text}"] = record.key_id
-        key = self.hot_key(record.key_id)
+        key = self.cached_key(record.key_id)
         require(key is not None, f"key {record.key_id} was resolved and isn't there")
         return cast(CachedKey, key)
 
@@ -172,22 +172,22 @@ class NodeContext:
             is_own, is_known = owns_key(self.view, caller.account, key_id), is_shared(self.view, caller, key_id)
             if not is_own and not is_known:
                 return None
-            key = self.hot_key(key_id)
+            key = self.cached_key(key_id)
             require(key is not None, f"account {caller.account} knows key {key_id}, which isn't there")
             key = cast(CachedKey, key)
         if not is_root_by_default(caller, key.record):
             try:
-                self.rights.check(caller, action, key, request)
+                self.authoriser.check(caller, action, key, request)
             except AccessDeniedException:
                 return None
         return key
 
     def key(self, key_id: KeyId) -> KeyRecord | None:
         """Returns the record of a key in any account, without authorising anything."""
-        key = self.hot_key(key_id)
+        key = self.cached_key(key_id)
         return None if key is None else key.record
 
-    def hot_key(self, key_id: KeyId) -> CachedKey | None:
+    def cached_key(self, key_id: KeyId) -> CachedKey | None:
         """Returns a key of any account, through the cache. The calling code must authorise its use."""
         row = (_KEYS, key_row(key_id))
         kept: CachedKey | None = self.cache.get(row)

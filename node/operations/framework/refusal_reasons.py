@@ -45,7 +45,7 @@ def _policy_fault(refusal: KmsError, text: str, kind: PolicyKind, node: NodeCont
 
 
 def _material_size(key_id: KeyId, node: NodeContext) -> str:
-    key = node.hot_key(key_id)
+    key = node.cached_key(key_id)
     if key is None:
         return ""
     spec, sizes = key.spec, key.spec.material_bytes

@@ -115,9 +115,9 @@ def _allowed_key(
     node, action = call.node, call.operation.action
     with suppress(KmsError):
         record = resolve(node.view, body.key, call.caller, node.region_record, action=action, aliases=False)
-        key = node.hot_key(record.key_id)
+        key = node.cached_key(record.key_id)
         if key is not None:
-            node.rights.check_command(call.caller, action, key, body)
+            node.authoriser.check_command(call.caller, action, key, body)
             check_key(call.operation, record, key.arn, node.view)
         return key
     return None

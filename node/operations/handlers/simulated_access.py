@@ -122,7 +122,7 @@ def _may_read(call: Invocation, found: SimulationResult) -> bool:
     if not found.role:
         return _may(call, found.key, "kms:GetKeyPolicy")
     try:
-        call.node.rights.check_on(call.caller, "iam:GetRole", found.role, None)
+        call.node.authoriser.check_on(call.caller, "iam:GetRole", found.role, None)
     except AccessDeniedException:
         return False
     return True

@@ -66,7 +66,7 @@ def create_key(call: Invocation, request: wire.CreateKeyRequest) -> commands.Cre
 def _may_create(call: Invocation, body: commands.CreateKey) -> bool:
     """Whether the caller has the permissions, in this node's state. `apply` decides."""
     try:
-        call.node.rights.check_command(call.caller, call.operation.action, None, body)
+        call.node.authoriser.check_command(call.caller, call.operation.action, None, body)
     except KmsError:
         return False
     return True

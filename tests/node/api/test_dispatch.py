@@ -81,16 +81,16 @@ def test_node_without_a_lease_reads_no_state(region: Region) -> None:
     assert region.state.reads == []
 
 
-def _hot_key(call: Invocation) -> CachedKey:
+def _cached_key(call: Invocation) -> CachedKey:
     """Any account's key, past all checks."""
-    key = call.node.hot_key(KeyId(call.caller.source))
+    key = call.node.cached_key(KeyId(call.caller.source))
     assert key is not None
     return key
 
 
 FORGETFUL: dict[str, tuple[str, Callable[[Invocation], object]]] = {
     "nothing is checked": ("Decrypt", lambda call: None),
-    "rights are not checked": ("Decrypt", lambda call: call.check_state(_hot_key(call))),
+    "rights are not checked": ("Decrypt", lambda call: call.check_state(_cached_key(call))),
     "the state is not checked": ("Decrypt", lambda call: call.resolve(call.caller.source)),
     "one of two keys is checked": ("ReEncrypt", lambda call: call.check_state(call.resolve(call.caller.source))),
     "nothing is checked where no key is named": ("GenerateRandom", lambda call: None),

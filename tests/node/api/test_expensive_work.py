@@ -19,7 +19,7 @@ from keycluster.cluster.schema.identity_commands import PutUserPolicy
 from keycluster.cluster.wire import iam
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import SerializationException, ValidationException
-from keycluster.cluster.wire.frames import FRAME_REQUESTS_MAX, FrameMalformed, decode_requests
+from keycluster.cluster.wire.frames import REQUESTS_PER_FRAME_MAX, FrameMalformed, decode_requests
 from keycluster.cluster.wire.strict import BYTES_MAX, VALUES_MAX, StrictDecoder
 from keycluster.node.api.cpu_debts import BURST_SECONDS, SHARE
 from keycluster.node.api.fair_scheduler import FairScheduler
@@ -116,8 +116,8 @@ async def test_a_slow_batch_is_answered_over_several_turns(
 
 def test_a_frame_has_a_bounded_number_of_requests() -> None:
     request = [1, "", 1, None, None]
-    assert len(decode_requests(msgspec.msgpack.encode([request] * FRAME_REQUESTS_MAX))) == FRAME_REQUESTS_MAX
-    for count in FRAME_REQUESTS_MAX + 1, 70_000:
+    assert len(decode_requests(msgspec.msgpack.encode([request] * REQUESTS_PER_FRAME_MAX))) == REQUESTS_PER_FRAME_MAX
+    for count in REQUESTS_PER_FRAME_MAX + 1, 70_000:
         with pytest.raises(FrameMalformed, match="at most 4,096 requests"):
             decode_requests(msgspec.msgpack.encode([request] * count))
 

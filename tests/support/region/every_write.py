@@ -62,7 +62,7 @@ class Scene:
 
     def client(self, who="operator"):
         found = read_endpoints(self.endpoints)
-        return KeyClient(replace(found, credentials=self.credentials.get(who, found.credentials)), follows=False)
+        return KeyClient(replace(found, credentials=self.credentials.get(who, found.credentials)), discover_nodes=False)
 
     def _keep(self, who, created):
         self.credentials[who] = Credentials(created.access_key_id, created.secret_access_key)
@@ -279,6 +279,8 @@ class Scene:
 
     async def _try_session(self, role, given, attempt):
         credentials = Credentials(given.access_key_id, given.secret_access_key)
-        async with KeyClient(replace(read_endpoints(self.endpoints), credentials=credentials), follows=False) as client:
+        async with KeyClient(
+            replace(read_endpoints(self.endpoints), credentials=credentials), discover_nodes=False
+        ) as client:
             for name in ("plain", "aliased"):
                 await attempt(role, name, client.encrypt(key_id=self.keys[name], plaintext=b"x"))

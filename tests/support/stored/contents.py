@@ -129,7 +129,7 @@ async def bring_back(client: KeyClient, key: StoredKey) -> None:
 async def repeat(region: StoredRegion, request: RememberedRequest) -> None:
     """A copy of a request that the region answered before it was stored."""
     environment = replace(REAL, new_request_id=lambda: request.request_id)
-    async with KeyClient(region.endpoints(), timeout=TIMEOUT_S, surroundings=environment) as client:
+    async with KeyClient(region.endpoints(), timeout=TIMEOUT_S, environment=environment) as client:
         operation = getattr(client, request.operation)
         if request.error is not None:
             with pytest.raises(getattr(errors, request.error)):

@@ -78,7 +78,7 @@ def refusal(
 ) -> str:
     """What Alice gets who wants to encrypt. Empty: she may."""
     REGION.machine.time = ClusterTime(NOW + later * SECOND)
-    key = REGION.context.hot_key(KeyId(arn.rpartition("/")[2]))
+    key = REGION.context.cached_key(KeyId(arn.rpartition("/")[2]))
     assert key is not None
     request = EncryptRequest(key_id=alias or arn, plaintext=b"x", encryption_context=context)
     try:

@@ -43,8 +43,8 @@ def region() -> ContextOnMemory:
     return ContextOnMemory()
 
 
-def hot_key(region: ContextOnMemory, key_id: KeyId) -> CachedKey:
-    key = region.context.hot_key(key_id)
+def cached_key(region: ContextOnMemory, key_id: KeyId) -> CachedKey:
+    key = region.context.cached_key(key_id)
     assert key is not None
     return key
 
@@ -95,7 +95,7 @@ def test_cached_keys_do_not_keep_their_node_alive() -> None:
     """The collector can't see through them, so it would never free a cycle that they are part of."""
     region = ContextOnMemory()
     region.context.consensus.caches = [region.context]  # As a member has them.
-    assert hot_key(region, region.add_key().key_id).current
+    assert cached_key(region, region.add_key().key_id).current
     member = weakref.ref(region.context.consensus)
     del region
     gc.collect()
@@ -169,10 +169,10 @@ def test_cache_stays_true_to_its_books(steps: list[tuple[str, int, int, str]]) -
 def test_key_is_read_once_while_nothing_changes(region: ContextOnMemory) -> None:
     """The second look-up touches no store and unwraps nothing."""
     record = region.add_key()
-    first = hot_key(region, record.key_id)
+    first = cached_key(region, record.key_id)
     backing = first.current
     region.state.reads.clear()
-    assert hot_key(region, record.key_id) is first
+    assert cached_key(region, record.key_id) is first
     assert first.current is backing
     assert region.context.key(record.key_id) == record
     assert region.state.reads == []
@@ -181,22 +181,22 @@ def test_key_is_read_once_while_nothing_changes(region: ContextOnMemory) -> None
 def test_key_that_was_written_is_read_anew(region: ContextOnMemory) -> None:
     """After `invalidate` the next look-up sees the new row; without it, it would not (the cache is real)."""
     record = region.add_key()
-    hot_key(region, record.key_id)
+    cached_key(region, record.key_id)
     region.change_key(record.key_id, state=KeyState.DISABLED)
-    assert hot_key(region, record.key_id).record.state is KeyState.DISABLED
+    assert cached_key(region, record.key_id).record.state is KeyState.DISABLED
     region.state.delete(Table.KEYS, key_row(record.key_id))
-    assert region.context.hot_key(record.key_id) is not None
+    assert region.context.cached_key(record.key_id) is not None
     region.context.invalidate([(Table.KEYS, key_row(record.key_id))])
-    assert region.context.hot_key(record.key_id) is None
+    assert region.context.cached_key(record.key_id) is None
 
 
 def test_row_is_invalidated_by_its_table_s_number(region: ContextOnMemory) -> None:
     """Whoever applies knows tables as numbers."""
     record = region.add_key()
-    hot_key(region, record.key_id)
+    cached_key(region, record.key_id)
     region.state.delete(Table.KEYS, key_row(record.key_id))
     region.context.invalidate({(int(Table.KEYS), key_row(record.key_id))})
-    assert region.context.hot_key(record.key_id) is None
+    assert region.context.cached_key(record.key_id) is None
 
 
 def test_clear_forgets_what_aliases_meant(region: ContextOnMemory) -> None:
@@ -239,10 +239,10 @@ def test_clear_forgets_keys_credentials_and_resolutions(region: ContextOnMemory)
 def test_absent_keys_leave_nothing_behind(region: ContextOnMemory) -> None:
     """Look-ups of random ids read the store and take no memory."""
     region.add_key()
-    assert region.context.hot_key(ABSENT) is None
+    assert region.context.cached_key(ABSENT) is None
     before = region.context.cache.statistics()
     for number in range(1000):
-        assert region.context.hot_key(KeyId(f"{number:08}-2222-3333-4444-555555555555")) is None
+        assert region.context.cached_key(KeyId(f"{number:08}-2222-3333-4444-555555555555")) is None
         with pytest.raises(NotFoundException):
             region.context.resolve(f"alias/{number}", region.caller(), action="kms:Encrypt")
     after = region.context.cache.statistics()
@@ -256,7 +256,7 @@ def test_cache_of_many_keys_stays_within_its_bound() -> None:
     records = [region.add_key() for _ in range(300)]
     for _ in range(2):
         for record in records:
-            assert hot_key(region, record.key_id).record == record
+            assert cached_key(region, record.key_id).record == record
             assert region.context.cache.statistics().bytes_kept <= 200_000
     assert region.context.cache.statistics().entries < 150
 
@@ -324,10 +324,10 @@ def test_key_deleted_after_it_was_resolved_is_not_found(region: ContextOnMemory)
 def test_blob_keys_are_the_backing_keys_of_all_rotations(region: ContextOnMemory) -> None:
     """The newest encrypts, every one decrypts, and an id that the key never had is None."""
     record = region.add_key()
-    old = hot_key(region, record.key_id).current
+    old = cached_key(region, record.key_id).current
     blob = old.encrypt(b"before", EMPTY_CONTEXT, bytes(28))
     rotated = region.rotate(record.key_id)
-    key = hot_key(region, record.key_id)
+    key = cached_key(region, record.key_id)
     assert key.current.backing_key_id == rotated.backing_keys[1].id
     opened = key.blob_key(rotated.backing_keys[0].id)
     assert opened is not None
@@ -340,7 +340,7 @@ def test_token_swapped_between_keys_is_refused(region: ContextOnMemory) -> None:
     one, two = region.add_key(), region.add_key()
     swapped = region.change_key(one.key_id, backing_keys=two.backing_keys)
     with pytest.raises(KMSInternalException) as raised:
-        _ = hot_key(region, swapped.key_id).current
+        _ = cached_key(region, swapped.key_id).current
     assert raised.value.message == ""
     assert one.key_id in raised.value.detail
 
@@ -351,7 +351,7 @@ def test_key_of_a_generation_not_held_is_unavailable_here(region: ContextOnMemor
     region.add_access_key("AKIAONE", b"secret")
     region.context.keyring = Keyring(REGION, {2: bytes(32)}, 2)
     with pytest.raises(KeyUnavailableException) as raised:
-        _ = hot_key(region, record.key_id).current
+        _ = cached_key(region, record.key_id).current
     assert raised.value.retryable
     with pytest.raises(KeyUnavailableException):
         region.context.credential("AKIAONE")
@@ -388,7 +388,7 @@ def test_reprs_show_no_secret(region: ContextOnMemory) -> None:
     record = region.add_key()
     region.add_access_key("AKIAONE", b"the-very-secret")
     credential = region.context.credential("AKIAONE")
-    key = hot_key(region, record.key_id)
+    key = cached_key(region, record.key_id)
     assert repr(key) == f"CachedKey({key_arn(record)})"
     assert repr(credential) == "Credential(AKIAONE)"
 

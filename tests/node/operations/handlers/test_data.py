@@ -310,7 +310,7 @@ def test_refused_blobs_take_the_same_work(region: Region, monkeypatch: pytest.Mo
     monkeypatch.setattr(BlobKey, "decrypt", counted_decrypt)
     for owner_uses_it in (False, True):
         if owner_uses_it:
-            region.context.hot_key(region.foreign.key_id)
+            region.context.cached_key(region.foreign.key_id)
         for blob in (absent, forged):
             work.clear()
             kept = region.context.cache.statistics()

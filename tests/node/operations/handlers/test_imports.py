@@ -80,7 +80,7 @@ def test_each_kind_is_imported_by_each_wrapping_that_has_room_for_it(region, spe
     region.put(key, material_of(spec), algorithm=algorithm)
     described = region.describe(key)
     assert (described.key_state, described.expiration_model, described.valid_to) == ("Enabled", FOR_EVER, None)
-    is_same = region.context.hot_key(key).secret == material_of(spec)
+    is_same = region.context.cached_key(key).secret == material_of(spec)
     assert is_same
 
 

@@ -95,7 +95,7 @@ class AuditedNode:
         self.spool = ChargingSpool()
         context = self.server.context
         self.trail = AuditRecorder(
-            self.spool, cluster_time=context.consensus.cluster_time, session_of=context.rights.session
+            self.spool, cluster_time=context.consensus.cluster_time, session_of=context.authoriser.session
         )
         self.gate = Gate(self.trail, room=room)
 

@@ -77,7 +77,7 @@ class RealClients:
 
     @asynccontextmanager
     async def native(self, credentials: Credentials) -> AsyncIterator[ApiClient]:
-        async with KeyClient(self.endpoints(credentials), surroundings=CLIENT_ENVIRONMENT) as client:
+        async with KeyClient(self.endpoints(credentials), environment=CLIENT_ENVIRONMENT) as client:
             yield NativeApiClient(client)
 
     @asynccontextmanager
