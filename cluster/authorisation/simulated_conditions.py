@@ -89,7 +89,7 @@ class Conditions:
 
 def _check(key: ConditionKey, name: str, values: tuple[str, ...]) -> None:
     if key.source is not Source.REQUEST:
-        raise ValidationException(f"{name} is determined by the principal and action, so it can't be given")
+        raise ValidationException(f"{name} is determined by the principal and action, or is the same in all requests")
     if key.name in _FOLLOWING:
         raise ValidationException(f"{name} is determined by {_FOLLOWING[key.name]}, so it can't be given")
     if len(values) > 1 and not key.is_multi_valued:
