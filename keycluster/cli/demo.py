@@ -70,7 +70,7 @@ def main() -> int:
     """Runs the demo. Returns the exit status."""
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="keycluster-demo-") as folder:
-        console.print("[bold]Keycluster[/bold]  a region of three zones on this machine, from nothing\n")
+        console.print("[bold]Keycluster[/bold]  starting a new region with three AZs on this machine\n")
         complaints = Path(folder) / "complaints"  # Keeps the message about the killed leader off the progress bar.
         with complaints.open("wb") as stderr:
             region = subprocess.Popen(
@@ -81,14 +81,14 @@ def main() -> int:
             )
         try:
             endpoints = _wait_for_region(Path(folder) / "endpoints.json", region, complaints)
-            _done(f"three nodes answer, in {', '.join(node['az'] for node in endpoints['nodes'])}", began)
+            _done(f"three nodes are serving, in {', '.join(node['az'] for node in endpoints['nodes'])}", began)
             tokens = TOKENS[endpoints["hsm"]["nodes"][0]["token"]]
             console.print(f"    and two HSM nodes of one tenant, with {tokens}")
             trio.run(_demonstrate, Path(folder), endpoints)
         finally:
             region.send_signal(signal.SIGTERM)
             region.wait(timeout=20)
-    console.print(f"\n[dim]All of it took {time.monotonic() - began:.0f} s.[/dim]")
+    console.print(f"\n[dim]The demo took {time.monotonic() - began:.0f} s.[/dim]")
     return 0
 
 
@@ -112,7 +112,7 @@ async def _demonstrate(folder: Path, endpoints: dict[str, Any]) -> None:
         began = time.monotonic()
         key = (await client.create_key(description="demo")).key_metadata.key_id
         await client.create_alias(alias_name="alias/demo", target_key_id=key)
-        _done(f"a key, named alias/demo: {key}", began)
+        _done(f"created a key with the alias alias/demo: {key}", began)
         await _use_at_each_node(client, endpoints)
         await trio.to_thread.run_sync(_use_boto3, endpoints)
         await _file_with_a_dead_leader(client, folder, endpoints, key)
@@ -130,7 +130,7 @@ async def _use_at_each_node(client: KeyClient, endpoints: dict[str, Any]) -> Non
         ciphertexts.append(sealed.ciphertext_blob)
     for name, ciphertext in zip(names[1:] + names[:1], ciphertexts, strict=True):
         await client.at(name).decrypt(ciphertext_blob=ciphertext, encryption_context=CONTEXT)
-    _done(f"encrypted at {', '.join(names)}, each decrypted at the next one", began)
+    _done(f"encrypted on {', '.join(names)}, and decrypted each ciphertext on another node", began)
 
 
 def _use_boto3(endpoints: dict[str, Any]) -> None:
@@ -149,8 +149,8 @@ def _use_boto3(endpoints: dict[str, Any]) -> None:
     )
     blob = first.encrypt(KeyId="alias/demo", Plaintext=b"from boto3", EncryptionContext=CONTEXT)["CiphertextBlob"]
     if second.decrypt(CiphertextBlob=blob, EncryptionContext=CONTEXT)["Plaintext"] != b"from boto3":
-        raise SystemExit("boto3 got another plaintext back")
-    _done("the same with boto3, unmodified, Signature Version 4 verified", began)
+        raise SystemExit("boto3 returned the wrong plaintext")
+    _done("encrypted and decrypted with unmodified boto3 (Signature Version 4)", began)
 
 
 async def _leader(client: KeyClient) -> str:
@@ -198,7 +198,7 @@ async def _encrypt_and_kill(
             if not killed_at and done >= FILE_BYTES * KILL_AT:
                 os.kill(pid, signal.SIGKILL)
                 killed_at.append(time.monotonic())
-                bar.console.print(f"  [red]✗[/red] the leader {leader} is killed (SIGKILL), half-way")
+                bar.console.print(f"  [red]✗[/red] killed the leader {leader} (SIGKILL) halfway through")
 
         await client.encrypt_stream(plain, sink, key_id="alias/demo", encryption_context=CONTEXT, progress=progress)
     return str(leader), killed_at[0]
@@ -210,7 +210,7 @@ async def _wait_until_writes_go_on(writes: Load, killed_at: float) -> None:
     with trio.fail_after(RECOVER_S_MAX):
         while writes.calls < enough:
             await trio.sleep(0.01)
-    _done("writes go on under a new leader; the dead one stays dead", killed_at)
+    _done("writes continue under a new leader, while the old one stays down", killed_at)
 
 
 def _digest(path: Path) -> bytes:
@@ -225,7 +225,7 @@ def _summary(leader: str, successor: str | None, writes: Load, uses: Load, *, sa
         ("leader", f"{leader} was killed, {successor} took over"),
         ("writes", f"{writes.calls:,} calls, {len(writes.failed)} failed; the longest took {writes.slowest_s:.2f} s"),
         ("encrypts", f"{uses.calls:,} calls, {len(uses.failed)} failed; the longest took {uses.slowest_s:.2f} s"),
-        ("file", "64 MiB out and back, " + ("the same bytes" if same else "NOT the same bytes")),
+        ("file", "64 MiB encrypted and decrypted, " + ("the same bytes" if same else "NOT the same bytes")),
         ("failed", "nothing" if not failed else f"{len(failed)} calls, the first: {failed[0]}"),
     ):
         table.add_row(f"[bold]{name}[/bold]", value)
@@ -241,15 +241,15 @@ async def _who_used(client: KeyClient, folder: Path, nodes: set[str], killed: st
     alive = nodes - {killed}
     for name in alive:  # Records are delivered in order, so this call's record marks the end of each node's trail.
         await client.at(name).get_key_rotation_status(key_id=key)
-    with console.status("the nodes deliver their audit records"), trio.fail_after(DELIVER_S_MAX):
+    with console.status("waiting for the nodes to deliver their audit records"), trio.fail_after(DELIVER_S_MAX):
         while len(_last_of(records := await trio.to_thread.run_sync(_records, folder / OBJECTS, key))) < len(alive):
             await trio.sleep(0.5)
     calls = Counter((one.event.user_identity.access_key_id, one.event.event_name) for one in records)
     table = Table.grid(padding=(0, 2))
     for (caller, operation), count in calls.most_common():
         table.add_row(caller, f"[bold]{operation}[/bold]", f"{count:,} call{'s' * (count > 1)}")
-    console.print(Panel(table, title="who used the key, by the audit trail", expand=False))
-    console.print(f"[dim]{killed} still has its last records on its disk, and delivers them once it is back.[/dim]")
+    console.print(Panel(table, title="who used the key, from the audit trail", expand=False))
+    console.print(f"[dim]{killed} still has its last records on disk, and delivers them when it restarts.[/dim]")
 
 
 def _records(objects: Path, key: str) -> list[MatchedRecord]:
@@ -269,13 +269,13 @@ async def _lose_both_hsms(client: KeyClient, hsm: dict[str, Any]) -> None:
     created = await client.create_key(origin="AWS_CLOUDHSM", custom_key_store_id=hsm["custom_key_store_id"])
     key = created.key_metadata.key_id
     sealed = (await client.encrypt(key_id=key, plaintext=b"for the tenant alone")).ciphertext_blob
-    _done(f"a key in the HSMs: {key}", began)
+    _done(f"created a key in the HSMs: {key}", began)
     first, second = hsm["nodes"]
     _kill_hsm(first)
     began = time.monotonic()
     if (await client.decrypt(ciphertext_blob=sealed)).plaintext != b"for the tenant alone":
-        raise SystemExit("the other HSM gave another plaintext back")
-    _done(f"{second['id']} has the key too, and decrypts", began)
+        raise SystemExit("the other HSM returned the wrong plaintext")
+    _done(f"{second['id']} has a replica of the key, and decrypts", began)
     _kill_hsm(second)
     began = time.monotonic()
     try:
@@ -283,12 +283,12 @@ async def _lose_both_hsms(client: KeyClient, hsm: dict[str, Any]) -> None:
     except errors.KMSInvalidStateException as refusal:
         _done(f"refused: {refusal}", began)
     else:
-        raise SystemExit("a key was used that no living HSM has")
+        raise SystemExit("the key was usable although both HSMs were down")
 
 
 def _kill_hsm(node: dict[str, Any]) -> None:
     os.kill(node["pid"], signal.SIGKILL)
-    console.print(f"  [red]✗[/red] {node['id']} in {node['az']} is killed (SIGKILL)")
+    console.print(f"  [red]✗[/red] killed {node['id']} in {node['az']} (SIGKILL)")
 
 
 if __name__ == "__main__":

@@ -50,7 +50,7 @@ def operator(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Cap
     for name in ("old", "new"):
         write_config(tmp_path / name, name)
     made = Operator(tmp_path, capsys)
-    assert "is founded" in made.run(
+    assert "is created" in made.run(
         "init", "--config", "old/node.toml", "--endpoints", "old.json", "--shares-to", "shares"
     )
     write_backup(tmp_path)
@@ -104,7 +104,7 @@ def test_verify_says_what_a_backup_is(operator: Operator) -> None:
     assert "damaged: it is damaged" in operator.run("backup", "verify", "damaged", status=1)
     assert "is incomplete" in operator.run("backup", "verify", "cut", status=1)
     assert "not a region backup" in operator.run("backup", "verify", "old.json", status=1)
-    assert "name one file" in operator.run("backup", "verify", status=2)
+    assert "expected `backup FILE`" in operator.run("backup", "verify", status=2)
 
 
 def test_restore_takes_enough_shares_and_an_empty_folder(operator: Operator) -> None:
@@ -116,7 +116,7 @@ def test_restore_takes_enough_shares_and_an_empty_folder(operator: Operator) -> 
         assert not (operator.folder / "new.json").exists()
     said = operator.restore("backup", shares=(3, 1, 2))
     assert "is restored" in said
-    assert "it has nothing that was changed after" in said
+    assert "it contains no writes after" in said
     old, new = (json.loads((operator.folder / f"{name}.json").read_text()) for name in ("old", "new"))
     assert old["access_key_id"] != new["access_key_id"]
     assert (operator.folder / "old.ca.pem").read_text() == (operator.folder / "new.ca.pem").read_text()

@@ -121,7 +121,7 @@ def test_files_that_others_can_read(file: Path) -> None:
         path.chmod(0o777)
     assert said(file) == {
         f"others on this machine can change the configuration: chmod go-w {file}": False,
-        f"data: others on this machine can look into it: chmod 700 {data}": False,
+        f"data: other users on this machine can access it: chmod 700 {data}": False,
         f"seal.path: others on this machine can read the seal's key file: chmod 600 {seal}": False,
     }
     seal.write_bytes(b"short")
@@ -132,7 +132,7 @@ def test_passphrase_comes_from_a_pipe(file: Path) -> None:
     """A node would refuse a regular file."""
     change(file, 'kind = "key-file"', 'kind = "passphrase"')
     pipe = file.parent / "seal.key"
-    assert said(file) == {f"seal.path: a passphrase is read from a named pipe, and {pipe} is none": True}
+    assert said(file) == {f"seal.path: a passphrase is read from a named pipe, and {pipe} isn't one": True}
     os.mkfifo(pipe)
     assert said(file) == {}
 
@@ -143,7 +143,7 @@ def test_things_in_the_way(file: Path) -> None:
     for name in ("data", "taken"):
         (file.parent / name).touch()
     found = said(file)
-    assert found.pop(f"data: {file.parent / 'data'} is not a folder")
+    assert found.pop(f"data: {file.parent / 'data'} is not a directory")
     [(text, is_error)] = found.items()
     assert text.endswith(f"can't write to {file.parent / 'taken/objects'}")
     assert is_error

@@ -97,7 +97,7 @@ def test_bucket_that_cannot_be_used_is_refused_at_once(tmp_path: Path, monkeypat
     ("options", "reason"),
     [
         (["--nodes", "1"], "--nodes: 2 to 9, not 1"),
-        (["--regions", "eu-west-1"], "has the regions us-east-1: all of them start"),
+        (["--regions", "eu-west-1"], "has the regions us-east-1: --regions must include all of them"),
         (["--account", "000000000008"], "has account 123456789012"),
         (["--access-key-id", "AKIAKEYCLUSTERTESTS2"], "has access key AKIA"),
         (["--secret-access-key", "y" * 40], "has a secret access key of its own"),

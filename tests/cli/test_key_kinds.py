@@ -33,9 +33,9 @@ def test_names_are_forgiving_and_the_usage_follows(words: str, spec: str | None,
         ("key create --spec secp256k1 --usage agree", "can only have --usage sign"),
         ("key create --usage mac", "needs a --spec: HMAC_224"),
         ("key create --spec sm2", "is not supported"),
-        ("key create --spec rsa_1024", "is not known; there are SYMMETRIC_DEFAULT"),
+        ("key create --spec rsa_1024", "is not known; choose from SYMMETRIC_DEFAULT"),
         ("sign --key k --algorithm hmac_sha_256", "is not known"),
-        ("key import k file --expires soon", "as in 90d"),
+        ("key import k file --expires soon", "such as 90d"),
     ],
 )
 def test_a_wrong_kind_is_a_wrong_command_line(words: str, said: str, capsys: pytest.CaptureFixture[str]) -> None:

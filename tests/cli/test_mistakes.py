@@ -41,7 +41,7 @@ def init(folder: Path, endpoints: str) -> list[str]:
 
 @pytest.mark.parametrize(
     ("endpoints", "redirection", "said"),
-    [(".", "</dev/null", "is a folder"), ("region.json", "<&-", "standard input is closed")],
+    [(".", "</dev/null", "is a directory"), ("region.json", "<&-", "standard input is closed")],
 )
 def test_init_with_a_mistake(tmp_path: Path, endpoints: str, redirection: str, said: str) -> None:
     """A folder for a file; no standard input to read the passphrase from."""

@@ -87,7 +87,7 @@ def test_no_key_is_made_that_could_not_be_saved(region: Path, tmp_path: Path) ->
             hand_over(given, Output(json=False), make)
     assert there.read_text() == "another key"
     without = write_region(tmp_path)
-    with pytest.raises(CommandFailed, match="no node's address"):
+    with pytest.raises(CommandFailed, match="no AWS API address"):
         hand_over(options(without, save_env=tmp_path / "new"), Output(json=False), make)
 
 

@@ -81,4 +81,4 @@ def test_config_check_finds_no_error_in_a_change_that_lacks_its_last_step(typed:
     sealed.rename(sealed.with_suffix(".resealed"))
     sealed.write_bytes(old)
     about_seal = [finding for finding in check_config(FILE) if finding.text.startswith("seal")]
-    assert [(finding.is_error, "cut off" in finding.text) for finding in about_seal] == [(False, True)]
+    assert [(finding.is_error, "interrupted" in finding.text) for finding in about_seal] == [(False, True)]

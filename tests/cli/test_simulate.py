@@ -148,7 +148,7 @@ def test_a_replay_is_drawn_beside_what_is_there(capsys: pytest.CaptureFixture[st
 def test_a_replay_refuses_what_it_would_ignore(option: str, named: str, capsys: pytest.CaptureFixture[str]) -> None:
     """Its file says how the run is."""
     assert main(["simulate", "--replay", "x.json", *option.split()]) == 2
-    assert capsys.readouterr().err == f"keycluster: --replay runs what its file says: leave out {named}\n"
+    assert capsys.readouterr().err == f"keycluster: --replay takes its settings from the file: leave out {named}\n"
 
 
 @pytest.mark.parametrize(
@@ -157,7 +157,7 @@ def test_a_replay_refuses_what_it_would_ignore(option: str, named: str, capsys: 
         ({"nodes": 0}, "nodes is 0, not 1 to 9"),
         ({"time_ns": -5}, "time_ns is -5"),
         ({"kinds": ["lag"]}, "no faults of kind lag"),
-        ({"simulator": "torture"}, "what real processes did can't be done again"),
+        ({"simulator": "torture"}, "a run of real processes can't be replayed"),
     ],
 )
 def test_a_replay_of_a_run_that_cannot_be_is_refused(
@@ -179,7 +179,7 @@ def test_coverage_fails_what_has_seen_too_little(capsys: pytest.CaptureFixture[s
     assert main([*arguments, "--coverage"]) == 1
     told, warned = capsys.readouterr()
     assert "✗ a mark was never hit: toy: this never happens" in told
-    assert "--coverage is for 1,000 seeds and more" in warned
+    assert "--coverage needs at least 1,000 seeds" in warned
 
 
 def test_one_run_is_not_asked_what_it_never_saw(capsys: pytest.CaptureFixture[str]) -> None:
@@ -315,7 +315,7 @@ def test_ctrl_c_ends_it_with_what_is_done(tmp_path: Path) -> None:
     os.close(bar)
     assert process.returncode == 130
     assert "7001" in shown
-    assert "interrupted: this is what was done until then" in output
+    assert "interrupted: these results are partial" in output
     assert re.search(r"core: \d+ seeds? \(2000", output)
     assert len(workers) == 2
     assert select.select(workers, [], [], 0)[0] == workers

@@ -312,7 +312,7 @@ def test_a_region_that_cannot_be_reached_is_one_line(
     assert "no node of us-east-1 could be reached" in asked({**good, **down})
     assert "ca.pem" in asked({**good, "ca_file": str(tmp_path / "ca.pem")})
     (tmp_path / "ca.pem").write_text("no certificate")
-    assert "no certificate is in it" in asked({**good, "ca_file": str(tmp_path / "ca.pem")})
+    assert "contains no certificate" in asked({**good, "ca_file": str(tmp_path / "ca.pem")})
     assert "no region eu-west-1" in asked(good, "key", "list", "--region", "eu-west-1")
     assert "endpoints.json" in asked({"regions": {}})
     file.write_text("{")
@@ -320,7 +320,7 @@ def test_a_region_that_cannot_be_reached_is_one_line(
     file.unlink()
     assert "does not exist" in shell.fails("key", "list")
     monkeypatch.delenv("KEYCLUSTER_ENDPOINTS")
-    assert "which region?" in shell.fails("key", "list")
+    assert "no region is specified" in shell.fails("key", "list")
     assert "does not exist" in shell.fails("key", "list", "--dir", tmp_path)
 
 

@@ -128,7 +128,7 @@ def test_ctrl_c_stops_all_of_it(tmp_path: Path) -> None:
     logs = [region.node_folder(node.id) / "node.log" for node in nodes]
     assert all('event="node has stopped"' in log.read_text() for log in logs)
     assert "Traceback" not in region.says()
-    assert "has ended" not in region.says()
+    assert "has exited" not in region.says()
 
 
 @pytest.mark.skipif(not FULL, reason="half a minute: KEYCLUSTER_TESTS=full")
@@ -149,12 +149,12 @@ def test_dev_goes_on_while_any_node_lives(tmp_path: Path) -> None:
     try:
         first, second = region.nodes()
         region.kill_node(first.id)
-        until(lambda: "has ended with status -9" in region.says())
+        until(lambda: "has exited with status -9" in region.says())
         assert second.is_running
         assert region.dev_endpoints_file.exists()
         region.kill_node(second.id)
         until(lambda: not region.dev_endpoints_file.exists())
-        until(lambda: "no node lives any more" in region.says())
+        until(lambda: "all nodes have exited" in region.says())
     finally:
         region.stop()
 
@@ -268,7 +268,7 @@ def test_a_folder_that_cannot_be_is_named(tmp_path: Path) -> None:
     for content in (b"{}", b'{"account": "\xb4"}'):
         (tmp_path / "other" / "dev.json").write_bytes(content)
         done = run_dev(tmp_path / "other")
-        assert "is not what `keycluster dev` wrote" in done.stderr
+        assert "is damaged, or not from `keycluster dev`" in done.stderr
 
 
 @pytest.mark.parametrize("after_s", [0.6, 1.1, 1.7, 2.4] if FULL else [1.1])

@@ -32,7 +32,7 @@ async def test_a_region_is_installed_grown_and_shrunk(machines: Machines) -> Non
     """init, node, token, join, status, remove: three machines, one sealed by a passphrase from a pipe."""
     for name, az, seal in (("a1", "room-a", "key-file"), ("b1", "room-b", "passphrase"), ("c1", "room-c", "key-file")):
         machines.configure(name, az=az, seal=seal)
-    assert "is founded" in machines.init("a1")
+    assert "is created" in machines.init("a1")
     assert machines.endpoints.stat().st_mode & 0o777 == 0o600
     machines.start("a1")
     machines.until_serves("a1", "voter")
@@ -71,7 +71,7 @@ async def test_a_region_is_installed_grown_and_shrunk(machines: Machines) -> Non
             opened = await client.at(name).decrypt(ciphertext_blob=base64.b64decode(sealed))
             assert opened.plaintext == b"made with one node"
     # Out for ever: the removed node ends, and is not let in again.
-    assert "is out of the region" in machines.run("remove", "c1")
+    assert "is removed from the region" in machines.run("remove", "c1")
     assert machines.end_of("c1") == 1
     machines.start("c1")
     assert machines.end_of("c1") == 1

@@ -144,7 +144,7 @@ def test_keys_and_inputs_that_do_not_fit(desk: Desk) -> None:
     for words, cause in (
         (f"sign --key {edwards} --in long", "Ed25519 takes 1 to 4,096 bytes, and the input is longer"),
         (f"sign --key {edwards} --in empty", "is empty"),
-        (f"sign --key {edwards} --in message --algorithm ml_dsa_shake_256", "which has ED25519_SHA_512"),
+        (f"sign --key {edwards} --in message --algorithm ml_dsa_shake_256", "which supports ED25519_SHA_512"),
         (f"sign --key {agreeing} --in message", "for KEY_AGREEMENT, not for signatures"),
         (f"sign --key {for_macs} --in message", "has no public key"),
         (f"mac --key {for_macs} --in long", "HMAC takes 1 to 4,096 bytes"),

@@ -91,7 +91,7 @@ def test_remove_asks_before_it_loses_records(machines: Machines) -> None:
     assert "Not a directory" in refused.stderr
     machines.kill("b1")
     declined = remove_at_terminal(machines, "b1", b"no\n")
-    assert (declined.returncode, "Remove b1 all the same?" in declined.stderr) == (1, True)
+    assert (declined.returncode, "Remove b1 anyway?" in declined.stderr) == (1, True)
     removed = command(machines, "remove", "b1")
     assert (removed.returncode, "b1 is down" in removed.stderr) == (0, True), removed.stderr
     wait_for(lambda: bool(verified(machines, "a1").get("lost")))

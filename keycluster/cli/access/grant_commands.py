@@ -101,9 +101,9 @@ def _constraint(constraints: Any) -> str:
 
 def _revoke(options: argparse.Namespace, output: Output) -> None:
     with_key(options, lambda client, key: client.revoke_grant(key_id=key, grant_id=options.grant_id))
-    output.result({"GrantId": options.grant_id}, lines=[f"{options.grant_id} allows nothing any more"])
+    output.result({"GrantId": options.grant_id}, lines=[f"grant {options.grant_id} is revoked"])
 
 
 def _retire(options: argparse.Namespace, output: Output) -> None:
     with_key(options, lambda client, key: client.retire_grant(key_id=key, grant_id=options.grant_id))
-    output.result({"GrantId": options.grant_id}, lines=[f"{options.grant_id} allows nothing any more"])
+    output.result({"GrantId": options.grant_id}, lines=[f"grant {options.grant_id} is retired"])

@@ -66,7 +66,7 @@ def activate_access_key(options: argparse.Namespace, output: Output) -> None:
 
 
 def deactivate_access_key(options: argparse.Namespace, output: Output) -> None:
-    _set_status(options, output, "Inactive", "works nowhere until it is activated")
+    _set_status(options, output, "Inactive", "is deactivated")
 
 
 def _set_status(options: argparse.Namespace, output: Output, status: str, done: str) -> None:
@@ -84,4 +84,4 @@ def delete_access_key(options: argparse.Namespace, output: Output) -> None:
         options,
         lambda client: client.iam.delete_access_key(access_key_id=options.access_key_id, user_name=options.user),
     )
-    output.result({"AccessKeyId": options.access_key_id}, lines=[f"{options.access_key_id} works nowhere any more"])
+    output.result({"AccessKeyId": options.access_key_id}, lines=[f"{options.access_key_id} is deleted"])

@@ -118,14 +118,14 @@ def change_trust(options: argparse.Namespace, output: Output) -> None:
         await client.iam.update_assume_role_policy(role_name=options.name, policy_document=policy)
 
     with_client(options, act)
-    output.result({"RoleName": options.name}, lines=[f"role {options.name} trusts others from now on"])
+    output.result({"RoleName": options.name}, lines=[f"role {options.name} has a new trust policy"])
 
 
 async def _trust_policy(client: "KeyClient", options: argparse.Namespace) -> str:
     """Builds the trust policy from the options. Raises CommandFailed."""
     if (options.issuer is None) is not (options.subject is None):
         raise CommandFailed(
-            "--issuer and --subject go together", hint="a role for all tokens of an issuer: --subject '*'"
+            "--issuer and --subject go together", hint="to trust all tokens of an issuer, use --subject '*'"
         )
     if options.trust_policy is not None:
         return read_document(options.trust_policy)
@@ -168,9 +168,7 @@ def delete_role(options: argparse.Namespace, output: Output) -> None:
         await client.iam.delete_role(role_name=options.name)
 
     with_client(options, act)
-    output.result(
-        {"RoleName": options.name}, lines=[f"role {options.name} is deleted, for those who have taken it too"]
-    )
+    output.result({"RoleName": options.name}, lines=[f"role {options.name} is deleted, and its sessions are revoked"])
 
 
 async def _role_policies(client: "KeyClient", options: argparse.Namespace) -> list[str]:

@@ -25,7 +25,7 @@ def register(options: argparse.Namespace, output: Output) -> None:
         lambda client: client.register_issuer(url=options.url, audiences=options.audience or [AUDIENCE], keys=keys),
     )
     ids = ", ".join(key_id or "one without an id" for key_id in answer.key_ids)
-    output.result(answer, lines=[f"{answer.url} may vouch for {', '.join(answer.audiences)}, by these keys: {ids}"])
+    output.result(answer, lines=[f"registered {answer.url} for {', '.join(answer.audiences)}, with these keys: {ids}"])
 
 
 def list_issuers(options: argparse.Namespace, output: Output) -> None:

@@ -72,4 +72,4 @@ def list_policies(options: argparse.Namespace, output: Output) -> None:
 def delete_policy(options: argparse.Namespace, output: Output) -> None:
     kind, named = _owner(options)
     with_client(options, lambda client: getattr(client.iam, f"delete_{kind}_policy")(policy_name=options.name, **named))
-    output.result({"PolicyName": options.name}, lines=[f"{_shown(options)} has policy {options.name} no more"])
+    output.result({"PolicyName": options.name}, lines=[f"deleted policy {options.name} from {_shown(options)}"])

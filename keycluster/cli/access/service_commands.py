@@ -69,4 +69,6 @@ def _remove(options: argparse.Namespace, output: Output) -> None:
 
     role = linked_role(options.name)
     with_client(options, lambda client: client.iam.delete_service_linked_role(role_name=role))
-    output.result({"RoleName": role}, lines=[f"{options.name} is out. {managed_alias(options.name)} stays"])
+    output.result(
+        {"RoleName": role}, lines=[f"revoked the access of {options.name}; {managed_alias(options.name)} is kept"]
+    )

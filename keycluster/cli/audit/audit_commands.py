@@ -179,7 +179,10 @@ def _notes(question: "Query", events: "Sequence[Event]", *, has_more: bool) -> I
         yield f"role sessions started by this access key are included: {len(question.sessions):,}; see --no-sessions"
     keys = sorted({event.key.rpartition(":key/")[2] for event in events} - {""})
     if "alias/" in question.key.lower() and keys:
-        yield f"these calls named the alias; for all calls with its key, give the key's id: {', '.join(keys[:3])}"
+        yield (
+            "only calls that named the alias are listed; for all calls with its key, give the key's id: "
+            f"{', '.join(keys[:3])}"
+        )
     if has_more:
         yield f"there are more than {len(events):,} records; see --limit"
 

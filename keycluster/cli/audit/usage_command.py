@@ -98,10 +98,10 @@ def _prices(path: Path) -> "Prices":
 
 def _remarks(usage: "Usage", bill: "Bill | None", unreadable: int) -> Iterator[str]:
     if unreadable:
-        yield f"{unreadable} files can't be read, and what is in them isn't counted"
+        yield f"{unreadable} files can't be read, so their records aren't counted"
     yield from usage.remarks()
     if bill is not None and bill.without_price:
-        yield f"{bill.without_price:,} calls aren't charged: no family of the price file has their operations"
+        yield f"{bill.without_price:,} calls aren't charged: the price file has no family for their operations"
 
 
 def _print_tables(usage: "Usage", bill: "Bill | None", output: Output) -> None:

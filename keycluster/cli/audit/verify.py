@@ -150,14 +150,14 @@ def _verdict(report: "Report", *, is_pinned: bool, is_noted: bool) -> Iterator[s
         )
     for (region, account), until in sorted(report.removed.items()):
         whose = f"account {account} in {region}" if account else region
-        yield f"removed by retention: files of {whose} before {until:%Y-%m-%d %H:%M}; --since insists on them"
+        yield f"removed by retention: files of {whose} before {until:%Y-%m-%d %H:%M}; use --since to require them"
     if report.left_out:
-        yield f"not checked: {len(report.left_out):,} files of a time whose digests were removed"
+        yield f"not checked: {len(report.left_out):,} files from a period whose digests were removed"
     if not is_pinned:
         keys = ", ".join(sorted(report.fingerprints)) or "nobody"
-        yield f"signed by {keys}; --public-key or --head say whether that is the region's key"
+        yield f"signed by {keys}; use --public-key or --head to check that this is the region's key"
     if not is_noted:
-        yield "without --head nobody can tell whether the newest digests are missing"
+        yield "without --head, removal of the newest digests can't be detected"
 
 
 def _read_head(file: str | None) -> "TrailHead | None":
@@ -285,7 +285,7 @@ def _day(text: str) -> datetime:
     try:
         return datetime.strptime(text, "%Y-%m-%d").replace(tzinfo=UTC)
     except ValueError:
-        raise argparse.ArgumentTypeError("a day is written like 2026-12-31") from None
+        raise argparse.ArgumentTypeError("expected a date such as 2026-12-31") from None
 
 
 def _port(text: str) -> int:

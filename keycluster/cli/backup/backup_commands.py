@@ -141,12 +141,12 @@ def _backup(options: argparse.Namespace, output: Output) -> None:
         case ["verify", name] if options.to is None:
             _verify(name, options, output)
         case _:
-            raise CommandFailed("name one file, `backup FILE` or `backup verify FILE`, or a place by --to", status=2)
+            raise CommandFailed("expected `backup FILE`, `backup verify FILE` or `backup --to PLACE`", status=2)
 
 
 def _write(name: str, options: argparse.Namespace, output: Output) -> None:
     if name.startswith(BUCKET_SCHEME):
-        raise CommandFailed("a backup goes into a bucket with --to s3://BUCKET[/PREFIX]", status=2)
+        raise CommandFailed("to back up to a bucket, use --to s3://BUCKET[/PREFIX]", status=2)
     path = Path(name)
     with_client(options, lambda client: _fetch(client, path, options, output))
     if path.is_file():  # A pipe or a device can't be read back.
@@ -365,13 +365,13 @@ def _restore_from(
     for region in restored:
         change, digest = region.last_change / SECOND_NS, region.last_digest / SECOND_NS or None
         result |= {"LastChange": change, "LastDigest": digest}
-        lines.append(f"it has nothing that was changed after {when(change)}")
+        lines.append(f"it contains no writes after {when(change)}")
         if digest is not None:
-            lines.append(f"the newest digest of the audit trail that it knows ended at {when(digest)}")
+            lines.append(f"its newest audit digest ended at {when(digest)}")
     lines += [
         f"addresses and the operator's access key: {options.endpoints} (keep it safe: it is shown nowhere else)",
         f"start the node: keycluster node --config {options.config}",
-        "no other access key works before you have said `keycluster confirm-restore`: see docs/operations.md",
+        "all other access keys are rejected until you run `keycluster confirm-restore`: see docs/operations.md",
     ]
     output.result(result, lines=lines)
 
@@ -405,7 +405,7 @@ def _source(
     if file.head.region != config.region:
         raise CommandFailed(
             f"this is a backup of region {file.head.region}, and the configuration is for {config.region}",
-            hint="the ARNs of all keys have the region's name: it stays",
+            hint="the region's name can't change, because it is part of every key's ARN",
         )
     return file.head.recovery_key, lambda key: nullcontext(file.open(key, disk=disk, entropy=entropy))
 
@@ -440,7 +440,8 @@ def _create_recovery_key(options: argparse.Namespace, output: Output) -> None:
 
     if not can_hand_out(options, json=output.json):
         raise CommandFailed(
-            "the shares would be shown to nobody, or to a log", hint="run it at a terminal, or give --shares-to DIR"
+            "the shares can't be shown, because standard output is not a terminal or --json is given",
+            hint="run it at a terminal, or give --shares-to DIR",
         )
     region = read_region(endpoints_file(options), options.region).region
     made = new_recovery_key(options, region, RealEntropy())
@@ -468,9 +469,9 @@ def _set_recovery_key(key: "RecoveryKey", options: argparse.Namespace) -> None:
         )
     except CommandFailed as failure:
         failure.hint = (
-            "these shares open nothing: destroy them. With --replace the region gets a new recovery key"
+            "these shares open nothing: destroy them. Use --replace to replace the region's recovery key"
             if failure.code == REFUSED
-            else "keep these shares: the region may have got the key. See `keycluster recovery-key status`"
+            else "keep these shares: the region may have stored the key. See `keycluster recovery-key status`"
         )
         raise
 

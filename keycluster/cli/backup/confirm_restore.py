@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 CALLS_IN_FLIGHT: Final = 16
 KEY_BYTES_MAX: Final = 65_536
-CONFIRMED: Final = "noted: access keys from before the restore work again; deletions go on in 24 hours"
+CONFIRMED: Final = "confirmed: access keys from before the restore work again; deletions resume in 24 hours"
 
 DESCRIPTION: Final = (
     "A backup lacks all later revocations, so a restored region rejects older access keys until this command "
@@ -95,7 +95,9 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
     if not output.json:
         review.print(output)
     if not options.replay:
-        output.result(review.as_json(is_confirmed=False), lines=["nothing was changed: add --replay to go on"])
+        output.result(
+            review.as_json(is_confirmed=False), lines=["nothing was changed: add --replay to replay the revocations"]
+        )
         return 0
     tasks = review.tasks(Status.TO_REPLAY)
     if not options.yes:

@@ -258,7 +258,7 @@ def _remove_oldest(
         elif origin.made(head):
             own.append((head.taken, name))  # Sort by cluster time: the name has the writing machine's time.
         else:
-            skipped[name] = f"it is of {head.origin}"
+            skipped[name] = f"it is a backup of {head.origin}"
     removed = [name for _, name in sorted(own)[: max(0, len(own) - keep)]]
     for name in removed:
         place.remove(name)

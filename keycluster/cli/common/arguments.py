@@ -30,4 +30,4 @@ def moment_of(text: str) -> datetime:
         return moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment.astimezone(UTC)
     except (ValueError, OverflowError):
         example = "2026-12-20 or 2026-12-20T04:00"
-        raise argparse.ArgumentTypeError(f"a day or a time, as in {example}, not {text[:40]!r}") from None
+        raise argparse.ArgumentTypeError(f"expected a date or a time, such as {example}, not {text[:40]!r}") from None

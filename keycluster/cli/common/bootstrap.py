@@ -100,7 +100,7 @@ def begin_region(
     Raises CommandFailed or OSError.
     """
     if not endpoints.name or endpoints.is_dir():
-        raise CommandFailed(f"{endpoints} is a folder: name a file in it")
+        raise CommandFailed(f"{endpoints} is a directory: name a file in it")
     node = EndpointNode.of(config, pid=None)
     ca_file = endpoints.with_suffix(".ca.pem").absolute()
     begun = _begun(endpoints, ca_file, Endpoints({config.region: [node]}, account, "", "", ca_file.name))
@@ -158,7 +158,7 @@ def _begun(path: Path, ca_file: Path, wanted: Endpoints) -> AccessKeySecret | No
 def _check_unused(config: NodeConfig, environment: Environment) -> None:
     """Raises CommandFailed if the data directory holds a node. `found_region` checks again under the lock."""
     if holds_node(config.data, environment.disk):
-        raise CommandFailed(f"{config.data} holds a node already: choose another folder")
+        raise CommandFailed(f"{config.data} holds a node already: choose another directory")
 
 
 def _client_ca(

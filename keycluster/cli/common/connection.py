@@ -21,22 +21,22 @@ DEFAULT_TIMEOUT_S = 30.0
 TIMEOUT_S_MAX = 3600.0
 
 EXPLAINED: Final = {
-    "InvalidCiphertextException": "the ciphertext doesn't open. It needs the --context that it was encrypted with, "
-    "and it must be whole, unchanged and from this region",
+    "InvalidCiphertextException": "the ciphertext can't be decrypted. It needs the --context that it was encrypted "
+    "with, and it must be complete, unmodified and from this region",
     "NotAuthorizedException": "names that begin with alias/aws/ are reserved",
     "MalformedPolicyDocumentException": "the policy is not valid JSON",
-    "KeyUnavailableException": "the node that was asked can't use the key now; its log says why",
-    "KMSInternalException": "the node that was asked met a fault; its log says more",
+    "KeyUnavailableException": "the node can't use the key now; its log says why",
+    "KMSInternalException": "the node had an internal error; its log has the details",
 }
 """Messages for the errors that AWS, and therefore a node, returns without one."""
 
 HINTS: Final = (
     ("Invalid keyId", "a key is named by its id, its ARN, or an alias, which begins with alias/"),
     ("Alias must start with", "an alias begins with alias/, as in alias/app"),
-    ("Algorithm SYMMETRIC_DEFAULT is incompatible", "an RSA key can't encrypt files or make data keys"),
+    ("Algorithm SYMMETRIC_DEFAULT is incompatible", "an RSA key can't encrypt files or generate data keys"),
     ("Cannot delete entity", "--all deletes these too"),
-    ("The security token included in the request is expired", "take the role again: `keycluster iam assume-role`"),
-    ("Roles may not be assumed by root", "--endpoints FILE with the access key of a user whom the role trusts"),
+    ("The security token included in the request is expired", "assume the role again: `keycluster iam assume-role`"),
+    ("Roles may not be assumed by root", "use --endpoints FILE with the access key of a user that the role trusts"),
 )
 """Hints for error messages, by prefix."""
 
@@ -85,7 +85,9 @@ def endpoints_file(options: argparse.Namespace) -> Path:
     if path is None and os.environ.get(ENDPOINTS_VARIABLE):
         path = Path(os.environ[ENDPOINTS_VARIABLE])
     if path is None:
-        raise CommandFailed("which region?", hint=f"give --dir DIR or --endpoints FILE, or set {ENDPOINTS_VARIABLE}")
+        raise CommandFailed(
+            "no region is specified", hint=f"give --dir DIR or --endpoints FILE, or set {ENDPOINTS_VARIABLE}"
+        )
     return path
 
 
@@ -124,11 +126,12 @@ def client_for(endpoints: "Endpoints", seconds_max: float, *, az: str | None = N
         return keycluster.KeyClient(endpoints, az=az, timeout=seconds_max, follows=False)
     except FileNotFoundError:
         raise CommandFailed(
-            f"{endpoints.ca_file} is not there: the certificate by which clients know the region's nodes",
-            hint="`keycluster dev` writes it again when it starts; else copy it from where the endpoints file is from",
+            f"{endpoints.ca_file} does not exist: it is the CA certificate that verifies the region's nodes",
+            hint="`keycluster dev` recreates it at startup; otherwise copy it from the same place as the endpoints "
+            "file",
         ) from None
     except OSError as error:  # The error lacks the file name, and OpenSSL's message for a malformed file is cryptic.
-        why = "no certificate is in it" if isinstance(error, ssl.SSLError) else error.strerror
+        why = "the file contains no certificate" if isinstance(error, ssl.SSLError) else error.strerror
         raise CommandFailed(f"{endpoints.ca_file}: {why}") from None
 
 

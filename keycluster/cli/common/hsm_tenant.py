@@ -56,7 +56,7 @@ def read_secret_variants(path: Path | None, question: str, *, confirm: bool = Fa
     try:
         given = getpass.getpass(f"{question}: ")
         if confirm and getpass.getpass("Once more: ") != given:
-            raise CommandFailed("the two differ")
+            raise CommandFailed("the two entries don't match")
     except EOFError:
         raise CommandFailed(f"{question}: nothing was entered") from None
     return [given]
@@ -102,7 +102,7 @@ def unless_at(missing: Mapping[NodeId, str]) -> str:
 def report_change(output: Output, value: Mapping[str, Any], lines: Sequence[str], missing: Sequence[NodeId]) -> int:
     """Prints the result of an update that must reach all members. Returns the exit status."""
     if missing:
-        lines = [*lines, f"not yet at {', '.join(missing)}: they learn of it once they reach another member"]
+        lines = [*lines, f"not yet at {', '.join(missing)}: they catch up once they reach another member"]
     output.result({**value, "Missing": list(missing)}, lines=[printable(line) for line in lines])
     return NOT_REACHED if missing else 0
 

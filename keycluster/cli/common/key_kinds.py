@@ -43,7 +43,7 @@ def one_of(names: Iterable[str], short: Mapping[str, str] | None = None) -> Call
             return known[_folded(text)]
         is_lacking = _folded(text) in map(_folded, LACKING)
         raise argparse.ArgumentTypeError(
-            f"{text[:40]!r} is not {'supported' if is_lacking else 'known'}; there are {', '.join(spelled)}"
+            f"{text[:40]!r} is not {'supported' if is_lacking else 'known'}; choose from {', '.join(spelled)}"
         )
 
     return parse

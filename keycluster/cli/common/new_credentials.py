@@ -122,7 +122,7 @@ def _save(path: Path, options: argparse.Namespace, output: Output, create: Calla
 def _delivering(made: NewCredentials, options: argparse.Namespace) -> AbstractContextManager[None]:
     def revoke() -> None:
         if made.revoke is None:
-            raise CommandFailed("this command can't")
+            raise CommandFailed("this command can't revoke it")
         with_client(options, made.revoke)
 
     remedies = [f"revoke it with `keycluster {made.revoke_command}`"] if made.revoke_command else []
@@ -160,7 +160,7 @@ def _variables(made: NewCredentials, options: argparse.Namespace) -> str:
     addresses = [node.get("aws") for node in read_json(path)["regions"][region.region]["nodes"]]
     address = next(filter(None, addresses), None)
     if address is None:
-        raise CommandFailed(f"{path} has no node's address for the AWS API")
+        raise CommandFailed(f"{path} has no AWS API address for any node")
     variables = {
         "AWS_ACCESS_KEY_ID": made.access_key_id,
         "AWS_SECRET_ACCESS_KEY": made.secret_access_key,

@@ -115,7 +115,7 @@ def open_folder(config: NodeConfig, *, environment: Environment) -> OpenDataDire
     """Opens the node's data directory; the caller closes it. Blocking. Raises CommandFailed."""
     learn_struct_types()
     if not holds_node(config.data, environment.disk):
-        raise CommandFailed(f"{config.data} holds no node yet", hint="run `keycluster init`, or `keycluster join`")
+        raise CommandFailed(f"{config.data} holds no node yet", hint="run `keycluster init` or `keycluster join`")
     try:
         unlock = lock_data(config.data, environment.disk)
     except PermissionError as error:

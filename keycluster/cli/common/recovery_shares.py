@@ -164,7 +164,7 @@ def _from_input(collector: "ShareCollector", *, at_terminal: bool) -> Iterator[t
 
 
 def _print_shares(texts: list[str]) -> None:
-    print("Write down each share, and give each to another person. They are shown only now:\n")
+    print("Write down each share, and give each to a different person. They are shown only once:\n")
     for text in texts:
         print(text)
     sys.stdout.flush()
@@ -174,7 +174,7 @@ def _write_shares(texts: list[str], folder: Path) -> None:
     from keycluster.cli.common.files import write_new_files
 
     if os.path.lexists(folder):
-        raise CommandFailed(f"{folder} exists", hint="shares are only written into a new folder")
+        raise CommandFailed(f"{folder} exists", hint="shares are only written to a new directory")
     write_new_files(folder, {f"share-{number}.txt": text.encode() for number, text in enumerate(texts, start=1)})
 
 

@@ -96,7 +96,7 @@ class ShareCollector:
         self._sets.append(shares)
         key = self._key_if_complete(shares)
         if key is None and len(self._sets) > 1:  # Keep the share: the earlier ones may be the wrong ones.
-            raise ShareOfOtherSet("this share is of another recovery key than the ones before")
+            raise ShareOfOtherSet("this share belongs to another recovery key than the previous ones")
         return key
 
     def _key_if_complete(self, shares: ShareSet) -> OpenRecoveryKey | None:

@@ -41,7 +41,7 @@ def parse_place(text: str) -> "Path | Bucket":
     try:
         parsed = parse_objects("", text, Path())
     except ConfigError:
-        raise argparse.ArgumentTypeError(f"neither a folder nor s3://BUCKET[/PREFIX]: {text[:100]!r}") from None
+        raise argparse.ArgumentTypeError(f"neither a directory nor s3://BUCKET[/PREFIX]: {text[:100]!r}") from None
     return Path(text) if isinstance(parsed, Path) else parsed
 
 
@@ -54,7 +54,9 @@ def open_sources(places: "Sequence[Path | Bucket]") -> "Iterator[list[Source]]":
     for folder in (place for place in places if isinstance(place, Path)):
         roots = folders_in(folder)
         if not roots:
-            raise _no_trail(folder) if folder.is_dir() else CommandFailed(f"{folder} is no folder", status=MISTAKEN)
+            raise (
+                _no_trail(folder) if folder.is_dir() else CommandFailed(f"{folder} is not a directory", status=MISTAKEN)
+            )
         found += (root for root in roots if root not in found)
     buckets = [place for place in places if not isinstance(place, Path)]
     try:
@@ -137,7 +139,7 @@ def readings(count: int, *, prints: bool = False) -> Iterator[ReadProgress]:
 def account(text: str) -> str:
     """Parses a 12-digit account id."""
     if not ACCOUNT.fullmatch(text):
-        raise argparse.ArgumentTypeError("twelve digits")
+        raise argparse.ArgumentTypeError("an account id has twelve digits")
     return text
 
 

@@ -54,8 +54,8 @@ def check_new(folder: Path) -> None:
     disk = RealDisk()
     if any(holds_node(data, disk) for data in folder.glob("*/*/data")):
         raise CommandFailed(
-            f"{folder} has nodes, but its {FILE_NAME} is gone, which had their ports and their access key",
-            hint="put it back, or choose another folder",
+            f"{folder} has nodes, but its {FILE_NAME}, with their ports and access key, is missing",
+            hint="put it back, or choose another directory",
         )
     for name in (ENDPOINTS, CA_FILE, LOG):
         if os.path.lexists(folder / name):
@@ -78,7 +78,7 @@ def remove_endpoints(folder: Path, settings: DevSettings) -> None:
 
 
 def _refuse(path: Path) -> None:
-    raise CommandFailed(f"{path} is not from `keycluster dev`", hint="move it, or choose another folder")
+    raise CommandFailed(f"{path} is not from `keycluster dev`", hint="move it, or choose another directory")
 
 
 def _has_access_key(endpoints: Path, settings: DevSettings) -> bool:

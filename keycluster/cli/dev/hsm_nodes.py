@@ -83,7 +83,7 @@ class DevHsms:
             await trio.to_thread.run_sync(self._write_officers_files, tenant)
         if scope.cancelled_caught:
             raise CommandFailed(
-                f"the HSM nodes don't serve within {START_S_MAX:.0f} s", hint=f"{self._folder}/*/node.log say more"
+                f"the HSM nodes don't serve within {START_S_MAX:.0f} s", hint=f"see {self._folder}/*/node.log"
             )
 
     async def _start_members(self, tenant: Tenant) -> None:
@@ -198,7 +198,9 @@ class DevHsms:
             return TokenConfig(TokenKind.SOFTWARE, node.id)
         module = softhsm.library()
         if module is None:
-            raise CommandFailed(f"{self._folder} has tokens of SoftHSM2, which is gone", hint="run `make softhsm`")
+            raise CommandFailed(
+                f"{self._folder} has SoftHSM2 tokens, but SoftHSM2 isn't installed", hint="run `make softhsm`"
+            )
         variables = softhsm.variables(self._node_folder(node) / "softhsm")
         return TokenConfig(TokenKind.PKCS11, node.id, module, tuple(variables.items()))
 
@@ -229,7 +231,7 @@ class DevHsms:
         """Returns the human-readable summary of the cluster."""
         tokens = "SoftHSM2 tokens"
         if self._settings.token is TokenKind.SOFTWARE:
-            tokens = "software tokens (no SoftHSM2 was there: `make softhsm` gets it, for a new folder)"
+            tokens = "software tokens (SoftHSM2 wasn't found: run `make softhsm` and use a new directory)"
         lines = [f"HSM cluster {self.officer.tenant.cluster_id} has {tokens}"]
         lines += [
             f"  {node.id}  {node.az}  kmip {HOST}:{node.kmip_port}   pid {self._pids[node.id]}"

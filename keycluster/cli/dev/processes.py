@@ -52,7 +52,7 @@ class Processes:
         if child is not None and child.poll() is not None:
             lines = self._logs[name].read_text(errors="replace").splitlines()
             said = lines[-1].removeprefix("keycluster: ") if lines else f"status {child.returncode}"
-            raise CommandFailed(f"node {name} ended: {said}", hint=f"{self._logs[name]} says more")
+            raise CommandFailed(f"node {name} exited: {said}", hint=f"see {self._logs[name]}")
 
     async def until_it_listens(self, name: str, port: int) -> None:
         """Waits until the port accepts connections. Raises CommandFailed if the process exits first."""

@@ -139,13 +139,14 @@ class Dev:
             data = folder / "data"
             while data.is_dir() and self._is_in_use(data):
                 if time.monotonic() > deadline:
-                    raise CommandFailed(f"another process has {data}", hint="is the node still running?")
+                    raise CommandFailed(f"another process is using {data}", hint="is the node still running?")
                 time.sleep(LOOK_AGAIN_S)
             for port in ports:
                 if not is_free(port):
                     raise CommandFailed(
                         f"port {port} of node {node} in {region} is taken by another program",
-                        hint=f"a folder keeps its ports: end that program (`ss -ltnp 'sport = :{port}'` shows it)",
+                        hint=f"the nodes' ports can't change: stop that program (`ss -ltnp 'sport = :{port}'` shows "
+                        "it)",
                     )
 
     def _places(self) -> Iterator[tuple[str, str, Path, Sequence[int]]]:
@@ -203,7 +204,7 @@ class Dev:
             async with trio.open_nursery() as kms_watchers:
                 for name in set(self._processes) & kms_nodes:
                     kms_watchers.start_soon(self._watch, name)
-            raise CommandFailed("no node lives any more")
+            raise CommandFailed("all nodes have exited")
 
     # Starting.
 
@@ -218,7 +219,7 @@ class Dev:
         if scope.cancelled_caught:
             raise CommandFailed(
                 f"region {region} does not serve within {START_S_MAX:.0f} s",
-                hint=f"{self._folder / region}/*/node.log say more",
+                hint=f"see {self._folder / region}/*/node.log",
             )
         with trio.move_on_after(RISE_S_MAX), suppress(errors.KmsError, errors.KeyClientError):
             for node in self._serving(region):
@@ -440,7 +441,7 @@ class Dev:
         """Reports when a node exits. It isn't restarted."""
         status = await self._processes.ended(name)
         if not self._stop.is_set():
-            print(f"node {name} has ended with status {status}", file=sys.stderr, flush=True)
+            print(f"node {name} has exited with status {status}", file=sys.stderr, flush=True)
 
 
 def _first_failure(group: BaseExceptionGroup[BaseException]) -> BaseException:

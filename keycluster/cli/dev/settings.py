@@ -125,7 +125,7 @@ def settle(options: argparse.Namespace, folder: Path) -> DevSettings:
         (options.secret_access_key, settings.secret_access_key, "a secret access key of its own"),
     ):
         if given not in (None, kept):
-            raise CommandFailed(f"{folder} has {what}", hint="leave the option out, or choose another folder")
+            raise CommandFailed(f"{folder} has {what}", hint="leave the option out, or choose another directory")
     if options.objects is not None:
         settings.objects = _objects(options.objects)
     if options.tls is not None:
@@ -173,7 +173,7 @@ def _remembered(path: Path) -> DevSettings | None:
     except FileNotFoundError:
         return None
     except (msgspec.MsgspecError, ValueError):
-        raise CommandFailed(f"{path} is not what `keycluster dev` wrote: choose another folder") from None
+        raise CommandFailed(f"{path} is damaged, or not from `keycluster dev`: choose another directory") from None
 
 
 def _new_settings(options: argparse.Namespace) -> DevSettings:
@@ -203,7 +203,9 @@ def _region_names(given: str | None, settings: DevSettings, folder: Path) -> lis
     if len(set(names)) < len(names):
         raise CommandFailed(f"--regions: {given} names one twice")
     if not set(settings.regions) <= set(names):
-        raise CommandFailed(f"{folder} has the regions {','.join(sorted(settings.regions))}: all of them start")
+        raise CommandFailed(
+            f"{folder} has the regions {','.join(sorted(settings.regions))}: --regions must include all of them"
+        )
     return names
 
 

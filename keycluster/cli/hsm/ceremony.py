@@ -83,10 +83,10 @@ def init(options: argparse.Namespace, output: Output) -> None:
             output.result(
                 {"ClusterId": tenant.cluster_id, "Node": member.node, "User": KMS_USER, "Password": password},
                 lines=[
-                    f"cluster {tenant.cluster_id} is made; its first member is {member.node}",
+                    f"cluster {tenant.cluster_id} is created; its first member is {member.node}",
                     f"password of {KMS_USER}: {password} (it is shown nowhere else)",
                     f"start the node: keycluster hsm node --config {options.config}",
-                    "then make a member in another AZ: until there is one, no key can be made",
+                    "then add a member in another AZ: keys can't be created until there is one",
                 ],
             )
         # Last, because until then `init` can be repeated and sets a new password.

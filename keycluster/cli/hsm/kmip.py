@@ -49,7 +49,7 @@ def certify_client(options: argparse.Namespace, output: Output) -> None:
     requested = None if request is None else _requested_key(request)
     files = {"Certificate": CERTIFICATE, **({} if requested else {"Key": KEY}), "Ca": CA}
     if any((options.out / file).exists() for file in (CERTIFICATE, CA, *files.values())):
-        raise CommandFailed(f"{options.out} has a client's files already: choose another folder")
+        raise CommandFailed(f"{options.out} has a client's files already: choose another directory")
 
     async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> ClientCertificate:
         records = MemberRecords()

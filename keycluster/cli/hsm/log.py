@@ -28,7 +28,7 @@ def show_log(options: argparse.Namespace, output: Output) -> int:
         checker = LogChecker()
         return _finish(checker, _show(checker, _files(options.data / LOG_FOLDER), output), output)
     if options.tenant is None:
-        raise CommandFailed("whose log?", hint="give --tenant DIR, or --data DIR for a stopped node")
+        raise CommandFailed("no log is specified", hint="give --tenant DIR, or --data DIR for a stopped node")
     return with_officer(options, lambda officer, known, _: _show_remote(options.node, officer, known, output))
 
 
@@ -37,7 +37,7 @@ async def _show_remote(node: str | None, officer: Officer, known: KnownCluster, 
         await officer.learn_members()
     members = [member for member in officer.members if node in (member.node, None)]
     if len(members) != 1:
-        raise OfficerFailed("which member? " + ", ".join(member.node for member in officer.members))
+        raise OfficerFailed("name one of these members: " + ", ".join(member.node for member in officer.members))
     name = members[0].node
     before = known.logs.get(name)
     checker = LogChecker(known=None if before is None else (before.entries, before.head))

@@ -83,7 +83,7 @@ def remove(options: argparse.Namespace, output: Output) -> int:
             print(text, file=sys.stderr, flush=True)
 
     spread = with_officer(options, act)
-    lines = [f"{options.node} is no member any more", REGIONS_TEXT]
+    lines = [f"{options.node} is removed from the cluster", REGIONS_TEXT]
     if options.node in spread.missing:
         lines.insert(1, "it didn't respond, so it counts as lost, together with anything that only it had")
     return report_change(output, {"Node": options.node}, lines, spread.missing)
@@ -101,7 +101,7 @@ def zeroise(options: argparse.Namespace, output: Output) -> int:
     left = [node for node, is_done in ended.items() if not is_done]
     lines = [f"{node}: {'still has its keys' if node in left else 'all keys are destroyed'}" for node in ended]
     if left:
-        lines.append("call this again once those can be reached, or destroy their disks and tokens")
+        lines.append("run this again once those members are reachable, or destroy their disks and tokens")
     output.result({"Zeroised": [node for node in ended if node not in left], "Left": left}, lines=lines)
     return NOT_REACHED if left else 0
 
@@ -212,7 +212,7 @@ def delete_key(options: argparse.Namespace, output: Output) -> int:
     except ValueError:
         name = b""
     if len(name) != KEY_NAME_BYTES:
-        raise CommandFailed(f"{options.key!r} is no key's name", hint="`keycluster hsm keys list` shows them")
+        raise CommandFailed(f"{options.key!r} is not a key name", hint="`keycluster hsm keys list` shows them")
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
         # Check here that the key exists. Members accept any name, because a region may retry a deletion.

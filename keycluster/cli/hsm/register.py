@@ -24,7 +24,7 @@ def register(options: argparse.Namespace, output: Output) -> None:
 
     async def learn(officer: Officer, _known: KnownCluster, environment: Environment) -> tuple[Officer, Environment]:
         for node, why in (await officer.learn_members()).items():
-            warn(f"{node} doesn't respond, and is registered all the same: {why}")
+            warn(f"{node} doesn't respond, but is registered anyway: {why}")
         return officer, environment
 
     officer, environment = with_officer(options, learn)

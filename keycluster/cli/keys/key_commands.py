@@ -121,7 +121,7 @@ def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentPars
         "cancel a scheduled deletion; the key stays disabled",
         _call(
             lambda client, key, _: client.cancel_key_deletion(key_id=key),
-            "{key} is kept, and disabled",
+            "deletion of {key} is cancelled; the key is disabled",
         ),
     )
     put_policy = _command(commands, "put-policy", "replace a key's policy", _put_policy)
@@ -132,7 +132,7 @@ def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentPars
         "change a key's description",
         _call(
             lambda client, key, o: client.update_key_description(key_id=key, description=o.description),
-            "{key} is described anew",
+            "{key} has a new description",
         ),
     )
     update.add_argument("description")
@@ -276,14 +276,14 @@ def _put_policy(options: argparse.Namespace, output: Output) -> None:
         return key
 
     key, name = with_key(options, act)
-    output.result({"KeyId": key, "Policy": text}, lines=[f"{name} has another policy"])
+    output.result({"KeyId": key, "Policy": text}, lines=[f"{name} has a new policy"])
 
 
 def _schedule_deletion(options: argparse.Namespace, output: Output) -> None:
     answer, name = with_key(
         options, lambda client, key: client.schedule_key_deletion(key_id=key, pending_window_in_days=options.days)
     )
-    output.result(answer, lines=[f"{name} is deleted at {when(answer.deletion_date)}, unless that is cancelled"])
+    output.result(answer, lines=[f"{name} will be deleted at {when(answer.deletion_date)}, unless that is cancelled"])
 
 
 def _rotations(options: argparse.Namespace, output: Output) -> None:

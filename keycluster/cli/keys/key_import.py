@@ -74,7 +74,7 @@ def _expiry(text: str) -> datetime:
     try:
         return moment_of(text)
     except argparse.ArgumentTypeError as error:
-        raise argparse.ArgumentTypeError(f"a number of days, as in 90d, or {error}") from None
+        raise argparse.ArgumentTypeError(f"{error}; or a number of days, such as 90d") from None
 
 
 def _import(options: argparse.Namespace, output: Output) -> None:
@@ -86,7 +86,7 @@ def _import(options: argparse.Namespace, output: Output) -> None:
     async def act(client: "KeyClient") -> "ImportKeyMaterialResponse":
         key = (await client.describe_key(key_id=options.key)).key_metadata
         if key.origin != EXTERNAL:
-            hint = "`keycluster key create --origin external` makes a key that takes yours"
+            hint = "`keycluster key create --origin external` creates a key for imported material"
             raise CommandFailed(f"{options.key} has material of its own: its origin is {key.origin}", hint=hint)
         if key.key_spec not in KEY_SPECS:
             raise CommandFailed(f"{options.key} is a key of {key.key_spec}, which this release doesn't know")

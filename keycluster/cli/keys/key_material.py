@@ -25,7 +25,7 @@ WRAPPING_ALGORITHM: Final = "RSA_AES_KEY_WRAP_SHA_256"  # Supports material of a
 AES_KEY_BYTES: Final = 32
 
 _TEXT: Final = re.compile(r"[ -~\t\n]+")
-_SAY_ENCODING: Final = "--encoding hex or base64 decodes it; --encoding raw takes its bytes, with any line end"
+_SAY_ENCODING: Final = "--encoding hex or base64 decodes it; --encoding raw uses its bytes, including any line ending"
 _UNREADABLE: Final = (ValueError, UnsupportedAlgorithm, InternalError)
 
 
@@ -37,14 +37,14 @@ def material_of(content: bytes, spec: KeySpec, encoding: str | None) -> bytes:
     if spec.is_pair and text is not None and "-----BEGIN " in text:
         return _fitting(_from_pem(text), spec)
     if encoding is None and text is not None:
-        raise CommandFailed("the file is text: say how it is to be read", hint=_SAY_ENCODING)
+        raise CommandFailed("the file is text: specify its encoding", hint=_SAY_ENCODING)
     material = content if encoding in (None, "raw") else _decoded(text, encoding)
     if spec.is_pair:
         return _fitting(_from_bytes(material, spec), spec)
     lengths = spec.material_bytes
     if len(material) not in lengths:
         wanted = f"{lengths[0]}" if len(lengths) == 1 else f"{lengths[0]} to {lengths[-1]}"
-        raise CommandFailed(f"a key of {spec.name} has {wanted} bytes, and the file gives {len(material)}")
+        raise CommandFailed(f"a {spec.name} key has {wanted} bytes, but the file has {len(material)}")
     return material
 
 
@@ -87,7 +87,7 @@ def _from_pem(text: str) -> PrivateKeyTypes:
     except TypeError:
         raise _encrypted() from None
     except _UNREADABLE:
-        raise CommandFailed("the file's private key is damaged, or of a kind that isn't known") from None
+        raise CommandFailed("the file's private key is damaged, or of an unknown type") from None
 
 
 def _from_bytes(material: bytes, spec: KeySpec) -> PrivateKeyTypes:
@@ -115,7 +115,7 @@ def _encrypted() -> CommandFailed:
 def _fitting(key: PrivateKeyTypes, spec: KeySpec) -> bytes:
     found = _spec_name(key)
     if found != spec.name:
-        raise CommandFailed(f"the file's key is of {found}, and this key is of {spec.name}")
+        raise CommandFailed(f"the file's key is {found}, but this key's spec is {spec.name}")
     return pkcs8(key)
 
 

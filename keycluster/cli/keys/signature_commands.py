@@ -158,7 +158,7 @@ def _signing(options: argparse.Namespace, output: Output, source: BinaryIO, algo
         if not offered:
             raise CommandFailed(f"{options.key} is a key for {key.key_usage}, not for signatures")
         if algorithm is not None and algorithm not in offered:
-            raise CommandFailed(f"{options.key} is a key of {key.key_spec}, which has {', '.join(offered)}")
+            raise CommandFailed(f"{options.key} has the key spec {key.key_spec}, which supports {', '.join(offered)}")
         algorithm = RSA_DEFAULT if RSA_DEFAULT in offered else offered[0]
         public_key, arn = key.public_key, key.key_id
     status = os.fstat(source.fileno())
@@ -213,7 +213,9 @@ def _mac_input(options: argparse.Namespace, algorithm: str | None) -> tuple[byte
 
 def _public_key(options: argparse.Namespace, output: Output) -> None:
     if options.der and options.out is None and not output.json and sys.stdout is not None and sys.stdout.isatty():
-        raise CommandFailed("DER is not for a terminal", hint="give --out FILE, or leave out --der", status=2)
+        raise CommandFailed(
+            "DER is binary, and can't be printed to a terminal", hint="give --out FILE, or leave out --der", status=2
+        )
     with _result(options, output) as deliver:
         answer = with_client(options, lambda client: client.get_public_key(key_id=options.key))
         content = answer.public_key if options.der else _pem(answer.public_key)
@@ -233,7 +235,7 @@ def _looking_up(*, is_spared: bool) -> Iterator[None]:
         yield
     except CommandFailed as failure:
         if is_spared and failure.code == "AccessDeniedException":
-            failure.hint = "this call finds the key's algorithm; --algorithm does without it, except for ML-DSA"
+            failure.hint = "this request looks up the key's algorithm; --algorithm skips it, except for ML-DSA"
         raise
 
 
@@ -262,11 +264,11 @@ def _read_saved(path: Path, usage: str, *, member: str, algorithm_member: str) -
     if not saved.content:
         raise CommandFailed(f"{path} is empty", status=NOT_VALID)
     if len(saved.content) > SIGNATURE_BYTES_MAX or len(content) > SAVED_BYTES_MAX:
-        hint = "the file that it is about goes to --in"
+        hint = "pass the signed file or the message with --in"
         raise CommandFailed(f"{path} is too long for a signature or a MAC", hint=hint, status=NOT_VALID)
     known = (algorithm for spec in KEY_SPECS.values() for algorithm in spec.algorithms.get(usage, ()))
     if saved.algorithm is not None and saved.algorithm not in known:
-        raise CommandFailed(f"{path}: its {algorithm_member} is none that keys have here", status=NOT_VALID)
+        raise CommandFailed(f"{path}: its {algorithm_member} is not supported", status=NOT_VALID)
     return saved
 
 

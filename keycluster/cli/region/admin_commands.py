@@ -120,11 +120,11 @@ def _remove(options: argparse.Namespace, output: Output) -> None:
                 if all(member.node_id != options.node for member in status.members):
                     return is_drained(status, options.node)
                 await trio.sleep(0.1)
-        raise CommandFailed(f"{options.node} is not out yet; the region goes on with it by itself")
+        raise CommandFailed(f"{options.node} is not removed yet; the removal continues in the background")
 
     check_records(options, output)
     drained = with_client(options, act)
-    is_out = f"{options.node} is out of the region; its id is never used again"
+    is_out = f"{options.node} is removed from the region; its id can't be reused"
     if drained is False:
         print(
             f"{options.node} didn't drain its audit spool: `audit verify` reports a gap if it has served",
@@ -153,13 +153,13 @@ def _transfer(options: argparse.Namespace, output: Output) -> None:
     async def act(client: "KeyClient") -> str | None:
         leader = (await client.node_status(timeout=options.timeout)).leader
         if leader is None:
-            raise CommandFailed("nobody leads at the moment")
+            raise CommandFailed("the region has no leader at the moment")
         await client.at(leader).transfer_leadership(node_id=options.node, timeout=options.timeout)
         with trio.move_on_after(options.timeout):
             while (now := (await client.node_status()).leader) in (leader, None):
                 await trio.sleep(0.05)
             return now
-        raise CommandFailed(f"{leader} still leads")
+        raise CommandFailed(f"{leader} is still the leader")
 
     leader = with_client(options, act)
     output.result({"Leader": leader}, lines=[f"{leader} leads"])
@@ -212,7 +212,7 @@ def _deactivate_access_key(options: argparse.Namespace, output: Output) -> None:
         options,
         lambda client: client.deactivate_access_key(access_key_id=options.access_key_id, timeout=options.timeout),
     )
-    output.result({"AccessKeyId": options.access_key_id}, lines=[f"{options.access_key_id} works nowhere any more"])
+    output.result({"AccessKeyId": options.access_key_id}, lines=[f"{options.access_key_id} is deactivated"])
 
 
 def _quota(options: argparse.Namespace, output: Output) -> None:
@@ -238,4 +238,4 @@ def _quota(options: argparse.Namespace, output: Output) -> None:
 
 def _confirm_time(options: argparse.Namespace, output: Output) -> None:
     with_client(options, lambda client: client.confirm_time(timeout=options.timeout))
-    output.result({}, lines=["noted: what was due goes on"])
+    output.result({}, lines=["confirmed: scheduled deletions resume"])

@@ -200,7 +200,7 @@ async def _listening_problem(address: str) -> str | None:
             return None
     except OSError as error:
         return f"can't listen at {address}: {error.strerror or error}"
-    return f"can't listen at {address}: the look-up of the name takes too long"
+    return f"can't listen at {address}: resolving the host name timed out"
 
 
 # Files and directories.
@@ -222,13 +222,13 @@ def _folder(data: Path, disk: Disk) -> Iterator[Finding]:
         found = data.stat()
     except FileNotFoundError:
         if not _can_be_made(data):
-            yield Finding(f"data: {data} can't be made by {_user(os.geteuid())}")
+            yield Finding(f"data: {data} can't be created by {_user(os.geteuid())}")
         return
     except OSError as error:
         yield Finding(f"data: {reason(error)}")
         return
     if not stat.S_ISDIR(found.st_mode):
-        yield Finding(f"data: {data} is not a folder")
+        yield Finding(f"data: {data} is not a directory")
         return
     if not os.access(data, os.R_OK | os.W_OK | os.X_OK):
         yield Finding(f"data: {data} belongs to {_user(found.st_uid)}: run the node, and this command, as that user")
@@ -236,9 +236,9 @@ def _folder(data: Path, disk: Disk) -> Iterator[Finding]:
     if found.st_uid != os.geteuid():
         yield _warning(f"data: {data} belongs to {_user(found.st_uid)}: run this command as the node's user")
     if found.st_mode & OTHERS_MODE:
-        yield _warning(f"data: others on this machine can look into it: chmod 700 {data}")
+        yield _warning(f"data: other users on this machine can access it: chmod 700 {data}")
     if is_unfinished(data, disk):
-        yield _warning(f"data: `init` or `join` was cut off in {data}: run it again")
+        yield _warning(f"data: `init` or `join` was interrupted in {data}: run it again")
     if disk.free(data) < LOW_BYTES:
         yield _warning(f"data: the disk has less than {LOW_BYTES >> 30} GiB left")
 
@@ -249,7 +249,9 @@ def _seal(config: Config, disk: Disk) -> Iterator[Finding]:
     try:
         is_made = disk.size(data / SEALED_NAME) > 0 and not is_unfinished(data, disk)
         if disk.size(data / RESEALED_NAME):
-            yield _warning("seal: a change was cut off. The next start keeps the file that the configured seal opens")
+            yield _warning(
+                "seal: a change was interrupted. The next start keeps the file that the configured seal opens"
+            )
             is_made = False  # Either of the two sealed files may be the valid one.
         if seal.kind is SealKind.KEY_FILE and seal.path is not None:
             if is_made:
@@ -257,9 +259,9 @@ def _seal(config: Config, disk: Disk) -> Iterator[Finding]:
             elif seal.path.exists():
                 open_key_file(seal.path, data=data, disk=disk)
             elif not _can_be_made(seal.path):
-                yield Finding(f"seal.path: {seal.path} can't be made by {_user(os.geteuid())}")
+                yield Finding(f"seal.path: {seal.path} can't be created by {_user(os.geteuid())}")
         elif seal.path is not None and not seal.path.is_fifo():
-            yield Finding(f"seal.path: a passphrase is read from a named pipe, and {seal.path} is none")
+            yield Finding(f"seal.path: a passphrase is read from a named pipe, and {seal.path} isn't one")
         elif is_made:
             open_passphrase_seal(b"", data=data, disk=disk)  # Rejects a directory that was sealed with a key file.
     except SealError as error:
@@ -281,7 +283,7 @@ def _open(config: Config, seal: Seal, disk: Disk) -> None:
     if (secrets.node, secrets.az) != (config.node, config.az):
         raise SealError(f"{config.data} belongs to {secrets.node} in {secrets.az}: the configuration differs")
     if secrets.token_kind is not config.token.kind:
-        raise SealError(f"{config.data} was made with a {secrets.token_kind} token: that can't change")
+        raise SealError(f"{config.data} was created with a {secrets.token_kind} token: that can't change")
 
 
 def _objects(objects: Path | Bucket | None) -> Iterator[Finding]:

@@ -49,7 +49,9 @@ def _update(options: argparse.Namespace, output: Output) -> None:
     result, lines = {"Region": region, "Nodes": names}, [f"{path}: {region} has {', '.join(names)}"]
     if answer.authority is not None and _renew_authority(Path(endpoints.ca_file), answer.authority):
         result["Authority"] = sha256(answer.authority).hexdigest()
-        lines.append(f"{endpoints.ca_file}: the region's new authority, with the fingerprint {result['Authority']}")
+        lines.append(
+            f"{endpoints.ca_file}: the region's new CA certificate, with the fingerprint {result['Authority']}"
+        )
     output.result(result, lines=lines)
 
 

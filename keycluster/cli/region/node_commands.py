@@ -119,14 +119,14 @@ def _init(options: argparse.Namespace, output: Output) -> None:
     )
     if recovery is None and not output.json:
         print(
-            "no recovery key was made, because nobody would have seen its shares here; "
-            "`keycluster recovery-key create` makes one, and backups need it",
+            "no recovery key was created, because its shares can only be shown at a terminal; backups need one: run "
+            "`keycluster recovery-key create`",
             file=sys.stderr,
         )
     output.result(
         {"Region": config.region, "Node": config.node, "Endpoints": str(options.endpoints)},
         lines=[
-            f"region {config.region} is founded; its first node is {config.node}",
+            f"region {config.region} is created; its first node is {config.node}",
             f"addresses and the operator's access key: {options.endpoints} (keep it safe: it is shown nowhere else)",
             f"start the node: keycluster node --config {options.config}",
         ],

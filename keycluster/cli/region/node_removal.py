@@ -44,7 +44,7 @@ def check_records(options: argparse.Namespace, output: Output) -> None:
     if options.yes:
         return
     if not output.json and sys.stdin is not None and sys.stdin.isatty():
-        print(f"Remove {options.node} all the same? Type yes: ", end="", file=sys.stderr, flush=True)
+        print(f"Remove {options.node} anyway? Type yes: ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip() == "yes":
             return
     elif not loss.is_avoidable:

@@ -55,7 +55,7 @@ def recover_access_key(options: argparse.Namespace, output: Output) -> None:
     check_owner(config.data)
     path: Path = options.save
     if os.path.lexists(path) or os.path.lexists(_ca_file(path)):
-        raise CommandFailed(f"{path} exists, or the certificate that goes beside it", hint="choose another name")
+        raise CommandFailed(f"{path} exists, or the CA certificate next to it does", hint="choose another name")
     node, close = open_node(config, environment=environment, hardening=hardening)
     try:
         view = node.member.consensus.view
@@ -74,14 +74,14 @@ def recover_access_key(options: argparse.Namespace, output: Output) -> None:
         close()
     if not is_made:
         raise CommandFailed(
-            f"the region took no change within {REGION_S_MAX:.0f} s, so the key in {path} may not work",
+            f"the region didn't commit the key within {REGION_S_MAX:.0f} s, so the key in {path} may not work",
             hint="start the other nodes, and try again with another file",
         )
     output.result(
         {"AccessKeyId": access_key.access_key_id, "Account": account, "Endpoints": str(path)},
         lines=[
             f"operator's access key {access_key.access_key_id} of account {account}: {path}",
-            "start the node again, and withdraw the lost key: keycluster access-key deactivate ID",
+            "start the node again, and deactivate the lost key: keycluster access-key deactivate ID",
         ],
     )
 

@@ -57,7 +57,7 @@ async def _recover(
     if not output.json:
         print("\n".join(_report(config, survivor)), flush=True)
     if not is_agreed and not output.json and sys.stdin is not None and sys.stdin.isatty():
-        print(f"\nGo on with {config.node} alone? Type {YES}: ", end="", file=sys.stderr, flush=True)
+        print(f"\nMake {config.node} the only voter? Type {YES}: ", end="", file=sys.stderr, flush=True)
         is_agreed = sys.stdin.readline().strip() == YES  # Nothing else runs on this event loop.
     if is_agreed:
         sealed_file = SealedFile(
@@ -67,7 +67,7 @@ async def _recover(
     if output.json:
         output.result({**_facts(config, survivor), "Recovered": is_agreed})
     if not is_agreed:
-        raise CommandFailed("nothing was changed", hint="with --yes it goes on without asking")
+        raise CommandFailed("nothing was changed", hint="use --yes to proceed without a prompt")
 
 
 def _facts(config: NodeConfig, survivor: Survivor) -> dict[str, Any]:
@@ -88,7 +88,7 @@ def _facts(config: NodeConfig, survivor: Survivor) -> dict[str, Any]:
 
 def _report(config: NodeConfig, survivor: Survivor) -> Iterator[str]:
     missing = survivor.acknowledged - survivor.last_index
-    yield f"{config.node} would go on as region {config.region} alone."
+    yield f"{config.node} would become the only voter of region {config.region}."
     yield ""
     yield f"its log ends   in term {survivor.term} at entry {survivor.last_index}, of {when(survivor.changed / SECOND)}"
     yield f"its state      has all up to entry {survivor.applied_index}; the rest of the log is added"
@@ -96,6 +96,6 @@ def _report(config: NodeConfig, survivor: Survivor) -> Iterator[str]:
     for member in survivor.others:
         yield f"is forgotten   {member.node}, {member.wanted.value} in {member.az}, at {member.peer_address}"
     yield ""
-    yield "What the region changed later than that is lost: keys made since are gone, with all that they encrypted, and"
-    yield "keys disabled since work again. If this node served until the majority was lost, nothing is missing."
-    yield "Of several survivors take the one whose log ends in the highest term, and of these at the highest entry."
+    yield "Later writes are lost: keys created since then are gone, with all data encrypted under them, and"
+    yield "keys disabled since then work again. If this node served until the quorum was lost, nothing is missing."
+    yield "If several nodes survived, choose the one whose log ends in the highest term, then at the highest entry."

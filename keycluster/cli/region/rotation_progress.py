@@ -35,8 +35,8 @@ async def _follow(client: "KeyClient", patience_s: float, show: Callable[[int], 
             before, deadline = rotation, trio.current_time() + patience_s
         elif trio.current_time() > deadline:
             raise CommandFailed(
-                "the rotation isn't finished; the region goes on with it by itself",
-                hint="`keycluster status` says if it waits for something",
+                "the rotation isn't finished; it continues in the background",
+                hint="`keycluster status` shows whether it is blocked",
             )
         await trio.sleep(ASK_AGAIN_S)
 
@@ -48,6 +48,6 @@ def rotated_line(rotation: "Rotation") -> str:
 def renewed_lines(rotation: "Rotation") -> list[str]:
     (client,) = (authority for authority in rotation.authorities if authority.name == "client")
     return [
-        f"the authorities are renewed until {when(client.expires)}",
-        f"clients get theirs by `keycluster endpoints update`; its fingerprint is {client.fingerprint}",
+        f"the CAs are renewed until {when(client.expires)}",
+        f"clients get the new certificate with `keycluster endpoints update`; its fingerprint is {client.fingerprint}",
     ]

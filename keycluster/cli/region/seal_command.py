@@ -47,7 +47,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 def _change(options: argparse.Namespace, output: Output) -> None:
     if options.pipe is not None and not options.passphrase:
-        raise CommandFailed("--pipe goes with --passphrase", status=2)
+        raise CommandFailed("--pipe needs --passphrase", status=2)
     hardened()
     from keycluster.cluster.environment import FolderInUse
     from keycluster.node.config import SealKind
@@ -84,7 +84,7 @@ def _change(options: argparse.Namespace, output: Output) -> None:
     sealed = f"{config.node} is sealed by {key_file or 'the new passphrase'}"
     lines = [f"{sealed} now" if is_changed else f"nothing was changed: {sealed} already"]
     if wanted != config.seal:
-        lines.append(f"[seal] in {options.config} says so")
+        lines.append(f"updated [seal] in {options.config}")
         if config.seal.kind is SealKind.KEY_FILE:
             lines.append(f"erase {config.seal.path} and its copies: it still opens earlier copies of this disk")
     output.result(
@@ -100,7 +100,7 @@ def _wanted(options: argparse.Namespace, present: "SealConfig") -> "SealConfig":
     if options.pipe is None:
         return present if present.kind is SealKind.PASSPHRASE else SealConfig(SealKind.PASSPHRASE)
     if not options.pipe.is_fifo():
-        raise CommandFailed(f"{options.pipe} is no named pipe: make one with `mkfifo -m 600`")
+        raise CommandFailed(f"{options.pipe} is not a named pipe: create one with `mkfifo -m 600`")
     return SealConfig(SealKind.PASSPHRASE, options.pipe.absolute())
 
 
@@ -111,4 +111,4 @@ def _ask_new() -> bytes:
     try:
         return ask_passphrase("New passphrase: ", confirm=True)
     except SealError as error:
-        raise SealError(f"the seal stays as it is, for want of a new passphrase: {error}") from None
+        raise SealError(f"the seal is unchanged, because no new passphrase was read: {error}") from None

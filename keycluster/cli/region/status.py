@@ -66,15 +66,17 @@ class RegionView:
             troubles = "; ".join(sorted({answer.trouble for answer in self.answers.values()})) or "the file names none"
             if self.answers and all(answer.refuses for answer in self.answers.values()):
                 return f"{name}: access key {self.region.credentials.access_key_id} is refused: {troubles}"
-            return f"{name}: no node answers: {troubles}"
+            return f"{name}: no node responds: {troubles}"
         if self.writes:
             return f"{name} serves; {newest.leader} leads"
         voters = [node for node, member in self.members.items() if member.role == "voter"]
         there = sum(self.answers[node].status is not None for node in voters if node in self.answers)
-        majority = f"{there} of {len(voters)} voters answer, and it takes {len(voters) // 2 + 1} that reach each other"
+        majority = (
+            f"{there} of {len(voters)} voters respond, and a quorum needs {len(voters) // 2 + 1} that reach each other"
+        )
         if not self.serves:
             return f"{name} does not serve: {majority}"
-        return f"{name} serves, but takes no changes: nobody leads; {majority}"
+        return f"{name} serves, but accepts no writes: there is no leader; {majority}"
 
     def as_json(self) -> dict[str, Any]:
         newest, members = self.newest, self.members

@@ -54,11 +54,11 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 def _bench(options: argparse.Namespace, output: Output) -> int | None:
     if options.rate is not None and options.emulators:
-        raise CommandFailed("--emulators starts servers of its own, so it doesn't go with --rate", status=2)
+        raise CommandFailed("--emulators starts its own servers, so it can't be combined with --rate", status=2)
     if options.rate is not None:
         return _load(options, output)
     if options.endpoints is not None or options.dir is not None:
-        raise CommandFailed("how many calls a second shall the region get?", hint="give --rate N", status=2)
+        raise CommandFailed("a benchmark of an existing region needs a request rate", hint="give --rate N", status=2)
     (_compare if options.emulators else _measure)(options, output)
     return None
 
@@ -70,7 +70,8 @@ def _load(options: argparse.Namespace, output: Output) -> int:
     seconds = LOADED_SECONDS if options.seconds is None else options.seconds
     if not 0 < options.rate <= RATE_MAX or not 0 < seconds <= SECONDS_MAX or options.rate * seconds < 1:
         raise CommandFailed(
-            f"--rate: up to {RATE_MAX:,.0f} calls a second, for up to {SECONDS_MAX:,.0f} --seconds, and one at least",
+            f"--rate must be at most {RATE_MAX:,.0f} and --seconds at most {SECONDS_MAX:,.0f}, for at least one call "
+            "in total",
             status=2,
         )
     region = read_region(endpoints_file(options), options.region)
@@ -107,7 +108,7 @@ def _compare(options: argparse.Namespace, output: Output) -> None:
 
     seconds = MEASURED_SECONDS if options.seconds is None else options.seconds
     if options.rounds < 1 or not 0 < seconds <= ROUND_SECONDS_MAX:
-        raise CommandFailed(f"--rounds: one at least, of up to {ROUND_SECONDS_MAX:.0f} --seconds", status=2)
+        raise CommandFailed(f"--rounds must be at least 1, and --seconds at most {ROUND_SECONDS_MAX:.0f}", status=2)
     try:
         rows = measure_emulators(seconds=seconds, rounds=options.rounds, tell=_tell)
     except ServerFailed as failure:

@@ -193,8 +193,12 @@ def _simulate(options: argparse.Namespace, output: Output) -> int:
     kinds = _kinds(options.faults, load(MODULES[simulator]).SUPPORTED)
     campaign = _campaign(options, simulator, kinds)
     if options.coverage and campaign.count is not None and campaign.count < COVERAGE_SEEDS[simulator]:
-        seeds = f"{COVERAGE_SEEDS[simulator]:,} seeds and more"
-        print(f"keycluster: --coverage is for {seeds}: fewer don't get everywhere", file=sys.stderr, flush=True)
+        seeds = f"at least {COVERAGE_SEEDS[simulator]:,} seeds"
+        print(
+            f"keycluster: --coverage needs {seeds}: with fewer, some marks are usually missed",
+            file=sys.stderr,
+            flush=True,
+        )
     reporter = Reporter(
         campaign, folder=options.out, shrink_s=options.shrink_time, draws_all=options.timeline, output=output
     )
@@ -222,7 +226,7 @@ def _require_alone(options: argparse.Namespace) -> None:
         if getattr(options, name) != unasked
     ]
     if asked:
-        raise CommandFailed(f"--replay runs what its file says: leave out {', '.join(asked)}")
+        raise CommandFailed(f"--replay takes its settings from the file: leave out {', '.join(asked)}")
 
 
 def _kinds(text: str | None, supported: "Sequence[FaultKind]") -> "tuple[FaultKind, ...] | None":

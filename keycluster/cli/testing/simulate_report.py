@@ -66,7 +66,7 @@ class Reporter:
                 self._draw()
         except KeyboardInterrupt:
             interrupted = True
-            self._say("interrupted: this is what was done until then")
+            self._say("interrupted: these results are partial")
         except (CannotCompile, WorkerWontStart, RemoteFailed, _NotDrawn, OSError) as error:
             if isinstance(error, BrokenPipeError):
                 raise
@@ -279,7 +279,7 @@ def _read_replay(path: Path) -> tuple[ReplayFile, str]:
     except SpecMalformed as error:
         raise CommandFailed(f"{path}: {error}") from None
     if module is None:
-        raise CommandFailed(f"{path}: what real processes did can't be done again; their run is in its time line")
+        raise CommandFailed(f"{path}: a run of real processes can't be replayed; see its timeline")
     return file, module
 
 

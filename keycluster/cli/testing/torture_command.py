@@ -177,7 +177,7 @@ def _tell(folder: Path, torture: "Torture", output: Output, *, is_interrupted: b
         print(json.dumps(result), flush=True)
         return
     if is_interrupted:
-        print("interrupted: this is what was done until then")
+        print("interrupted: these results are partial")
     outcomes = Counter[str]()
     for name, count in report.operations.items():
         outcomes[name.split()[1]] += count
