@@ -1,4 +1,4 @@
-"""Generates code and docs from the API descriptions, the catalogues of operations and metrics, and nodes' settings.
+"""Generates code and docs from the API descriptions, the catalogues, the settings and the command-line parser.
 
 Run it as `python -m tools.generate`. To add an operation, add its row to the catalogue. Nothing imported here depends
 on the generated modules, so the operation's types don't have to exist yet.
@@ -11,6 +11,7 @@ from typing import Final
 
 from keycluster.cluster.schema.operations import OPERATIONS, Service
 from tools.api import TITLES, api_file, read_api
+from tools.cli_reference import write_cli_reference
 from tools.client_methods import write_client_methods, write_service_methods
 from tools.client_reference import HANDWRITTEN, write_client_reference
 from tools.docs_page import write_docs_page
@@ -45,6 +46,7 @@ def generate() -> dict[str, str]:
     sources = files | {path: (ROOT / path).read_text() for path in HANDWRITTEN}
     files["client/sync_operations.py"] = write_sync_methods(sources)
     return {path: _formatted(source) for path, source in files.items()} | {
+        "docs/cli-reference.md": write_cli_reference(),
         "docs/client-reference.md": write_client_reference(sources),
         "docs/api.md": write_docs_page(kms, list(OPERATIONS.values())),
         "docs/configuration.md": write_settings_page(),

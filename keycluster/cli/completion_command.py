@@ -14,7 +14,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         description="Prints a completion script. For bash, add `source <(keycluster completion bash)` to ~/.bashrc. "
         "For zsh, run `keycluster completion zsh > DIR/_keycluster`, where DIR is in $fpath.",
     )
-    parser.add_argument("shell", choices=["bash", "zsh"])
+    parser.add_argument("shell", choices=["bash", "zsh"], help="the shell to print the script for")
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.set_defaults(run=_completion)
 

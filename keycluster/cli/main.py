@@ -71,7 +71,7 @@ class _Parser(argparse.ArgumentParser):
         raise SystemExit(2)
 
 
-class _WholeParser(_Parser):
+class RootParser(_Parser):
     """Shows the commands in groups, which argparse can't."""
 
     groups: "list[tuple[str, list[argparse.Action]]]"
@@ -101,8 +101,8 @@ class _Version(argparse.Action):
         parser.exit()
 
 
-def build_parser() -> argparse.ArgumentParser:
-    parser = _WholeParser(prog="keycluster", description=DESCRIPTION, epilog=EPILOG)
+def build_parser() -> RootParser:
+    parser = RootParser(prog="keycluster", description=DESCRIPTION, epilog=EPILOG)
     parser.add_argument("-V", "--version", action=_Version, nargs=0, help="show the version and exit")
     parser.set_defaults(failed=1, root_parser=parser)
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True, parser_class=_Parser)

@@ -44,10 +44,10 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     listed.add_argument("key", metavar="KEY", help=KEY_HELP)
     revoke = region_command(grants, "revoke", "revoke a grant, with immediate effect on all nodes", _revoke)
     revoke.add_argument("key", metavar="KEY", help=KEY_HELP)
-    revoke.add_argument("grant_id", metavar="ID")
+    revoke.add_argument("grant_id", metavar="ID", help="the grant id")
     retire = region_command(grants, "retire", "retire a grant, as its grantee or retiring principal", _retire)
     retire.add_argument("key", metavar="KEY", help="the key's ARN, alias or alias ARN")
-    retire.add_argument("grant_id", metavar="ID")
+    retire.add_argument("grant_id", metavar="ID", help="the grant id")
 
 
 def _create(options: argparse.Namespace, output: Output) -> None:

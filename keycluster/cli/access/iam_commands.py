@@ -67,7 +67,7 @@ def _group(
 
 def _add_users(users: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     create = region_command(users, "create", "create a user without permissions", iam_identities.create_user)
-    create.add_argument("name", metavar="NAME")
+    create.add_argument("name", metavar="NAME", help="the user name")
     create.add_argument(
         "--path", metavar="/PATH/", help="the path in the user's ARN, which lets policies match groups of users"
     )
@@ -75,9 +75,9 @@ def _add_users(users: "argparse._SubParsersAction[argparse.ArgumentParser]") -> 
     show = region_command(
         users, "describe", "show a user with its policies and access keys", iam_identities.describe_user
     )
-    show.add_argument("name", metavar="NAME")
+    show.add_argument("name", metavar="NAME", help="the user name")
     delete = region_command(users, "delete", "delete a user", iam_identities.delete_user)
-    delete.add_argument("name", metavar="NAME")
+    delete.add_argument("name", metavar="NAME", help="the user name")
     delete.add_argument("--all", action="store_true", help="also delete the user's policies and access keys")
 
 
@@ -87,29 +87,33 @@ def _add_roles(roles: "argparse._SubParsersAction[argparse.ArgumentParser]") -> 
         "create",
         "create a role without permissions",
         iam_identities.create_role,
-        description=ROLE_DESCRIPTION,
+        description=f"Creates a role. {ROLE_DESCRIPTION}",
     )
-    create.add_argument("name", metavar="NAME")
+    create.add_argument("name", metavar="NAME", help="the role name")
     create.add_argument("--path", metavar="/PATH/", help="the path in the role's ARN")
     create.add_argument("--description", help="a description of the role")
     create.add_argument("--hours", type=int, metavar="N", help="maximum session duration, 1 to 12 (default: 1)")
     _add_trust_options(create)
     region_command(roles, "list", "list the account's roles", iam_identities.list_roles)
     show = region_command(roles, "describe", "show a role with its policies", iam_identities.describe_role)
-    show.add_argument("name", metavar="NAME")
+    show.add_argument("name", metavar="NAME", help="the role name")
     trust = region_command(
-        roles, "trust", "replace a role's trust policy", iam_identities.change_trust, description=ROLE_DESCRIPTION
+        roles,
+        "trust",
+        "replace a role's trust policy",
+        iam_identities.change_trust,
+        description=f"Replaces a role's trust policy. {ROLE_DESCRIPTION}",
     )
-    trust.add_argument("name", metavar="NAME")
+    trust.add_argument("name", metavar="NAME", help="the role name")
     _add_trust_options(trust)
     delete = region_command(roles, "delete", "delete a role and revoke its sessions", iam_identities.delete_role)
-    delete.add_argument("name", metavar="NAME")
+    delete.add_argument("name", metavar="NAME", help="the role name")
     delete.add_argument("--all", action="store_true", help="also delete the role's policies")
 
 
 def _add_trust_options(parser: argparse.ArgumentParser) -> None:
     whom = parser.add_mutually_exclusive_group(required=True)
-    whom.add_argument("--trust-policy", type=Path, metavar="FILE", help="JSON")
+    whom.add_argument("--trust-policy", type=Path, metavar="FILE", help="the trust policy, in JSON")
     whom.add_argument(
         "--trusts",
         action="append",
@@ -127,9 +131,9 @@ def _add_trust_options(parser: argparse.ArgumentParser) -> None:
 
 def _add_policies(policies: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     put = region_command(policies, "put", "add a policy to a user or role, or replace it", iam_policies.put_policy)
-    put.add_argument("name", metavar="NAME")
+    put.add_argument("name", metavar="NAME", help="the policy name")
     what = put.add_mutually_exclusive_group(required=True)
-    what.add_argument("--document", type=Path, metavar="FILE", help="JSON")
+    what.add_argument("--document", type=Path, metavar="FILE", help="the policy document, in JSON")
     what.add_argument(
         "--allow",
         metavar="ACTION[,ACTION]",
@@ -142,14 +146,14 @@ def _add_policies(policies: "argparse._SubParsersAction[argparse.ArgumentParser]
         help="key id, ARN or alias, or * for all resources (repeatable)",
     )
     show = region_command(policies, "show", "print a policy", iam_policies.show_policy)
-    show.add_argument("name", metavar="NAME")
+    show.add_argument("name", metavar="NAME", help="the policy name")
     delete = region_command(policies, "delete", "delete a policy from a user or role", iam_policies.delete_policy)
-    delete.add_argument("name", metavar="NAME")
+    delete.add_argument("name", metavar="NAME", help="the policy name")
     listed = region_command(policies, "list", "list a user's or role's policies", iam_policies.list_policies)
     for parser in (put, show, delete, listed):
         whose = parser.add_mutually_exclusive_group(required=True)
-        whose.add_argument("--user", metavar="NAME")
-        whose.add_argument("--role", metavar="NAME")
+        whose.add_argument("--user", metavar="NAME", help="the user that the policy belongs to")
+        whose.add_argument("--role", metavar="NAME", help="the role that the policy belongs to")
 
 
 def _add_access_keys(keys: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -169,7 +173,7 @@ def _add_access_keys(keys: "argparse._SubParsersAction[argparse.ArgumentParser]"
         )
     ]
     for parser in others:
-        parser.add_argument("access_key_id", metavar="ID")
+        parser.add_argument("access_key_id", metavar="ID", help="the access key id")
     for parser in (create, listed, *others):
         parser.add_argument("--user", metavar="NAME", help="the user (default: the caller)")
 
@@ -209,7 +213,7 @@ def _add_issuers(issuers: "argparse._SubParsersAction[argparse.ArgumentParser]")
     deregister = region_command(
         issuers, "deregister", "reject an issuer's tokens, and revoke their sessions", iam_issuers.deregister
     )
-    deregister.add_argument("url", metavar="URL")
+    deregister.add_argument("url", metavar="URL", help="the issuer URL")
 
 
 def _add_simulate(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:

@@ -24,7 +24,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     allow = region_command(services, "allow", "let a service use this account's keys, including a managed key", _allow)
     remove = region_command(services, "remove", "revoke a service's access to this account", _remove)
     for parser in (allow, remove):
-        parser.add_argument("name", metavar="NAME")
+        parser.add_argument("name", metavar="NAME", help="the service name")
 
 
 def _create(options: argparse.Namespace, output: Output) -> None:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 DEV_DESCRIPTION = (
     "Starts one or more regions as node processes on this machine, and runs until it is stopped or all nodes have "
     "exited. Restarting with the same directory keeps the keys, ports, credentials and settings. DIR/endpoints.json "
-    "appears once all nodes are ready. With --nodes 1 the node runs inside this process."
+    "appears once all nodes are ready. With one node per region, nodes run in this process."
 )
 
 

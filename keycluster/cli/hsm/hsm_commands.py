@@ -81,7 +81,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     remove = _officers(
         group, "remove", "remove a member permanently", _later("officer", "remove"), description=REMOVE_DESCRIPTION
     )
-    remove.add_argument("node", metavar="NODE")
+    remove.add_argument("node", metavar="NODE", help="the member to remove")
     remove.add_argument(
         "--force",
         action="store_true",
@@ -145,7 +145,7 @@ def _add_users(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> 
     change = _officers(
         users, "set", "create a user, or reset its password and unlock it", _later("officer", "set_user")
     )
-    change.add_argument("user", metavar="NAME")
+    change.add_argument("user", metavar="NAME", help="the user name")
     change.add_argument(
         "--password-file",
         type=Path,

@@ -31,7 +31,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "key-store", help="manage custom key stores backed by your HSM cluster"
     ).add_subparsers(title="commands", metavar="COMMAND", required=True)
     create = region_command(stores, "create", "create a store for a registered HSM cluster, and print its id", _create)
-    create.add_argument("name", metavar="NAME")
+    create.add_argument("name", metavar="NAME", help="the store's name")
     create.add_argument("--cluster", required=True, metavar="ID", help="the id that `hsm register` printed")
     create.add_argument(
         "--trust-anchor", type=Path, required=True, metavar="FILE", help="ca.pem in the tenant's directory"

@@ -67,7 +67,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         ("decrypt-file", "decrypt the output of `encrypt-file`", _decrypt_file),
     ):
         parser = _command(commands, name, help_text, run)
-        parser.add_argument("source", type=Path, metavar="FROM")
+        parser.add_argument("source", type=Path, metavar="FROM", help="the input file")
         if name == "encrypt-file":
             parser.add_argument(
                 "sink", type=Path, metavar="TO", help="the output file; an existing encrypted file is replaced"

@@ -125,7 +125,7 @@ def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentPars
         ),
     )
     put_policy = _command(commands, "put-policy", "replace a key's policy", _put_policy)
-    put_policy.add_argument("policy", type=Path, metavar="FILE", help="JSON")
+    put_policy.add_argument("policy", type=Path, metavar="FILE", help="the key policy, in JSON")
     update = _command(
         commands,
         "update-description",
@@ -135,7 +135,7 @@ def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentPars
             "{key} has a new description",
         ),
     )
-    update.add_argument("description")
+    update.add_argument("description", help="the new description")
 
 
 def _add_rotation(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -177,7 +177,7 @@ def _add_tags(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -
             "{key} is tagged",
         ),
     )
-    tag.add_argument("tags", nargs="+", metavar="KEY=VALUE")
+    tag.add_argument("tags", nargs="+", metavar="KEY=VALUE", help="the tags to set")
     untag = _command(
         commands,
         "untag",
@@ -187,7 +187,7 @@ def _add_tags(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -
             "{key} is untagged",
         ),
     )
-    untag.add_argument("tag_keys", nargs="+", metavar="TAG")
+    untag.add_argument("tag_keys", nargs="+", metavar="TAG", help="the keys of the tags to remove")
     _command(commands, "tags", "list a key's tags", _list_tags)
 
 
@@ -209,7 +209,7 @@ def _add_aliases(commands: "argparse._SubParsersAction[argparse.ArgumentParser]"
         parser.add_argument("alias", metavar="ALIAS", help="the alias name, such as alias/app")
         parser.add_argument("key", metavar="KEY", help=KEY_HELP)
     delete = _command(commands, "delete", "delete an alias, but not its key", _delete_alias, key=False)
-    delete.add_argument("alias", metavar="ALIAS")
+    delete.add_argument("alias", metavar="ALIAS", help="the alias name, such as alias/app")
 
 
 def _tags(texts: list[str]) -> "tuple[Tag, ...]":

@@ -33,7 +33,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         help="the role of the node that will join (default: voter)",
     )
     remove = region_command(commands, "remove", "remove a node from the region permanently", _remove)
-    remove.add_argument("node", metavar="NODE")
+    remove.add_argument("node", metavar="NODE", help="the node to remove")
     remove.add_argument(
         "--stolen",
         action="store_true",
@@ -67,7 +67,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     deactivate = region_command(
         access_key, "deactivate", "deactivate an access key, with immediate effect on all nodes", _deactivate_access_key
     )
-    deactivate.add_argument("access_key_id", metavar="ID")
+    deactivate.add_argument("access_key_id", metavar="ID", help="the access key id")
     recover = access_key.add_parser(
         "recover", help="create an operator access key after the last one was lost", description=RECOVER
     )
