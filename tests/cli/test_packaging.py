@@ -50,6 +50,7 @@ def test_the_wheel_holds_keycluster_alone(built: Path) -> None:
         for layer in LAYERS
         for folder in [(built / "keycluster" / layer).resolve()]
         for path in folder.rglob("*.py")
+        if path.parent.name != "measurements"  # They run only from a checkout.
     }
     assert modules == expected | {"keycluster/__init__.py", "keycluster/__main__.py"}
     assert "keycluster/py.typed" in names

@@ -70,7 +70,7 @@ OTHERS = {
     },
     "Keycluster's own binary files and directories, which are only read": {
         "--dir", "restore BACKUP", "hsm log --data", "audit query PLACE", "audit verify PLACE", "audit serve PLACE",
-        "usage PLACE", "simulate --before",
+        "usage PLACE", "confirm-restore --trail", "simulate --before",
     },
     "a seal, which is used if it exists (tests/cli/test_seal_command.py)": {
         "seal change --key-file", "seal change --pipe",
