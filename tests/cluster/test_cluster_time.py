@@ -23,7 +23,7 @@ START = 1_800_000_000 * SECOND
 
 
 def leading_clock(**walls: int) -> ClusterClock:
-    """n1's, leading since 0, all clocks heard at 0 with these offsets in seconds."""
+    """Returns the clock of n1, which has led since 0 and heard all clocks at 0 with these offsets in seconds."""
     clock = ClusterClock(node=N1, floor=ClusterTime(0), running_floor=0)
     clock.lead(Instant(0))
     for node, seconds in walls.items():
@@ -55,7 +55,6 @@ def test_no_majority_heard_gives_no_time() -> None:
 
 
 def test_joint_configuration_needs_both_majorities() -> None:
-    """As everything else it is decided by both halves."""
     joint = Membership(voters=(NodeId("n4"), NodeId("n5")), outgoing=(N1, N2, N3))
     clock = leading_clock(n1=0, n2=0, n3=0)
     assert clock.time(joint, Instant(0)) is None
@@ -102,7 +101,7 @@ def test_follower_advances_what_it_was_told_for_a_while() -> None:
 
 
 def test_new_leader_goes_on_from_what_it_was_told() -> None:
-    """It can stamp before it has heard a majority, and never below what the last leader said."""
+    """It can stamp before hearing a majority, and never below the last leader's time."""
     clock = told_clock()
     clock.lead(Instant(SECOND))
     assert clock.time(THREE, Instant(SECOND)) == START + SECOND
@@ -112,7 +111,7 @@ def test_new_leader_goes_on_from_what_it_was_told() -> None:
 
 
 def test_running_time_advances_under_a_leader_only() -> None:
-    """A follower knows what it was told; as leader it adds its own monotonic time; an outage adds nothing."""
+    """A follower keeps the reported value, a leader adds its monotonic time, and an outage adds nothing."""
     clock = told_clock()
     assert clock.running_ns(Instant(50 * SECOND)) == 7 * SECOND
     clock.lead(Instant(100 * SECOND))
@@ -124,7 +123,7 @@ def test_running_time_advances_under_a_leader_only() -> None:
 
 
 def test_leader_that_was_suspended_does_not_count_its_absence() -> None:
-    """Nor does it catch up when commands are applied again: that time is lost for good."""
+    """It doesn't catch up when commands are applied again: that time is never counted."""
     clock = ClusterClock(node=N1, floor=ClusterTime(0), running_floor=0)
     clock.lead(Instant(0))
     clock.stamp_applied(ClusterTime(0), clock.running_ns(Instant(SECOND)), Instant(SECOND))
@@ -135,7 +134,7 @@ def test_leader_that_was_suspended_does_not_count_its_absence() -> None:
 
 
 def test_leader_that_gets_nothing_committed_does_not_run_on() -> None:
-    """So whoever leads next, with all that was committed, is behind by no more than that, whatever it was told."""
+    """This bounds how far behind the next leader can be, provided that it has all committed entries."""
     clock = ClusterClock(node=N1, floor=ClusterTime(0), running_floor=0)
     clock.lead(Instant(0))
     for second in range(100):
@@ -182,7 +181,7 @@ def test_running_time_is_no_faster_than_time_and_never_far_ahead_of_what_was_app
     ],
 )
 def test_own_clock_is_judged_by_the_median(offset: int, verdict: ClockVerdict) -> None:
-    """Over 10 s off it says so, over 60 s it refuses."""
+    """It warns when more than 10 s off, and refuses to serve when more than 60 s off."""
     clock = told_clock()
     clock.observe(N2, WallTime(START + offset), Instant(0))
     assert clock.verdict(THREE, Instant(0)) is verdict

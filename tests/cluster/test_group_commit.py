@@ -49,6 +49,6 @@ def test_merged_writes_leave_what_single_ones_would(data: st.DataObject) -> None
 
 
 def test_what_a_write_leaves_alone_stays() -> None:
-    """No term, no truncation and no witness in any of them: nothing of it is written."""
+    """If no write has a term, truncation or witness, the merged write has none either."""
     merged = merge_writes([ReplicaPersist(1, None, None, (entry(1, 1),), None)])
     assert (merged.hard_state, merged.truncate_from, merged.witness) == (None, None, None)

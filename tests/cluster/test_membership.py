@@ -1,4 +1,4 @@
-"""Where voters may stand."""
+"""Placement rules for voters."""
 
 from itertools import product
 
@@ -29,13 +29,13 @@ from keycluster.cluster.types import NodeId
     ],
 )
 def test_voters_of_three_azs_are_spread_when_none_holds_a_majority(azs: str, spread: bool) -> None:
-    """Of one or two AZs nothing is asked."""
+    """Regions with one or two AZs are exempt."""
     assert is_spread(azs) is spread
 
 
 @given(st.lists(st.sampled_from("abcd"), min_size=1, max_size=9))
 def test_spread_region_with_an_odd_number_of_voters_outlives_any_one_az(azs: list[str]) -> None:
-    """That is what the rule is for: with three or more AZs, whichever is lost, a majority of voters is left."""
+    """With three or more AZs, a majority of voters survives the loss of any one."""
     survives = all(2 * sum(az != lost for az in azs) > len(azs) for lost in set(azs))
     if len(set(azs)) >= 3 and len(azs) % 2:
         assert is_spread(azs) is survives

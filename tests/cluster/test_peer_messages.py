@@ -112,7 +112,7 @@ messages = st.one_of(*MESSAGES.values())
 
 
 def decode_peer_message(encoded: bytes | bytearray) -> PeerMessage:
-    """One that came alone."""
+    """Decodes a frame that holds exactly one message."""
     [message] = decode_peer_messages(array_of([bytes(encoded)]))
     return message
 
@@ -130,7 +130,6 @@ def test_tags_are_unique() -> None:
 
 @given(messages)
 def test_message_survives_the_wire(message: PeerMessage) -> None:
-    """What is sent is what arrives."""
     assert decode_peer_message(encode_peer_message(message)) == message
 
 
@@ -219,7 +218,7 @@ def test_value_out_of_bounds_is_malformed(fields: object) -> None:
     ],
 )
 def test_claimed_lengths_and_depth_cost_nothing(encoded: bytes) -> None:
-    """Lengths that the bytes don't have, nesting and broken text are malformed at once."""
+    """Overstated lengths, deep nesting and invalid text are rejected immediately."""
     with pytest.raises(PeerMessageMalformed):
         decode_peer_message(encoded)
 

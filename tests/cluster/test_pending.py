@@ -1,4 +1,4 @@
-"""What waits until other nodes have caught up: who is released when, and what must be tried again."""
+"""Commands and reads that wait for other nodes to catch up: when they are released or must be retried."""
 
 import pytest
 
@@ -66,7 +66,7 @@ def test_entry_of_another_term_is_no_outcome(pending: PendingProposals[str, bool
 
 
 def test_entry_without_an_outcome_must_be_tried_again(pending: PendingProposals[str, bool]) -> None:
-    """As if another command had taken its place."""
+    """It is treated as if another command had replaced it."""
     assert pending.applied(LogIndex(5), T1, None) == "a"
     assert list(pending.by_index) == [6, 7]
 
@@ -78,7 +78,7 @@ def test_entries_of_others_concern_nobody(pending: PendingProposals[str, bool]) 
 
 
 def test_lost_leadership_returns_all_that_wait(pending: PendingProposals[str, bool]) -> None:
-    """In the log's order, applied or not. What stands at their indexes later is not theirs."""
+    """They are returned in log order, applied or not. Later entries at their indexes belong to other commands."""
     apply(pending, 5)
     assert pending.leadership_lost() == ["a", "b", "c"]
     assert apply(pending, 5, 6) == [None, None]

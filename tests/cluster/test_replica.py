@@ -1,4 +1,4 @@
-"""One member put together, in whole regions: serving, acknowledging, time, roll-back, divergence."""
+"""Replicas in complete regions: serving, acknowledgements, time, rollback and divergence."""
 
 import copy
 from collections import Counter
@@ -19,7 +19,7 @@ from tests.support.cluster.raft.players import A, B, alone, append, make_leader
 
 
 def region(*, voters: int = 3, learners: int = 0, seed: int = 1) -> World:
-    """All serve, and one change is settled."""
+    """Returns a region in which all nodes serve and one write is settled."""
     world = World(seed, voters=voters, learners=learners)
     world.start_all()
     world.run_while(lambda: world.leader() is None, ns_max=5 * SECOND)
@@ -70,7 +70,7 @@ def test_voters_and_learners_serve_in_peace() -> None:
         assert all(world.may_serve(node) for node in world.machines)
 
 
-@pytest.mark.parametrize("seed", range(1, 6))  # Seed 0 has a split vote: an election longer than what the leases last.
+@pytest.mark.parametrize("seed", range(1, 6))  # Seed 0 has a split vote, so its election outlasts the leases.
 def test_followers_serve_through_a_change_of_leader(seed: int) -> None:
     """A lease is good to its end: an election within it costs the others' data plane nothing, the winner's a moment."""
     world = region(seed=seed)
@@ -86,7 +86,7 @@ def test_followers_serve_through_a_change_of_leader(seed: int) -> None:
 
 
 def test_restarted_member_serves_only_on_a_new_lease() -> None:
-    """What was held before a crash was in memory."""
+    """Leases are held only in memory."""
     world = region()
     node = followers(world)[0].node
     world.crash(node)
@@ -116,7 +116,7 @@ def test_member_far_behind_comes_back_by_snapshot_and_serves() -> None:
 
 
 def test_acknowledgement_waits_to_the_instant_that_the_last_lease_ends() -> None:
-    """Not to the next coarse tick: `next_wakeup` names the instant."""
+    """It doesn't wait for the next coarse tick, because `next_wakeup` returns that instant."""
     world = region()
     leader, silent = leader_of(world), followers(world)[0]
     world.cut_off(silent.node)
@@ -130,7 +130,7 @@ def test_acknowledgement_waits_to_the_instant_that_the_last_lease_ends() -> None
 
 
 def test_only_the_leader_acknowledges() -> None:
-    """A follower knows what is settled, but a success leaves from the leader alone."""
+    """A follower knows the settled index, but only the leader reports success."""
     world = region()
     leader, follower = leader_of(world), followers(world)[0]
     world.run_for(10 * MILLISECOND)
@@ -141,7 +141,7 @@ def test_only_the_leader_acknowledges() -> None:
 
 
 def test_reports_and_notices_are_coalesced() -> None:
-    """A hundred changes at once cost some reports and notices, not one of each a change."""
+    """A hundred concurrent writes need only a few reports and notices."""
     world = region()
     sent: Counter[type] = Counter()
 
@@ -183,7 +183,7 @@ def test_second_change_is_refused_while_the_first_waits_for_leases() -> None:
 
 
 def test_membership_is_refused_where_it_cannot_begin() -> None:
-    """At a follower, without a change in it, with a voter and a learner leaving at once, and during a hand-over."""
+    """Covers a follower, an empty change, a voter and a learner leaving together, and a leadership transfer."""
     world = region(learners=1)
     leader, follower = leader_of(world), followers(world)[0]
     target = Membership(voters=world.genesis.voters)
@@ -315,7 +315,7 @@ def test_stamps_never_go_back_over_leaders(seed: int) -> None:
     assert 0 < stamps[-1][1] <= world.t * 1001 // 1000
 
 
-# What stops a node
+# Conditions that stop a node
 
 
 def test_rolled_back_node_finds_out_and_neither_votes_nor_serves() -> None:
@@ -336,7 +336,7 @@ def test_rolled_back_node_finds_out_and_neither_votes_nor_serves() -> None:
 
 
 def test_every_member_stores_what_all_acknowledged() -> None:
-    """So that it is known even when the leader of that time is gone."""
+    """The information then survives the loss of the leader."""
     world = region()
     for _ in range(3):
         write(world)
@@ -350,7 +350,7 @@ def test_every_member_stores_what_all_acknowledged() -> None:
 
 
 def test_member_that_catches_up_keeps_what_it_is_told_of_newer_ones() -> None:
-    """Its log ends before they joined, and the leader says it once. Who leads knows itself who is a member."""
+    """Its log ends before they joined, and the leader reports them only once. A leader knows the members itself."""
     players, member = alone()
     member.receive(B, append(1, (0, 0)))
     newer = NodeId("d")
@@ -363,7 +363,7 @@ def test_member_that_catches_up_keeps_what_it_is_told_of_newer_ones() -> None:
 
 
 def test_whole_disk_comes_back_without_complaint() -> None:
-    """After a crash with writes under way its peers know nothing that it lacks."""
+    """After a crash with writes in flight, the disk has everything that the node acknowledged."""
     world = region()
     for machine in followers(world):
         world.propose(leader_of(world), [b"change"] * 5)
@@ -383,7 +383,7 @@ def test_whole_disk_comes_back_without_complaint() -> None:
     ],
 )
 def test_acknowledgement_that_went_out_explains_what_peers_know(message: Message, acknowledges: bool) -> None:
-    """Of an append or of a whole snapshot: what a peer then knows is of this life, and no roll-back."""
+    """An append or snapshot acknowledged by the current process isn't mistaken for a rollback."""
     world = World(1, voters=1)
     world.start_all()
     core = replica_of(world.machines[NodeId("n1")]).core
@@ -399,7 +399,7 @@ def test_acknowledgement_that_went_out_explains_what_peers_know(message: Message
 
 
 def test_acknowledgement_that_waited_for_the_disk_is_of_its_own_term() -> None:
-    """The member may be in a later term when it leaves; what a peer then knows is still of this life."""
+    """The member may be in a later term when the acknowledgement is sent. That isn't a rollback either."""
     world = World(1, voters=1)
     world.start_all()
     world.run_while(lambda: world.leader() is None, ns_max=SECOND)

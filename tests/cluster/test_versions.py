@@ -1,4 +1,4 @@
-"""Structures that grow: what an older release wrote stays the one encoding of its value."""
+"""Extensible structures: a value keeps the encoding that an older release gave it."""
 
 from typing import Annotated, Any, ClassVar
 
@@ -22,7 +22,7 @@ class Part(Struct, frozen=True, array_like=True):
 
 
 class Before(Struct, frozen=True, array_like=True, tag=5):
-    """As the first release has it."""
+    """The structure in the first release."""
 
     number: int
     parts: tuple[PartBefore, ...] = ()
@@ -30,7 +30,7 @@ class Before(Struct, frozen=True, array_like=True, tag=5):
 
 
 class After(Struct, frozen=True, array_like=True, tag=5):
-    """The same after two releases."""
+    """The structure two releases later."""
 
     number: int
     parts: tuple[Part, ...] = ()
@@ -56,7 +56,7 @@ VALUES = st.builds(
 
 @given(st.builds(Before, st.integers(0, 9), st.lists(st.builds(PartBefore, st.text())).map(tuple), st.text()))
 def test_older_values_keep_their_bytes(value: Before) -> None:
-    """What was written before a field existed decodes, and is encoded to the same bytes."""
+    """A value written before a field existed decodes, and encodes to the same bytes."""
     written = msgspec.msgpack.encode(value)
     read = msgspec.msgpack.decode(written, type=After)
     assert encode(read) == written
@@ -78,7 +78,7 @@ def test_version_of_a_value_is_that_of_its_newest_part(value: After) -> None:
 
 
 def test_a_new_structure_has_a_version_as_a_whole() -> None:
-    """As a new command does."""
+    """New commands are an example."""
     assert version_of(New()) == version_of(Either(New())) == 3
     assert msgspec.msgpack.decode(encode(Either(New())), type=Either) == Either(New())
 

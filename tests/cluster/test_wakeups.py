@@ -1,7 +1,6 @@
-"""A replica that is ticked when `next_wakeup` says so does what one does that is ticked every millisecond.
+"""A replica that is ticked only at `next_wakeup` behaves like one that is ticked every millisecond.
 
-As in raft/test_deadline.py: each replica of a region has a twin that gets the same inputs, but a tick only when it
-wants one.
+As in raft/test_deadline.py, each replica has a twin that gets the same inputs, but a tick only when it asks for one.
 """
 
 import random
@@ -146,7 +145,7 @@ def test_wakeups_alone_do(seed: int) -> None:
 
 
 def moves_away_after(world: World) -> int:
-    """From a leader whose apply hangs, in nanoseconds after the first write."""
+    """Returns the nanoseconds from the first write until leadership leaves a leader whose apply hangs."""
     led(world)
     leader = world.leader()
     assert leader is not None
@@ -157,8 +156,8 @@ def moves_away_after(world: World) -> int:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_wakeups_alone_move_leadership_away_from_a_hanging_apply(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No later than where a replica looks every millisecond; sooner by a heartbeat at most: that is how often it notes
-    that all is applied, and a stall counts from there."""
+    """Leadership moves no later than with a tick every millisecond, and at most one heartbeat sooner. A replica notes
+    once per heartbeat that everything is applied, and a stall counts from then."""
     when_due = moves_away_after(World(seed))
     monkeypatch.setattr(Replica, "next_wakeup", lambda self, now: Instant(now + MILLISECOND))
     every_millisecond = moves_away_after(World(seed))
@@ -180,7 +179,7 @@ def ticked(monkeypatch: pytest.MonkeyPatch) -> Counter[NodeId]:
 
 
 def test_idle_members_are_ticked_for_heartbeats_and_questions_only(ticked: Counter[NodeId]) -> None:
-    """Sixteen a second for a leader, four and some for who follows."""
+    """A leader gets sixteen ticks per second, a follower slightly more than four."""
     world = led(World(1))
     ticked.clear()
     world.run_for(3 * SECOND)
@@ -191,7 +190,7 @@ def test_idle_members_are_ticked_for_heartbeats_and_questions_only(ticked: Count
 
 @pytest.mark.parametrize("every_ms", [1, 45])
 def test_a_change_is_reported_once_and_told_once(every_ms: int) -> None:
-    """To each, when nothing is lost, though notices and reports cross: repeats wait until a message could be lost."""
+    """Without message loss nothing is repeated, even if notices and reports cross in transit."""
     world = led(World(1, voters=5, network=Network(delay_ns_spread=0)))  # Links keep the order.
     reports: Counter[tuple[NodeId, LogIndex]] = Counter()
     notices: Counter[tuple[NodeId, LogIndex]] = Counter()

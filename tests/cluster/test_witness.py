@@ -1,4 +1,4 @@
-"""Roll-back detection by what peers know."""
+"""Detecting a rolled-back disk from the acknowledgements that peers remember."""
 
 import pytest
 from hypothesis import given
@@ -19,7 +19,7 @@ def row(node: NodeId, term: int, index: int) -> tuple[NodeId, Term, LogIndex]:
 
 
 def test_table_keeps_the_newest_of_each_member() -> None:
-    """Terms come first; what is older or equal changes nothing."""
+    """Terms are compared first. Older or equal values change nothing."""
     table = WitnessTable({N1: pair(2, 9)})
     assert not table.learn([row(N1, 1, 20), row(N1, 2, 9)])
     assert table.learn([row(N1, 3, 4), row(N2, 1, 1)])
@@ -53,7 +53,7 @@ def test_whole_disk_passes(told: tuple[int, int]) -> None:
 
 
 def test_acknowledgement_of_this_life_passes() -> None:
-    """What a peer learnt since the start is compared with what is held now."""
+    """Acknowledgements sent since startup are compared with the current log."""
     record = own(5, 100)
     record.acknowledges_in(Term(7))
     record.check(pair(7, 300), holds=pair(7, 300))

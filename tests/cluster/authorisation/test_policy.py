@@ -1,4 +1,4 @@
-"""Key policies: the default one, what says the same, and what doesn't."""
+"""Key policies: the default policy, equivalent policies, and unsupported ones."""
 
 import json
 from typing import Any
@@ -20,7 +20,7 @@ ROOT = f"arn:aws:iam::{ACCOUNT}:root"
 
 
 def document(**changes: Any) -> dict[str, Any]:
-    """The default policy with other members in its statement; None takes one out."""
+    """Returns the default policy with fields of its statement replaced. A value of None removes the field."""
     statement = {"Sid": "s", "Effect": "Allow", "Principal": {"AWS": ROOT}, "Action": "kms:*", "Resource": "*"}
     statement.update(changes)
     kept = {name: value for name, value in statement.items() if value is not None}
@@ -65,7 +65,7 @@ def test_default_policy_is_as_aws_returns_it() -> None:
     ],
 )
 def test_policy_that_says_the_same_is_taken(policy: dict[str, Any]) -> None:
-    """Names, lists of one and the account for its root change nothing in what is allowed."""
+    """Names, single-item lists and an account id in place of its root don't change the permissions."""
     check(json.dumps(policy, indent=3))
 
 
@@ -92,7 +92,7 @@ def test_policy_that_says_the_same_is_taken(policy: dict[str, Any]) -> None:
     ],
 )
 def test_policy_that_says_something_else_is_unsupported(policy: dict[str, Any]) -> None:
-    """What would be stored and not enforced is refused."""
+    """A policy that would be stored but not enforced is rejected."""
     with pytest.raises(UnsupportedOperationException):
         check(json.dumps(policy))
 
@@ -114,7 +114,7 @@ def test_policy_that_says_something_else_is_unsupported(policy: dict[str, Any]) 
     ],
 )
 def test_policy_that_is_no_document_is_malformed(policy: str) -> None:
-    """Not JSON, not an object, doubly named, or nested beyond reason: one error, at any depth of the caller's stack."""
+    """Invalid JSON, non-objects, duplicate names and excessive nesting give the same error at any stack depth."""
     with pytest.raises(MalformedPolicyDocumentException):
         check(policy)
 
@@ -138,7 +138,7 @@ def test_policy_with_brackets_in_strings_is_not_deep() -> None:
     )
 )
 def test_policy_of_any_json_is_refused_with_an_aws_error(value: Any) -> None:
-    """No document is more than malformed or unsupported."""
+    """The only possible errors are "malformed" and "unsupported"."""
     for policy in (json.dumps(value), json.dumps({"Version": "2012-10-17", "Statement": value})):
         with pytest.raises(KmsError) as refused:
             check(policy)

@@ -1,4 +1,4 @@
-"""What a key reference means, and that another account's keys can't be told from none."""
+"""Resolving key references. Another account's keys are indistinguishable from missing keys."""
 
 import pytest
 from hypothesis import given
@@ -134,7 +134,7 @@ def test_key_id_of_another_account_takes_the_same_work_as_none() -> None:
 
 @given(st.text(max_size=60) | st.from_regex(r"arn:aws:kms:[a-z0-9-]*:[0-9]*:(key|alias)/[a-z-]*", fullmatch=True))
 def test_reference_of_any_text_is_refused_with_an_aws_error(text: str) -> None:
-    """Nothing that a caller writes is more than unknown, malformed or denied."""
+    """The only possible errors are "not found", "malformed" and "denied"."""
     with pytest.raises(KmsError) as refused:
         look_up(text)
     assert refused.value.code in {"NotFoundException", "InvalidArnException", "AccessDeniedException"}

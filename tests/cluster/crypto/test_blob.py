@@ -1,4 +1,4 @@
-"""Blob v1: opens under one backing key and one context, whole, and in no other way."""
+"""Blob v1 decrypts only if it is intact, and only with its own backing key and encryption context."""
 
 import copy
 import os
@@ -98,7 +98,7 @@ def test_blob_cut_or_lengthened_does_not_parse() -> None:
 
 @given(st.binary(max_size=300) | st.binary(min_size=BLOB_OVERHEAD, max_size=BLOB_OVERHEAD + 20))
 def test_garbage_does_not_open(garbage: bytes) -> None:
-    """No bytes crash the parser, and none open; nor do they behind a good beginning."""
+    """Arbitrary bytes neither crash the parser nor decrypt, even after a valid header."""
     assert not opens(garbage)
     good = KEY.encrypt(b"a secret", CONTEXT, RANDOM)
     assert garbage == b"" or not opens(good + garbage)
@@ -107,7 +107,6 @@ def test_garbage_does_not_open(garbage: bytes) -> None:
 
 @given(st.binary(max_size=5000))
 def test_parsed_bytes_are_their_own_only_encoding(whole: bytes) -> None:
-    """Whatever parses has the ids that it says, in the one way to say them."""
     prefixed = b"\x01\x01" + whole
     try:
         blob = parse_blob(prefixed)
@@ -131,7 +130,7 @@ def test_blob_under_another_backing_key_does_not_open() -> None:
 
 
 def test_blob_whose_tag_is_good_but_commitment_is_not_does_not_open() -> None:
-    """The commitment counts by itself: GCM's tag, made anew by somebody who has the key, doesn't replace it."""
+    """The commitment is checked separately: a GCM tag recomputed by a holder of the key isn't enough."""
     whole = KEY.encrypt(b"a secret", CONTEXT, RANDOM)
     key, commitment = KEY._derive(whole[:51], CONTEXT)
     additional = whole[:63] + bytes((commitment[0] ^ 1,)) + commitment[1:]
@@ -177,7 +176,7 @@ def test_key_reference_leads_back_to_its_key_id(key_id: KeyId) -> None:
 
 @given(length=st.integers(1, 4_096) | st.sampled_from([1, 4_096]), cut=st.integers(1, 70))
 def test_store_blob_parses_whole_and_in_no_other_length(length: int, cut: int) -> None:
-    """What an HSM made comes out as it went in, and every other length is refused before an HSM is asked."""
+    """An HSM's ciphertext round-trips. Any other length is rejected before an HSM is called."""
     sealed = bytes(12 + length + 16)
     whole = store_blob(store_blob_header(KEY_ID, BACKING_KEY_ID), sealed)
     assert len(whole) == STORE_BLOB_OVERHEAD + length
@@ -190,7 +189,7 @@ def test_store_blob_parses_whole_and_in_no_other_length(length: int, cut: int) -
 
 
 def test_store_blob_of_another_size_is_not_made() -> None:
-    """An HSM that answers with anything but a ciphertext of ours makes no blob."""
+    """An HSM response that doesn't have the size of our ciphertexts is rejected."""
     for sealed in (b"", bytes(28), bytes(28 + 4_097)):
         with pytest.raises(ValueError, match="4,096 bytes"):
             store_blob(store_blob_header(KEY_ID, BACKING_KEY_ID), sealed)
@@ -204,7 +203,7 @@ def test_key_reference_of_no_key_id_is_refused(text: str) -> None:
 
 
 def test_plaintext_and_random_of_other_sizes_are_refused() -> None:
-    """1 to 4,096 bytes, and 28 random ones; the largest blob is well below what Decrypt takes."""
+    """Plaintext must have 1 to 4,096 bytes, and randomness 28. The largest blob is well below Decrypt's limit."""
     assert len(KEY.encrypt(bytes(4096), CONTEXT, RANDOM)) == BLOB_BYTES_MAX <= 6144
     for plaintext, random28 in ((b"", RANDOM), (bytes(4097), RANDOM), (b"x", RANDOM[:27]), (b"x", RANDOM + b"x")):
         with pytest.raises(ValueError, match="28 random bytes"):
@@ -227,7 +226,7 @@ def test_blob_key_shows_no_key_and_is_not_copied() -> None:
 
 
 def test_blob_speed_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
-    """Not a promise, a figure: the hot path's own time for 1 KiB, random bytes from the system included."""
+    """Prints the hot path's time for 1 KiB, including system randomness. It sets no limit."""
     plaintext = bytes(1024)
     whole = KEY.encrypt(plaintext, CONTEXT, RANDOM)
     with capsys.disabled():

@@ -1,4 +1,4 @@
-"""The canonical encryption context: one form a map, one map a form."""
+"""Encryption contexts map one-to-one to their canonical encodings."""
 
 import struct
 from itertools import pairwise
@@ -19,7 +19,7 @@ contexts = st.dictionaries(text, text, max_size=8)
 
 
 def decode_context(canonical: bytes) -> dict[str, str]:
-    """The map back, read as docs/formats.md says and nothing else: refuses what is not canonical."""
+    """Decodes a context strictly according to docs/formats.md, rejecting non-canonical input."""
     (count,) = struct.unpack_from(">H", canonical)
     at, keys, context = 2, [], {}
     for _ in range(count):

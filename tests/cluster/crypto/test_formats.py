@@ -144,7 +144,6 @@ def test_import_token_vector(vector: Vector) -> None:
 
 @pytest.mark.parametrize("vector", format_vectors("sealed secret"))
 def test_sealed_secret_vector(vector: Vector) -> None:
-    """As for key tokens."""
     ring, purpose, owner = keyring(vector), Purpose(vector["purpose"]), vector["owner"]
     sealed = seal_secret(
         ring, vector["generation"], purpose, secret=vector["secret"], owner=owner, nonce=vector["nonce"]
@@ -157,7 +156,7 @@ def test_sealed_secret_vector(vector: Vector) -> None:
 
 @pytest.mark.parametrize("vector", format_vectors("canonical context"))
 def test_canonical_context_vector(vector: Vector) -> None:
-    """Whatever order the pairs come in."""
+    """The order of the pairs doesn't matter."""
     context = vector["context"]
     assert canonical_context(context) == vector["canonical"]
     assert canonical_context(dict(reversed(context.items()))) == vector["canonical"]
@@ -187,7 +186,7 @@ def test_blob_vector_by_the_document_alone(vector: Vector) -> None:
 
 @pytest.mark.parametrize("vector", BLOBS)
 def test_blob_vector(vector: Vector) -> None:
-    """By the codec itself."""
+    """Uses our own codec."""
     key = BlobKey(vector["key id"], vector["backing key id"], vector["backing key"])
     context = canonical_context(vector["context"])
     assert key.encrypt(vector["plaintext"], context, vector["random"]) == vector["blob"]
@@ -198,7 +197,7 @@ def test_blob_vector(vector: Vector) -> None:
 
 @pytest.mark.parametrize("vector", format_vectors("store blob"))
 def test_store_blob_vector(vector: Vector) -> None:
-    """By the codec, with `cryptography` in the place of the HSM."""
+    """Uses our own codec, with `cryptography` in place of the HSM."""
     header = store_blob_header(vector["key id"], vector["backing key id"])
     additional = header + canonical_context(vector["context"])
     assert additional == vector["additional data"]

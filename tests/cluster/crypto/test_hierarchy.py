@@ -1,4 +1,4 @@
-"""Purpose keys: one a use, bound to region, generation and purpose, and never shown."""
+"""Purpose keys are bound to region, generation and purpose, and are never exposed."""
 
 import copy
 import pickle
@@ -78,7 +78,7 @@ def test_keyring_shows_no_key_and_is_not_copied() -> None:
 
 
 def test_keyring_keeps_its_generations_when_the_mapping_changes() -> None:
-    """What was handed in may be cleared afterwards."""
+    """The caller may clear the mapping afterwards."""
     given = {1: ONE}
     ring = Keyring("r", given, 1)
     given.clear()

@@ -1,6 +1,6 @@
-"""What is refused because `cryptography` lacks it (`cluster/key_specs.py`, `LACKING`) is still lacking there.
+"""Checks that `cryptography` still lacks the features in `LACKING` (`cluster/key_specs.py`).
 
-Nobody knows what the library will call these. So the tests look through its names, and let it read keys.
+Their future names in the library are unknown, so the tests search its names and try to load keys.
 """
 
 import importlib
@@ -29,11 +29,11 @@ PRIVATE_KEYS = {
     "ML_KEM_512": "3054020100300b060960864801650304040104428040" + "01" * 64,
     "SM2": "3041020100301306072a8648ce3d020106082a811ccf5501822d042730250201010420" + "01" * 32,
 }
-"""As PKCS #8."""
+"""Keys in PKCS #8 format."""
 
 
 def public_names() -> Iterator[str]:
-    """Of the modules for key pairs, of what they hold, and of the members of their classes."""
+    """Lists the names of the asymmetric modules, their contents, and their classes' attributes."""
     for found in pkgutil.iter_modules(asymmetric.__path__):
         yield found.name
         for name, member in vars(importlib.import_module(f"{asymmetric.__name__}.{found.name}")).items():

@@ -34,7 +34,7 @@ LATTICES = {
     "ML_KEM_768": ("0402", 64, 1184),
     "ML_KEM_1024": ("0403", 64, 1568),
 }
-"""How the object identifier ends, and the bytes of the seed and of the public key."""
+"""The end of each spec's object identifier, and the sizes of its seed and public key in bytes."""
 
 pytestmark = pytest.mark.timeout(INSTALL_S_MAX + 2 * RUN_S_MAX)
 
@@ -74,7 +74,7 @@ def noble(spec: KeySpec, function: str, *values: bytes) -> list[bytes]:
 
 
 def der(tag: int, *parts: bytes) -> bytes:
-    """For contents below 128 bytes, or of 256 and more."""
+    """Supports only contents of less than 128 bytes or at least 256 bytes."""
     content = b"".join(parts)
     length = bytes([len(content)]) if len(content) < 128 else b"\x82" + len(content).to_bytes(2)
     return bytes([tag]) + length + content
@@ -94,7 +94,7 @@ def bare(spec: KeySpec, private: bytes, public: bytes) -> tuple[bytes, bytes]:
 
 
 def sign_with_openssl(key: KnownKey, openssl: OpenSsl) -> set[str]:
-    """OpenSSL always gets the message itself, so it also judges what a DIGEST means."""
+    """OpenSSL always gets the full message, so this also checks the meaning of DIGEST."""
     spec, _, algorithm = key.pair
     options, forms = "-keyform der -rawin -in message", {RAW: lambda message: message}
     if spec.family is not Family.EDWARDS:

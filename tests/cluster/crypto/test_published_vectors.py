@@ -1,4 +1,4 @@
-"""The handlers give the answers that NIST and Project Wycheproof have published (`vectors/README.md`)."""
+"""The handlers match the test vectors of NIST and Project Wycheproof (`vectors/README.md`)."""
 
 import gzip
 import hashlib

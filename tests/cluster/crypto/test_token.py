@@ -1,4 +1,4 @@
-"""Key tokens and sealed secrets: they open where they were made for, and nowhere else."""
+"""Key tokens and sealed secrets can be opened only in the context they were sealed for."""
 
 import dataclasses
 from typing import Any
@@ -40,7 +40,7 @@ def token(generation: int = 1) -> bytes:
 
 @given(backing=st.binary(min_size=32, max_size=32), nonce=st.binary(min_size=12, max_size=12))
 def test_token_opens_to_its_backing_key(backing: bytes, nonce: bytes) -> None:
-    """What was sealed comes back, at a fixed size, and isn't readable in the token."""
+    """A token round-trips, has a fixed size, and doesn't contain the key in plaintext."""
     sealed = seal_backing_key(RING, 2, backing, meta=META, nonce=nonce)
     assert len(sealed) == TOKEN_BYTES
     assert generation_of(sealed) == 2
@@ -126,7 +126,6 @@ def test_secret_opens_for_its_purpose_and_owner_alone(purpose: Purpose, secret: 
 
 
 def test_secret_with_any_bit_flipped_is_refused() -> None:
-    """As for tokens."""
     whole = seal_secret(RING, 1, Purpose.ACCESS_KEY, secret=b"secret", owner=OWNER, nonce=NONCE)
     for bit in range(len(whole) * 8):
         changed = bytearray(whole)
@@ -148,7 +147,7 @@ def test_wrong_sizes_are_refused_when_sealing() -> None:
 
 
 def test_errors_hold_no_secret() -> None:
-    """What is raised says neither what was sealed nor what failed."""
+    """Exceptions reveal neither the secret nor which check failed."""
     with pytest.raises(TokenInvalid) as raised:
         open_backing_key(RING, token()[:-1] + b"\x00", META)
     assert raised.value.__cause__ is None

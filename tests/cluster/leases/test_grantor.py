@@ -1,4 +1,4 @@
-"""The leader's book of leases."""
+"""The leader's record of the leases it has granted."""
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -16,7 +16,7 @@ def book(*members: NodeId, last: NodeId | None = None) -> LeaseGrantor:
 
 
 def test_new_leader_counts_all_but_itself_and_the_last_leader() -> None:
-    """L6: until its election + L, each with what it has reported."""
+    """L6: they count as lease holders until the election + L, each at the index it has reported."""
     leases = book(A, B, SELF, last=B)
     assert leases.holders(Instant(SECOND - 1)) == [A]
     assert leases.settled(LogIndex(9), Instant(0)) == 0
@@ -27,7 +27,7 @@ def test_new_leader_counts_all_but_itself_and_the_last_leader() -> None:
 
 
 def test_lease_is_counted_until_receipt_and_l() -> None:
-    """L2: a member that is noted holds what it lacks back until its lease has run out."""
+    """L2: a lease holder keeps entries that it lacks from settling until its lease expires."""
     leases = book()
     leases.note(A, commit=LogIndex(3), now=Instant(10))
     leases.reported(A, LogIndex(3))
@@ -56,7 +56,7 @@ def test_late_report_takes_nothing_back() -> None:
 
 
 def test_member_that_lags_for_l_is_refused_until_it_has_caught_up() -> None:
-    """L2(c): while counted a lag of up to L is borne; to come back it must be less than L/2."""
+    """L2(c): a lease holder may lag by up to L. To regain a lease, it must lag by less than L/2."""
     leases = book(A)
     leases.reported(A, LogIndex(1))
     leases.note(A, commit=LogIndex(1), now=Instant(0))
@@ -97,7 +97,7 @@ def test_progress_is_remembered_in_bounded_memory() -> None:
 
 
 class BookMachine(RuleBasedStateMachine):
-    """The book against a plain model: settled never falls and never passes what a counted member has applied."""
+    """Checks against a simple model that the settled index never decreases or passes a lease holder's applied index."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""One member's questions and leases."""
+"""A member's lease requests and leases."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -35,7 +35,7 @@ def test_serving_time_ends_before_the_leaders_count(
 
 
 def test_lease_counts_from_the_question() -> None:
-    """It ends a shortened L after t0, however late the answer came."""
+    """The lease expires a shortened L after the request was sent, however late the response arrives."""
     held = holder()
     held.asks(b"a", leader=LEADER, term=TERM, now=Instant(100))
     assert take(held, b"a")
@@ -47,7 +47,7 @@ def test_lease_counts_from_the_question() -> None:
 
 
 def test_answer_that_fits_no_question_is_not_taken() -> None:
-    """Unknown nonce, repeated answer, another sender, another term: nothing may be served on any of them."""
+    """A response with an unknown or reused nonce, or from another sender or term, grants no lease."""
     held = holder()
     held.asks(b"a", leader=LEADER, term=TERM, now=Instant(0))
     assert not take(held, b"b")
@@ -59,7 +59,7 @@ def test_answer_that_fits_no_question_is_not_taken() -> None:
 
 
 def test_newer_lease_waits_while_the_older_serves() -> None:
-    """A commit index that isn't applied yet doesn't end what may be used already."""
+    """A new lease whose commit index isn't applied yet doesn't invalidate the current lease."""
     held = holder()
     held.asks(b"a", leader=LEADER, term=TERM, now=Instant(0))
     held.asks(b"b", leader=LEADER, term=TERM, now=Instant(500))
@@ -75,7 +75,7 @@ def test_newer_lease_waits_while_the_older_serves() -> None:
 
 
 def test_drop_forgets_leases_and_questions() -> None:
-    """After it neither what was held nor a late answer serves."""
+    """After a drop, neither an earlier lease nor a late response allows serving."""
     held = holder()
     held.asks(b"a", leader=LEADER, term=TERM, now=Instant(0))
     held.asks(b"b", leader=LEADER, term=TERM, now=Instant(0))
@@ -87,7 +87,7 @@ def test_drop_forgets_leases_and_questions() -> None:
 
 
 def test_questions_in_memory_are_bounded() -> None:
-    """Unanswered questions go when they are useless, and the oldest beyond the bound."""
+    """Pending requests are dropped when they become useless. Above the limit, the oldest are dropped."""
     held = holder()
     for number in range(3 * ASKS_MAX):
         held.asks(number.to_bytes(2, "big"), leader=LEADER, term=TERM, now=Instant(number))

@@ -1,8 +1,8 @@
-"""Each lease rule L1 to L10 in a scenario of its own, and the proof that the scenario fails when the rule is left out.
+"""Scenarios for lease rules L1 to L10, and proof that each scenario fails without its rule.
 
-A scenario runs whole replicas in `simulations/core/world.py`, whose checker looks after every step: no replica that
-may serve lacks what any replica takes for settled. `test_rule_holds` runs it as the code is,
-`test_rule_left_out_is_seen` with the rules left out that it must notice.
+A scenario runs whole replicas in `simulations/core/world.py`. After every step, a checker verifies that each replica
+that may serve has every entry that any replica considers settled. `test_rule_holds` runs a scenario on the real code.
+`test_rule_left_out_is_seen` runs it with the relevant rules disabled.
 """
 
 from collections.abc import Callable
@@ -20,12 +20,12 @@ from keycluster.simulations.core.machine import Machine
 from keycluster.simulations.core.world import World
 from tests.support.rules_left_out import RULES_LEFT_OUT, RuleLeftOut
 
-EAGER = ReplicaConfig(renew_ns=40 * MILLISECOND)  # Asks often, so that the last question before a cut is a late one.
+EAGER = ReplicaConfig(renew_ns=40 * MILLISECOND)  # Renews often, so the last request before a partition is recent.
 LEARNER = NodeId("learner")
 
 
 def region(*, voters: int = 3, learner: bool = False, config: ReplicaConfig | None = None, seed: int = 1) -> World:
-    """A region that works: one leads, all serve, something is settled. The learner's node id is `LEARNER`."""
+    """Returns a healthy region: it has a leader and a settled write, and all nodes serve. The learner is `LEARNER`."""
     world = World(seed, voters=voters, config=config)
     if learner:
         world.genesis = Membership(voters=world.genesis.voters, learners=(LEARNER,))
@@ -59,13 +59,13 @@ def propose(world: World, leader: Machine) -> LogIndex:
 
 
 def write(world: World, *, ns_max: int = 5 * SECOND) -> int:
-    """One change at the leader, until it is settled; how long that took."""
+    """Writes at the leader and returns the time until the write is settled."""
     index = propose(world, leader_of(world))
     return world.run_while(lambda: world.settled < index, ns_max=ns_max)
 
 
 def until_led(world: World, *, after: NodeId | None = None, ns_max: int = 5 * SECOND) -> int:
-    """Until somebody (other than `after`) leads and takes changes; how long that took."""
+    """Returns the time until a node other than `after` leads and accepts writes."""
 
     def can_lead() -> bool:
         leader = world.leader()
@@ -80,7 +80,7 @@ def until_led(world: World, *, after: NodeId | None = None, ns_max: int = 5 * SE
 
 
 def write_when_led(world: World, *, after: NodeId | None = None, ns_max: int = 5 * SECOND) -> int:
-    """One change at whoever leads next, until it is settled; how long that took from when somebody led."""
+    """Waits for a leader, then writes and returns the time until the write is settled."""
     until_led(world, after=after, ns_max=ns_max)
     return write(world, ns_max=ns_max)
 
@@ -108,7 +108,7 @@ def until_renewed(world: World, node: NodeId) -> None:
 
 
 def answers_that_take_long() -> None:
-    """L1: an answer that took 800 ms is worth the rest of the lease, not a new one."""
+    """L1: a response that took 800 ms grants only the remainder of the lease."""
     world = region()
     leader, slow = leader_of(world), others(world, leader_of(world).node)[0]
     world.meddle = lambda sender, receiver, message: 800 * MILLISECOND if receiver == slow else 0
@@ -122,14 +122,14 @@ def answers_that_take_long() -> None:
 
 
 def leader_stopped_between_clock_and_answer() -> None:
-    """L1, L2: an answer that the leader was stopped before sending, for longer than L, is worth nothing."""
+    """L1, L2: a response grants nothing if the leader was paused for longer than L before sending it."""
     world = region(voters=5)
     leader, asker = leader_of(world), others(world, leader_of(world).node)[0]
     world.meddle = lambda sender, receiver, message: None if receiver == asker else 0
     world.stops_before_output = lambda machine, sender, message: (
         machine is leader and sender == asker and isinstance(message, LeaseAsk)
     )
-    world.run_for(900 * MILLISECOND)  # The leader has taken questions and stands still before it answers.
+    world.run_for(900 * MILLISECOND)  # The leader has received requests and pauses before it responds.
     world.meddle = lambda sender, receiver, message: (
         None if receiver == asker and not isinstance(message, LeaseAnswer) else 0
     )
@@ -143,7 +143,7 @@ def leader_stopped_between_clock_and_answer() -> None:
 
 
 def late_answer_to_one_who_led_since() -> None:
-    """L1: an answer of an earlier term brings no lease back to one that led since: nobody counts it."""
+    """L1: a response from an earlier term grants no lease to a node that has led since. No leader tracks it."""
     world = region(config=EAGER)
     first = leader_of(world)
     second, third = others(world, first.node)
@@ -193,7 +193,7 @@ def new_leader_behind_with_its_commit_index() -> None:
 
 
 def old_leader_with_company() -> None:
-    """L2(b): a leader that is cut off with a member lends it nothing once another may lead."""
+    """L2(b): a leader partitioned together with a member grants it no lease once another node may lead."""
     world = region(learner=True, config=EAGER, seed=2)  # Elects while the old one still thinks it leads.
     old = leader_of(world)
     for node in others(world, old.node):
@@ -205,7 +205,7 @@ def old_leader_with_company() -> None:
 
 
 def member_of_an_uncommitted_configuration() -> None:
-    """L2(c): who joined by an entry that isn't committed gets no lease: the next leader may never hear of it."""
+    """L2(c): a member added by an uncommitted entry gets no lease, as the next leader may never learn of it."""
     world = region(config=EAGER)
     old = leader_of(world)
     world.add_machine(LEARNER)
@@ -292,7 +292,7 @@ def member_cut_off_at_the_bound_of_drift() -> None:
 
 
 def member_that_comes_back_and_applies_slowly() -> None:
-    """L3: with a new lease a member serves only once it has applied what was committed when it was granted."""
+    """L3: with a new lease, a member serves only after applying the commit index of the grant."""
     world = region()
     leader = leader_of(world)
     member = others(world, leader.node)[0]
@@ -402,7 +402,7 @@ def leader_dies_and_all_others_answer() -> None:
 
 
 def voter_that_hears_nothing_of_a_live_leader() -> None:
-    """L7: a member that others still hear leads nobody away."""
+    """L7: a member that can't hear a live leader doesn't make the others abandon that leader."""
     world = region()
     leader = leader_of(world)
     deaf, third = others(world, leader.node)
@@ -432,7 +432,7 @@ def hand_over_that_the_old_leader_does_not_hear_of() -> None:
 
 
 def hand_over_with_a_member_that_hears_the_old_leader_only() -> None:
-    """L8: from TimeoutNow on the old leader lends nothing either."""
+    """L8: after TimeoutNow, the old leader grants no leases either."""
     world = region(learner=True, config=EAGER)
     old = leader_of(world)
     successor = others(world, old.node)[0]
@@ -517,7 +517,7 @@ def new_leader_ends_a_removal() -> None:
 
 
 def settled_index_travels() -> None:
-    """L10: every member knows within a round trip what is settled, and no member takes more for settled."""
+    """L10: every member learns the settled index within a round trip, and none overestimates it."""
     world = region()
     for _ in range(20):
         write(world)

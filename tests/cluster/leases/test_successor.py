@@ -1,4 +1,4 @@
-"""Whom a leader hands over to."""
+"""Choosing the target of a leadership transfer."""
 
 from types import SimpleNamespace
 from typing import cast
@@ -14,7 +14,7 @@ E = RaftConfig().election_ns
 
 
 def leader_with(progress: dict[str, tuple[int, int | None]], *, learners: str = "") -> RaftCore:
-    """n1 leads; of each other member how far it is and when it was heard of."""
+    """Returns a core in which n1 leads. `progress` has each other member's log position and last contact time."""
     voters = tuple(sorted(NodeId(node) for node in {"n1", *progress} - set(learners.split())))
     core = SimpleNamespace(
         leader=NodeId("n1"),

@@ -57,7 +57,7 @@ def compiled(statements: list[dict[str, Any]]) -> Policy:
 
 
 def work_of(work: Callable[[], object]) -> tuple[int, int]:
-    """The calls that it makes, and its peak memory in bytes. Neither is taken from the meter."""
+    """Returns the number of calls and the peak memory in bytes, both measured independently of the meter."""
     calls = 0
 
     def count(_frame: object, event: str, _argument: object) -> None:

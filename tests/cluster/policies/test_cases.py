@@ -19,7 +19,7 @@ def test_a_request_is_decided_as_documented(one: Documented) -> None:
 
 
 def test_a_pattern_that_matches_nothing_is_refused() -> None:
-    """Where AWS stores it: the documented case can't be asked here."""
+    """AWS stores such patterns, so the documented case can't be evaluated here."""
     refused = [ask for group in cases("evaluation") for ask in group["asks"] if "refused" in ask]
     assert refused
     for ask in refused:

@@ -1,4 +1,4 @@
-"""What callers build on: names and unique ids, explanations, the check against locking oneself out, the catalogue."""
+"""The public interface: names and unique ids, explanations, the lockout check and the catalogue."""
 
 import pytest
 

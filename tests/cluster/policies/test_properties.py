@@ -1,4 +1,4 @@
-"""What holds for all policies and questions, whatever they say."""
+"""Properties that hold for all policies and requests."""
 
 import json
 from typing import Any
@@ -36,7 +36,7 @@ VALUES = {
     "ArnLike": [ARN, "arn:aws:iam::${kms:EncryptionContext:x}:user/a"],
     "Null": ["true", "false"],
 }
-"""Some operators, and what a policy may have for them."""
+"""Sample operators, with values that a policy may give them."""
 CONDITIONS = st.lists(
     st.sampled_from(sorted(VALUES)).flatmap(
         lambda operator: st.tuples(
@@ -98,7 +98,7 @@ def test_a_deny_that_holds_always_wins(
     own_deny: dict[str, Any],
     place: int,
 ) -> None:
-    """Whether it holds is asked where nothing else could refuse. And where it doesn't, it changes nothing."""
+    """The Deny is first tested where nothing else could deny. If it doesn't match, it has no effect."""
     everything = {"Effect": "Allow", "Action": "*", "Resource": "*"}
     before = ask(asked, on_key, own)
     holds = ask(asked, [{**everything, "Principal": "*"}, deny], [everything]).reason is Reason.DENIED
@@ -137,7 +137,7 @@ def test_the_order_of_statements_changes_no_verdict(
 def test_a_static_policy_asks_nothing_of_the_request(
     asked: AccessRequest, on_key: list[dict[str, Any]], own: list[dict[str, Any]]
 ) -> None:
-    """So its verdicts can be kept."""
+    """This is why its decisions can be cached."""
     policies: list[Policy] = [policy(on_key, PolicyKind.KEY), *identity(*own)]
     if all(one.is_static for one in policies):
         with_nothing = AccessRequest(asked.principal, asked.action, asked.resource, asked.account, _must_not_be_asked)

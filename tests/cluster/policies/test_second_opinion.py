@@ -1,6 +1,6 @@
-"""Another IAM simulator comes to the same verdicts, but where AWS's documentation says otherwise.
+"""Another IAM simulator reaches the same decisions, except where it departs from AWS's documentation.
 
-Skipped unless `IAM_SIMULATE` names the folder where the simulator was installed
+Skipped unless `IAM_SIMULATE` names the directory where the simulator is installed
 (`tests/support/cluster/policies/second_opinion.py`).
 """
 
@@ -37,7 +37,7 @@ OTHERWISE: Final = {
     "Everybody is everybody with credentials, not with a token": "ours: docs/decisions/policies.md",
     "An account's root takes no role, not even one that names it": "it lets roots take roles",
 }
-"""By documented rule: what the simulator does instead. Each rule's source is in `cases/`."""
+"""The simulator's deviations, by documented rule. Each rule's source is in `cases/`."""
 
 
 def test_the_documented_cases_have_a_second_opinion() -> None:

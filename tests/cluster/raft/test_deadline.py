@@ -1,7 +1,7 @@
-"""A core that is ticked at its deadlines alone does what one does that is ticked every millisecond.
+"""A core that is ticked only at its deadlines behaves like one that is ticked every millisecond.
 
-Each member of a region under faults has a twin: it gets the same inputs, but a tick only once its `deadline` has come.
-Whatever one hands out, the other must hand out at the same instant.
+Each member of a region under faults has a twin, which gets the same inputs but is ticked only when its `deadline` is
+due. Both must produce the same outputs at the same instants.
 """
 
 import random
@@ -173,7 +173,7 @@ def test_deadlines_alone_do(
     region.run_until(lambda: region.leader is not None, within_ms=2_000)
     region.faults = faults
     for number, (action, drawn, other, pause_ms) in enumerate(actions):
-        # Half of it happens to whoever leads: most of it does nothing elsewhere.
+        # Half of the faults target the leader, since most have no effect on followers.
         node = region.leader.node if number % 2 and region.leader is not None else drawn
         if node in region.members and other in region.members:
             act(region, action, node, other)
@@ -184,7 +184,7 @@ def test_deadlines_alone_do(
 
 
 def led_region(voters: str = "abc") -> Region:
-    """By "a", and nothing is under way."""
+    """Returns an idle region led by "a"."""
     region = Region(voters)
     region.elect("a")
     region.settle()
@@ -228,7 +228,7 @@ def test_hand_over_that_nobody_takes_up_ends_at_the_deadline(*, target_is_behind
 
 
 def test_read_that_nobody_answers_fails_at_the_deadline() -> None:
-    """Forwarded, the answer lost; and the leader's own, before a follower has its first entry durably."""
+    """Covers a forwarded read whose response is lost, and a leader's read before its first entry is committed."""
     region = led_region()
     region["b"].read(1)
     for _ in range(610):

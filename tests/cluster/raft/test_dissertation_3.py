@@ -39,7 +39,7 @@ from tests.support.cluster.raft.players import (
 
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE, Role.LEADER])
 def test_3_3_higher_term_makes_a_follower(role: Role) -> None:
-    """Whoever sees a higher term takes it over and follows; its vote in it is free."""
+    """A server that sees a higher term adopts it and becomes a follower that hasn't voted yet."""
     region, a = alone()
     if role is Role.CANDIDATE:
         make_candidate(region, a)
@@ -86,7 +86,7 @@ def test_3_4_starts_as_follower() -> None:
 
 
 def test_3_4_time_out_random_between_e_and_2e() -> None:
-    """Time-outs are spread over E to 2E, so that split votes are rare."""
+    """Timeouts are spread between E and 2E, so that split votes are rare."""
     due = []
     for seed in range(200):
         region = Region(seed=seed)
@@ -223,7 +223,7 @@ def test_3_5_conflicting_entries_give_way() -> None:
 
 
 def test_3_5_shorter_append_of_the_past_removes_nothing() -> None:
-    """Only a conflict truncates: a late copy of an earlier message must not take back what was acknowledged."""
+    """Only a conflict truncates the log: a delayed message must not remove acknowledged entries."""
     _, a = alone()
     a.receive(B, append(1, (0, 0), entry(1, 1), entry(2, 1), entry(3, 1)))
     a.work()
@@ -243,7 +243,7 @@ def test_3_5_commit_covers_only_what_was_verified() -> None:
 
 
 def test_3_5_backs_off_by_terms() -> None:
-    """The hint skips all entries of conflicting terms at once, so one reply is enough for a term."""
+    """The hint skips all entries of conflicting terms, so one reply per term is enough."""
     region = Region()
     a = region.elect("a")
     region.cut = {A}
@@ -354,7 +354,7 @@ def test_3_6_2_old_terms_entries_are_not_counted() -> None:
 
 
 def test_3_6_3_leader_completeness() -> None:
-    """Leader Completeness: whoever wins has every committed entry, after losses of any minority."""
+    """Leader Completeness: every elected leader has all committed entries, after the loss of any minority."""
     for seed in range(20):
         region = Region(tuple("abcde"), seed=seed)
         chance = random.Random(seed)
@@ -378,7 +378,7 @@ def test_3_6_3_leader_completeness() -> None:
 
 
 def test_3_6_3_state_machine_safety() -> None:
-    """State Machine Safety: all members apply the same entry at each index; what is handed out is never replaced."""
+    """State Machine Safety: all members apply the same entry at each index, and applied entries never change."""
     region = Region(config=small())
     applied: dict[int, Entry] = {}
 
@@ -415,7 +415,7 @@ def test_3_7_messages_may_come_twice() -> None:
 
 
 def test_3_7_leader_repeats_until_the_follower_is_back() -> None:
-    """A crashed follower gets what it missed."""
+    """A crashed follower receives the entries that it missed."""
     region = Region()
     a = region.elect("a")
     region["c"].crash()
@@ -459,7 +459,7 @@ def test_3_8_nothing_said_before_it_is_durable() -> None:
 
 
 def test_3_8_heartbeats_are_answered_during_a_write() -> None:
-    """A slow disk keeps back the acknowledgement of entries, not the sign of life."""
+    """A slow disk delays the acknowledgement of entries, but not heartbeat responses."""
     region, a = alone()
     a.receive(B, append(1, (0, 0)))
     a.work()
@@ -472,7 +472,7 @@ def test_3_8_heartbeats_are_answered_during_a_write() -> None:
 
 
 def test_3_8_own_vote_counts_once_durable() -> None:
-    """A candidate whose disk hasn't its vote doesn't lead, whoever voted for it."""
+    """A candidate doesn't lead until its own vote is on disk, however many other votes it has."""
     region, a = alone()
     make_candidate(region, a)
     a.receive(B, VoteReply(Term(1), pre=False, granted=True))
@@ -524,13 +524,13 @@ def test_3_8_commit_index_is_found_again() -> None:
 
 
 def test_3_9_time_outs_must_leave_room_for_heartbeats() -> None:
-    """Broadcast time must be well below the election time-out: such a configuration is refused."""
+    """A configuration is rejected unless the broadcast time is well below the election timeout."""
     with pytest.raises(RaftConfigInvalid, match="heartbeat"):
         RaftConfig(election_ns=100 * MILLISECOND, heartbeat_ns=60 * MILLISECOND).validate()
 
 
 def test_3_9_new_leader_soon_after_a_crash() -> None:
-    """Within 2E and a little, in nearly all cases: worst of 30 under four."""
+    """Elections usually take just over 2E at most. The slowest of 30 takes less than 4E."""
     for seed in range(30):
         region = Region(tuple("abcde"), seed=seed)
         region.run(2000)
@@ -545,7 +545,7 @@ def test_3_9_new_leader_soon_after_a_crash() -> None:
 
 
 def test_9_6_pre_vote_changes_nothing() -> None:
-    """Neither side's term or vote; and who can't win doesn't raise its term."""
+    """Neither side's term or vote changes, and a server that can't win doesn't raise its term."""
     region, a = alone()
     past_stickiness(region)
     a.receive(B, vote_request(7, pre=True))

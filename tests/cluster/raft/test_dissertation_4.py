@@ -80,7 +80,7 @@ def test_4_1_truncation_takes_the_membership_back() -> None:
 
 
 def test_4_1_membership_found_again_after_restart() -> None:
-    """Above what is applied the log is looked through: the newest entry counts, and can still be taken back."""
+    """On restart, the unapplied log is scanned. The newest membership applies and can still be truncated."""
     _, a = alone()
     joint = membership("ad", outgoing="abc")
     a.receive(B, append(1, (0, 0), membership_entry(1, 1, joint)))
@@ -115,7 +115,7 @@ def test_4_1_erratum_no_change_before_an_own_term_entry_is_committed() -> None:
 
 
 def test_4_1_only_the_leader_changes_the_membership() -> None:
-    """Others say who leads."""
+    """Other servers reject the change and name the leader."""
     region, _ = led_region()
     with pytest.raises(NotLeader) as refused:
         region["b"].change(membership("ab"))
@@ -156,7 +156,7 @@ def test_4_2_1_new_servers_catch_up_as_learners() -> None:
 
 
 def test_4_2_1_learner_neither_campaigns_nor_is_asked() -> None:
-    """Nor is leadership handed to it."""
+    """Leadership isn't transferred to a learner either."""
     region, a = led_region()
     a.change(membership("abc", learners="d"))
     region.settle()
@@ -178,7 +178,7 @@ def test_4_2_1_learner_asked_votes() -> None:
 
 
 def test_4_2_2_removed_leader_leads_until_that_is_committed() -> None:
-    """It doesn't count itself; it steps down with the commit, and has the best successor campaign at once."""
+    """It doesn't count itself. On commit it steps down and has the best successor campaign immediately."""
     region, a = led_region()
     a.change(membership("bc"))
     region.settle()
@@ -203,8 +203,8 @@ def test_4_2_2_removed_leader_leads_until_that_is_committed() -> None:
 
 
 def test_4_2_2_a_server_that_is_taken_out_campaigns_until_that_is_committed() -> None:
-    """It may be the only one with the entry: the others, with shorter logs, can't win against it, so it is needed.
-    Without this a region of two could stand still for ever when one is taken out."""
+    """It may be the only server with the entry, so the others, with shorter logs, can't win against it. Without this
+    rule, removing one of two servers could stall the region permanently."""
     region = Region(("a", "b"))
     a = region.elect("a")
     a.change(membership("b"))
@@ -225,7 +225,7 @@ def test_4_2_2_a_server_that_is_taken_out_campaigns_until_that_is_committed() ->
 
 
 def test_4_2_2_own_vote_doesnt_count_outside_the_membership() -> None:
-    """Else a server that is being taken out could lead on its word alone."""
+    """Otherwise a server that is being removed could lead on its own vote alone."""
     region, a = alone()
     joint, without = membership("bc", outgoing="abc"), membership("bc")
     a.receive(B, append(1, (0, 0), membership_entry(1, 1, joint), membership_entry(2, 1, without), commit=1))
@@ -252,7 +252,7 @@ def test_4_2_2_demoted_leader_steps_down() -> None:
 
 
 def test_4_2_3_removed_servers_disturb_nobody() -> None:
-    """They time out for ever: their pre-votes are refused by all that hear the leader, their terms not taken over."""
+    """They keep timing out, but servers that hear the leader reject their pre-votes and don't adopt their terms."""
     region, a = led_region()
     change_and_leave(region, a, membership("ab"))
     term = a.core.term
@@ -313,7 +313,7 @@ def test_4_2_3_l7_after_a_start() -> None:
 
 
 def test_4_2_3_l7_only_voter_waits_until_its_membership_is_committed() -> None:
-    """The leader that takes itself out still leads, on the only voter's word, until that is committed."""
+    """A leader that removes itself keeps leading, backed by the only voter, until the removal is committed."""
     region, a = alone()
     joint, single = membership("a", outgoing="abc"), membership("a")
     a.receive(B, append(1, (0, 0), membership_entry(1, 1, joint), membership_entry(2, 1, single), commit=1))
@@ -327,7 +327,6 @@ def test_4_2_3_l7_only_voter_waits_until_its_membership_is_committed() -> None:
 
 
 def test_4_2_3_leader_with_a_quorum_ignores_candidates() -> None:
-    """As long as a majority follows it."""
     region = Region()
     a = region.elect("a")
     region.run(100)
@@ -349,7 +348,7 @@ def acknowledge(leader: SimMember, node: str, index: int) -> None:
     ("nodes", "committed"), [("de", False), ("bc", False), ("bd", True), ("b", False), ("d", False), ("cde", True)]
 )
 def test_4_3_joint_decisions_take_both_majorities(nodes: str, committed: bool) -> None:
-    """Of the old {a, b, c} and of the new {a, d, e}, a itself counting in both."""
+    """The old voters are {a, b, c} and the new ones {a, d, e}; a counts in both."""
     region, a = alone(voters="abc")
     make_leader(region, a)
     acknowledge(a, "b", 1)
@@ -432,7 +431,7 @@ def test_4_3_leaving_is_the_callers_choice() -> None:
 
 
 def test_4_3_leave_refused_before_the_joint_entry_is_committed() -> None:
-    """Else the new half alone could decide while the old doesn't know of it."""
+    """Otherwise the new voters could decide alone, before the old ones know of the change."""
     _, a = led_region()
     with pytest.raises(MembershipRefused):
         a.leave_joint()
@@ -475,7 +474,7 @@ def test_4_3_first_step(current: Membership, target: Membership, step: Membershi
     ],
 )
 def test_4_3_change_refused(current: Membership, target: Membership, reason: str) -> None:
-    """With the reason."""
+    """The error states the reason."""
     with pytest.raises(MembershipRefused, match=reason):
         first_step(current, target)
 

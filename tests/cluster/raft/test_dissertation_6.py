@@ -1,4 +1,4 @@
-"""Chapter 6 of the Raft dissertation, client interaction: what of it is consensus's part."""
+"""Chapter 6 of the Raft dissertation, client interaction, as far as it concerns the consensus core."""
 
 import pytest
 
@@ -19,7 +19,7 @@ def acknowledge(number: int, match: int, term: int = 1) -> AppendReply:
 
 
 def test_6_2_followers_name_the_leader() -> None:
-    """Who isn't the leader refuses and says who is, as far as it knows."""
+    """A follower rejects the request and names the last leader it knows."""
     _, a = alone()
     with pytest.raises(NotLeader) as refused:
         a.propose(b"x")
@@ -31,7 +31,7 @@ def test_6_2_followers_name_the_leader() -> None:
 
 
 def test_6_2_leader_without_a_majority_steps_down() -> None:
-    """Else clients would wait at it for ever (check-quorum)."""
+    """Otherwise clients would wait on it indefinitely (CheckQuorum)."""
     region = Region()
     a = region.elect("a")
     region.cut = {A}
@@ -43,7 +43,7 @@ def test_6_2_leader_without_a_majority_steps_down() -> None:
 
 
 def test_6_2_followers_forget_a_silent_leader() -> None:
-    """Else a client could be sent round in circles."""
+    """Otherwise a client could be redirected in circles."""
     region = Region()
     region.elect("a")
     region["a"].crash()
@@ -56,7 +56,7 @@ def test_6_2_followers_forget_a_silent_leader() -> None:
 
 
 def test_6_3_each_proposal_is_applied_once() -> None:
-    """Whatever comes twice on the network. (That a client's repetition has no effect is the state machine's part.)"""
+    """This holds even if the network duplicates messages. The state machine deduplicates client retries."""
     region = Region()
     a = region.elect("a")
     a.propose(b"x")
@@ -114,7 +114,7 @@ def test_6_4_round_numbers_from_nowhere_count_nothing() -> None:
 
 
 def test_6_4_reads_share_a_round() -> None:
-    """All that came before it was sent are answered by one."""
+    """One round confirms all reads that arrived before it was sent."""
     region, a = alone()
     make_leader(region, a)
     a.receive(B, acknowledge(1, 1))
@@ -143,7 +143,7 @@ def test_6_4_reads_do_not_put_off_probes() -> None:
 
 
 def test_6_4_read_index_covers_what_was_committed() -> None:
-    """The answer is the commit index at the time that the leader got the read."""
+    """The read index is the commit index at the time the leader received the read."""
     region = Region()
     a = region.elect("a")
     a.propose(b"x")
@@ -191,7 +191,7 @@ def test_6_4_reads_are_always_answered(how: str) -> None:
 
 
 def test_6_4_pending_reads_fail_when_leadership_ends() -> None:
-    """The leader's own, and those of followers, each with a word."""
+    """The leader's and the followers' reads all get an explicit failure."""
     region, a = alone()
     make_leader(region, a)
     a.read(1)
@@ -210,7 +210,7 @@ def test_6_4_a_follower_asked_says_no() -> None:
 
 
 def test_6_4_forwarded_reads_have_fresh_numbers() -> None:
-    """An answer to a read of a life before must not pass for the answer to a newer one (etcd #20418)."""
+    """A response to a read from before a restart must not be mistaken for a newer one (etcd #20418)."""
     region, a = alone()
     numbers = []
     for _ in range(3):

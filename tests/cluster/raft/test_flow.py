@@ -1,4 +1,4 @@
-"""How much may be under way: pipelining, windows, the cap on uncommitted bytes, what is applied at once."""
+"""Flow control: pipelining, windows, the cap on uncommitted bytes, and the size of apply batches."""
 
 import pytest
 
@@ -26,7 +26,7 @@ def test_pipelining_within_windows() -> None:
 
 
 def test_window_in_bytes() -> None:
-    """However few the messages: once so many bytes are under way nothing more is sent."""
+    """Sending stops once the window's bytes are in flight, however few the messages."""
     config = small(inflight_messages_max=100, inflight_bytes_max=500, append_bytes_max=250)
     region, a = alone(config=config)
     make_leader(region, a)
@@ -38,7 +38,7 @@ def test_window_in_bytes() -> None:
 
 
 def test_probe_sends_one_at_a_time() -> None:
-    """Before it is known where the logs meet, one append is under way, repeated with the heartbeat."""
+    """Until the logs' match point is known, one append is in flight and is repeated with each heartbeat."""
     region, a = alone()
     make_leader(region, a)
     region.letters.clear()
@@ -62,7 +62,7 @@ def test_uncommitted_cap() -> None:
 
 
 def test_uncommitted_cap_across_terms() -> None:
-    """A new leader counts what it inherited: terms that come and go can't pile up entries without bound."""
+    """A new leader counts inherited entries, so successive terms can't accumulate entries without bound."""
     region, a = alone(config=small(uncommitted_bytes_max=500))
     a.receive(B, append(1, (0, 0), *(entry(i, 1, b"x" * 100) for i in range(1, 5))))
     a.work()
@@ -88,7 +88,7 @@ def test_uncommitted_bytes_after_restart_and_truncation() -> None:
 
 
 def test_apply_bounded_in_bytes() -> None:
-    """Entries to apply are handed out as earlier ones are applied, never all at once."""
+    """Entries are handed out in batches, as earlier ones are applied."""
     _, a = alone(config=small(apply_bytes_max=300))
     a.receive(B, append(1, (0, 0), *(entry(i, 1, b"x" * 100) for i in range(1, 9)), commit=8))
     while a.write_one():
@@ -113,7 +113,7 @@ def test_memory_bounded_while_apply_lags() -> None:
 
 
 def test_dead_member_gets_no_entries() -> None:
-    """One that doesn't answer is asked by empty appends: reading entries for it each time would be for nothing."""
+    """An unresponsive member is probed with empty appends, to avoid reading entries needlessly."""
     region = Region()
     a = region.elect("a")
     region["c"].crash()

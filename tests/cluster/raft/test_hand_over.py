@@ -1,4 +1,4 @@
-"""Leadership transfer: section 3.10 of the Raft dissertation, rule L8, and what a stalled disk does to a leader."""
+"""Leadership transfer: section 3.10 of the Raft dissertation, rule L8, and leaders whose disk stalls."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from tests.support.cluster.raft.players import E_MS, A, B, C, alone, append, rol
 
 
 def test_3_10_transfer_to_an_up_to_date_target() -> None:
-    """The target is brought up to date, then campaigns at once; the old leader takes no proposals meanwhile."""
+    """The target catches up, then campaigns immediately. The old leader accepts no proposals meanwhile."""
     region = Region()
     a = region.elect("a")
     a.propose(b"x")
@@ -26,7 +26,7 @@ def test_3_10_transfer_to_an_up_to_date_target() -> None:
 
 
 def test_3_10_transfer_gives_up_after_an_election_time_out() -> None:
-    """A target that doesn't answer costs E, then proposals are taken again."""
+    """An unresponsive target blocks proposals for E at most."""
     region = Region()
     a = region.elect("a")
     region.cut = {B}
@@ -38,7 +38,7 @@ def test_3_10_transfer_gives_up_after_an_election_time_out() -> None:
 
 
 def test_3_10_transfer_refused() -> None:
-    """Not to itself, learners or nodes that aren't members, and not by any member but the leader."""
+    """Only the leader can transfer, and only to another voter."""
     region = Region(learners="d")
     a = region.elect("a")
     for target in "adx":

@@ -1,4 +1,4 @@
-"""The log in memory and on disk: what counts as durable while writes are under way, and truncation."""
+"""The log in memory and on disk: durability while writes are in flight, and truncation."""
 
 import pytest
 from hypothesis import given
@@ -25,7 +25,7 @@ def entry(index: int, term: int) -> Entry:
 
 
 def test_stable_index_follows_writes() -> None:
-    """Durable is what a completed write covers; entries appended later wait for theirs."""
+    """An entry is durable once a completed write covers it. Later entries wait for their own write."""
     log = new_log(new_disk())
     log.append([entry(1, 1), entry(2, 1)])
     log.hand_out(1)
@@ -73,7 +73,7 @@ def test_stable_index_equal_entry_came_back() -> None:
 
 
 def test_two_truncations_before_a_write() -> None:
-    """The write cuts off at the lower of them: what lies between was replaced as well."""
+    """The write truncates at the lower index, since the entries in between were replaced too."""
     log = new_log(new_disk())
     log.append([entry(i, 1) for i in range(1, 5)])
     log.hand_out(1)
@@ -129,8 +129,7 @@ def test_last_with_term_up_to_ends_where_the_log_is_compacted() -> None:
 
 @given(st.lists(st.tuples(st.sampled_from(["append", "cut", "write", "done", "commit", "apply"]), st.integers(1, 4))))
 def test_log_against_a_list(steps: list[tuple[str, int]]) -> None:
-    """Whatever was written, replaced, forgotten and read again: the log is a plain list, and what it calls durable is
-    on the disk and stays there."""
+    """After any writes, truncations and evictions, the log equals a plain list and durable entries stay on disk."""
     disk = new_disk()
     log = new_log(disk, tail_bytes_max=100)
     model: list[Entry] = []

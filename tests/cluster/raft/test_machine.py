@@ -1,10 +1,10 @@
-"""A region of 3 to 7 members through everything that can happen, with the safety properties checked at each step.
+"""Runs a region of 3 to 7 members through arbitrary events, checking the safety properties at each step.
 
-Hypothesis chooses what happens and shrinks what fails. Each example ends without faults: then there must be a leader
-within bounded time, a proposal must reach every member, and every read must have been answered.
+Hypothesis chooses the events and shrinks failures. Each example ends without faults: a leader must then emerge in
+bounded time, a proposal must reach every member, and every read must have completed.
 
-RAFT_MACHINE_EXAMPLES sets how many examples run (the default takes about half a minute); with RAFT_MACHINE_UNSHRUNK a
-failure is reported at once, as it was found.
+RAFT_MACHINE_EXAMPLES sets the number of examples (the default takes about half a minute). With RAFT_MACHINE_UNSHRUNK, a
+failure is reported without shrinking.
 """
 
 import os
@@ -104,7 +104,7 @@ class RegionMachine(RuleBasedStateMachine):
 
     @rule(batches=st.integers(5, 20), between_ms=st.sampled_from((0, 5, 50)))
     def work(self, batches: int, between_ms: int) -> None:
-        """Steady load at whoever leads."""
+        """Puts a steady load on the current leader."""
         for _ in range(batches):
             leader = self.region.leader
             if leader is not None:

@@ -1,4 +1,4 @@
-"""Values on wire and disk: they come back as they went, and nothing else is taken for them."""
+"""Wire and disk encodings round-trip, and malformed input is rejected."""
 
 import msgspec
 import pytest
@@ -68,7 +68,7 @@ def test_message_damaged(message: Message) -> None:
 
 @given(st.binary(max_size=60))
 def test_message_of_any_bytes(content: bytes) -> None:
-    """Whatever comes is a message or an error of the decoder's."""
+    """Any input either decodes to a message or raises the decoder's error."""
     try:
         message_decoder.decode(content)
     except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -115,7 +115,7 @@ def test_membership_entry_encoding() -> None:
     ],
 )
 def test_membership_malformed(members: Membership) -> None:
-    """Unsorted, twice, without voters, or in two places at once."""
+    """Covers unsorted and duplicate nodes, a membership without voters, and a node in two roles."""
     with pytest.raises(MembershipMalformed):
         decode_membership_entry(encode_membership_entry(members))
 
@@ -125,7 +125,7 @@ names = st.sets(st.sampled_from("abcdefg"), min_size=1, max_size=7)
 
 @given(names, names | st.just(set()), st.sets(st.sampled_from("abcdefgxyz")))
 def test_quorum_against_counting(voters: set[str], outgoing: set[str], granted: set[str]) -> None:
-    """More than half of each half, whoever else is among them."""
+    """A quorum is a majority of each half. Other nodes don't count."""
     members = membership(voters, outgoing=outgoing)
     by_hand = all(2 * len(half & granted) > len(half) for half in (voters, outgoing) if half)
     assert members.has_quorum({NodeId(node) for node in granted}) == by_hand

@@ -1,4 +1,4 @@
-"""What a member says while its term and vote are on their way to the disk."""
+"""Messages are held back until the member's term and vote are on disk."""
 
 import pytest
 
@@ -20,7 +20,7 @@ def reply(round_number: int) -> AppendReply:
 
 @pytest.fixture
 def outbox() -> Outbox:
-    """With a new term that isn't on disk yet."""
+    """Returns an outbox whose new term isn't on disk yet."""
     outbox = Outbox()
     outbox.change_hard_state(HardState(TERM, B))
     return outbox

@@ -1,4 +1,4 @@
-"""The virtual region itself: repeatable, live after faults, and able to see what it looks for."""
+"""The simulated region is deterministic, recovers after faults, and detects violations."""
 
 import pytest
 
@@ -34,7 +34,7 @@ def test_same_seed_same_run() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_liveness_after_faults(seed: int) -> None:
-    """Once links and disks work there is a leader within two seconds, and what it commits reaches all within one."""
+    """Once links and disks work, a leader emerges within two seconds and its commits reach everyone within one."""
     region = rough_run(seed)
     region.heal()
     assert region.run_until(lambda: region.leader is not None, within_ms=2_000)

@@ -29,7 +29,7 @@ def offsets(region: Region) -> list[int]:
 
 
 def behind_region() -> tuple[Region, SimMember]:
-    """a leads, c is cut off, and what c needs is compacted."""
+    """Returns a region in which a leads, c is partitioned, and the entries that c needs are compacted."""
     region = Region(config=small())
     a = region.elect("a")
     region.cut = {C}
@@ -57,7 +57,7 @@ def test_snapshot_in_chunks_then_entries() -> None:
 
 
 def test_snapshot_carries_membership_and_leader() -> None:
-    """What entries had set that are compacted now."""
+    """Both were set by entries that have since been compacted."""
     _, a = alone()
     state = AppliedState(LogIndex(5), Term(1), 9, membership("abcd"), C)
     a.receive(B, chunk(0, 400, state=state))
@@ -104,7 +104,7 @@ def test_chunks_of_another_transfer_start_anew(offer: int, term: int) -> None:
 
 
 def test_snapshot_that_is_not_needed() -> None:
-    """What is committed here already is answered as installed."""
+    """A snapshot of entries that are already committed is acknowledged as installed."""
     region, a = alone()
     a.receive(B, append(1, (0, 0), *(entry(i, 1) for i in range(1, 7)), commit=6))
     a.work()
@@ -115,8 +115,8 @@ def test_snapshot_that_is_not_needed() -> None:
 
 @pytest.mark.parametrize(("term", "last"), [(1, 7), (2, 5)])
 def test_snapshot_keeps_only_a_suffix_that_fits(term: int, last: int) -> None:
-    """Entries behind the snapshot stay if the log had the snapshot's very last entry; else they belong to a history
-    that was given up, and keeping them made other systems loop for ever."""
+    """Entries after the snapshot are kept only if the log contains the snapshot's last entry. Otherwise they belong to
+    an abandoned history; keeping them has caused endless loops in other systems."""
     _, a = alone()
     if term == 1:
         a.receive(B, append(1, (0, 0), *(entry(i, 1) for i in range(1, 8)), commit=1))
@@ -157,7 +157,7 @@ def test_log_stays_as_it_is_during_installation() -> None:
 
 
 def test_chunk_of_another_snapshot_waits_for_the_installation() -> None:
-    """The state is being replaced: what it becomes is settled before another snapshot begins."""
+    """An installation must finish replacing the state before another snapshot begins."""
     region, a = alone()
     for offset in (0, 400):
         a.receive(B, chunk(offset, 400))
@@ -243,7 +243,7 @@ def test_lost_chunk_sent_again() -> None:
 
 
 def test_failed_read_leads_to_another_snapshot() -> None:
-    """After a while, not at once and over and over."""
+    """The leader retries after a delay, not in a tight loop."""
     region, a = alone(config=small())
     a.disk.state = AppliedState(LogIndex(0), Term(0), 0, membership("abc"), None)
     make_leader(region, a)
@@ -298,7 +298,7 @@ def test_offers_that_are_of_no_use_are_ignored() -> None:
 
 
 def test_retain_above_covers_transfers_and_live_members() -> None:
-    """Compacting more would make a snapshot under way useless when it arrives."""
+    """Further compaction would make a snapshot in transit useless on arrival."""
     region, a = behind_region()
     assert a.core.retain_above == a.core.applied_index
     region.cut = set()

@@ -1,6 +1,6 @@
-"""Golden transcripts: each file in transcripts/ tells a story, and what all members do in it.
+"""Golden transcripts: each file in transcripts/ records a scenario and every member's actions in it.
 
-RAFT_TRANSCRIPTS=rewrite writes the files anew. A rewritten file is committed only with its difference understood.
+RAFT_TRANSCRIPTS=rewrite regenerates the files. Commit a regenerated file only if you understand its diff.
 """
 
 import os
@@ -15,7 +15,7 @@ TRANSCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
 def test_transcript_run_again(path: Path) -> None:
-    """Members say, write and apply what the transcript says, in the same order."""
+    """Members send, write and apply exactly as in the transcript, in the same order."""
     if os.environ.get("RAFT_TRANSCRIPTS") == "rewrite":
         rewrite(path)
     text = path.read_text()

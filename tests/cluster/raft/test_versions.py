@@ -15,7 +15,7 @@ def version_entry(index: int, term: int, version: int) -> Entry:
 
 
 def test_version_counts_as_soon_as_its_entry_is_in_the_log() -> None:
-    """And no longer once the entry is overwritten: then no quorum had it."""
+    """The version reverts if the entry is overwritten, since no quorum had it."""
     _, a = alone()
     a.receive(B, append(2, (0, 0), entry(1, 2), version_entry(2, 2, 2)))
     assert a.core.version == 2

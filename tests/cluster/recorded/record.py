@@ -1,9 +1,8 @@
-"""Records what a release makes of a log and of requests, for the releases after it:
+"""Records a release's results for a log and for requests, so that later releases can be compared with it:
 
     python -m tests.cluster.recorded.record 0.1.0
 
-Run it on a clean checkout of the release, and commit the two new files. A recording is never made anew: what a release
-did is what it did, so a file that is there is not written over.
+Run it on a clean checkout of the release, and commit the two new files. Existing recordings are never overwritten.
 """
 
 import argparse

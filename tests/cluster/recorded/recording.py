@@ -1,4 +1,4 @@
-"""The formats of recordings, and how what they hold is done again by the code as it is now.
+"""The formats of recordings, and their replay with the current code.
 
 A recorded log is one JSON document, compressed by gzip, with bytes in Base64 (`zcat FILE | jq` shows it):
 
@@ -49,7 +49,7 @@ REQUEST_TYPES: Final = {name: request_type(operation) for name, operation in OPE
 
 
 class Step(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An entry, and what came of it: nothing yet in a log that is to be recorded."""
+    """An entry and its result. The result is empty in a log that hasn't been recorded yet."""
 
     entry: Entry
     planted: tuple[tuple[int, bytes, bytes], ...] = ()
@@ -97,7 +97,7 @@ class Noting:
         self._state.delete(table, key)
 
     def written(self) -> dict[int, str]:
-        """By table, a hash of its written rows as they are now."""
+        """Returns a hash of each table's written rows, with their current values."""
         rows: dict[int, list[tuple[bytes, bytes | None]]] = {}
         for table, key in sorted(self._written):
             rows.setdefault(table, []).append((key, self.get(table, key)))
@@ -105,7 +105,7 @@ class Noting:
 
 
 def replay(steps: Sequence[Step], folder: Path) -> RecordedLog:
-    """The same entries with what comes of them now, on a new state store in `folder`."""
+    """Applies the entries to a new state store in `folder` and returns them with their current results."""
     planted = {step.entry.index: step.planted for step in steps}
     written: dict[LogIndex, dict[int, str]] = {}
 
@@ -142,7 +142,7 @@ def replay(steps: Sequence[Step], folder: Path) -> RecordedLog:
 
 
 def ask(operation: str, request: dict[str, Any]) -> RecordedRequest:
-    """What a node makes of the request now, with the keyring and the random bytes of every new `ApplyingContext`."""
+    """Processes the request with the current code, using the keyring and randomness of a new `ApplyingContext`."""
     asked: Any = msgspec.convert(request, REQUEST_TYPES[operation], builtin_types=())
     params_hash = hash_parameters(operation, asked)
     command = None

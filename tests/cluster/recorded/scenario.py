@@ -1,8 +1,9 @@
-"""What a recorded log holds: the life of one region, in which every command is carried out, and refused for every
-reason that `apply` has, but for a membership entry that doesn't decode: the store stops at one before `apply` sees it.
+"""Generates the recorded log: a region's lifetime, in which every command succeeds and every error of `apply` occurs.
 
-Its chapters follow each other in one log. What they expect is as rough as "carried out" or "refused", so that a chapter
-that no longer leads where it should fails; the recording has the rest. All comes from constants, counters and one seed.
+The exception is an undecodable membership entry, at which the store stops before `apply` sees it.
+
+The chapters follow each other in one log. They assert only success or rejection, to detect a chapter that misses its
+target; the recording holds the details. All input comes from constants, counters and one seed.
 """
 
 import random
@@ -159,7 +160,7 @@ def on_a_key(story: Story, key: str) -> tuple[CommandBody, ...]:
 
 
 def found(story: Story) -> None:
-    """Foundings that are malformed, then the one."""
+    """Sends malformed founding commands, then a valid one."""
     authority, access_key = FOUNDING.authorities[0], FOUNDING.access_key
     story.regions_refused(
         commands.Tick(),
@@ -193,7 +194,7 @@ def malformed_members(az: str) -> list[NewMember]:
 
 
 def refuse_who_may_not(story: Story) -> None:
-    """Every command by each of those who have no right to it: the refusals name the commands."""
+    """Sends every command as each unauthorised caller, because the errors contain the command names."""
     operators = (
         commands.IssueJoinToken(bytes(16), b"s", MemberRole.VOTER, "az-1"),
         commands.BeginRemoveMember(A),
@@ -267,7 +268,7 @@ def refuse_references(story: Story) -> None:
 
 
 def refuse_values(story: Story) -> None:
-    """What the servers refuse too, since a command may come from a node of another version."""
+    """Sends values that the servers reject too, since a command may come from a node of another version."""
     key = story.create_key(tags=tuple((f"tag {number}", "") for number in range(50))).key_id
     for days in (-1, 6, 31):
         story.refused(commands.ScheduleKeyDeletion(key, days))
@@ -304,7 +305,7 @@ def refuse_values(story: Story) -> None:
 
 
 def judge_policies(story: Story) -> None:
-    """The default policy in its own text and in others, and what says something else or is none."""
+    """Sets the default policy, equivalent policies, different policies and invalid documents."""
     root = f"arn:aws:iam::{ACCOUNT}:root"
     statement: dict[str, Any] = {"Effect": "Allow", "Principal": {"AWS": root}, "Action": "kms:*", "Resource": "*"}
     default: dict[str, Any] = {"Version": "2012-10-17", "Statement": [statement]}
@@ -364,7 +365,7 @@ def reach_limits_of_a_key(story: Story) -> None:
 
 
 def repeat_requests(story: Story) -> None:
-    """What is remembered, for how long, and what isn't."""
+    """Covers which requests are remembered, and for how long."""
     copy: dict[str, Any] = {"request_id": b"i" * 16, "params_hash": HASH}
     asked, key = story.running_time, story.create_key().key_id
     for body in (commands.DisableKey(key), commands.DisableKey(key), commands.EnableKey(key)):
@@ -532,7 +533,7 @@ def withdraw_access_keys(story: Story) -> None:
 
 
 def refuse_malformed_entries(story: Story) -> None:
-    """What no leader makes, and what another version might."""
+    """Sends entries that no leader produces, and entries that another version might produce."""
     command = encode_command(commands.EnableKey(NOBODY), story.caller, request_id=b"i" * 16, params_hash=HASH)
     at, ran = story.time, story.running_ns
 
@@ -603,7 +604,7 @@ def live_at_random(story: Story) -> None:
 
 
 def maintain(story: Story) -> None:
-    """What a leader does about keys that are due."""
+    """Runs the leader's maintenance of keys that are due."""
     story.regions(commands.Tick())
     for kind in DueKind:
         for row, _ in story.state.scan(Table.DUE, prefix=due_prefix(kind), limit=5):
@@ -655,7 +656,7 @@ def keep_keys_in_hsms(story: Story) -> None:
 
 
 def remember_too_much(story: Story) -> None:
-    """Principals with more requests than a recording has room for: the oldest few have rows, and none expires here."""
+    """Plants principals with more requests than a recording can hold. Only the oldest have rows, and none expires."""
     for number, count in ((4, REMEMBERED_MAX), (5, REMEMBERED_FREELY + 3)):
         caller = story.new_account(number)
         hashed, young = principal_row(caller.principal), number == 4

@@ -1,14 +1,12 @@
-"""What a release made of a log and of requests, every later one makes too, to the byte.
+"""Every release produces byte for byte the same results as earlier releases for the same log and requests.
 
-All members of a region compare a hash over all rows of its state, and a region is upgraded node by node. So everything
-that gets into a row or an answer is a format: the texts of refusals, the names of command classes in some of them, the
-order of members in what is encoded or hashed. These tests fail when code that was only to be moved or renamed changes
-any of it. Then it is the code that is wrong: a recording is never made anew.
+All members of a region compare a hash of their state, and a region is upgraded node by node. So everything in a row or
+response is a format: error messages, the command class names in some of them, and the order of encoded or hashed
+fields. If these tests fail after code was moved or renamed, the code is wrong: a recording is never regenerated.
 
-The files beside this one were made by `record.py`, run at the release that they are named after: 0.1.0 is the product
-as of commit 94b13db, and 0.2.0 as of 73672c9. `scenario.py` wrote the long logs, each a region's life, and
-`short_logs.py` collected the others from a release's tests. `samples.py` has the requests. `recording.py` says what the
-files look like. A later release adds its own.
+`record.py` created the files in this directory, run at the release they are named after: 0.1.0 is commit 94b13db and
+0.2.0 is 73672c9. `scenario.py` wrote the long logs, and `short_logs.py` collected the others from a release's tests.
+`samples.py` has the requests, and `recording.py` describes the formats. Each new release adds its own files.
 """
 
 from pathlib import Path
@@ -71,7 +69,7 @@ def test_request_comes_to_the_same_hash_and_command(recorded: RecordedRequest) -
 
 
 def difference(then: Step, now: Step) -> str:
-    """For whoever changed something. Never shows bytes: commands and rows carry sealed secrets."""
+    """Describes the difference. It never shows bytes, because commands and rows contain sealed secrets."""
     lines = [f"Entry {then.entry.index}, {command_name(then.entry)}, comes to something else."]
     if now.outcome != then.outcome:
         was, is_now = from_difference(shown_outcome(then.outcome), shown_outcome(now.outcome))

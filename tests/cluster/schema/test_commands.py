@@ -41,7 +41,6 @@ from tests.support.key_machine import caller_of
 def test_command_of_any_body_comes_back(
     body: Any, caller: Caller, request_id: bytes, params_hash: bytes, asked: RunningTime
 ) -> None:
-    """Whatever a command says, its decoding says the same."""
     command = decode_command(encode_command(body, caller, request_id=request_id, params_hash=params_hash, asked=asked))
     assert (command.body, command.caller) == (body, caller)
     assert (command.request_id, command.params_hash, command.asked) == (request_id, params_hash, asked)
@@ -67,7 +66,7 @@ def test_command_cut_short_or_longer_is_malformed(body: Any, data: st.DataObject
 
 @given(bodies, callers)
 def test_caller_of_a_command_is_found_without_its_body(body: Any, caller: Caller) -> None:
-    """Whatever the rest of it says."""
+    """The body may be arbitrary."""
     assert commands.caller_of(encode_command(body, caller)) == caller
 
 
@@ -137,7 +136,7 @@ def test_payload_that_no_leader_makes_is_malformed(payload: bytes) -> None:
 
 
 def test_command_of_another_version_is_malformed() -> None:
-    """A node doesn't guess what a newer one meant."""
+    """A node doesn't guess the meaning of a newer node's command."""
     raw = msgspec.msgpack.decode(encode_command(EnableKey("k"), caller_of()))
     raw[0] = 2
     with pytest.raises(CommandMalformed, match="version 2"):

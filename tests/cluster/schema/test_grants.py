@@ -27,14 +27,14 @@ NAMED = NamedGrant(AccountId(VECTOR["account"]), KeyId(VECTOR["key id"]), VECTOR
 
 
 def test_operations_are_awss_in_its_order() -> None:
-    """Rows have their places, so new ones come behind."""
+    """Rows refer to operations by position, so new ones are appended."""
     model: Any = botocore.session.get_session().get_service_model("kms")
     assert list(OPERATIONS) == model.shape_for("GrantOperation").enum
 
 
 @given(st.sets(st.sampled_from(OPERATIONS)))
 def test_a_set_of_operations_has_one_number(chosen: set[str]) -> None:
-    """And back."""
+    """The number also converts back to the set."""
     assert set(operation_names(operation_set(chosen))) == chosen
 
 
@@ -57,7 +57,7 @@ def test_each_kind_of_key_has_its_operations(spec: str, usage: str, can: str, ca
 
 
 def test_vectors_of_ids_and_tokens() -> None:
-    """As docs/formats.md has them."""
+    """The vectors are those in docs/formats.md."""
     [named] = format_vectors("named grant")
     grant = decode_record(named["row"], GrantRecord)
     assert (grant.name, grant.grant_id, grant.created) == ("orders", b"", 0)

@@ -162,7 +162,7 @@ LOGGED = commands_on(KeyMachine(), KeyMachine().create_key()).keys()
     [(operation, state, mark) for operation, origin, state, mark in CELLS if operation in LOGGED and origin == AWS_KMS],
 )
 def test_command_meets_the_cell_of_its_key(operation: str, state: KeyState, mark: str) -> None:
-    """In a region of version 1 too, `apply` keeps to the table, and a refusal leaves the key's row as it was."""
+    """`apply` follows the table in a version 1 region too, and an error leaves the key's row unchanged."""
     machine = KeyMachine()
     key = key_in(machine, state)
     command = commands_on(machine, key)[operation]

@@ -113,7 +113,7 @@ def test_table_has_the_same_operations_as_that_of_other_keys() -> None:
 
 @pytest.mark.parametrize(("operation", "state", "mark"), CELLS)
 def test_operation_meets_its_cell(operation: str, state: KeyState, mark: str) -> None:
-    """A success is a response, or a question to the HSMs. A refusal leaves the key's row as it was."""
+    """Success is a response or a request to the HSMs. An error leaves the key's row unchanged."""
     machine = StoreMachine()
     key = key_in(machine, state)
     arn, attempt = machine.arn(key.key_id), attempt_on(machine, operation, key)

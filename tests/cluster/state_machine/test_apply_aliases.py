@@ -36,7 +36,7 @@ def test_alias_is_made_moved_and_deleted() -> None:
 
 
 def test_alias_that_exists_is_refused_in_aws_words() -> None:
-    """In one account; the same name in another is another alias."""
+    """Names are unique per account. Another account can use the same name."""
     machine = KeyMachine()
     key, other = machine.create_key(), machine.create_key(caller=machine.other)
     machine.ok(CreateAlias("alias/a", key.key_id))
@@ -96,7 +96,7 @@ def test_alias_that_is_not_there_is_not_found() -> None:
 
 
 def test_key_has_at_most_50_aliases() -> None:
-    """Made or moved there; moving an alias to where it is takes no room."""
+    """Created and moved aliases both count. Moving an alias to its current key doesn't count again."""
     machine = KeyMachine()
     full, other = machine.create_key(), machine.create_key()
     for number in range(50):

@@ -1,4 +1,4 @@
-"""Digests of the audit trail: each file is named, and whoever leads makes the same of them."""
+"""Audit trail digests list every file, and every leader produces the same digests."""
 
 from typing import Any
 
@@ -65,7 +65,7 @@ def end(digest: DigestRecord) -> EndDigest:
 
 
 def test_digest_names_what_was_announced_before_it_began() -> None:
-    """What comes later is for the next one, which begins where this one ends."""
+    """Later files go into the next digest, which begins where this one ends."""
     region = Region()
     region.does(AnnounceFiles((file(1), file(2, OTHER_ACCOUNT), file(3))))
     region.pass_time(1.5)
@@ -102,7 +102,7 @@ def test_repeated_steps_change_nothing() -> None:
 
 
 def test_digest_that_cannot_be_stored_begins_anew() -> None:
-    """Under another name, that is with another end, and also names what came meanwhile."""
+    """The retry has another end time, and thus another name, and includes the files announced meanwhile."""
     region = Region()
     region.does(AnnounceFiles((file(1),)), begin())
     taken = region.begun()
@@ -150,7 +150,7 @@ def test_first_key_stays() -> None:
     ],
 )
 def test_malformed_commands_are_refused(body: CommandBody) -> None:
-    """And leave nothing."""
+    """They leave no rows behind."""
     region = Region()
     before = region.rows().keys()
     assert region.code(body, caller=region.region_speaks) == "ValidationException"

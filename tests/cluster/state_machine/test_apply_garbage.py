@@ -1,4 +1,4 @@
-"""Whatever gets into the log: apply refuses it or carries it out, alike at every replica, and never fails."""
+"""`apply` executes or rejects any log entry identically on every replica, and never crashes."""
 
 from typing import Any
 
@@ -53,7 +53,7 @@ def test_commands_of_any_content_are_carried_out_or_refused(data: st.DataObject)
 @ROUNDS
 @given(values_of(FoundRegion))
 def test_founding_of_any_content_is_carried_out_or_refused_whole(body: FoundRegion) -> None:
-    """Half a region would be none."""
+    """Founding is atomic."""
     machine = KeyMachine(founded=False)
     outcome = machine.apply(body, caller=machine.region_speaks)
     untouched = {Table.CLOCK} if version_of(body) == FIRST else set()  # One of a later version is no command yet.
@@ -63,7 +63,7 @@ def test_founding_of_any_content_is_carried_out_or_refused_whole(body: FoundRegi
 @ROUNDS
 @given(st.binary(max_size=100), st.booleans(), st.sampled_from([EntryKind.COMMAND, EntryKind.MEMBERSHIP]))
 def test_entries_of_any_bytes_are_refused(garbage: bytes, stamped: bool, kind: EntryKind) -> None:
-    """And change nothing."""
+    """They leave the state unchanged."""
     machine = KeyMachine()
     before = machine.rows()
     payload = stamp(garbage, machine.time, 0) if stamped else garbage

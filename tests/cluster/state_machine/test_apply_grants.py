@@ -1,4 +1,4 @@
-"""Grants from command to row: who gets what, who may end it, and that nothing is left behind."""
+"""Grants from command to row: their permissions, who may retire or revoke them, and their cleanup."""
 
 from typing import Any
 
@@ -49,11 +49,11 @@ def user_caller(machine: GrantMachine, arn: str) -> Caller:
     return machine.caller_with(machine.create_access_key(arn.rpartition("/")[2]))
 
 
-# Who gets what.
+# Permissions.
 
 
 def test_a_grant_is_for_its_grantee_key_and_operations_alone(machine: GrantMachine) -> None:
-    """Not for another user, nor on another key, nor for what it doesn't name."""
+    """It doesn't apply to another user, another key or an unlisted operation."""
     alice, bob = machine.create_user("alice"), machine.create_user("bob")
     grant = machine.grant(alice, "Decrypt", "DescribeKey")
     assert machine.allows(machine.principal(alice), "kms:Decrypt", {"any": "context"}) == grant
@@ -77,7 +77,7 @@ def test_a_roles_grant_is_for_all_its_sessions_and_a_sessions_for_that_one(machi
 
 
 def test_an_accounts_grant_is_for_its_root(machine: GrantMachine) -> None:
-    """Also where the account is another one."""
+    """This also holds for a cross-account grant."""
     machine.grant(OTHER_ROOT, "Decrypt")
     assert machine.allows(machine.principal(OTHER_ROOT), "kms:Decrypt")
     assert not machine.allows(machine.principal(ROOT), "kms:Decrypt")
@@ -103,7 +103,7 @@ def test_a_grant_for_a_resource_of_aws_allows_nothing(machine: GrantMachine) -> 
 
 
 def test_a_grantee_can_give_on_only_what_its_grant_allows(machine: GrantMachine) -> None:
-    """By CreateGrant in that grant: no other operation, no wider constraint."""
+    """A grantee with CreateGrant can't add an operation or widen a constraint."""
     alice, bob = machine.create_user("alice"), machine.create_user("bob")
     machine.grant(alice, "Encrypt", "Decrypt")
     machine.grant(alice, "Decrypt", "CreateGrant", subset={"App": "shop"})
@@ -137,7 +137,7 @@ def test_a_named_grant_is_created_once(machine: GrantMachine) -> None:
 
 
 def test_a_name_with_other_members_is_another_grant(machine: GrantMachine) -> None:
-    """As at AWS. Each can be repeated, and ends by itself."""
+    """This matches AWS. Each grant can be retried, retired and revoked independently."""
     alice = machine.create_user("alice")
     first, *others = (
         machine.grant(alice, "Decrypt", name="app"),
@@ -203,11 +203,11 @@ def test_grants_count_towards_the_accounts_bytes(machine: GrantMachine) -> None:
     assert not left(machine)
 
 
-# The end.
+# Retiring and revoking.
 
 
 def test_a_revoked_grant_is_gone(machine: GrantMachine) -> None:
-    """And can't be revoked again."""
+    """It can't be revoked twice."""
     grant = machine.grant(ROOT, "Decrypt")
     machine.ok(RevokeGrant(machine.key_id, grant))
     assert not machine.allows(machine.principal(ROOT), "kms:Decrypt")
@@ -216,7 +216,7 @@ def test_a_revoked_grant_is_gone(machine: GrantMachine) -> None:
 
 
 def test_grants_end_in_every_state_of_their_key(machine: GrantMachine) -> None:
-    """And begin while it is enabled."""
+    """They can be created only while it is enabled."""
     arn, pending = machine.arn(machine.key_id), ScheduleKeyDeletion(machine.key_id, 7)
     grants = [machine.grant(ROOT, "Decrypt") for _ in range(4)]
     for change, code in ((DisableKey(machine.key_id), "DisabledException"), (pending, "KMSInvalidStateException")):
@@ -238,7 +238,7 @@ def may_retire(machine: GrantMachine, caller: Caller, **members: Any) -> bool:
 
 
 def test_a_grant_is_retired_by_whom_it_names_and_by_its_account(machine: GrantMachine) -> None:
-    """The retiring principal; the grantee if it may; the account's root, and whom its policies let."""
+    """Allowed are the retiring principal, a grantee with RetireGrant, the root, and anyone its policies allow."""
     alice, bob = machine.create_user("alice"), machine.create_user("bob")
     by_alice, by_bob = user_caller(machine, alice), user_caller(machine, bob)
     assert may_retire(machine, by_alice, operations=("Decrypt", "RetireGrant"), equals={"app": "shop"})
@@ -257,7 +257,7 @@ def policy(effect: str) -> str:
 
 
 def test_another_account_retires_what_names_it_and_learns_of_nothing_else(machine: GrantMachine) -> None:
-    """A grant that it may not retire and one that isn't there have one answer."""
+    """A grant that it may not retire gives the same error as a missing grant."""
     machine.create_user("alice")
     assert may_retire(machine, machine.other, retiring_principal=OTHER_ROOT)
     grant, arn = machine.grant(ROOT, "Decrypt"), machine.arn(machine.key_id)
@@ -343,7 +343,7 @@ def with_members(**members: Any) -> dict[str, Any]:
 def test_a_bad_grant_is_refused_and_changes_nothing(
     machine: GrantMachine, members: dict[str, Any], code: str, text: str
 ) -> None:
-    """With AWS's code."""
+    """The error has AWS's code."""
     grantee, operations = members.pop("grantee"), members.pop("operations")
     refused, told = machine.refusal(machine.new_grant(grantee, *operations, **members))
     assert (refused, text in told) == (code, True), told
@@ -351,7 +351,7 @@ def test_a_bad_grant_is_refused_and_changes_nothing(
 
 
 def test_members_are_checked_before_the_key_is_looked_up(machine: GrantMachine) -> None:
-    """As at AWS."""
+    """AWS checks in the same order."""
     missing = "1234abcd-12ab-34cd-56ef-1234567890ab"
     assert machine.code(machine.new_grant(None, "Decrypt", key=missing)) == "ValidationException"
     assert machine.code(machine.new_grant("alice", "Decrypt", key=missing)) == "NotFoundException"
@@ -370,5 +370,5 @@ def test_a_command_has_one_form_of_an_encryption_context(machine: GrantMachine, 
 
 
 def test_rows_name_operations_in_awss_order() -> None:
-    """Each operation has its bit for ever."""
+    """Each operation's bit is permanent."""
     assert operation_names(0b1000000000011) == ("Decrypt", "Encrypt", "GenerateDataKeyPair")

@@ -1,4 +1,4 @@
-"""Users, roles, policies and access keys: what `apply` makes and refuses, with AWS's errors."""
+"""Users, roles, policies and access keys in `apply`, with AWS's errors."""
 
 from typing import Any
 
@@ -42,7 +42,7 @@ from tests.support.key_machine import KeyMachine
 
 
 def policy_of(size: int) -> str:
-    """A right policy of so many bytes."""
+    """Returns a valid policy of `size` bytes."""
     return MAY_TAKE_ROLES + " " * (size - len(MAY_TAKE_ROLES))
 
 
@@ -91,7 +91,7 @@ def test_role_is_refused(code: str, fields: dict[str, Any]) -> None:
 
 
 def test_taken_unique_id_is_made_anew() -> None:
-    """The answer is one that has the client ask again, and the node then makes another id."""
+    """The error is retryable, and the node generates another id for the retry."""
     machine = IdentityMachine()
     body = machine.new_user("alice")
     machine.ok(body)
@@ -99,7 +99,7 @@ def test_taken_unique_id_is_made_anew() -> None:
 
 
 def test_access_keys_are_changed_without_a_gap() -> None:
-    """Two at a time, no third. The old one is switched off before it is deleted, and on again if something broke."""
+    """A user has at most two keys. The old one is deactivated before deletion, and can be reactivated."""
     machine = IdentityMachine()
     machine.create_user("alice")
     old, new = machine.create_access_key("alice"), machine.create_access_key("Alice")
@@ -120,7 +120,7 @@ def test_access_keys_are_changed_without_a_gap() -> None:
 
 
 def is_good(machine: IdentityMachine, access_key: AccessKeyRecord) -> bool:
-    """Whether a command with it is judged at all. What it may do is another matter."""
+    """Whether a command with this access key is authenticated, regardless of its permissions."""
     code = machine.code(DisableKey("key"), caller=machine.caller_with(access_key))
     assert code in ("UnrecognizedClientException", "AccessDeniedException", "NotFoundException")
     return code != "UnrecognizedClientException"
@@ -201,7 +201,7 @@ def test_what_is_not_there_has_one_error(what: str) -> None:
 
 
 def test_accounts_know_nothing_of_each_others_users() -> None:
-    """Not even by their access keys' ids."""
+    """Access key ids reveal nothing either."""
     machine = IdentityMachine()
     machine.create_user("alice")
     access_key = machine.create_access_key("alice")
@@ -221,7 +221,7 @@ def test_root_key_is_no_users() -> None:
 
 
 def test_operator_withdraws_a_users_key_for_ever() -> None:
-    """IAM could switch on again what is only switched off."""
+    """Mere deactivation could be undone through IAM."""
     machine = IdentityMachine()
     machine.create_user("alice")
     access_key = machine.create_access_key("alice")
@@ -255,7 +255,7 @@ def test_user_without_an_evaluator_may_do_nothing() -> None:
 
 
 def test_user_is_not_taken_for_its_root() -> None:
-    """Whatever a command says: the access key's record decides."""
+    """The access key's record decides, whatever the command claims."""
     machine = IdentityMachine()
     caller = machine.traveller()
     for fields in ({"identity": ""}, {"principal": machine.caller.principal}, {"identity": machine.unique_id("AIDA")}):
@@ -265,7 +265,7 @@ def test_user_is_not_taken_for_its_root() -> None:
 
 
 def test_name_made_anew_repeats_no_request_of_the_old_one() -> None:
-    """A request id is remembered for ten minutes. The old user's answers are none of the new one's business."""
+    """A request id is remembered for ten minutes. The new user must not receive the old user's responses."""
     machine = IdentityMachine()
     first = machine.traveller()
     how = {"request_id": bytes(15) + b"1", "params_hash": bytes(32)}
@@ -305,7 +305,8 @@ def test_region_in_the_first_version_knows_nothing_of_it() -> None:
 
 
 def test_every_change_of_the_catalogue_has_its_command() -> None:
-    """By the name that policies and the native API know, so that IAM's CreateAccessKey isn't an operator's."""
+    """Commands use the names from policies and the native API, which distinguish IAM's CreateAccessKey from an
+    operator's."""
     services = (Service.IAM, Service.STS)
     wanted = {name for name, row in OPERATIONS.items() if row.service in services and row.plane is Plane.WRITE}
     assert {getattr(body, "operation", "") for body in (*IDENTITY_COMMANDS, *TOKEN_COMMANDS)} == wanted

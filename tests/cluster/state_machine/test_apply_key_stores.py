@@ -1,4 +1,4 @@
-"""What `apply` refuses about HSM clusters and custom key stores: AWS's errors, each with its cause."""
+"""The errors of `apply` for HSM clusters and custom key stores, each with AWS's code and its cause."""
 
 from typing import Any
 
@@ -112,7 +112,7 @@ def test_other_clusters_have_none_of_the_keys() -> None:
 
 
 def test_accounts_know_nothing_of_each_others_stores_and_clusters() -> None:
-    """The same answer as for what doesn't exist. And nobody can take a cluster's id away from its tenant."""
+    """The error is the same as for a missing resource, and no account can take over another's cluster id."""
     machine = StoreMachine()
     store, other = machine.connected_store(), machine.other
     for body in (ConnectCustomKeyStore, DisconnectCustomKeyStore):

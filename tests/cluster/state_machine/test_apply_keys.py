@@ -54,7 +54,7 @@ def let_days_pass(machine: KeyMachine, days: int) -> None:
 
 
 def test_created_key_is_answered_as_aws_answers() -> None:
-    """All members of KeyMetadata that a symmetric key of the region has, and none else."""
+    """The response has exactly the KeyMetadata fields of a regular symmetric key."""
     machine = KeyMachine()
     body = machine.new_create_key(description="mine", tags=(("b", "2"), ("a", "1")))
     metadata = machine.ok(body, dict[str, Any])["KeyMetadata"]
@@ -100,7 +100,7 @@ def test_created_key_is_answered_as_aws_answers() -> None:
     ],
 )
 def test_create_key_that_breaks_a_rule_makes_no_row(fields: dict[str, Any], code: str) -> None:
-    """`apply` checks what rows rely on, whatever a node let through."""
+    """`apply` checks the rows' invariants, even if a node let the request through."""
     machine = KeyMachine()
     before = machine.rows()
     assert machine.code(machine.new_create_key(**fields)) == code
@@ -118,7 +118,7 @@ def test_create_key_with_an_id_that_is_taken_is_refused() -> None:
 
 
 def test_policy_is_kept_as_it_was_given() -> None:
-    """The default text takes no room; another wording of it is what GetKeyPolicy shows."""
+    """The default policy isn't stored. GetKeyPolicy returns any other wording verbatim."""
     machine = KeyMachine()
     text = default_policy(ACCOUNT, "aws")
     key = machine.create_key(policy=text)
@@ -131,7 +131,7 @@ def test_policy_is_kept_as_it_was_given() -> None:
 
 
 def test_scheduled_key_is_pending_and_cancelling_leaves_it_disabled() -> None:
-    """Dates, states and answers of both operations."""
+    """Checks the dates, states and responses of both operations."""
     machine = KeyMachine()
     key = machine.create_key()
     answer = machine.ok(ScheduleKeyDeletion(key.key_id, 7), wire.ScheduleKeyDeletionResponse)
@@ -194,7 +194,7 @@ def test_due_deletion_leaves_nothing_of_the_key() -> None:
 
 
 def test_deletion_that_is_not_due_is_refused() -> None:
-    """Too early, cancelled, scheduled anew, or asked for by a caller: the key stays."""
+    """The key stays if the deletion is early, cancelled, rescheduled, or sent by a caller."""
     machine = KeyMachine()
     key, complete = scheduled(machine)
     machine.pass_time(7 * DAY_S - 1)
@@ -224,7 +224,7 @@ def test_deletion_after_time_leapt_waits_for_a_day_of_running() -> None:
 
 
 def test_rotation_on_demand_keeps_every_older_backing_key() -> None:
-    """The new one encrypts, the old ones stay for what they encrypted; 25 are allowed in all."""
+    """The new backing key encrypts and the old ones still decrypt. At most 25 rotations are allowed."""
     machine = KeyMachine()
     key = machine.create_key()
     for _ in range(25):
@@ -265,7 +265,7 @@ def automatic(machine: KeyMachine, key: KeyRecord) -> RotateKeyAutomatically:
 
 
 def test_automatic_rotation_happens_once_a_period() -> None:
-    """When due, by what the proposer saw, and never twice for one date."""
+    """Rotation happens when the proposer sees that it is due, and never twice for one date."""
     machine = KeyMachine()
     key = machine.create_key()
     region = machine.region_speaks
@@ -310,7 +310,7 @@ def test_rotation_period_outside_aws_limits_is_refused(days: int) -> None:
 
 
 def test_tags_are_merged_replaced_and_removed() -> None:
-    """Sorted by tag key, later values winning; removing what isn't there is no error."""
+    """Tags are sorted by key, and later values win. Removing a missing tag isn't an error."""
     machine = KeyMachine()
     key = machine.create_key(tags=(("b", "1"),))
     machine.ok(TagResource(key.key_id, (("c", "3"), ("a", "0"), ("b", "2"))))
@@ -327,7 +327,7 @@ def test_tags_are_merged_replaced_and_removed() -> None:
 
 
 def test_description_is_replaced() -> None:
-    """Whatever its letters."""
+    """Any characters are allowed."""
     machine = KeyMachine()
     key = machine.create_key(description="old")
     machine.ok(UpdateKeyDescription(key.key_id, "neu: ø ✓"))

@@ -1,4 +1,4 @@
-"""The key state machine on the real store: what apply writes is what a node reads, equal logs give equal digests."""
+"""The state machine on the real store: nodes read the rows that `apply` writes, and equal logs give equal digests."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -73,7 +73,7 @@ def test_rows_on_the_store_are_the_rows_in_memory(store: StateStore) -> None:
 
 
 def test_replicas_that_apply_in_other_batches_have_equal_digests(store: StateStore, tmp_path: Path) -> None:
-    """One entry at a time or all at once: the keyed set hash is the same."""
+    """The keyed set hash is the same for single entries as for one batch."""
     _, entries = log_of_a_region()
     twin = create(tmp_path / "two")
     store.apply(entries, apply_entry)

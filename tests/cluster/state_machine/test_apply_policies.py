@@ -1,4 +1,4 @@
-"""Key policies as they are stored: whom they name, whom they lock out, and what version 1 took."""
+"""Stored key policies: their principals, the lockout check, and policies accepted by version 1."""
 
 import json
 
@@ -26,7 +26,7 @@ def shared_keys(machine: KeyMachine) -> list[str]:
 
 
 def test_policy_remembers_whom_it_names() -> None:
-    """By their unique ids, and its text as it was given."""
+    """It stores their unique ids, and its own text verbatim."""
     machine = IdentityMachine()
     alice = machine.create_user("alice")
     text = policy(DEFAULT, allow("kms:Encrypt", alice))

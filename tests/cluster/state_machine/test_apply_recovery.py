@@ -1,4 +1,4 @@
-"""The recovery key, and what a restored region begins with."""
+"""The recovery key, and the initial state of a restored region."""
 
 import pytest
 from msgspec.structs import replace
@@ -58,7 +58,7 @@ def test_a_recovery_key_replaces_only_the_one_that_was_seen(machine: KeyMachine)
 def test_a_recovery_key_comes_with_all_domain_keys(
     machine: KeyMachine, wraps: tuple[tuple[int, bytes], ...], code: str
 ) -> None:
-    """Else it would open only a part of what a disk has."""
+    """Otherwise it would decrypt only part of a disk's data."""
     assert machine.code(SetRecoveryKey(PUBLIC, SEALED, wraps, b"")) == code
 
 
@@ -79,7 +79,7 @@ def test_a_restored_region_has_keys_and_none_of_the_old_nodes(machine: KeyMachin
 
 
 def test_older_access_keys_wait_for_an_operator(machine: KeyMachine) -> None:
-    """Also an operator's. Those that the new operator makes work at once."""
+    """This includes operators' keys. Keys that the new operator creates work immediately."""
     key = machine.create_key()
     machine.ok(restore(machine), caller=machine.region_speaks)
     operator = caller_of(access_key_id=NEW_KEY)
@@ -91,7 +91,7 @@ def test_older_access_keys_wait_for_an_operator(machine: KeyMachine) -> None:
 
 
 def test_nothing_is_destroyed_before_the_restore_is_confirmed(machine: KeyMachine) -> None:
-    """A deletion may have been cancelled since the backup. After the operator's word there is another day."""
+    """A deletion may have been cancelled since the backup. After confirmation, it is held for another day."""
 
     def held() -> bool:
         clock = load_clock(machine.state)

@@ -113,7 +113,7 @@ def test_commands_before_the_founding_are_refused() -> None:
 
 
 def test_join_token_admits_one_node_within_the_hour() -> None:
-    """Burnt by its use; the admitted node's keys are pinned, its wrap is stored, and a token is answered sealed."""
+    """Admission consumes the token, pins the node's keys, stores its wrap and returns a sealed token."""
     machine = KeyMachine()
     answer = machine.ok(IssueJoinToken(b"t" * 16, b"sealed", MemberRole.VOTER, "az-2"), JoinTokenRecord)
     assert (answer.secret_sealed, answer.expires) == (b"sealed", machine.time + 3600 * 10**9)
@@ -128,7 +128,7 @@ def test_join_token_admits_one_node_within_the_hour() -> None:
 
 
 def test_admission_repeated_for_the_same_node_gets_the_same_answer() -> None:
-    """Its first answer may have been lost. Another key under the same name is another node."""
+    """The first response may have been lost. A different key under the same name is a different node."""
     machine = KeyMachine()
     token = issue(machine, "az-2")
     body = AdmitMember(token, new_member("node-b", "az-2"))
@@ -166,7 +166,7 @@ def test_admission_that_the_token_does_not_cover_is_refused(new: NewMember, seco
 
 
 def test_expired_tokens_are_dropped_when_the_next_is_issued() -> None:
-    """The table of tokens doesn't grow for ever."""
+    """This bounds the token table."""
     machine = KeyMachine()
     issue(machine, "az-2")
     machine.pass_time(3600)
@@ -187,7 +187,7 @@ def test_admission_that_gives_an_az_a_majority_is_refused() -> None:
 
 
 def test_region_s_version_rises_with_its_entry() -> None:
-    """It is part of the state. Before the rise the region's row is what the first release wrote."""
+    """The version is part of the state. Until it is raised, the region's row is as the first release wrote it."""
     machine = KeyMachine()
     before = load_region(machine.state)
     assert before is not None
@@ -238,7 +238,7 @@ def test_version_that_this_release_does_not_know_stops_the_node(version: int) ->
 
 
 def test_node_of_an_older_release_is_not_admitted_after_the_rise() -> None:
-    """Its token stays good, also if the node that took the question hadn't heard of the rise."""
+    """Its token stays valid, even if the node that received the request didn't know the new version yet."""
     machine = KeyMachine()
     token, new = issue(machine, "az-2"), new_member("node-b", "az-2")
     machine.apply_payload(encode_version(KNOWN.newest), EntryKind.VERSION)
@@ -248,7 +248,7 @@ def test_node_of_an_older_release_is_not_admitted_after_the_rise() -> None:
 
 
 def test_command_of_a_later_version_is_none_before_the_rise() -> None:
-    """The first release refuses it too: a member more than it knows."""
+    """The first release rejects it too, because it has an unknown field."""
     machine = KeyMachine()
     admission = AdmitMember(issue(machine, "az-2"), new_member("node-b", "az-2"), reads=KNOWN.newest)
     rows = machine.rows()
@@ -257,7 +257,7 @@ def test_command_of_a_later_version_is_none_before_the_rise() -> None:
 
 
 def test_members_follow_the_membership_entries() -> None:
-    """Learner, voter, in the joint phase both halves, and out for ever, keys forgotten."""
+    """A member goes from learner to voter, through the joint phase, to permanent removal, which deletes its keys."""
     machine = KeyMachine()
     admit(machine, new_member("node-b", "az-2"))
     machine.membership(Membership(voters=(A,), learners=(B,)))
@@ -335,8 +335,8 @@ def test_addresses_of_a_member_change_with_its_restart() -> None:
 
 
 def test_region_that_is_recovered_forgets_all_members_but_one() -> None:
-    """Whatever became of them, and none by its key. The one that is left votes, though it was to be a learner or to
-    leave."""
+    """The others are forgotten in any state, with their keys. The survivor votes even if it was a learner or was
+    leaving."""
     machine = KeyMachine()
     for new in (
         new_member("node-b", "az-2", MemberRole.LEARNER),
@@ -367,7 +367,7 @@ def test_region_that_is_recovered_forgets_all_members_but_one() -> None:
 
 
 def test_access_key_is_created_used_and_deactivated_for_ever() -> None:
-    """Its answer is the stored record, with the secret sealed; deactivation acts on the very next command."""
+    """The response is the stored record with the secret sealed. Deactivation applies to the very next command."""
     machine = KeyMachine()
     account = AccountId("000000000042")
     new = new_access_key("AKIANEW0000000000000", account)
@@ -386,7 +386,7 @@ def test_access_key_is_created_used_and_deactivated_for_ever() -> None:
 
 
 def test_last_operator_s_access_key_stays() -> None:
-    """Two operators deactivate each other's at once: the second is refused, and somebody can still make new ones."""
+    """If two operators deactivate each other's keys concurrently, the second is rejected, so one operator remains."""
     machine = KeyMachine()
     second = new_access_key("AKIASECOND0000000000", ACCOUNT, operator=True)
     machine.ok(CreateAccessKey(second))
@@ -414,7 +414,7 @@ def test_access_key_that_is_malformed_is_refused(fields: dict[str, Any]) -> None
 
 
 def test_confirmed_time_lets_destruction_go_on() -> None:
-    """The hold after a leap ends by an operator's word."""
+    """An operator's confirmation lifts the hold that follows a clock jump."""
     machine = KeyMachine()
     machine.pass_time(7200, running=False)
     machine.ok(Tick(), caller=machine.region_speaks)
@@ -450,7 +450,7 @@ def test_operators_command_by_another_access_key_is_denied(body: CommandBody) ->
 
 @pytest.mark.parametrize("body", REGIONS, ids=lambda body: type(body).__name__)
 def test_regions_command_by_an_access_key_is_denied(body: CommandBody) -> None:
-    """Not even by an operator's."""
+    """This includes operators' access keys."""
     machine = KeyMachine()
     assert machine.code(body) == "AccessDeniedException"
 
@@ -479,7 +479,7 @@ def test_entry_of_garbage_is_refused_and_changes_nothing(payload: bytes, kind: E
 
 
 def test_handler_that_refuses_half_way_leaves_every_row_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The savepoint: whatever a handler wrote before it found something wrong is undone."""
+    """The savepoint rolls back the handler's earlier writes."""
 
     def write_then_refuse(transition: Transition, body: EnableKey) -> None:
         transition.change_key(transition.key(body.key), description="half done")
@@ -519,14 +519,14 @@ def test_failure_that_is_no_refusal_goes_out(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_command_of_every_kind_is_known_to_apply() -> None:
-    """None falls through to nobody's table."""
+    """Every command has a handler."""
     callers = [*CALLERS_COMMANDS, *IDENTITY_COMMANDS, *TOKEN_COMMANDS]
     known = [*callers, *OPERATORS_COMMANDS, *REGIONS_COMMANDS, FoundRegion]
     assert sorted(body.__name__ for body in known) == sorted(body.__name__ for body in get_args(CommandBody))
 
 
 def test_stamped_command_moves_time_even_when_it_is_refused() -> None:
-    """Time is what the leader stamped, whatever came of the command."""
+    """Time follows the leader's stamp, whatever the command's outcome."""
     machine = KeyMachine()
     machine.pass_time(5)
     assert machine.code(EnableKey("fake")) == "NotFoundException"

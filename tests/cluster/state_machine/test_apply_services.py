@@ -1,4 +1,4 @@
-"""Services: who lets them in, what they may then use, and that it ends when they are thrown out."""
+"""Services: how an account grants them access, their permissions, and revocation."""
 
 import json
 

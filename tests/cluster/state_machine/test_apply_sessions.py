@@ -1,4 +1,4 @@
-"""Roles that are taken, by users and with identity tokens, and how long that is good for."""
+"""Assuming roles, as a user or with an identity token, and the lifetime of sessions."""
 
 from typing import Any
 
@@ -34,7 +34,8 @@ DENIED = "AccessDeniedException"
 
 
 def code_with(machine: IdentityMachine, access_key: AccessKeyRecord) -> str:
-    """What becomes of a command with this session's access key. It may do nothing, so AccessDenied is the best."""
+    """Returns the error code for a command with this session's key. A valid session gets AccessDenied, as it has no
+    permissions."""
     return machine.code(machine.new_create_key(), caller=machine.caller_with(access_key))
 
 
@@ -118,7 +119,7 @@ def test_session_takes_the_next_role_for_an_hour_at_most() -> None:
 
 
 def test_session_ends_by_cluster_time() -> None:
-    """To the nanosecond, with an error that tells SDKs to take the role again. Then its row goes."""
+    """It expires to the nanosecond, with an error that makes SDKs assume the role again. Its row is then deleted."""
     machine = IdentityMachine()
     caller = machine.traveller()
     machine.create_role("backup")
@@ -134,7 +135,7 @@ def test_session_ends_by_cluster_time() -> None:
 
 
 def test_ended_sessions_go_in_small_steps() -> None:
-    """A few with each new one, and more with each Tick: neither has ever much to do."""
+    """Each new session deletes a few and each Tick deletes more, so the work per command is bounded."""
     machine = IdentityMachine()
     caller = machine.traveller()
     machine.create_role("backup")
@@ -150,7 +151,7 @@ def test_ended_sessions_go_in_small_steps() -> None:
 
 
 def test_role_made_anew_has_none_of_the_old_sessions() -> None:
-    """They are dead at once, though their rows are still there."""
+    """The old sessions are invalid immediately, although their rows still exist."""
     machine = IdentityMachine()
     caller = machine.traveller()
     machine.create_role("backup")
@@ -190,7 +191,7 @@ def test_operator_ends_a_session() -> None:
 
 
 def test_account_has_a_limited_number_of_sessions() -> None:
-    """Too many are a matter of time, so SDKs ask again."""
+    """The condition is temporary, so the error is one that SDKs retry."""
     machine = IdentityMachine()
     caller = machine.traveller()
     machine.create_role("backup")
@@ -221,7 +222,7 @@ def test_service_account_takes_its_role() -> None:
     how = {"caller": caller, "request_id": bytes(15) + b"1", "params_hash": bytes(32)}
     first = machine.ok(machine.new_web_session("pod"), AssumeRoleWithWebIdentityResponse, **how)
     again = machine.ok(machine.new_web_session("pod"), AssumeRoleWithWebIdentityResponse, **how)
-    assert again == first  # A repeat whose answer was lost makes no other session.
+    assert again == first  # A retry after a lost response creates no second session.
     assert (first.provider, first.audience, first.subject_from_web_identity_token) == (
         f"arn:aws:iam::{ACCOUNT}:oidc-provider/{URL.removeprefix('https://')}",
         AUDIENCE,
@@ -256,7 +257,7 @@ def test_others_are_refused(what: str) -> None:
 
 
 def test_identity_token_is_good_for_a_role_alone() -> None:
-    """And an access key, even the root's, is no identity token."""
+    """Conversely, no access key can stand in for an identity token, not even the root's."""
     machine = web_machine()
     body = machine.new_web_session("pod")
     caller = machine.web_caller(body.web_identity)
@@ -269,7 +270,7 @@ def test_identity_token_is_good_for_a_role_alone() -> None:
 
 
 def test_issuer_that_is_gone_begins_no_session() -> None:
-    """Also by a token that a node verified just before."""
+    """This includes a token that a node has just verified."""
     machine = web_machine()
     body = machine.new_web_session("pod")
     machine.ok(DeregisterIssuer(URL))

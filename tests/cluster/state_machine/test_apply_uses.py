@@ -41,7 +41,7 @@ def test_newest_use_stays_in_whatever_order_nodes_tell() -> None:
 
 
 def test_use_goes_with_its_key() -> None:
-    """And a node that tells of one later brings nothing back."""
+    """A later usage report doesn't recreate the row."""
     region = Region()
     key = region.create_key()
     region.does(NoteKeyUses(((key.key_id, use()),)))
@@ -55,7 +55,7 @@ def test_use_goes_with_its_key() -> None:
 
 
 def test_uses_cost_the_customer_nothing() -> None:
-    """Otherwise an account that is at its quota could not be told of, or not change its keys."""
+    """Otherwise an account at its quota could have no usage recorded, or couldn't modify its keys."""
     region = Region()
     key, before = region.create_key().key_id, load_account(region.state, ACCOUNT)
     region.does(NoteKeyUses(((key, use()),)))
@@ -63,7 +63,7 @@ def test_uses_cost_the_customer_nothing() -> None:
 
 
 def test_region_knows_since_when_it_is_told() -> None:
-    """Since all members can tell it. Keys from before may have been used without its knowledge."""
+    """Tracking starts when all members support it. Older keys may have unrecorded uses."""
     machine = KeyMachine()
     machine.pass_time(60)
     machine.create_key()

@@ -61,7 +61,7 @@ def good(command: str) -> dict[str, Any]:
 
 
 def changed(policy: dict[str, Any], **elements: Any) -> str:
-    """With other elements in its first statement."""
+    """Returns the policy with elements of its first statement replaced."""
     return json.dumps({**policy, "Statement": [{**policy["Statement"][0], **elements}]})
 
 
@@ -94,7 +94,7 @@ def test_a_bad_policy_changes_nothing(command: str, what: str) -> None:
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_policy_has_a_greatest_length(command: str) -> None:
-    """And one of just that length is taken."""
+    """A policy of exactly that length is accepted."""
     bytes_max = 8_192 if command in ("CreateRole", "UpdateAssumeRolePolicy") else 32_768
     text = json.dumps(good(command))
     refuse(command, text.ljust(bytes_max + 1), TOO_LONG)

@@ -1,4 +1,4 @@
-"""Grants against a dumb twin that looks through all of them, over any history."""
+"""Compares grants with a naive model that scans all of them, over arbitrary histories."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
@@ -86,7 +86,7 @@ def identity_of(machine: GrantMachine, arn: str) -> str:
 @ROUNDS
 @given(st.data())
 def test_a_request_is_allowed_exactly_if_some_grant_fits_it(data: st.DataObject) -> None:
-    """Whatever was created, revoked, retired, and made anew under an old name. In the end no row is left."""
+    """This holds after any creations, revocations, retirements and reused names. No row is left at the end."""
     machine = GrantMachine()
     machine.create_user("alice")
     machine.create_role("backup")

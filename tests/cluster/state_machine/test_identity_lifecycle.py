@@ -1,8 +1,7 @@
-"""Users, roles, access keys and sessions against a simple model, in step: Hypothesis chooses what administrators,
-callers and time do.
+"""A stateful Hypothesis test of users, roles, access keys and sessions against a simple model.
 
-The model has what is there now, under its names and unique ids. It says which commands are refused and how, and whether
-the newest credentials are still good. At the end a second replica that is given the same log must have the same rows.
+The model holds the current entities by name and unique id. It predicts which commands are rejected and how, and whether
+the newest credentials are still valid. Finally, a second replica applies the same log and must have the same rows.
 """
 
 from dataclasses import dataclass, field
@@ -163,7 +162,7 @@ class IdentityLifecycle(RuleBasedStateMachine):
 
     @rule(name=ROLES, number=st.integers(0, 5), seconds=st.sampled_from([900, 1800]))
     def take_role(self, name: str, number: int, seconds: int) -> None:
-        """By whoever has one of the newest credentials. Only a user with the policy may, and by the role's own ARN."""
+        """Uses one of the newest credentials. Only a user with the policy succeeds, and only by the role's ARN."""
         by = self.made[-1 - number % len(self.made)]
         body = self.machine.new_session(name, seconds=seconds)
         outcome = self.machine.apply(body, caller=self.machine.caller_with(by))
@@ -185,7 +184,7 @@ class IdentityLifecycle(RuleBasedStateMachine):
     def tick(self) -> None:
         self.machine.ok(Tick(), caller=self.machine.region_speaks)
 
-    # What must hold
+    # Invariants
 
     def refusal(self, made: AccessKeyRecord) -> str | None:
         """Why a credential isn't good any more, by the model."""
@@ -204,7 +203,7 @@ class IdentityLifecycle(RuleBasedStateMachine):
 
     @invariant()
     def credentials_are_as_good_as_the_model_says(self) -> None:
-        """Of the newest: a good one gets as far as being told that it may not."""
+        """Checks the newest credentials. A valid one passes authentication, and is then denied access."""
         for made in self.made[-3:]:
             outcome = self.machine.apply(self.probe, caller=self.machine.caller_with(made))
             assert outcome.error_code == (self.refusal(made) or "AccessDeniedException"), made

@@ -36,7 +36,7 @@ class ImportedKey(RuleBasedStateMachine):
         return "Disabled" if self.is_disabled else "Enabled"
 
     def succeeds(self, operation: str, refusal: str, **members: object) -> bool:
-        """Asserts that the operation gets this refusal, or none if it is empty."""
+        """Asserts that the operation fails with this error code, or succeeds if the code is empty."""
         try:
             self.region.ask(operation, key_id=self.key, **members)
             code = ""

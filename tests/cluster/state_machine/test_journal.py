@@ -1,4 +1,4 @@
-"""The journal: each change brings along what its audit record needs, until somebody has written that."""
+"""The journal keeps the data for each write's audit record until that record has been written."""
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.commands import (
@@ -29,7 +29,7 @@ def changes(machine: KeyMachine) -> dict[bytes, ChangeRecord]:
 
 
 def test_change_is_kept_until_it_is_forgotten() -> None:
-    """Under the same event id, however often it is asked for. Whoever finds it knows who did what to which key."""
+    """The entry keeps one event id across retries, and names the caller, the operation and the key."""
     machine = upgraded()
     key = machine.create_key()
     before = changes(machine).keys()
@@ -68,7 +68,7 @@ def test_version_2_has_no_receipts() -> None:
 
 
 def test_only_what_was_changed_is_kept() -> None:
-    """No refusals, and nothing of the region's own that no caller sees."""
+    """Rejected commands and internal commands that no caller sees aren't journalled."""
     machine = upgraded()
     key = machine.create_key()
     machine.ok(ScheduleKeyDeletion(key.key_id, 7))

@@ -1,7 +1,7 @@
-"""Custom key stores against a simple model, in step: Hypothesis chooses what tenants, leaders and time do.
+"""A stateful Hypothesis test of custom key stores against a simple model.
 
-The model has a store's name and connection state, and its keys' own states. It says which commands are refused and how,
-and what DescribeKey shows. At the end a second replica that is given the same log must have the same rows.
+The model holds each store's name and connection state, and its keys' states. It predicts which commands are rejected
+and how, and the output of DescribeKey. Finally, a second replica applies the same log and must have the same rows.
 """
 
 from dataclasses import dataclass, field
@@ -75,7 +75,7 @@ class KeyStoreLifecycle(RuleBasedStateMachine):
         return refused is None
 
     def say(self, body: CommandBody, refused: str | None = None) -> bool:
-        """The same for a leader's command."""
+        """Like `send`, for a leader's command."""
         outcome = self.machine.apply(body, caller=self.machine.region_speaks)
         assert outcome.error_code == refused, (body, outcome)
         return refused is None
@@ -97,7 +97,7 @@ class KeyStoreLifecycle(RuleBasedStateMachine):
 
     @rule(store_id=stores)
     def bring_up(self, store_id: str) -> None:
-        """Connect, and a leader that does its work at once."""
+        """Connects the store, with the leader completing its part immediately."""
         self.connect(store_id)
         self.choose_password(store_id, 0)
         self.end_connecting(store_id, 0, None)
@@ -187,7 +187,7 @@ class KeyStoreLifecycle(RuleBasedStateMachine):
         body = self.machine.new_store_key(store_id)
         if self.send(body, self.refusal(store_id, CONNECTED)):
             self.model[store_id].keys[body.key_id] = ENABLED
-            self.send(body)  # A repeat whose answer is forgotten makes no second key.
+            self.send(body)  # A retry whose outcome is forgotten creates no second key.
         return store_id, body.key_id
 
     @rule(key=keys, kind=st.sampled_from([EnableKey, DisableKey]))
@@ -230,7 +230,7 @@ class KeyStoreLifecycle(RuleBasedStateMachine):
             return "NotFoundException"
         return None if store.keys[key[1]] in allowed else "KMSInvalidStateException"
 
-    # What must hold
+    # Invariants
 
     @invariant()
     def stores_are_as_the_model_says(self) -> None:

@@ -1,8 +1,8 @@
-"""The whole life of keys against a simple model, in step: Hypothesis chooses the commands, times and repeats.
+"""A stateful Hypothesis test of key lifecycles against a simple model, with arbitrary commands, times and retries.
 
-The model knows nothing of rows: a dictionary of keys with their states, aliases and tags, and what was answered to each
-request. After each step the rows must say the same as the model, indexes and all; no entry may scan; and at the end a
-second replica that is given the same log must have the same rows, byte by byte.
+The model is a dictionary of keys with their states, aliases and tags, plus each request's response. After each step,
+the rows and indexes must agree with the model, and no entry may have scanned a table. Finally, a second replica applies
+the same log and must have byte-identical rows.
 """
 
 from dataclasses import dataclass, field
@@ -69,7 +69,7 @@ class ModelKey:
 
 
 SCANNED = {Table.PRINCIPALS: PRINCIPALS_PER_TICK, Table.SESSION_ENDS: 1, Table.REVOCATIONS: 1, Table.KEY_GRANTS: 1}
-"""How many rows one entry may look through: `Tick` forgets requests, ends sessions and drops deleted keys' grants."""
+"""The number of rows that one entry may scan. `Tick` expires requests and sessions, and drops deleted keys' grants."""
 
 
 class NoScans(MemoryState):
@@ -94,10 +94,10 @@ class Lifecycle(RuleBasedStateMachine):
         self.gone: set[KeyId] = set()
         self.requests = 0
 
-    # Carrying out and expecting
+    # Execution and expectations
 
     def send(self, body: CommandBody, refused: str | None) -> tuple[CommandBody, bytes, Outcome, int]:
-        """Applies a caller's command, which must end as the model says; returns what a repeat needs."""
+        """Applies a caller's command and checks it against the model. Returns the data needed for a retry."""
         self.requests += 1
         request_id = self.requests.to_bytes(16, "big")
         outcome = self.machine.apply(body, request_id=request_id)
@@ -109,7 +109,7 @@ class Lifecycle(RuleBasedStateMachine):
         assert outcome.error_code == refused, (body, outcome)
 
     def refusal(self, key_id: KeyId, *allowed: KeyState) -> str | None:
-        """What the model expects of an operation that is allowed in these states."""
+        """Returns the error that the model expects of an operation that is allowed in these states."""
         if key_id in self.gone:
             return "NotFoundException"
         state = self.model[key_id].state
@@ -269,7 +269,7 @@ class Lifecycle(RuleBasedStateMachine):
     @precondition(lambda self: self.requests)
     @rule(target=sent, earlier=consumes(sent))
     def repeat(self, earlier: tuple[CommandBody, bytes, Outcome, int]) -> Any:
-        """A repeat within ten minutes changes nothing and gets the first answer. (A later one is a new request.)"""
+        """A retry within ten minutes changes nothing and gets the first response. A later one is a new request."""
         body, request_id, outcome, at = earlier
         if self.machine.time >= at + 600 * 10**9:
             return multiple()
@@ -281,7 +281,7 @@ class Lifecycle(RuleBasedStateMachine):
         assert code == "IdempotentParameterMismatchException"
         return earlier
 
-    # What must hold
+    # Invariants
 
     @invariant()
     def rows_say_what_the_model_says(self) -> None:

@@ -1,4 +1,4 @@
-"""Quotas of accounts: what is counted, what is refused, and how a region that is older than they comes to them."""
+"""Account quotas: counting, enforcement, and migration of a region that predates them."""
 
 from typing import Any
 
@@ -30,7 +30,7 @@ LARGE = "x" * 8_192
 
 
 def count_all(machine: KeyMachine) -> int:
-    """Has the region count what is there. Returns in how many steps."""
+    """Makes the region count its existing resources. Returns the number of steps."""
     for steps in range(100):
         if machine.region.counted == ALL_COUNTED and is_surveyed(machine.state):
             return steps
@@ -61,7 +61,7 @@ def counted(machine: KeyMachine) -> dict[str, tuple[int, int]]:
 
 
 def test_an_older_region_is_counted_in_steps_and_changes_meanwhile() -> None:
-    """Before the rise there isn't a row of it. Keys that are made, grown and deleted on the way count once."""
+    """No counters exist before the upgrade. Keys created, enlarged or deleted during the count are counted once."""
     machine = KeyMachine()
     keys = [machine.create_key() for _ in range(3 * COUNTED_AT_ONCE)]
     assert machine.region.version == FIRST
@@ -79,7 +79,7 @@ def test_an_older_region_is_counted_in_steps_and_changes_meanwhile() -> None:
 
 
 def test_quota_of_keys() -> None:
-    """Of the account alone. A deleted key makes room; an operator may change the quota, also below what is there."""
+    """The quota is per account. Deleting a key frees capacity, and an operator may set it below current usage."""
     machine = upgraded()
     count_all(machine)
     assert machine.ok(SetAccountQuota(ACCOUNT, 2, None, None))["KeysMax"] == 2
@@ -88,7 +88,7 @@ def test_quota_of_keys() -> None:
     assert (code, text) == ("LimitExceededException", "The account has 2 keys; its quota is 2")
     machine.create_key(caller=machine.other)
     machine.ok(SetAccountQuota(ACCOUNT, 1, None, None))
-    machine.ok(TagResource(first.key_id, (("a", "b"),)))  # Who has more keeps it.
+    machine.ok(TagResource(first.key_id, (("a", "b"),)))  # An account above its quota keeps its keys.
     machine.ok(ScheduleKeyDeletion(first.key_id, 7))
     machine.pass_time(7 * 24 * 3600)
     machine.ok(CompleteKeyDeletion(first.key_id, machine.key(first.key_id).deletion_at), caller=machine.region_speaks)
@@ -98,7 +98,7 @@ def test_quota_of_keys() -> None:
 
 
 def test_quota_of_bytes() -> None:
-    """What grows is refused, what shrinks is not, and the region's own rotation always gets through."""
+    """Writes that grow are rejected. Writes that shrink, and automatic rotations, always succeed."""
     machine = upgraded()
     count_all(machine)
     key = machine.create_key(description=LARGE)
@@ -120,7 +120,7 @@ def test_quota_of_bytes() -> None:
 
 
 def test_quota_of_aliases() -> None:
-    """Of each key; fifty unless an operator says otherwise."""
+    """The quota is per key, and 50 by default."""
     machine = upgraded()
     key = machine.create_key()
     machine.ok(SetAccountQuota(ACCOUNT, None, 1, None))
@@ -133,7 +133,7 @@ def test_quota_of_aliases() -> None:
 
 @pytest.mark.parametrize("caller", ["other", "region_speaks"])
 def test_only_an_operator_sets_quotas(caller: str) -> None:
-    """Not an ordinary key, and not the region itself."""
+    """Neither an ordinary access key nor the region itself can."""
     machine = upgraded()
     assert (
         machine.code(SetAccountQuota(ACCOUNT, 1, None, None), caller=getattr(machine, caller))
@@ -149,7 +149,7 @@ steps = st.lists(
 @given(before=st.integers(0, 40), done=steps)
 @settings(max_examples=40)
 def test_counts_are_what_is_there(before: int, done: list[tuple[str, int]]) -> None:
-    """After any changes, whenever they came."""
+    """The counters match the rows after any sequence of writes."""
     machine = KeyMachine()
     keys = [machine.create_key().key_id for _ in range(before)]
     upgraded(machine)

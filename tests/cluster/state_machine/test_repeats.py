@@ -1,4 +1,4 @@
-"""A request is carried out once, however late its copies come: by memory while it is young, by their age afterwards."""
+"""Requests are idempotent: recent duplicates get the remembered outcome, and older ones are rejected by their age."""
 
 from dataclasses import dataclass, field
 from typing import Any
@@ -31,7 +31,7 @@ def keys_made(machine: KeyMachine) -> int:
 
 
 def test_limits_of_age_and_memory_fit_together() -> None:
-    """What was just taken isn't too old however quiet the region is, and what was forgotten is."""
+    """A fresh request is never too old, even in an idle region, and a forgotten one always is."""
     assert AHEAD_NS_MAX >= 3 * LOOK_EVERY_S * SECOND
     assert AGE_NS_MAX > AHEAD_NS_MAX + (HELD_S_MAX + FORWARD_AGAIN_S) * SECOND
     assert AGE_NS_MAX + AHEAD_NS_MAX < REMEMBERED_LEAST_NS < REMEMBERED_NS
@@ -39,7 +39,7 @@ def test_limits_of_age_and_memory_fit_together() -> None:
 
 
 def test_repeat_after_the_wall_clocks_leapt_changes_nothing() -> None:
-    """All clocks of a region that was suspended leap by as much; what it was asked for before, it has done."""
+    """A suspended region's clocks all jump equally, and it must still recognise earlier requests."""
     machine = KeyMachine()
     first = machine.apply(machine.new_create_key(), **COPY)
     machine.pass_time(1800, running=False)
@@ -64,7 +64,7 @@ def test_copy_that_was_under_way_for_too_long_is_refused_and_may_be_repeated() -
 
 
 def test_late_copy_of_what_is_remembered_gets_its_outcome() -> None:
-    """Age comes second: nobody is told to try again what has been done."""
+    """Memory is checked before age, so a completed request is never reported as retryable."""
     machine = KeyMachine()
     asked = machine.running_time
     first = machine.apply(machine.new_create_key(), asked=asked, **COPY)
@@ -75,7 +75,7 @@ def test_late_copy_of_what_is_remembered_gets_its_outcome() -> None:
 @pytest.mark.parametrize("request_id", [bytes(16), ID])
 @given(age=st.integers(-2 * AGE_NS_MAX, 2 * AGE_NS_MAX))
 def test_age_decides_by_the_log_alone(request_id: bytes, age: int) -> None:
-    """To the nanosecond, remembered or not; a date that no entry has had, from whoever it comes, is none either."""
+    """The limit is exact to the nanosecond. A date that no entry has reached is rejected too, from any caller."""
     machine = KeyMachine()
     machine.pass_time(100)
     machine.ok(Tick(), caller=machine.region_speaks)
@@ -86,7 +86,7 @@ def test_age_decides_by_the_log_alone(request_id: bytes, age: int) -> None:
 
 
 def test_age_counts_from_the_newest_stamp_and_not_from_a_new_leaders() -> None:
-    """A leader that knows an older running time doesn't make what is old young."""
+    """A leader with an older running time doesn't make old requests recent again."""
     machine = KeyMachine()
     asked = machine.running_time
     machine.pass_time(31)
@@ -96,7 +96,7 @@ def test_age_counts_from_the_newest_stamp_and_not_from_a_new_leaders() -> None:
 
 
 def test_regions_own_commands_have_no_age() -> None:
-    """They say what they expect to find, and do nothing where they don't find it."""
+    """They state their precondition, and do nothing if it doesn't hold."""
     machine = KeyMachine()
     machine.pass_time(10**6)
     machine.ok(Tick(), caller=machine.region_speaks)
@@ -112,15 +112,15 @@ class Copy:
 
 @dataclass
 class Asked:
-    """What became of a request so far."""
+    """A request's history so far."""
 
     copies: int = 0
     carried_out_at: list[int] = field(default_factory=list)
 
 
 class Repeats(RuleBasedStateMachine):
-    """Attempts are dated when a node takes them, and arrive in any order, late and several times, under pressure on the
-    memory too. Nobody may have a thing twice but who asks again minutes after it was done."""
+    """Attempts are dated on receipt and arrive late, duplicated and out of order, also under memory pressure. A request
+    may take effect twice only if its caller retries minutes after it completed."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -180,13 +180,13 @@ class Repeats(RuleBasedStateMachine):
 
     @rule(seconds=st.sampled_from([5, 700, 7200]))
     def leap(self, seconds: float) -> None:
-        """All wall clocks."""
+        """Makes all wall clocks jump."""
         self.machine.pass_time(seconds, running=False)
         self.machine.ok(Tick(), caller=self.machine.region_speaks)
 
     @rule(seconds=st.integers(0, 20))
     def lead_by_another(self, seconds: int) -> None:
-        """One that knows an older running time."""
+        """Switches to a leader that knows an older running time."""
         self.machine.term += 1
         self.machine.running_ns = max(0, self.machine.running_ns - seconds * SECOND)
 

@@ -1,4 +1,4 @@
-"""Repeated requests: one effect, one answer, for as long as promised and no longer."""
+"""Repeated requests have one effect and one response, for exactly the promised period."""
 
 from itertools import pairwise
 
@@ -26,14 +26,14 @@ HASH = b"h" * 32
 
 
 def remembered(machine: KeyMachine) -> int:
-    """How many requests are remembered; both tables must agree."""
+    """Returns the number of remembered requests, on which both tables must agree."""
     count = len(machine.rows().get(Table.REQUESTS, {}))
     assert count == len(machine.rows().get(Table.REQUEST_ORDER, {}))
     return count
 
 
 def test_repeated_create_key_makes_one_key_and_gets_its_first_answer() -> None:
-    """Although the repeat carries another key id and other random bytes: the node made those anew."""
+    """This holds although the node generated another key id and other random bytes for the retry."""
     machine = KeyMachine()
     first = machine.ok(machine.new_create_key(), CreateKeyResponse, request_id=ID, params_hash=HASH)
     machine.pass_time(599)
@@ -54,7 +54,7 @@ def test_repeat_with_other_parameters_is_a_mismatch_and_does_nothing() -> None:
 
 
 def test_refused_request_stays_refused_after_what_was_wrong_is_put_right() -> None:
-    """A late copy of a request that was refused must not do what its caller was told did not happen."""
+    """A late duplicate must not perform a write that its caller was told had failed."""
     machine = KeyMachine()
     key = machine.create_key()
     machine.ok(ScheduleKeyDeletion(key.key_id, 7))
@@ -120,7 +120,7 @@ def test_ticks_go_round_all_principals(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_busy_principals_older_requests_are_dropped_early_but_not_young_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beyond what is remembered freely a request is still known for three minutes."""
+    """Above the soft limit, a request is still remembered for three minutes."""
     monkeypatch.setattr(requests, "REMEMBERED_FREELY", 5)
     machine = KeyMachine()
     body = machine.new_create_key()
@@ -140,7 +140,7 @@ def test_busy_principals_older_requests_are_dropped_early_but_not_young_ones(mon
 def test_principal_with_too_many_young_requests_is_throttled_and_others_are_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Rather than forget a young one. The throttled request isn't remembered: later it goes through."""
+    """Throttling avoids forgetting a recent request. The throttled request isn't remembered, and succeeds later."""
     machine = KeyMachine()
     key, other = machine.create_key(), machine.create_key(caller=machine.other)
     monkeypatch.setattr(requests, "REMEMBERED_MAX", remembered(machine))
@@ -163,7 +163,7 @@ def test_stolen_root_key_cannot_use_up_an_operators_remembered_requests(monkeypa
 
 
 def test_repeat_by_a_credential_that_was_deactivated_is_denied() -> None:
-    """What was withdrawn is withdrawn, for answers that are still remembered too."""
+    """Deactivation also applies to remembered responses."""
     machine = KeyMachine()
     copy = {"request_id": ID, "params_hash": HASH, "caller": machine.other}
     machine.ok(machine.new_create_key(), **copy)

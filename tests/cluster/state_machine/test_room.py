@@ -1,4 +1,4 @@
-"""What becomes of the room that deleted keys took: the state machine on its real store."""
+"""The disk space of deleted keys is reclaimed, with the state machine on its real store."""
 
 from pathlib import Path
 
@@ -19,7 +19,7 @@ COUNT = 40
 
 
 def large_keys(machine: KeyMachine) -> list[KeyRecord]:
-    """As large as keys get by their tags and descriptions."""
+    """Creates keys with the largest possible tags and descriptions."""
     tags = tuple((f"{number:02}" + "k" * 126, "v" * 256) for number in range(50))
     return [machine.create_key(description="d" * 8192, tags=tags) for _ in range(COUNT)]
 
@@ -32,7 +32,7 @@ def test_room_of_deleted_keys_is_used_again() -> None:
     stored = 0
 
     def catch_up() -> int:
-        """Applies what the machine has been given since; the size of the state on disk."""
+        """Applies the machine's new entries and returns the size of the state on disk."""
         nonlocal stored
         for entry in machine.entries[stored:]:
             store.apply([entry], apply_entry)

@@ -181,7 +181,7 @@ def test_role_has_a_quota(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_deleting_a_role_frees_its_sessions_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A full account has room for the next session immediately."""
+    """An account at its quota can start the next session immediately."""
     count = 3 * BATCH
     monkeypatch.setattr(apply_sessions, "SESSIONS_MAX", count)
     machine = SessionMachine()

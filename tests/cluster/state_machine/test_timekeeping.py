@@ -1,4 +1,4 @@
-"""Time in the key state: never backwards, and nothing destroyed after it leapt."""
+"""Time in the key state never goes backwards, and nothing is destroyed after a clock jump."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -46,7 +46,7 @@ def test_stop_of_less_than_an_hour_holds_nothing() -> None:
 
 
 def test_wrong_clocks_that_jump_a_year_hold() -> None:
-    """The region runs, but its time leaps."""
+    """The region keeps running while its clocks jump."""
     assert destruction_held(clock_after((365 * 24 * HOUR, SECOND)))
 
 
@@ -63,7 +63,7 @@ def test_clocks_that_take_turns_hold_nothing() -> None:
 
 
 def test_confirmed_time_lifts_the_hold() -> None:
-    """An operator's word ends it at once."""
+    """An operator's confirmation lifts it immediately."""
     assert not destruction_held(confirmed(clock_after((2 * HOUR, 0))))
 
 

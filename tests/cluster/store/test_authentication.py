@@ -1,4 +1,4 @@
-"""What the MACs, the chain and the set hash promise."""
+"""The guarantees of the MACs, the hash chain and the set hash."""
 
 import random
 
@@ -20,7 +20,7 @@ contents = st.binary(max_size=40)
 
 @given(tables, contents, contents)
 def test_row_sealed_opens_to_its_value(table: int, key: bytes, value: bytes) -> None:
-    """What is sealed opens at its own table and key."""
+    """A sealed row opens under its own table and key."""
     assert STATE.open_row(table, key, STATE.seal_row(table, key, value)) == value
 
 
@@ -83,7 +83,7 @@ def test_set_terms_differ_by_table_key_and_value() -> None:
 
 
 def test_set_digest_tells_sums_and_indexes_apart_and_is_no_term() -> None:
-    """Peers compare sum and index at once; what they see is none of the secret terms."""
+    """Peers compare the sum and the index together, without seeing any of the secret terms."""
     digests = {STATE.set_digest(total, LogIndex(index)) for total in (0, 1) for index in (1, 2)}
     assert len(digests) == 4
     assert STATE.set_term(1, b"k", b"v").to_bytes(32, "big") not in digests

@@ -22,12 +22,12 @@ MEMBERS = Membership((NodeId("a"),))
 
 
 class Lost(AssertionError):
-    """What had been acknowledged is not there."""
+    """An acknowledged write is missing."""
 
 
 @contextmanager
 def crashing(disk: CrashDisk) -> Iterator[None]:
-    """Goes on where the disk dies, then starts the machine again."""
+    """Catches the simulated disk crash, then restarts the machine."""
     try:
         yield
     except StoreFailed:
@@ -36,7 +36,7 @@ def crashing(disk: CrashDisk) -> Iterator[None]:
 
 
 class LogWorkload:
-    """Writes entries and votes, truncates, compacts; knows what may be found after a crash at any moment."""
+    """Writes entries and votes, truncates and compacts, tracking the states that are valid after a crash."""
 
     def __init__(self, disk: CrashDisk, keys: StateKeys, seed: int) -> None:
         self.disk, self.keys = disk, keys
@@ -91,7 +91,7 @@ class LogWorkload:
 
 
 class StateWorkload:
-    """Batches over few rows; knows what may be found after a crash at any moment."""
+    """Writes batches to a few rows, tracking the states that are valid after a crash."""
 
     def __init__(self, disk: CrashDisk, keys: StateKeys, seed: int) -> None:
         self.disk, self.keys = disk, keys
@@ -148,7 +148,7 @@ def workload_type(request: pytest.FixtureRequest) -> type[LogWorkload] | type[St
 
 @pytest.fixture
 def early_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So that crashes meet checkpoints and WALs that start anew."""
+    """Makes crashes coincide with checkpoints and WAL restarts."""
     monkeypatch.setattr(database, "WAL_PAGES_LARGE", 25)
 
 

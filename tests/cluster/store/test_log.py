@@ -1,4 +1,4 @@
-"""The log store: against a model, through restarts and crashes, and against hands in its file."""
+"""The log store, tested against a model, across restarts and crashes, and against tampering."""
 
 import contextlib
 import threading
@@ -47,7 +47,7 @@ def log(disk: CrashDisk, keys: StateKeys) -> LogStore:
 
 
 def change_file(disk: CrashDisk, change: Callable[[apsw.Connection], object]) -> None:
-    """What somebody with the disk and SQLite, but without keys, can do to a closed store."""
+    """Modifies a closed store like an attacker who has the disk and SQLite, but no keys."""
     connection = apsw.Connection(str(DATABASE), vfs=disk.vfs)
     change(connection)
     connection.close()
@@ -95,7 +95,7 @@ def test_log_refuses_gaps_and_indexes_it_does_not_have(log: LogStore) -> None:
 
 
 def test_log_compacted_in_the_midst_of_a_step_of_consensus(log: LogStore) -> None:
-    """Who has just looked at `first_index` still gets terms, and no entries rather than an error."""
+    """A reader that has just checked `first_index` still gets terms, and no entries instead of an error."""
     log.write(entries=[entry(1, 1), entry(2, 2), entry(3, 2)])
     log.compact(LogIndex(2))
     assert [log.term(LogIndex(i)) for i in (0, 1, 2, 3)] == [0, 1, 2, 2]
@@ -109,7 +109,7 @@ def test_log_compacted_in_the_midst_of_a_step_of_consensus(log: LogStore) -> Non
 
 
 def test_log_read_of_entries_that_are_erased_meanwhile_is_no_damage(log: LogStore) -> None:
-    """A compaction between the look at memory and the read of the disk."""
+    """A compaction happens between checking memory and reading the disk."""
     log.write(entries=[entry(i) for i in range(1, 6)])
     from_disk_only(log)
     read = log._read
@@ -126,7 +126,7 @@ def test_log_read_of_entries_that_are_erased_meanwhile_is_no_damage(log: LogStor
 
 @pytest.mark.parametrize("cached", [True, False])
 def test_log_entries_are_bounded_in_bytes_but_for_the_first(log: LogStore, cached: bool) -> None:
-    """As many as fit, never none: an entry above the bound would never be sent otherwise."""
+    """At least one entry is returned, because an entry above the limit could otherwise never be sent."""
     entries = [entry(i, payload=b"x" * 100) for i in range(1, 11)]
     log.write(entries=entries)
     if not cached:
@@ -169,7 +169,7 @@ def test_log_scrubbed_has_nothing_erased_left_in_its_wal(disk: CrashDisk, log: L
 
 
 def test_log_knows_whose_it_is(disk: CrashDisk, keys: StateKeys, log: LogStore) -> None:
-    """For good, through writes and compactions. Until then it is what the first release wrote."""
+    """The owner persists across writes and compactions. Until it is set, the log has the first release's format."""
     log.write(entries=[entry(1)])
     assert log.node is None
     log.bind(NodeId("a"))
@@ -202,7 +202,7 @@ def test_log_made_after_a_snapshot_begins_there(disk: CrashDisk, keys: StateKeys
 
 
 def test_log_open_twice_is_refused(disk: CrashDisk, keys: StateKeys, log: LogStore) -> None:
-    """The folder's lock goes with the store."""
+    """The store holds the directory's lock."""
     with pytest.raises(StoreLocked):
         LogStore.open(disk, FOLDER, keys)
     log.close()
@@ -233,7 +233,7 @@ def test_log_wal_stays_bounded(disk: CrashDisk, log: LogStore) -> None:
 def test_a_write_without_room_changes_nothing_and_may_be_repeated(
     disk: CrashDisk, keys: StateKeys, log: LogStore
 ) -> None:
-    """Wherever the room ends, and also if the process dies before its next write."""
+    """This holds wherever the disk fills up, even if the process dies before its next write."""
     large, expected = entry(2, payload=b"x" * 30_000), [entry(1)]
     log.write(entries=[entry(1)])
     for room in range(0, 40_000, 3_000):
@@ -255,7 +255,7 @@ def test_a_write_without_room_changes_nothing_and_may_be_repeated(
 
 
 def test_log_whose_disk_fails_fails_for_good(disk: CrashDisk, keys: StateKeys, log: LogStore) -> None:
-    """A write that failed is not tried again on the same handle; what had been acknowledged is there afterwards."""
+    """A failed write isn't retried on the same handle. Acknowledged writes survive."""
     log.write(entries=[entry(1)])
     disk.syncs_fail_next = 1
     for _ in range(2):
@@ -290,7 +290,7 @@ ATTACKS = {
 
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_log_changed_by_hand_is_damaged(disk: CrashDisk, keys: StateKeys, log: LogStore, attack: str) -> None:
-    """Whatever is done to the rows without keys is found when the log is opened, in one line that says what to do."""
+    """Opening the log detects any tampering with its rows, and the one-line error gives the remedy."""
     log.write(hard_state=HardState(Term(1), NodeId("a")), entries=[entry(i) for i in range(1, 10)])
     log.close()
     change_file(disk, lambda connection: connection.execute(ATTACKS[attack]))
@@ -321,7 +321,7 @@ def test_log_row_put_back_to_an_older_value_is_damaged(
 
 
 def test_log_row_put_back_while_open_is_not_served(disk: CrashDisk, log: LogStore) -> None:
-    """What this process wrote is what it serves, or nothing."""
+    """The log returns the rows that this process wrote, or nothing."""
     log.write(entries=[entry(1), entry(2, payload=b"old")])
     change_file(disk, lambda c: c.execute("CREATE TABLE old AS SELECT * FROM entries WHERE idx = 2"))
     log.write(truncate_from=LogIndex(2), entries=[entry(2, 2, b"new")])

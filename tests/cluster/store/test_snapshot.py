@@ -1,4 +1,4 @@
-"""Snapshots: the same state elsewhere, or nothing."""
+"""A snapshot reproduces the state exactly, or is rejected."""
 
 import random
 from pathlib import Path
@@ -54,7 +54,7 @@ def receiver(disk: CrashDisk, keys: StateKeys) -> StateStore:
 
 
 def send(disk: CrashDisk, chunk_bytes: int = 10_000) -> None:
-    """As consensus does: piece by piece."""
+    """Copies the snapshot in chunks, as consensus does."""
     for offset in range(0, disk.size(OUT), chunk_bytes):
         disk.write_at(IN, offset, disk.read_at(OUT, offset, chunk_bytes))
 
@@ -100,7 +100,7 @@ def test_snapshot_replaces_its_file_only_when_it_is_whole(disk: CrashDisk, sende
 def test_snapshot_is_of_one_commit_though_batches_go_on(
     disk: CrashDisk, sender: StateStore, receiver: StateStore
 ) -> None:
-    """It shows the newest commit when it was begun, not what the view shows, and verifies as a whole."""
+    """It holds the newest commit at its start, even if the view is older, and verifies as a whole."""
     sender.apply([entry(200, b"new")], put)
     meta = sender.write_snapshot(OUT)
     assert (meta.index, sender.view.applied_index) == (200, 199)
@@ -130,7 +130,7 @@ def test_snapshot_changed_anywhere_is_refused(disk: CrashDisk, sender: StateStor
 
 
 def test_snapshot_other_than_announced_is_refused(disk: CrashDisk, sender: StateStore, receiver: StateStore) -> None:
-    """Another index, term, membership or leader than the leader's word for it; one that isn't there; old news."""
+    """Covers an index, term, membership or leader other than announced, and a missing or outdated snapshot."""
     meta = sender.write_snapshot(OUT)
     for other in (
         SnapshotMeta(LogIndex(meta.index + 1), meta.term, meta.membership, meta.last_leader),

@@ -1,4 +1,4 @@
-"""The key state's store: one index in view, all or nothing, nothing changed by hand is served."""
+"""The state store: consistent views, atomic batches, and detection of tampering."""
 
 import threading
 from collections.abc import Callable
@@ -40,7 +40,7 @@ def apply(store: StateStore) -> Applier:
 
 
 def change_file(disk: CrashDisk, change: Callable[[apsw.Connection], object]) -> None:
-    """What somebody with the disk and SQLite, but without keys, can do."""
+    """Modifies the store like an attacker who has the disk and SQLite, but no keys."""
     connection = apsw.Connection(str(DATABASE), vfs=disk.vfs)
     change(connection)
     connection.close()
@@ -97,7 +97,7 @@ def test_state_keeps_everything_over_a_restart(disk: CrashDisk, keys: StateKeys,
 
 
 def test_state_results_stand_beside_their_entries(apply: Applier) -> None:
-    """What `apply_one` returned, in order."""
+    """The results of `apply_one` are returned in order."""
     assert apply(lambda tx: 1, lambda tx: "two") == [1, "two"]
 
 
@@ -171,7 +171,7 @@ KEYS_OF_FIXTURE = StateKeys(
 
 
 def test_state_scan_is_in_order_and_bounded(store: StateStore, apply: Applier) -> None:
-    """By the keys' bytes; prefix, start and limit together; 0xff and empty keys are no exception; tables are apart."""
+    """Scans sort by key bytes, combine prefix, start and limit, handle 0xff and empty keys, and stay in one table."""
     names = [b"", b"a", b"a\x00", b"aa", b"ab", b"b", b"\xff", b"\xff\xff", b"\xff\xff\x01"]
     apply(*(put(name, name + b"!") for name in names), put(b"a", b"other", table=TABLE + 1))
 
@@ -211,7 +211,7 @@ def test_state_digest_depends_on_rows_and_index_alone(keys: StateKeys) -> None:
 
 
 def test_state_neither_terms_nor_sum_stand_on_the_disk(disk: CrashDisk, store: StateStore, apply: Applier) -> None:
-    """Who has them could solve for other rows with the same sum."""
+    """An attacker who had them could solve for other rows with the same sum."""
     apply(put(b"a", b"1"), put(b"b", b"2"))
     secrets = [store._authentication.set_term(TABLE, b"a", b"1"), store._total]
     store.close()
@@ -254,7 +254,7 @@ def test_state_checkpoint_leaves_a_view_that_lags_where_it_is(
 
 
 def test_state_idle_checkpoint_moves_the_wal_into_the_database(store: StateStore, apply: Applier) -> None:
-    """For a node that has nothing to apply any more; only when it is worth it."""
+    """An idle node checkpoints, but only if the WAL is large enough."""
     assert not store.checkpoint_if_large()
     apply(*(put(b"%d" % n, b"x" * 3_000) for n in range(1_200)))
     assert store.checkpoint_if_large()
@@ -285,7 +285,7 @@ def test_state_reads_go_on_while_a_batch_is_written(store: StateStore, apply: Ap
 
 
 def test_state_open_twice_is_refused(disk: CrashDisk, keys: StateKeys, store: StateStore) -> None:
-    """The folder's lock goes with the store; creating over a state is refused too."""
+    """The store holds the directory's lock. Creating a store over an existing one fails too."""
     with pytest.raises(StoreLocked):
         StateStore.open(disk, FOLDER, keys)
     store.close()
@@ -297,7 +297,7 @@ def test_state_open_twice_is_refused(disk: CrashDisk, keys: StateKeys, store: St
 def test_a_batch_without_room_changes_nothing_and_may_be_repeated(
     disk: CrashDisk, keys: StateKeys, store: StateStore, apply: Applier
 ) -> None:
-    """A full disk is no damage, and what is there can be read meanwhile."""
+    """A full disk isn't corruption, and existing rows stay readable."""
     apply(put(b"k", b"v"))
     disk.bytes_max = disk.bytes_used()
     for _ in range(2):
@@ -353,7 +353,7 @@ ATTACKS = {
 
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_state_changed_by_hand_is_damaged(disk: CrashDisk, keys: StateKeys, apply: Applier, attack: str) -> None:
-    """Whatever is done to the rows without keys is found when the state is opened, in one line that says what to do."""
+    """Opening the state detects any tampering with its rows, and the one-line error gives the remedy."""
     apply(*(put(b"k%d" % n, b"value %d" % n) for n in range(9)))
     apply.store.close()
     change_file(disk, lambda connection: connection.execute(ATTACKS[attack]))
@@ -388,7 +388,7 @@ def test_state_row_put_back_to_an_older_value_is_damaged(
 def test_state_row_changed_while_open_is_not_served(
     disk: CrashDisk, store: StateStore, apply: Applier, attack: str
 ) -> None:
-    """Not by a read, not by a scan, and a batch that needs it doesn't commit."""
+    """Reads and scans fail, and a batch that needs the row doesn't commit."""
     apply(*(put(b"k%d" % n, b"value %d" % n) for n in range(9)))
     change_file(disk, lambda connection: connection.execute(ATTACKS[attack]))
     store.refresh()
@@ -524,7 +524,7 @@ TestStateAgainstModel.settings = settings(max_examples=70, stateful_step_count=2
 
 
 def test_state_that_a_failing_disk_cut_off_takes_no_further_change(disk: CrashDisk, apply: Applier) -> None:
-    """Nobody knows what is on the disk then: the same error again, also once it works."""
+    """The disk's content is then unknown, so the error repeats even after the disk recovers."""
 
     def fill(tx: StateTx) -> None:
         for number in range(4_000):  # More than SQLite's cache holds, so it writes before the commit.

@@ -28,7 +28,7 @@ class Undone(Exception):
 
 
 def take(tx, rows, all_steps) -> None:
-    """In the transaction and in `rows`."""
+    """Performs the steps both in the transaction and in `rows`."""
     for step in all_steps:
         match step:
             case "put", place, value:

@@ -48,7 +48,7 @@ def rows_after_recovery(disk: CrashDisk) -> int:
 
 
 def commit_ends(wal: bytes | bytearray) -> list[int]:
-    """How many frames there are up to and with each commit."""
+    """Returns the cumulative number of frames at the end of each commit."""
     starts = range(HEADER_BYTES, len(wal) - FRAME_BYTES + 1, FRAME_BYTES)
     return [number for number, at in enumerate(starts, 1) if unpack_from(">I", wal, at + 4)[0]]
 
@@ -133,7 +133,7 @@ def test_wal_header_damaged_before_frames_is_damage(disk: CrashDisk) -> None:
 
 @pytest.mark.parametrize("field", ["page number", "commit size", "salt", "checksum", "page"])
 def test_wal_field_damaged_in_the_last_but_one_commit_is_damage(disk: CrashDisk, field: str) -> None:
-    """Whichever part of a frame is hit, also the mark that says that it ends a commit, what follows gives it away."""
+    """The following frames reveal damage to any part of a frame, including its commit marker."""
     wal = bytearray(crashed_with(disk, 4))
     at = HEADER_BYTES + (commit_ends(wal)[2] - 1) * FRAME_BYTES
     if field == "commit size":

@@ -51,7 +51,7 @@ def with_bytes(value: Any) -> Any:
 
 
 def as_frame(value: Any) -> bytes:
-    """By the document's words and another msgpack library."""
+    """Encodes a frame according to the document, with another msgpack library."""
     body: bytes = msgpack.packb(with_bytes(value))
     return struct.pack(">I", len(body)) + body
 
@@ -191,7 +191,7 @@ def test_proofs_differ_in_everything_that_was_said() -> None:
 
 
 def test_session_key_takes_text_and_bytes_alike() -> None:
-    """A client has the one, a node the other."""
+    """Clients hold the secret as a string, nodes as bytes."""
     assert session_key("sécret") == session_key("sécret".encode())
 
 
@@ -200,7 +200,6 @@ def test_session_key_takes_text_and_bytes_alike() -> None:
 
 @given(bodies=st.lists(st.binary(min_size=1, max_size=40), max_size=8), cuts=st.lists(st.integers(1, 30), max_size=80))
 def test_frames_cut_anywhere_come_out_whole(bodies: list[bytes], cuts: list[int]) -> None:
-    """Whatever pieces TCP makes of them."""
     content = b"".join(map(frame, bodies))
     splitter = FrameSplitter(40)
     seen: list[bytes] = []
@@ -221,7 +220,7 @@ def test_frame_of_a_length_out_of_bounds_is_refused_by_its_head(length: int) -> 
 
 
 def test_long_frame_in_many_pieces_is_looked_at_once() -> None:
-    """A megabyte byte by byte isn't a million copies: the pieces cost what they are long."""
+    """A megabyte that arrives byte by byte takes linear time."""
     splitter = FrameSplitter(1 << 20)
     content = frame(bytes(1 << 20))
     assert splitter.feed(content[:4]) == []
@@ -231,7 +230,7 @@ def test_long_frame_in_many_pieces_is_looked_at_once() -> None:
     assert splitter.feed(content[start + 64 :]) == [bytes(1 << 20)]
 
 
-# Whatever comes.
+# Arbitrary input.
 
 
 decoders = st.sampled_from([decode_client_greeting, decode_server_greeting, decode_requests, decode_replies])
@@ -300,7 +299,6 @@ def test_greeting_in_another_form_is_refused(body: bytes) -> None:
     ),
 )
 def test_requests_and_replies_go_round(request: Request[Any], reply: Reply[Any]) -> None:
-    """What one side encodes the other decodes."""
     (decoded,) = decode_requests(body_of(encode_requests([request])))
     assert msgspec.msgpack.decode(decoded.input) == request.input
     assert (decoded.id, decoded.operation, decoded.deadline_ms, decoded.request_id) == (
@@ -314,7 +312,7 @@ def test_requests_and_replies_go_round(request: Request[Any], reply: Reply[Any])
 
 
 def test_refused_goes_round() -> None:
-    """Its text is whatever the node says."""
+    """The message can be any text."""
     refused = Refused("ThrottlingException", "später", True)
     assert decode_server_greeting(body_of(encode_greeting(refused))) == refused
 

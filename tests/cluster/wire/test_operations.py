@@ -31,9 +31,9 @@ def fields_of(kind: Any) -> list[tuple[str, Any, bool]]:
 
 @pytest.mark.parametrize("name", operation_names())
 def test_operation_exists_with_the_types_that_the_model_gives_it(name: str) -> None:
-    """Input and output are found by the operation's name; no output in the model is a type without members.
+    """Input and output types are found by the operation's name. An operation without output has an empty type.
 
-    Where two operations share an output, each has a type with its members.
+    Two operations that share an output each have their own type with its fields.
     """
     operation = MODEL["operations"][name]
     assert operation["input"]["shape"] == f"{name}Request"
@@ -46,7 +46,7 @@ def test_operation_exists_with_the_types_that_the_model_gives_it(name: str) -> N
 
 @pytest.mark.parametrize("name", [name for name in KINDS if name in SHAPES])
 def test_members_are_the_model_s(name: str) -> None:
-    """Names in AWS's spelling, and on requests what is required."""
+    """Field names have AWS's spelling, and the same request fields are required."""
     fields = msgspec.structs.fields(KINDS[name])
     assert {field.encode_name for field in fields} == set(SHAPES[name]["members"])
     required = {field.encode_name for field in fields if field.required}
@@ -57,7 +57,7 @@ def test_members_are_the_model_s(name: str) -> None:
 
 
 def constraints_of(shape: dict[str, Any]) -> list[Any]:
-    """What our annotations should say, in their order."""
+    """Returns the expected annotations, in order."""
     found: list[Any] = []
     if "min" in shape or "max" in shape:
         bounds = Range if shape["type"] == "integer" else Length
@@ -90,5 +90,5 @@ def test_constraints_are_the_model_s(name: str) -> None:
 
 
 def test_absent_members_are_left_out() -> None:
-    """As AWS leaves them out: SDKs tell null from absent."""
+    """AWS omits them too, and SDKs distinguish null from absent."""
     assert msgspec.json.encode(operations.ListKeysRequest()) == b"{}"

@@ -1,4 +1,4 @@
-"""What may stand in a log line or a traceback: requests and answers, without what is secret in them."""
+"""Requests and responses hide their secrets in log lines and tracebacks."""
 
 import msgspec
 import pytest
@@ -33,14 +33,14 @@ ACCESS_KEY = iam.AccessKey(
     ids=lambda shape: type(shape).__name__,
 )
 def test_repr_has_no_secret(shape: msgspec.Struct) -> None:
-    """Neither plaintext, nor data keys, nor what is shown once; alone and inside something else."""
+    """Plaintexts, data keys and one-time secrets are hidden, also in nested objects."""
     assert SECRET not in repr(shape)
     assert SECRET not in repr([shape])
     assert type(shape).__name__ in repr(shape)
 
 
 def test_audit_trail_gets_responses_without_secrets() -> None:
-    """Also those that lie deeper. The rest stays."""
+    """Nested secrets are removed too. Other fields stay."""
     response = iam.CreateAccessKeyResponse(access_key=ACCESS_KEY)
     assert SECRET.encode() not in msgspec.msgpack.encode(without_secrets(response))
     assert without_secrets(response).access_key.access_key_id == "AKIA"

@@ -87,7 +87,7 @@ members = st.one_of(
 
 @given(others=st.lists(members, max_size=5), place=st.integers(0, 5))
 def test_msgpack_is_taken_exactly_when_no_name_occurs_twice(others: list[tuple[str, Any]], place: int) -> None:
-    """At any depth, unknown members and their insides included."""
+    """This holds at any depth, including inside unknown fields."""
     written = Pairs([*others[:place], ("Plaintext", b"p"), *others[place:]])
     if all(name != "KeyId" for name, _ in others):
         written.append(("KeyId", "k"))
@@ -166,7 +166,7 @@ def test_binary_members_are_whole_after_the_quick_test(monkeypatch: pytest.Monke
 
 
 def test_no_duplicate_hides_behind_a_float_that_is_written_short() -> None:
-    """The second KeyId takes the eight bytes that the date saves."""
+    """The second KeyId takes up the eight bytes that the short date saves."""
     pairs = [("KeyId", "a"), ("KeyId", "b"), ("ImportToken", b"t"), ("EncryptedKeyMaterial", b"m"), ("ValidTo", 1)]
     with pytest.raises(SerializationException, match="twice"):
         StrictDecoder(ImportKeyMaterialRequest).from_msgpack(msgpack.Packer().pack_map_pairs(pairs))
@@ -175,7 +175,7 @@ def test_no_duplicate_hides_behind_a_float_that_is_written_short() -> None:
 @given(content=st.binary(max_size=80))
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_any_bytes_are_decoded_or_refused(kind: type[msgspec.Struct], content: bytes) -> None:
-    """In AWS's words; nothing else comes out."""
+    """Only AWS's errors are raised."""
     for decode in (StrictDecoder(kind).from_msgpack, StrictDecoder(kind).from_json):
         with contextlib.suppress(SerializationException, ValidationException):
             assert isinstance(decode(content), kind)
@@ -235,7 +235,7 @@ def test_what_is_no_request_in_msgpack_is_refused(value: Any) -> None:
 
 
 def test_trailing_bytes_are_refused() -> None:
-    """In both."""
+    """This holds for JSON and msgpack."""
     with pytest.raises(SerializationException):
         ENCRYPT.from_msgpack(msgpack.packb({"KeyId": "a", "Plaintext": b"p"}) + b"\xc0")
     with pytest.raises(SerializationException):
@@ -243,13 +243,13 @@ def test_trailing_bytes_are_refused() -> None:
 
 
 def test_number_of_many_digits_costs_nothing() -> None:
-    """In an unknown member it isn't computed."""
+    """A number in an unknown field isn't parsed."""
     content = b'{"NumberOfBytes":1,"Foo":' + b"9" * 200_000 + b"}"
     assert StrictDecoder(GenerateRandomRequest).from_json(content).number_of_bytes == 1
 
 
 def test_empty_body_is_an_empty_object() -> None:
-    """For operations that need nothing."""
+    """This suits operations without required fields."""
     assert StrictDecoder(ListKeysRequest).from_json(b"") == ListKeysRequest()
 
 
@@ -266,7 +266,7 @@ def test_response_types_decode_what_they_encode() -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(response), type=EncryptResponse) == response
 
 
-# Missing members are another error than wrong ones.
+# Missing fields and wrong fields give different errors.
 
 
 @pytest.mark.parametrize(
@@ -301,7 +301,7 @@ def test_missing_member_is_a_validation_error(decoder: StrictDecoder[Any], conte
 
 
 def test_wrong_type_counts_before_a_missing_member() -> None:
-    """As far as AWS can be told: it decodes before it validates."""
+    """AWS appears to decode before it validates."""
     with pytest.raises(SerializationException):
         ENCRYPT.from_json(b'{"KeyId":7}')
 

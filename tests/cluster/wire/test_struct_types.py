@@ -1,4 +1,4 @@
-"""Threads that decode at once find every type complete."""
+"""Threads that decode concurrently see fully initialised types."""
 
 import sys
 
@@ -16,7 +16,7 @@ class Outer(msgspec.Struct):
 
 
 class Undecodable(msgspec.Struct):
-    """Is there so that `learn_struct_types` meets one."""
+    """Exists so that `learn_struct_types` encounters an undecodable type."""
 
     either: Inner | Outer
 

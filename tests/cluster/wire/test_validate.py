@@ -97,7 +97,7 @@ def check(request: msgspec.Struct) -> str:
     ],
 )
 def test_broken_constraint_is_told_in_awss_words(request_: msgspec.Struct, text: str) -> None:
-    """The value, where it is, and what it should be."""
+    """The message has the value, its path and the constraint."""
     assert check(request_) == DETECTED + text
 
 
@@ -112,19 +112,19 @@ def test_broken_constraint_is_told_in_awss_words(request_: msgspec.Struct, text:
     ],
 )
 def test_request_within_its_constraints_passes(request_: msgspec.Struct) -> None:
-    """Bounds are inclusive, absent members are nobody's business."""
+    """Bounds are inclusive, and absent fields aren't checked."""
     assert check(request_) == ""
 
 
 def test_all_violations_are_told_at_once() -> None:
-    """As AWS does."""
+    """AWS reports them together too."""
     text = check(CreateAliasRequest(alias_name=" " * 257, target_key_id=""))
     assert text.startswith("3 validation errors detected: ")
     assert text.count(";") == 2
 
 
 def test_text_is_bounded_and_has_no_plaintext() -> None:
-    """Whatever is sent back was cut, and bytes never are."""
+    """Echoed strings are truncated, and bytes are never echoed."""
     text = check(CreateKeyRequest(policy="\0" * 131_072, tags=(Tag(tag_key="", tag_value=""),) * 50))
     assert len(text) < 30_000
     assert "secret" not in check(EncryptRequest(key_id="k", plaintext=b"secret" * 1_000))
@@ -192,7 +192,7 @@ def test_members_have_the_model_s_names_and_rules() -> None:
 
 
 def test_missing_required_member_of_a_twin_is_told() -> None:
-    """What strict.py decodes loosely has None where a member is missing."""
+    """The lenient decoding in strict.py gives None for a missing field."""
     names = ("key_id", "plaintext", "encryption_context", "grant_tokens", "encryption_algorithm", "dry_run")
     twin: Any = msgspec.defstruct("Twin", [(name, Any, None) for name in names])
     with pytest.raises(ValidationException, match="Value null at 'keyId'"):

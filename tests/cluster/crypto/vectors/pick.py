@@ -1,6 +1,6 @@
-"""Makes `excerpt.json.gz` of the published files that README.md names: `python pick.py FOLDER`.
+"""Builds `excerpt.json.gz` from the published files listed in README.md: `python pick.py DIRECTORY`.
 
-It chooses cases and gives keys and signatures the encodings of KMS. It computes no expected result.
+It selects cases and converts keys and signatures to the encodings of KMS. It computes no expected result.
 """
 
 import gzip
@@ -113,7 +113,7 @@ def nist_curves() -> Cases:
 
 
 def acvp(files: dict[str, Any], name: str, **wanted: Any) -> list[dict[str, Any]]:
-    """The questions of the groups that are as wanted, each with its answer."""
+    """Returns the inputs of the matching test groups, each merged with its expected result."""
     answers = {it["tcId"]: it for group in files[f"{name}/expectedResults.json"]["testGroups"] for it in group["tests"]}
     groups = [group for group in files[f"{name}/prompt.json"]["testGroups"] if wanted.items() <= group.items()]
     return [it | answers[it["tcId"]] | {"origin": f"{name}, {it['tcId']}"} for group in groups for it in group["tests"]]
@@ -161,7 +161,7 @@ def nist_copied() -> Cases:
 
 
 def wycheproof(name: str, most: int, fits: Any = lambda it: True) -> Cases:
-    """Of the valid and of the invalid cases at most so many, evenly spread. Each has its group's fields too."""
+    """Returns up to `most` valid and `most` invalid cases, evenly spread. Each includes its group's fields."""
     groups = json.loads(source(f"wycheproof-*/src/data/{name}_test.json").read_text())["testGroups"]
     tests = [group | it | {"origin": f"{name}_test.json, {it['tcId']}"} for group in groups for it in group["tests"]]
     # KMS has no labels and contexts, and takes nothing empty.
