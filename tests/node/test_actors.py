@@ -19,7 +19,7 @@ from keycluster.node.actors import (
 
 
 def test_mailbox_refuses_beyond_its_capacity() -> None:
-    """No queue is unbounded: who tells a full mailbox is told so at once."""
+    """Queues are bounded: sending to a full mailbox fails immediately."""
     mailbox: Mailbox[int] = Mailbox(capacity=2)
     mailbox.tell(1)
     mailbox.tell(2)
@@ -29,7 +29,7 @@ def test_mailbox_refuses_beyond_its_capacity() -> None:
 
 
 async def test_mailbox_gives_all_that_waits_in_order() -> None:
-    """Whoever takes gets everything at once: that is what makes batches."""
+    """The receiver gets all waiting messages together, which enables batching."""
     mailbox: Mailbox[int] = Mailbox(capacity=10)
     for number in range(5):
         mailbox.tell(number)
@@ -52,7 +52,7 @@ async def test_mailbox_wakes_who_waits(autojump_clock: trio.testing.MockClock) -
 
 
 async def test_ask_keeps_the_first_answer() -> None:
-    """A forwarded command may be answered twice: the first answer counts."""
+    """A forwarded command may get two responses. The first one counts."""
     ask: PendingReply[int] = PendingReply()
     ask.answer(1)
     ask.answer(2)
@@ -81,7 +81,7 @@ async def test_supervisor_restarts_with_back_off(autojump_clock: trio.testing.Mo
 
 
 async def test_supervisor_stops_the_node_for_who_must_not_fail(autojump_clock: trio.testing.MockClock) -> None:
-    """What holds state is never restarted: its failure comes out of the nursery."""
+    """An actor that holds state is never restarted: its exception propagates from the nursery."""
 
     async def run(task_status: trio.TaskStatus[None]) -> None:
         task_status.started()
@@ -117,7 +117,7 @@ async def test_supervisor_stops_in_reverse_order(autojump_clock: trio.testing.Mo
 
 
 def test_describe_is_one_line_without_a_traceback() -> None:
-    """What the log says of an exception group are its exceptions."""
+    """An exception group is described by its exceptions."""
     group = ExceptionGroup("unhandled", [ValueError("a\nb"), ExceptionGroup("inner", [KeyError("c")]), OSError()])
     assert describe(group) == "ValueError: a b; KeyError: 'c'; OSError"
 
@@ -134,7 +134,7 @@ def test_describe_says_once_what_two_tasks_found() -> None:
 async def test_supervisor_restarts_nobody_after_a_fatal_failure(
     autojump_clock: trio.testing.MockClock, inside_a_group: bool
 ) -> None:
-    """Whoever meets a damaged store: reading it again makes it no better."""
+    """Restarting an actor doesn't repair a corrupt store."""
 
     async def run(task_status: trio.TaskStatus[None]) -> None:
         task_status.started()

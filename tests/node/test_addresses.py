@@ -13,13 +13,12 @@ hosts = st.from_regex(
 
 @given(host=hosts, port=st.integers(0, 65_535))
 def test_address_survives_both_ways(host: str, port: int) -> None:
-    """What is joined splits into the same parts."""
     assert split_address(join_address(host, port)) == (host, port)
 
 
 @given(text=st.text(max_size=40) | st.text("[]:.0123456789ab-%", max_size=20))
 def test_address_has_one_text(text: str) -> None:
-    """Whatever is accepted is exactly what we would write."""
+    """Only the canonical form is accepted."""
     try:
         host, port = split_address(text)
     except AddressMalformed:
@@ -34,6 +33,6 @@ def test_address_has_one_text(text: str) -> None:
      "a" * 254 + ":80"],
 )  # fmt: skip
 def test_what_is_no_address(text: str) -> None:
-    """Each of these is refused."""
+    """Each of these is rejected."""
     with pytest.raises(AddressMalformed):
         split_address(text)

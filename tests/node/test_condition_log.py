@@ -1,4 +1,4 @@
-"""What a node's log tells an operator of its condition."""
+"""The log lines that report a node's condition to operators."""
 
 from dataclasses import replace
 from typing import Any, cast
@@ -24,7 +24,7 @@ UNKNOWN = MemberStatus(
 
 
 class Bench:
-    """A condition that the test sets, and what is logged of it."""
+    """A condition that the test sets, and the resulting log lines."""
 
     def __init__(self) -> None:
         self.status_now = UNKNOWN
@@ -52,7 +52,7 @@ class Bench:
 
 
 def test_changes_are_logged_once() -> None:
-    """Who leads, which peers are reached, whether the node serves."""
+    """The log covers the leader, the reachable peers, and whether the node serves."""
     bench = Bench()
     assert bench.logged() == []
     bench.peers = [N1, N2]
@@ -85,7 +85,7 @@ def test_a_lapse_between_two_looks_is_logged() -> None:
     ],
 )
 def test_a_node_that_does_not_serve_says_why(leader: NodeId | None, warnings: dict[str, str], reason: str) -> None:
-    """In the same line. A warning is said when it begins and when it is over."""
+    """The reason is in the same line. A warning is logged when it begins and when it clears."""
     bench = Bench()
     bench.logged(leader=N1, serving=True)
     bench.warnings = warnings

@@ -1,4 +1,4 @@
-"""The configuration file: strict, and each refusal one line that helps."""
+"""The configuration file is parsed strictly, and each error is one helpful line."""
 
 from pathlib import Path
 from typing import Any
@@ -53,7 +53,7 @@ def parse(text: str) -> NodeConfig:
 
 
 def test_small_configuration_gets_the_defaults() -> None:
-    """What isn't said is as design.md has it; relative paths count from the file's folder."""
+    """Defaults are those of design.md. Relative paths are resolved against the file's directory."""
     config = parse(GOOD)
     assert config.node == "node-1"
     assert config.role is MemberRole.VOTER
@@ -65,7 +65,7 @@ def test_small_configuration_gets_the_defaults() -> None:
 
 
 def test_loaded_file_is_named_in_errors(tmp_path: Path) -> None:
-    """Who starts many nodes is told which file is wrong."""
+    """An operator who starts many nodes learns which file is wrong."""
     path = tmp_path / "node.toml"
     with pytest.raises(ConfigError, match=r"node\.toml: No such file"):
         load_config(path)
@@ -133,7 +133,7 @@ def test_loaded_file_is_named_in_errors(tmp_path: Path) -> None:
     ],
 )
 def test_what_cannot_work_is_refused(old: str, new: str, message: str) -> None:
-    """One line that says where and what."""
+    """The one-line error gives the location and the cause."""
     assert old in GOOD
     with pytest.raises(ConfigError, match=message) as raised:
         parse(GOOD.replace(old, new, 1))
@@ -239,7 +239,7 @@ def configs(draw: st.DrawFn) -> NodeConfig:
 
 @given(configs())
 def test_written_configuration_reads_as_itself(config: NodeConfig) -> None:
-    """What `dev` writes is what its nodes read, whatever the names."""
+    """Nodes read back the configuration that `dev` writes, whatever names it contains."""
     assert parse(write_config(config)) == config
 
 

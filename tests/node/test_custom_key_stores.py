@@ -31,7 +31,7 @@ def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def ask(region: RegionInProcess, name: str, operation: str, request: Any) -> Any:
-    """What a node answers, as its servers do: a response, or the code of an error."""
+    """Handles a request as the node's servers do. Returns the response or the error code."""
     server = region.node(name).request_server
     native, context = server.native, server.context
     credential = context.credential(ACCESS_KEY.access_key_id)
@@ -92,8 +92,8 @@ async def state_of(region: RegionInProcess, described: wire.DescribeCustomKeySto
 
 
 async def test_disconnected_store_gives_nothing_at_any_node(tmp_path: Path) -> None:
-    """Contract 2, under load: a key that one node makes works at the other at once, and no call that is answered after
-    Disconnect has returned decrypts anything. Keys come back with the next Connect."""
+    """Contract 2, under load: a key created at one node works at the other immediately, and no call that completes
+    after Disconnect has returned decrypts anything. Keys work again after the next Connect."""
     answers: list[tuple[str, bool]] = []
     is_over = False
 

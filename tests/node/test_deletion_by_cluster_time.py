@@ -1,4 +1,4 @@
-"""A key's end, by whole nodes: its time is the region's, and who decides it is the majority's clocks."""
+"""Key deletion in whole nodes follows cluster time, which the majority's clocks determine."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -19,7 +19,7 @@ NAMES = ("n0", "n1", "n2")
 
 
 class SetClock(RealClock):
-    """A machine's clock that somebody can set; what runs by itself isn't touched."""
+    """A clock whose wall time the test can set. Its monotonic time is unaffected."""
 
     ahead_ns = 0
 
@@ -46,10 +46,10 @@ async def a_tick(region: RegionInProcess, before: int) -> None:
 async def test_a_key_is_deleted_when_the_majority_says_it_is_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One wrong clock deletes nothing, nor do all of them until an operator, who is told to, has confirmed the leap;
-    then every node's row goes, and no file has its token."""
+    """One wrong clock deletes nothing. If all clocks jump, an operator is asked to confirm the time first. Then every
+    node deletes the row, and no file contains the key's token."""
     monkeypatch.setattr(maintenance, "LOOK_EVERY_S", 0.1)
-    monkeypatch.setattr(write_auditor, "LOOK_EVERY_S", 0.1)  # The journal has CreateKey's token until it is on record.
+    monkeypatch.setattr(write_auditor, "LOOK_EVERY_S", 0.1)  # The journal holds CreateKey's token until it is audited.
     monkeypatch.setattr(write_auditor, "STAND_IN_AFTER_S", 0)
     clocks = {name: SetClock() for name in NAMES}
     async with region_in_process(tmp_path) as region:

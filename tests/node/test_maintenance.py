@@ -1,4 +1,4 @@
-"""Maintenance: what is due is carried out at the leader, once, and nothing else is."""
+"""Maintenance runs due work exactly once, at the leader."""
 
 from typing import Any
 
@@ -40,7 +40,7 @@ def maintenance_of(region: ApplyingContext) -> Maintenance:
 
 
 async def test_due_deletion_is_carried_out_by_the_leader() -> None:
-    """Not a moment before; afterwards nothing is due."""
+    """It happens no earlier than it is due, and nothing is due afterwards."""
     region, (key,) = region_with_due_work()
     work = maintenance_of(region)
     region.machine.pass_time(7 * DAY_S - 1)
@@ -78,7 +78,7 @@ async def test_more_than_a_batch_is_carried_out_batch_by_batch(monkeypatch: pyte
 
 
 async def test_node_that_does_not_lead_does_nothing() -> None:
-    """Nor one that knows no time."""
+    """A node that doesn't know the time does nothing either."""
     region, _ = region_with_due_work()
     region.machine.pass_time(8 * DAY_S)
     work = maintenance_of(region)
@@ -90,7 +90,7 @@ async def test_node_that_does_not_lead_does_nothing() -> None:
 
 
 async def test_deletion_is_not_proposed_while_time_is_in_doubt_and_rotation_is() -> None:
-    """A hold must not stop what destroys nothing."""
+    """A hold must not block non-destructive work."""
     region, (doomed,) = region_with_due_work()
     rotating = region.create_key()
     region.write("EnableKeyRotation", wire.EnableKeyRotationRequest(key_id=rotating, rotation_period_in_days=90))

@@ -9,7 +9,7 @@ from keycluster.node.quota import ACCOUNT_PART, AccountQuota
 
 
 def test_account_alone_has_its_share_and_no_more() -> None:
-    """Even if there are no other accounts, since what an account has can't be taken back."""
+    """This holds even without other accounts, since an allocation can't be taken back."""
     quota = AccountQuota(8)
     quota.enter("a")
     quota.enter("a")
@@ -22,7 +22,7 @@ def test_account_alone_has_its_share_and_no_more() -> None:
 
 
 def test_the_smallest_share_is_one() -> None:
-    """Or nobody could do anything."""
+    """A share of zero would block every account."""
     quota = AccountQuota(1)
     quota.enter("a")
     with pytest.raises(ThrottlingException):
@@ -31,7 +31,7 @@ def test_the_smallest_share_is_one() -> None:
 
 @given(st.integers(1, 100), st.lists(st.tuples(st.sampled_from("abcdef"), st.integers(1, 30), st.booleans())))
 def test_quota_against_plain_sums(limit: int, steps: list[tuple[str, int, bool]]) -> None:
-    """Never more than the limit, never more than a share, and what all have left is forgotten."""
+    """Usage never exceeds the limit or an account's share, and accounts that hold nothing are forgotten."""
     quota, held = AccountQuota(limit), dict.fromkeys("abcdef", 0)
     for account, amount, enters in steps:
         if enters:

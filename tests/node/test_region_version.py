@@ -35,7 +35,7 @@ def version_at(region: RegionInProcess, name: str) -> int:
 
 
 def noted(region: RegionInProcess, name: str) -> int:
-    """The version that `node.sealed` says the folder is in."""
+    """Returns the data directory's version according to `node.sealed`."""
     config, environment = region.node(name).config, real_environment()
     seal = open_seal(config, disk=environment.disk)
     secrets = open_secrets(seal, region=config.region, node=config.node, data=config.data, disk=environment.disk)
@@ -115,7 +115,7 @@ async def test_joiner_of_an_older_release_is_refused(tmp_path: Path, monkeypatch
 
 
 async def test_node_joins_while_the_version_rises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The command that admits it was made for the older version, and is made anew."""
+    """Its admission command was built for the older version, and is rebuilt."""
     monkeypatch.setattr(version_raiser, "LOOK_EVERY_S", 1e6)
     async with region_in_process(tmp_path) as region:
         await region.found("n0")
@@ -133,7 +133,7 @@ async def test_node_joins_while_the_version_rises(tmp_path: Path, monkeypatch: p
 
 
 async def test_region_of_one_node_rises_by_itself(tmp_path: Path) -> None:
-    """And keeps the version over restarts."""
+    """It keeps the version across restarts."""
     async with region_in_process(tmp_path) as region:
         await region.found("n0")
         await region.until(lambda: version_at(region, "n0") == KNOWN.newest)
@@ -159,7 +159,7 @@ async def test_snapshot_of_a_newer_version_is_noted_before_it_is_installed(tmp_p
 
 
 async def test_a_node_in_the_new_version_has_its_own_log_and_key(tmp_path: Path) -> None:
-    """Another node's log doesn't open in its folder: who writes a disk can't make a voter forget its vote that way."""
+    """Another node's log doesn't open in its directory, so swapping logs can't make a voter forget its vote."""
     async with region_in_process(tmp_path) as region:
         await region.found("n0")
         config = region.node("n0").config

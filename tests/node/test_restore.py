@@ -24,7 +24,7 @@ ENVIRONMENT = real_environment()
 
 
 async def fetch(client: KeyClient, path: Path) -> None:
-    """As `keycluster backup` does."""
+    """Downloads a backup as `keycluster backup` does."""
     begun = await client.create_backup()
     content = begun.head
     for number in range(begun.parts):

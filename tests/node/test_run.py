@@ -1,4 +1,4 @@
-"""Whole nodes against each other: what users are promised while nodes come, go, die and come back."""
+"""The guarantees that whole nodes give users while nodes join, leave, crash and restart."""
 
 import shutil
 from collections.abc import Callable
@@ -33,7 +33,7 @@ async def three_voters(region: RegionInProcess) -> None:
 
 
 async def test_a_write_is_seen_everywhere_when_it_returns(tmp_path: Path) -> None:
-    """Contract 1 and 2: any node takes it, and whoever may serve acts on it at once."""
+    """Contracts 1 and 2: any node accepts the write, and every serving node applies it before it returns."""
     async with region_in_process(tmp_path) as region:
         await three_voters(region)
         for name in ("n0", "n1", "n2"):
@@ -44,7 +44,7 @@ async def test_a_write_is_seen_everywhere_when_it_returns(tmp_path: Path) -> Non
 
 
 async def test_a_killed_leader_loses_nothing(tmp_path: Path) -> None:
-    """Contract 4: what was acknowledged stays, a write under way is carried out once, and the dead one catches up."""
+    """Contract 4: acknowledged writes survive, a write in flight executes once, and the killed node catches up."""
     async with region_in_process(tmp_path) as region:
         await three_voters(region)
         before = await region.create_key("n1")
@@ -117,7 +117,7 @@ async def test_a_removed_voter_ends(tmp_path: Path) -> None:
 
 
 async def test_a_removed_leader_hands_over_first(tmp_path: Path) -> None:
-    """Nobody waits for a time-out, and nobody takes itself out."""
+    """No election timeout is needed, and no leader removes itself."""
     async with region_in_process(tmp_path) as region:
         await three_voters(region)
         await region.remove("n0", at="n0")
@@ -127,7 +127,7 @@ async def test_a_removed_leader_hands_over_first(tmp_path: Path) -> None:
 
 
 async def test_a_stopping_leader_hands_over_and_answers(tmp_path: Path) -> None:
-    """By the next term and not by a time-out; writes under way there and elsewhere come to their end."""
+    """It hands over without an election timeout, and writes in flight at all nodes complete."""
     async with region_in_process(tmp_path) as region:
         await three_voters(region)
         term = region.node("n0").member.replica.core.term
@@ -150,7 +150,7 @@ async def test_a_stopping_leader_hands_over_and_answers(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["n0", "n2"])
 async def test_a_node_that_moved_is_found_at_its_new_addresses(tmp_path: Path, name: str) -> None:
-    """It is dialled at the old ones until its row says otherwise, and it says so though nobody can answer it."""
+    """Peers dial the old addresses until its row is updated. It sends the update although no one can reach it."""
     async with region_in_process(tmp_path) as region:
         await three_voters(region)
         await region.stop(name)
@@ -200,10 +200,10 @@ async def test_clients_trust_a_node_that_moved_to_another_host(tmp_path: Path) -
 
 
 async def test_who_stops_holds_up_no_write(tmp_path: Path) -> None:
-    """A node that ended with a lease would be waited for, up to L: neither leader nor follower leaves one behind.
+    """A node that exited holding a lease would delay writes by up to L, so neither leader nor follower leaves one.
 
-    The leader counts a lease from when the question reached it, which takes a moment on a busy machine. So each node is
-    asked for what it knows itself: when its last question left.
+    The leader counts a lease from receipt of the request, which may be delayed on a busy machine. So the test asks
+    the node itself how much of its lease is left.
     """
     async with region_in_process(tmp_path) as region:
         await three_voters(region)
@@ -223,7 +223,7 @@ def _is_waited_for(region: RegionInProcess, name: str, others: list[str]) -> boo
 
 
 async def test_a_full_disk_holds_a_node_up(tmp_path: Path) -> None:
-    """It goes on answering while its lease lasts, says what is wrong, and catches up once there is room."""
+    """It keeps serving while its lease lasts, reports the problem, and catches up once there is space."""
     async with region_in_process(tmp_path) as region:
         disk, environment = FullDisk(), real_environment()
         region.environments["n2"] = replace(environment, disk=disk)
@@ -241,7 +241,7 @@ async def test_a_full_disk_holds_a_node_up(tmp_path: Path) -> None:
 
 
 class NotedNetwork(RealNetwork):
-    """Notes what its ports take."""
+    """Records the connection limits of its ports."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -261,7 +261,7 @@ class NotedNetwork(RealNetwork):
 
 
 async def test_each_port_takes_as_many_connections_as_configured(tmp_path: Path) -> None:
-    """By `connections_max` of each section. The servers themselves refuse the last ones."""
+    """The limit is each section's `connections_max`. The servers themselves reject the last connections."""
     async with region_in_process(tmp_path) as region:
         network, environment = NotedNetwork(), real_environment()
         region.environments["n0"] = replace(environment, network=network)
@@ -283,7 +283,7 @@ async def test_a_rolled_back_node_ends(tmp_path: Path) -> None:
         shutil.copytree(region.data("n2"), tmp_path / "copy")
         await region.start("n2")
         await region.all_serve(voters=3)
-        for _ in range(3):  # What it acknowledged of one goes along with the next.
+        for _ in range(3):  # Each write carries the node's acknowledgement of the previous one.
             await region.create_key("n0")
         await region.kill("n2")
         shutil.rmtree(region.data("n2"))
@@ -293,7 +293,7 @@ async def test_a_rolled_back_node_ends(tmp_path: Path) -> None:
 
 
 def failure_of_node(failure: BaseException) -> BaseException:
-    """What the command line would end with."""
+    """Returns the failure with which the command line would exit."""
     assert isinstance(failure, BaseExceptionGroup)
     return failure_of(_Named(), failure)  # type: ignore[arg-type]  # All that is asked of a node.
 
@@ -304,7 +304,7 @@ class _Named:
 
 
 class FullDisk(RealDisk):
-    """Has no room for a while."""
+    """A disk that is temporarily full."""
 
     is_full = False
 

@@ -1,4 +1,4 @@
-"""The AWS API: AWS's SDK works with it, and answers and errors are AWS's."""
+"""The AWS API works with AWS's SDK, and its responses and errors match AWS's."""
 
 import hashlib
 from typing import Any
@@ -58,7 +58,7 @@ async def test_boto3_uses_the_aws_api_as_it_uses_aws(region: Region) -> None:
 async def test_boto3_with_wrong_credentials_is_refused(
     region: Region, access_key_id: str, secret: str, code: str
 ) -> None:
-    """In AWS's words, without a retry."""
+    """The error has AWS's message, and isn't retried."""
     real_time(region)
 
     def use(kms: Any) -> str:
@@ -72,7 +72,7 @@ async def test_boto3_with_wrong_credentials_is_refused(
 
 
 async def test_create_key_that_boto3_retries_makes_one_key(region: Region) -> None:
-    """The first answer is lost as a broken connection; the SDK asks again under its invocation id."""
+    """A broken connection loses the first response, and the SDK retries with the same invocation id."""
     real_time(region)
     attempts = []
 
@@ -98,7 +98,7 @@ async def test_create_key_that_boto3_retries_makes_one_key(region: Region) -> No
 
 
 class CutOnce:
-    """Lets the first connection break when it is about to answer."""
+    """Breaks the first connection just before the response."""
 
     def __init__(self, region: Region) -> None:
         self._region = region
@@ -120,7 +120,7 @@ class Mute:
         raise trio.BrokenResourceError
 
 
-# Answers.
+# Responses.
 
 
 async def test_answer_has_awss_headers(region: Region) -> None:
@@ -136,7 +136,6 @@ async def test_answer_has_awss_headers(region: Region) -> None:
 
 
 async def test_operation_without_a_response_has_an_empty_body(region: Region) -> None:
-    """As AWS's."""
     key = region.add_key()
     async with connected(region) as client:
         response = await client.post("DisableKey", {"KeyId": key.key_id})
@@ -187,7 +186,7 @@ async def test_operation_without_a_response_has_an_empty_body(region: Region) ->
 async def test_bad_input_gets_awss_error(
     region: Region, operation: str, body: Any, status: int, expected: dict[str, str]
 ) -> None:
-    """Code, text, the member's case and the status."""
+    """Checks the code, the message, the capitalisation of the message field, and the status."""
     async with connected(region) as client:
         response = await client.post(operation, body)
         assert (response.status, response.json) == (status, expected)
@@ -195,7 +194,7 @@ async def test_bad_input_gets_awss_error(
 
 
 async def test_unknown_members_are_ignored(region: Region) -> None:
-    """As AWS's JSON services do."""
+    """AWS's JSON services ignore them too."""
     async with connected(region) as client:
         response = await client.post("GenerateRandom", {"NumberOfBytes": 1, "Frob": {"a": [1, {"b": None}]}})
     assert response.status == 200
@@ -271,7 +270,7 @@ async def test_calls_are_told_apart_by_invocation_id_and_body(region: Region) ->
 async def test_signature_that_does_not_count_is_refused(
     region: Region, signing: dict[str, Any], code: str, text: str
 ) -> None:
-    """In AWS's words, and the connection goes on."""
+    """The error has AWS's message, and the connection stays open."""
     async with connected(region) as client:
         response = await client.post("ListKeys", **signing)
         assert response.status == 400

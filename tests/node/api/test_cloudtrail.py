@@ -38,7 +38,7 @@ def sign_trail_of(region: Region, account: str, bucket: str) -> None:
 
 
 async def test_caller_finds_its_own_trail_and_the_key() -> None:
-    """Once a digest was made. Others' trails aren't shown."""
+    """The trail appears after the first digest. Other accounts' trails aren't shown."""
     region = Region()
     real_time(region)
     sign_trail_of(region, OTHER_ACCOUNT, "others")
@@ -59,7 +59,7 @@ async def test_caller_finds_its_own_trail_and_the_key() -> None:
 
 
 async def test_only_these_two_are_offered_and_signatures_are_checked() -> None:
-    """A signature for KMS is none for CloudTrail."""
+    """A signature for KMS isn't valid for CloudTrail."""
     region = Region()
     real_time(region)
 
@@ -79,7 +79,7 @@ async def test_only_these_two_are_offered_and_signatures_are_checked() -> None:
 
 
 async def test_its_records_are_cloudtrails() -> None:
-    """By event source, and as reads."""
+    """They have CloudTrail's event source and are marked as reads."""
     region = Region()
     real_time(region)
     async with served(region) as url:

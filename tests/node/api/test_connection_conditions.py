@@ -1,4 +1,4 @@
-"""Policies may ask how a request came: by TLS or not, and from which address. Both APIs tell them the same."""
+"""Policy conditions on TLS and source address get the same values from both APIs."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -19,7 +19,7 @@ FROM_OFFICE = {"IpAddress": {"aws:SourceIp": ["198.51.100.0/24", "2001:db8::/32"
 BY_TLS = {"Bool": {"aws:SecureTransport": "true"}}
 
 Ask = Callable[[str, dict[str, Any]], Awaitable[str]]
-"""Sends a request, and returns the code of its refusal."""
+"""Sends a request and returns its error code."""
 
 
 @asynccontextmanager
@@ -71,7 +71,7 @@ async def test_policy_knows_how_a_request_came(
     tls: tuple[str, str],
     allowed: bool,
 ) -> None:
-    """A node that answers at once, one that reads, and `apply`."""
+    """Covers a data-plane request, a read, and `apply`."""
     monkeypatch.setattr(MemoryStream, "peer_address", address)
     monkeypatch.setattr(MemoryStream, "tls", tls)
     region = Region()

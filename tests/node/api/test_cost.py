@@ -1,4 +1,4 @@
-"""What an Encrypt costs a whole node, counted in calls: unlike time, that is the same on every machine."""
+"""The cost of an Encrypt for a whole node, counted in function calls, which don't depend on the machine."""
 
 import socket
 import sys
@@ -17,7 +17,7 @@ from tests.support.node.region_in_process import ACCESS_KEY, UNTIL_S, region_in_
 pytestmark = pytest.mark.skipif(IS_COMPILED, reason="a profiler sees no calls of compiled code")
 REQUESTS = 50
 CALLS_MAX = {"aws": 170, "native": 135}
-"""Of the product's own functions, for one request with a sync of its own. A tenth above what it takes."""
+"""Limits on calls of the product's functions for one request with its own sync, 10% above the actual count."""
 
 
 @pytest.mark.parametrize("api", CALLS_MAX)

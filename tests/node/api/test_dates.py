@@ -53,7 +53,7 @@ def region() -> Region:
 
 
 def test_what_lies_unread_behind_others_is_read_while_it_is_remembered() -> None:
-    """Requests on a connection are dated when they are read, which may be only after the answers to earlier ones."""
+    """Requests are dated when they are read, which may be only after earlier responses on the connection."""
     unread_s = DEFAULT_LIMITS.http_deadline_seconds + DEFAULT_LIMITS.write_seconds
     assert unread_s * SECOND + SUSPENDED_NS_MAX + AGE_NS_MAX < REMEMBERED_LEAST_NS
 
@@ -83,7 +83,7 @@ async def test_pipelined_requests_have_the_date_of_their_receive(region: Region)
 
 
 async def test_pipelined_requests_share_one_deadline(autojump_clock: MockClock) -> None:
-    """So the requests behind them don't stay unread for longer than one request may take."""
+    """This keeps later requests from staying unread for longer than one request may take."""
     region = Region()
     region.applied.hold = trio.Event()
     async with connected(region) as client:

@@ -1,4 +1,4 @@
-"""Dispatch, from a request to its answer: the order of checks, and who is to blame for a failure."""
+"""Dispatch from request to response: the order of checks, and the attribution of failures."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -59,9 +59,9 @@ def region() -> Region:
 
 
 def test_both_apis_offer_every_operation_of_the_catalogue(region: Region) -> None:
-    """The AWS API has AWS's alone. Operators' own are at the native API (test_native.py).
+    """The AWS API has only AWS's operations; operators' operations are native only (test_native.py).
 
-    Of IAM and STS both have those with a handler.
+    Both offer the IAM and STS operations that have a handler.
     """
     for_all = {name: operation for name, operation in OPERATIONS.items() if operation.plane is not Plane.OPERATOR}
     of = {service: {name for name, one in for_all.items() if one.service is service} for service in Service}
@@ -118,7 +118,6 @@ async def test_handler_that_forgets_a_check_gives_no_answer(region: Region, what
 
 
 async def test_read_without_a_lease_reads_no_state(region: Region) -> None:
-    """The same for control-plane reads."""
     region.applied.serving = False
     asked = region.waiting("DescribeKey", DescribeKeyRequest(key_id="k"))
     region.state.reads.clear()
@@ -157,7 +156,7 @@ async def test_write_that_knows_no_leader_is_for_another_node(
 
 
 async def test_command_carries_request_id_and_parameters(region: Region) -> None:
-    """So that a repeat is known, and another request under its id refused."""
+    """These let the region recognise a retry, and reject another request with the same id."""
     request = CreateKeyRequest(description="d")
     await region.perform("CreateKey", request, request_id=b"r" * 16)
     await region.perform("CreateKey", request)
@@ -172,7 +171,7 @@ async def test_command_carries_request_id_and_parameters(region: Region) -> None
 async def test_read_that_does_not_settle_ends(
     region: Region, autojump_clock: MockClock, seconds: float, ends_after: float
 ) -> None:
-    """Retryably, by its deadline or in time for another node: this one may be cut off, with a lease that lasts."""
+    """It fails retryably, by its deadline or in time to try another node, since this one may be partitioned."""
     region.applied.settle = trio.Event()
     key = region.add_key()
     request = DescribeKeyRequest(key_id=key.key_id)
@@ -204,7 +203,7 @@ async def test_access_key_withdrawn_before_a_read_s_turn_refuses_it(region: Regi
 
 
 async def test_read_settles_what_it_saw(region: Region) -> None:
-    """Not what was applied while it waited."""
+    """It doesn't wait for entries that were applied in the meantime."""
     asked: list[int] = []
 
     async def settled(index: int) -> None:
@@ -217,7 +216,7 @@ async def test_read_settles_what_it_saw(region: Region) -> None:
 
 
 async def test_refused_read_settles_what_it_saw_too(region: Region) -> None:
-    """Rule L10: who was told that a key isn't there must not find it at another node afterwards."""
+    """Rule L10: a caller who was told that a key doesn't exist must not find it at another node afterwards."""
     region.applied.settle = trio.Event()
     answers: list[CallResult] = []
 
@@ -244,12 +243,12 @@ def inline(region: Region, monkeypatch: pytest.MonkeyPatch, raised: BaseExceptio
 
 
 def test_refusal_of_a_handler_is_the_answer(region: Region, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As it was raised."""
+    """The error is returned unchanged."""
     assert isinstance(inline(region, monkeypatch, DisabledException("off")).error, DisabledException)
 
 
 async def test_fault_of_a_handler_is_answered_without_its_text(region: Region, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may hold what was being worked on, so neither caller nor log gets it."""
+    """The text may contain request data, so neither the caller nor the log gets it."""
     with capture_logs() as lines:
         error = inline(region, monkeypatch, ValueError("key material")).error
     assert isinstance(error, KMSInternalException)
@@ -259,7 +258,7 @@ async def test_fault_of_a_handler_is_answered_without_its_text(region: Region, m
 
 
 async def test_detail_of_a_refusal_is_for_the_log(region: Region, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of a handler and at log-in; the caller gets the message alone."""
+    """This applies to handlers and to login. The caller gets only the message."""
     region.context.clear()
     region.context.keyring = Keyring(region.context.region, {2: bytes(32)}, 2)
     with capture_logs() as lines:
@@ -276,13 +275,13 @@ async def test_detail_of_a_refusal_is_for_the_log(region: Region, monkeypatch: p
 def test_fault_that_ends_the_node_gets_through(
     region: Region, monkeypatch: pytest.MonkeyPatch, fault: Exception
 ) -> None:
-    """A damaged store is never an answer."""
+    """A corrupt store stops the node instead of becoming an error response."""
     with pytest.raises(type(fault)):
         inline(region, monkeypatch, fault)
 
 
 async def test_damaged_store_found_by_a_read_ends_the_server(region: Region, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Even if a task of its own carries out the read."""
+    """This holds even if the read runs in its own task."""
 
     def handler(*_: object) -> None:
         raise StoreDamaged(Path("state.db"), "a row")
@@ -293,7 +292,7 @@ async def test_damaged_store_found_by_a_read_ends_the_server(region: Region, mon
 
 
 async def test_gate_counts_what_passes(region: Region) -> None:
-    """Answers, and refusals by code. Each has its record."""
+    """It counts responses, and errors by code. Each has an audit record."""
     gate = region.gate
     answers = [
         CallResult(1, "GenerateRandom", region.caller(), msgspec.Struct(), None),
@@ -305,7 +304,7 @@ async def test_gate_counts_what_passes(region: Region) -> None:
 
 
 async def test_answers_wait_at_the_gate() -> None:
-    """Contract 6: no answer leaves before its record is kept."""
+    """Contract 6: no response is sent before its audit record is durable."""
     spool = KeptByHand()
     async with Region(spool=spool).native() as client:
         asked: list[Any] = []
@@ -322,7 +321,7 @@ async def test_answers_wait_at_the_gate() -> None:
 
 
 async def test_nothing_is_encrypted_under_a_rotation_that_is_not_settled(region: Region) -> None:
-    """A node that hasn't applied it yet could not decrypt what came of it, and would call it no ciphertext at all."""
+    """A node that hasn't applied the rotation would reject the ciphertext as invalid."""
     key = region.add_key()
     old = encrypted(region, key.key_id)
     assert old is not None
@@ -359,7 +358,7 @@ def test_what_is_encrypted_is_decrypted_while_a_rotation_is_not_settled(region: 
 
 
 async def test_unsettled_rotation_holds_an_encryption_until_its_deadline_only(region: Region) -> None:
-    """Then another node may do it."""
+    """The caller can then try another node."""
     key = region.add_key()
     region.applied.settled_index = LogIndex(4)
     region.rotate(key.key_id, index=LogIndex(5))
@@ -370,7 +369,7 @@ async def test_unsettled_rotation_holds_an_encryption_until_its_deadline_only(re
 
 
 def encrypted(region: Region, key_id: str) -> bytes | None:
-    """What Encrypt answers at once; None where it waits."""
+    """Returns the ciphertext if Encrypt responds immediately, or None if it waits."""
     request = EncryptRequest(key_id=key_id, plaintext=b"x")
     answer = region.begin("Encrypt", request)
     if isinstance(answer, PendingRequest):
@@ -382,7 +381,7 @@ def encrypted(region: Region, key_id: str) -> bytes | None:
 async def test_refusal_that_hides_a_key_always_comes_at_the_same_time(
     region: Region, autojump_clock: MockClock
 ) -> None:
-    """However long it took to find out: the node answers so long after the request came."""
+    """The node responds a fixed time after the request arrived, however long the check took."""
     absent = f"arn:aws:kms:us-east-1:{OTHER_ACCOUNT}:key/{NO_KEY}"
     for took_ns in (0, 4_000_000, HELD_BACK_NS + 1):
         begun = region.begin("Encrypt", EncryptRequest(key_id=absent, plaintext=b"x"))
@@ -404,7 +403,7 @@ async def test_read_that_hides_a_key_is_held_back_too(region: Region, autojump_c
 
 
 async def test_simulated_access_always_takes_the_same_time(region: Region, autojump_clock: MockClock) -> None:
-    """Allowed or not, refused or a mistake: it may be about another account's key."""
+    """This holds for every result, since the request may concern another account's key."""
     for principal, action in (("root", "kms:ListKeys"), ("user/nobody", "kms:ListKeys"), ("root", "kms:Nothing")):
         start = trio.current_time()
         asked = SimulateAccessRequest(principal=principal, action_name=action)

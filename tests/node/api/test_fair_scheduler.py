@@ -114,7 +114,6 @@ async def test_account_that_asks_for_much_waits_for_itself(bench: Bench) -> None
 
 
 async def test_one_account_s_work_is_done_in_order(bench: Bench) -> None:
-    """First come, first served."""
     async with trio.open_nursery() as nursery:
         await _fill_the_turn(bench)
         for number in range(20):
@@ -143,7 +142,7 @@ async def test_who_is_cancelled_in_line_leaves(bench: Bench) -> None:
 
 
 async def test_work_that_fails_fails_for_its_asker_alone(bench: Bench) -> None:
-    """At once, in line, and when its asker drives."""
+    """Covers work that runs immediately, queued work, and work whose caller is driving the queue."""
 
     def fail() -> None:
         bench.meter.spend(WORK)
@@ -211,7 +210,7 @@ async def _ask_within(
 
 
 async def _ask_without_waiting(scope: trio.CancelScope, bench: Bench, name: str, account: str, seconds: float) -> None:
-    """As a connection does."""
+    """Submits work the way a connection does."""
     done = trio.Event()
 
     def work() -> None:

@@ -60,7 +60,7 @@ async def logged_in(region: Region, access_key_id: str) -> AsyncIterator[Client]
     ("operation", "request_of"), [("ListKeys", {"Limit": 1_000}), ("PutKeyPolicy", {"KeyId": "k", "Policy": "{}"})]
 )
 async def test_costly_requests_of_one_receive_are_spread_over_turns(operation: str, request_of: object) -> None:
-    """As many as a connection may send at once: heartbeats come in between."""
+    """Heartbeats run in between, even for the largest batch that a connection may send."""
     metered = Metered()
     async with logged_in(metered.region, ACCESS_KEY) as client:
         with metered.meter.running():
@@ -71,7 +71,7 @@ async def test_costly_requests_of_one_receive_are_spread_over_turns(operation: s
 
 
 async def test_many_busy_connections_are_spread_over_turns() -> None:
-    """Each brings as much at once as it may, all of them ready in the same turn."""
+    """Each sends its largest batch, and all become ready in the same turn."""
     metered = Metered()
     receive_seconds = 256 * RANDOM_SECONDS
     async with AsyncExitStack() as stack:
@@ -100,7 +100,7 @@ async def test_other_account_is_served_while_one_floods() -> None:
 
 
 async def test_answers_that_piled_up_are_encoded_a_few_at_a_time() -> None:
-    """While the client read nothing, or before a lease of another node ran out: then all lists leave at once."""
+    """Responses pile up while a client doesn't read or another node's lease runs, then all become ready."""
     spool = KeptByHand()
     region = Region(spool=spool)
     passed = [0]
@@ -115,7 +115,7 @@ async def test_answers_that_piled_up_are_encoded_a_few_at_a_time() -> None:
 
 
 async def test_answers_that_nobody_reads_count_as_in_flight() -> None:
-    """Over all connections: what an account has waiting here is bounded, however many answers it asks for."""
+    """An account's unread responses are bounded across all of its connections."""
     spool = KeptByHand()
     region = Region(limits=ServerLimits(requests_in_flight_max=200, connection_requests_max=100), spool=spool)
     async with logged_in(region, ACCESS_KEY) as client, logged_in(region, ACCESS_KEY) as other:

@@ -22,7 +22,7 @@ from tests.support.node.api.aws_clients import HttpClient, http, sign
 from tests.support.node.api.region import ACCESS_KEY, Client, Region
 
 ROUNDS = 400
-"""Each on a connection of its own, with several changes."""
+"""Each round uses its own connection and several mutations."""
 
 Seeds = list[bytes]
 
@@ -143,7 +143,7 @@ async def test_aws_api(seed: int) -> None:
 
 
 def assert_nothing_left(region: Region) -> None:
-    """No connection, no request under way, and no change but whole requests'."""
+    """Asserts that no connection or request remains, and that only complete requests changed anything."""
     for server in (region.native_server, region.aws_server):
         assert (server.connections.count, server.connections.unauthenticated) == (0, 0)
         assert (server.in_flight.count, server.buffer_budget.count) == (0, 0)

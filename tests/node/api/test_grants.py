@@ -1,4 +1,4 @@
-"""Grants as boto3 sees them: every member of every answer, pages, and refusals."""
+"""Grants through boto3: every response field, pagination and errors."""
 
 from collections.abc import Callable
 from typing import Any
@@ -29,7 +29,7 @@ def code_of(call: Callable[..., Any], **members: Any) -> tuple[str, str]:
 
 
 async def test_a_grant_is_listed_as_it_was_created() -> None:
-    """Both lists show it, with AWS's order of operations and no member too many."""
+    """Both lists show it, with AWS's order of operations and no extra field."""
     region = newest_region()
     key = region.add_key()
     arn = f"arn:aws:kms:{REGION}:{ACCOUNT}:key/{key.key_id}"
@@ -72,7 +72,7 @@ async def test_a_grant_is_listed_as_it_was_created() -> None:
 
 @pytest.mark.parametrize("meant", ["EncryptionContextEquals", "EncryptionContextSubset"])
 async def test_an_empty_constraint_beside_another_is_none(meant: str) -> None:
-    """So Terraform sends them. Two that say something are refused."""
+    """Terraform sends constraints this way. Two non-empty constraints are rejected."""
     region = newest_region()
     grant = {"KeyId": region.add_key().key_id, "GranteePrincipal": ROOT, "Operations": ["Decrypt"]}
     empty: dict[str, dict[str, str]] = {"EncryptionContextEquals": {}, "EncryptionContextSubset": {}}
@@ -165,7 +165,7 @@ async def test_refusals_have_awss_codes() -> None:
 
 
 async def test_the_audit_record_shows_the_grant() -> None:
-    """As CloudTrail does: without its token, which nobody has to see."""
+    """Like CloudTrail, the record omits the grant token."""
     region = newest_region()
     key = region.add_key()
     constraint = {"EncryptionContextEquals": {"App": "shop"}}

@@ -32,7 +32,7 @@ async def test_pipelined_requests_are_answered_in_order(region: Region) -> None:
 
 
 async def test_request_in_pieces_is_put_together(region: Region) -> None:
-    """Byte by byte, as whole."""
+    """The request arrives one byte at a time."""
     async with connected(region) as client:
         for byte in http(sign("GenerateRandom", {"NumberOfBytes": 1}), {"NumberOfBytes": 1}):
             await client.raw.send(bytes([byte]))
@@ -53,7 +53,7 @@ async def test_chunked_body_is_put_together(region: Region) -> None:
 
 
 async def test_expect_100_continue_is_answered(region: Region) -> None:
-    """Then the body comes."""
+    """The client then sends the body."""
     body = b'{"NumberOfBytes":1}'
     whole = http(sign("GenerateRandom", body) | {"Expect": "100-continue"}, body)
     async with connected(region) as client:
@@ -64,7 +64,7 @@ async def test_expect_100_continue_is_answered(region: Region) -> None:
 
 
 async def test_connection_close_is_honoured(region: Region) -> None:
-    """One answer, then the end."""
+    """The server closes the connection after one response."""
     async with connected(region) as client:
         await client.raw.send(http(sign("ListKeys") | {"Connection": "close"}))
         response = await client.response()
@@ -100,7 +100,7 @@ async def test_connection_close_is_honoured(region: Region) -> None:
 async def test_http_that_is_none_or_too_much_is_refused_and_the_connection_closed(
     region: Region, content: bytes, status: int
 ) -> None:
-    """What can be understood in two ways isn't understood at all; honest clients go on meanwhile."""
+    """Ambiguous requests are rejected, while other clients continue to be served."""
     async with connected(region) as client, connected(region) as honest:
         await client.raw.send(content)
         response = await client.response()
@@ -112,7 +112,7 @@ async def test_http_that_is_none_or_too_much_is_refused_and_the_connection_close
 
 
 async def test_chunked_body_over_the_limit_is_refused(region: Region) -> None:
-    """However it is cut."""
+    """The chunk sizes make no difference."""
     async with connected(region) as client:
         await client.raw.send(b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n")
         await client.raw.send(b"40001\r\n" + b"x" * 0x40001)
@@ -202,7 +202,7 @@ async def test_unauthenticated_clients_take_no_memory_from_authenticated_ones(re
 
 
 async def test_write_past_the_deadline_is_answered_500(autojump_clock: MockClock) -> None:
-    """Before the SDK's own time-out."""
+    """The response arrives before the SDK's own timeout."""
     region = Region()
     region.applied.hold = trio.Event()
     async with connected(region) as client:
@@ -247,7 +247,7 @@ def test_body_in_tiny_chunks_weighs_what_is_counted() -> None:
 
 
 async def test_answer_to_head_has_no_body() -> None:
-    """A health check's. What follows the head would be taken for the next answer (RFC 9110, 9.3.2)."""
+    """Health checks send HEAD. A body would be mistaken for the next response (RFC 9110, 9.3.2)."""
     async with connected(Region()) as client:
         await client.raw.send(b"HEAD / HTTP/1.1\r\nHost: a\r\n\r\n" + http(sign("ListKeys")))
         received = b""
@@ -260,7 +260,7 @@ async def test_answer_to_head_has_no_body() -> None:
 
 @pytest.mark.parametrize("cut", [None, -5])
 async def test_offer_of_another_protocol_is_ignored(cut: int | None) -> None:
-    """Java's own HTTP client makes it with every first request. More requests may follow at once."""
+    """Java's HTTP client offers an upgrade with its first request. More requests may follow immediately."""
     body = b'{"NumberOfBytes":1}'
     offer = {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2-Settings": "AAEAAEAAAAIAAAAB"}
     offered = http(sign("GenerateRandom", body) | offer, body)
@@ -288,7 +288,7 @@ async def test_requests_as_proxies_and_old_clients_send_them(region: Region) -> 
 
 
 async def test_a_refusal_reaches_a_client_that_is_still_sending(region: Region) -> None:
-    """A socket that is closed with unread bytes resets the connection, and the answer would be lost."""
+    """Closing a socket with unread bytes resets the connection, which would lose the response."""
     async with served(region) as url:
         host, port = url.removeprefix("http://").split(":")
         stream = await trio.open_tcp_stream(host, int(port))

@@ -1,4 +1,4 @@
-"""IAM and STS at the AWS API: boto3 finds out who it is, and what comes without a signature gets little room."""
+"""IAM and STS through the AWS API: caller identity, and limits on unsigned requests."""
 
 import os
 from base64 import b64encode
@@ -53,7 +53,7 @@ def region() -> Region:
 
 
 async def test_boto3_finds_out_whose_access_key_it_has(region: Region) -> None:
-    """As `aws sts get-caller-identity`, with the record that CloudTrail makes of it."""
+    """This is `aws sts get-caller-identity`. Its audit record matches CloudTrail's."""
     async with served(region) as url:
         found = await trio.to_thread.run_sync(client("sts", url).get_caller_identity)
     assert (found["UserId"], found["Account"], found["Arn"]) == (ACCOUNT, ACCOUNT, ROOT)
@@ -65,7 +65,7 @@ async def test_boto3_finds_out_whose_access_key_it_has(region: Region) -> None:
 
 
 async def test_boto3_reads_refusals(region: Region) -> None:
-    """By the codes of these services. What has no handler is refused as not offered."""
+    """Errors have the codes of IAM and STS. Operations without a handler are rejected as not offered."""
 
     def use(url: str) -> list[tuple[str, int]]:
         iam = client("iam", url)
@@ -88,7 +88,7 @@ async def test_boto3_reads_refusals(region: Region) -> None:
 
 
 async def test_temporary_credentials_work_for_all_services(region: Region) -> None:
-    """With their session token, which boto3 sends along; without it, or with another, for none."""
+    """They work with their session token, which boto3 sends, and fail with a missing or wrong one."""
     region.add_access_key(TEMPORARY_KEY, b"temporary")
     right = {"key": TEMPORARY_KEY, "secret": "temporary", "token": session_token(b"temporary")}
 
@@ -111,7 +111,7 @@ async def test_temporary_credentials_work_for_all_services(region: Region) -> No
 async def test_expired_credentials_are_told_from_expired_identity_tokens(
     region: Region, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By the codes that SDKs and Terraform know."""
+    """The errors have the codes that SDKs and Terraform expect."""
 
     def expired(*_: object) -> Any:
         raise ExpiredTokenException("The security token included in the request is expired")
@@ -130,7 +130,7 @@ async def test_expired_credentials_are_told_from_expired_identity_tokens(
 
 
 async def test_native_api_has_the_same(region: Region) -> None:
-    """Under the names with the service. Operators' CreateAccessKey isn't IAM's."""
+    """Operation names include the service, which distinguishes IAM's CreateAccessKey from the operators'."""
     async with region.native() as native:
         kind = sts.GetCallerIdentityResponse
         identity = await native.ask_for("sts:GetCallerIdentity", sts.GetCallerIdentityRequest(), kind)
@@ -150,7 +150,7 @@ def offer(region: Region, handler: Callable[[Invocation, Any], Any]) -> None:
 
 
 def grant_roles(region: Region, monkeypatch: pytest.MonkeyPatch) -> list[Command]:
-    """Answers every AssumeRoleWithWebIdentity with the same credentials. Returns what is proposed."""
+    """Makes every AssumeRoleWithWebIdentity return the same credentials. Returns the proposed commands."""
     sealed = region.add_access_key(TEMPORARY_KEY, b"topsecret").secret_sealed
     credentials = sts.Credentials(
         access_key_id=TEMPORARY_KEY,
@@ -211,7 +211,7 @@ def set_variables(monkeypatch: pytest.MonkeyPatch, variables: dict[str, str]) ->
 async def test_environment_variables_are_all_that_a_pod_needs(
     region: Region, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """As Kubernetes sets them for a service account: boto3 takes the role by itself, and uses a key with it."""
+    """With the variables that Kubernetes sets for a service account, boto3 assumes the role and uses a key."""
     grant_roles(region, monkeypatch)
     token = tmp_path / "token"
     token.write_text("head.claims.signature")
@@ -239,7 +239,7 @@ async def test_environment_variables_are_all_that_a_pod_needs(
 
 
 async def test_refused_strangers_are_counted_and_not_recorded(region: Region) -> None:
-    """Whatever is wrong: the token, a member, the operation, or that nobody offers it."""
+    """Covers a bad token, field or operation, and an operation that isn't offered."""
 
     def refuse(call: Invocation, request: Any) -> Any:
         raise InvalidIdentityTokenException("No.")
@@ -270,7 +270,7 @@ def form(body: bytes) -> bytes:
 
 
 async def test_stranger_gets_little_room(region: Region) -> None:
-    """A short body, and a connection that stays one of a client whom nobody knows."""
+    """The body must be short, and the connection remains unauthenticated."""
     offer(region, lambda call, request: pytest.fail("never called"))
     most = DEFAULT_LIMITS.unsigned_body_bytes_max
     asked = b"Action=AssumeRoleWithWebIdentity&Version=2011-06-15&WebIdentityToken="
@@ -285,7 +285,7 @@ async def test_stranger_gets_little_room(region: Region) -> None:
 
 
 async def test_strangers_share_the_room_of_one_account() -> None:
-    """However many they are. What one of them proposes, `apply` takes for nobody's."""
+    """This holds for any number of clients. `apply` treats their commands as having no caller."""
     region = Region(limits=replace(DEFAULT_LIMITS, requests_in_flight_max=4))  # So one account may have one.
     region.applied.hold = trio.Event()
     offer(region, lambda call, request: DisableKey(key="k"))
@@ -311,7 +311,7 @@ async def test_refusal_of_half_a_form_is_xml(region: Region) -> None:
 
 
 async def test_signature_is_for_one_service(region: Region) -> None:
-    """The operations of IAM and STS are told apart by it, and one for KMS is none for either."""
+    """The signature's service distinguishes IAM from STS. A signature for KMS is valid for neither."""
     body = b"Action=GetCallerIdentity&Version=2011-06-15"
     url, headers = "http://kms.test/", {"Host": "kms.test", "Content-Type": FORM}
     async with connected(region) as http_client:

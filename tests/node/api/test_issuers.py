@@ -19,7 +19,7 @@ NAMES = ("CreateAccessKey", "RegisterIssuer", "DeregisterIssuer", "ListIssuers")
 
 
 def region_in(version: int) -> Region:
-    """With an operator's access key, and the real handlers."""
+    """Returns a region with an operator's access key and the real handlers."""
 
     def handler(name: str) -> Any:
         async def answer(call: OperatorCall) -> msgspec.Struct:
@@ -64,7 +64,7 @@ async def test_issuer_is_registered_changed_listed_and_forgotten() -> None:
 
 
 async def test_issuers_are_listed_by_pages() -> None:
-    """In the order of their URLs, none twice."""
+    """They are sorted by URL, without duplicates."""
     region, urls, marker = region_in(2), [f"https://issuer-{number}.test" for number in range(5)], None
     found: list[str] = []
     async with region.native() as client:
@@ -95,7 +95,7 @@ async def test_issuers_are_listed_by_pages() -> None:
     ],
 )
 async def test_malformed_registration_is_refused(members: dict[str, Any], code: str) -> None:
-    """Before there is a command, or by `apply`: nothing is stored."""
+    """The handler or `apply` rejects it, and nothing is stored."""
     region = region_in(2)
     async with region.native() as client:
         request = registration(TokenIssuer("EdDSA"), **members)

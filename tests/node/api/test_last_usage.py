@@ -26,7 +26,7 @@ from tests.support.node.region_in_process import ACCESS_KEY, RegionInProcess, re
 
 
 async def test_both_apis_name_the_very_record() -> None:
-    """By its event id, and at the AWS API by the request id that the caller was given."""
+    """They give its event id and, in the AWS API, the request id that the caller received."""
     region = Region()
     real_time(region)
     key = region.add_key()
@@ -71,8 +71,8 @@ async def _look_away(_reports: KeyUseReporter) -> None:
 
 
 async def test_all_nodes_know_what_a_stopped_one_did(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """So does the node itself when it starts again. The event is in the trail that it delivers."""
-    monkeypatch.setattr(KeyUseReporter, "look", _look_away)  # What is reported is reported at the end.
+    """The node also knows it after a restart, and the event is in the trail that it delivers."""
+    monkeypatch.setattr(KeyUseReporter, "look", _look_away)  # Usage is reported only at shutdown.
     async with region_in_process(tmp_path) as region:
         region.environments["n1"] = replace(real_environment(), helpers=SimHelpers())
         await region.found("n0")

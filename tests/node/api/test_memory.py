@@ -1,4 +1,4 @@
-"""What was answered is forgotten: refused requests stay nowhere, also before the garbage collector comes by."""
+"""Completed and rejected requests are freed without waiting for the garbage collector."""
 
 import gc
 import tracemalloc
@@ -17,7 +17,7 @@ REQUEST_BYTES = 100_000
 
 @contextmanager
 def memory_stays_flat() -> Iterator[None]:
-    """Nothing of a tenth of what is sent inside remains."""
+    """Asserts that less than a tenth of the data sent inside the block stays in memory."""
     gc.collect()
     gc.disable()
     tracemalloc.start()
@@ -41,7 +41,7 @@ def memory_stays_flat() -> Iterator[None]:
     ],
 )
 async def test_refused_request_leaves_nothing_in_memory(operation: str, request_members: dict[str, object]) -> None:
-    """Contract 7: no client makes a node's memory grow by what it asks, refused or not."""
+    """Contract 7: no request, accepted or rejected, makes a node's memory grow."""
     region = Region()
     async with region.native() as client:
         await client.fail(operation, request_members)
@@ -71,7 +71,7 @@ async def test_unfinished_frame_goes_with_its_connection() -> None:
 
 @pytest.mark.parametrize("operation", ["Encrypt", "Decrypt", "GenerateDataKey", "ReEncrypt"])
 async def test_answered_request_leaves_nothing_to_the_collector(operation: str) -> None:
-    """It comes by seldom, and plaintexts would lie about until then."""
+    """The collector runs rarely, and plaintexts would stay in memory until then."""
     region = Region()
     key = region.add_key().key_id
     async with region.native() as client:

@@ -1,4 +1,4 @@
-"""The native API: which clients may log in, what they are answered, and that none can harm others."""
+"""The native API: login, responses, and isolation between clients."""
 
 import sys
 from collections.abc import Callable
@@ -48,7 +48,7 @@ from keycluster.node.operations.handlers.admin import OperatorCall
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.node.api.region import ACCESS_KEY, Client, MemoryStream, Region
 
-# Getting in.
+# Login.
 
 
 async def test_log_in_with_the_secret_opens_the_connection() -> None:
@@ -68,7 +68,7 @@ async def test_log_in_with_the_secret_opens_the_connection() -> None:
     ],
 )
 async def test_log_in_without_the_secret_is_refused_and_closed(access_key_id: str, secret: str, code: str) -> None:
-    """The refusal says which, is final, and ends the connection."""
+    """The error gives the cause, isn't retryable, and closes the connection."""
     region = Region()
     async with region.connect(region.native_server) as client:
         refused = await client.log_in(access_key_id=access_key_id, secret=secret)
@@ -78,7 +78,7 @@ async def test_log_in_without_the_secret_is_refused_and_closed(access_key_id: st
 
 
 async def test_log_in_with_a_deactivated_access_key_is_refused() -> None:
-    """A key that is no longer active is as good as none."""
+    """An inactive key is treated like an unknown one."""
     region = Region()
     region.change_access_key(active=False)
     async with region.connect(region.native_server) as client:
@@ -98,7 +98,7 @@ async def test_log_in_at_a_node_that_may_be_behind_is_refused_retryably() -> Non
 
 
 async def test_log_in_at_a_node_without_a_lease_works_for_a_known_key() -> None:
-    """So that an operator can ask it how it is."""
+    """This lets an operator request its status."""
     region = Region()
     region.applied.serving = False
     async with region.native():
@@ -138,7 +138,7 @@ async def test_hello_twice_closes() -> None:
 
 
 async def test_hello_of_another_version_is_told_which_one_is_spoken() -> None:
-    """So that a newer client can say it to its user."""
+    """A newer client can then tell its user."""
     region = Region()
     async with region.connect(region.native_server) as client:
         await client.send(encode_greeting(Hello(2, ACCESS_KEY, b"n" * 32)))
@@ -148,7 +148,7 @@ async def test_hello_of_another_version_is_told_which_one_is_spoken() -> None:
 
 
 async def test_proof_of_another_certificate_is_refused() -> None:
-    """Whoever sits between with a certificate of their own can't pass a proof on."""
+    """A man in the middle with their own certificate can't relay a proof."""
     region = Region()
     region.native_server.certificate_sha256 = lambda: b"\x22" * 32
     async with region.connect(region.native_server) as client:
@@ -167,7 +167,7 @@ async def test_log_in_that_takes_too_long_is_cut_off(autojump_clock: MockClock) 
 
 
 async def test_unauthenticated_client_over_the_limit_ends_the_oldest_one() -> None:
-    """Connections without a log-in keep no other client out, and logged-in clients stay connected."""
+    """Unauthenticated connections keep no other client out, and logged-in clients stay connected."""
     region = Region(limits=ServerLimits(unauthenticated_max=2))
     server = region.native_server
     async with region.native() as known, region.connect(server) as first:
@@ -191,7 +191,7 @@ async def test_connection_over_the_limit_is_closed_when_all_are_known() -> None:
         assert isinstance(answer, Refused)
         assert answer.code == "ThrottlingException"
         assert await late.is_closed()
-        await known.send_frame(b"")  # Still there: it is told what is wrong with this.
+        await known.send_frame(b"")  # The connection is still open: it gets an error for this frame.
         assert await known.next_frame() is not None
 
 
@@ -224,7 +224,7 @@ async def test_join_that_is_refused_says_why() -> None:
 
 
 async def test_joins_over_the_limit_are_throttled() -> None:
-    """Joining needs no log-in, so a node carries out only a few joins at once."""
+    """Joining needs no login, so a node handles only a few joins concurrently."""
     let_go = trio.Event()
 
     async def join(payload: bytes, /, *, source: str) -> bytes:
@@ -243,11 +243,10 @@ async def test_joins_over_the_limit_are_throttled() -> None:
         assert isinstance(await first.greeting(), JoinAnswer)
 
 
-# Being answered.
+# Responses.
 
 
 async def test_encrypt_and_decrypt_go_round() -> None:
-    """The everyday way."""
     region = Region()
     key = region.add_key()
     async with region.native() as client:
@@ -277,7 +276,7 @@ class Reply(msgspec.Struct, array_like=True):
 
 
 async def test_create_key_goes_through_the_log() -> None:
-    """The key is there when the answer is, and the command says who asked."""
+    """The key exists when the response arrives, and the command names the caller."""
     region = Region()
     async with region.native() as client:
         created = await client.ask_for("CreateKey", CreateKeyRequest(description="d"), CreateKeyResponse)
@@ -290,7 +289,6 @@ async def test_create_key_goes_through_the_log() -> None:
 
 
 async def test_create_key_repeated_under_its_request_id_makes_one_key() -> None:
-    """However often a client asks again."""
     region = Region()
     async with region.native() as client:
         first, second = [
@@ -305,7 +303,7 @@ async def test_create_key_repeated_under_its_request_id_makes_one_key() -> None:
 
 
 async def test_read_is_answered_only_once_it_is_settled() -> None:
-    """Rule L10: what one read showed no later read at another node denies."""
+    """Rule L10: a later read at another node never contradicts an earlier read."""
     region = Region()
     key = region.add_key()
     region.applied.settle = trio.Event()
@@ -351,7 +349,7 @@ async def test_write_past_its_deadline_is_refused_retryably(autojump_clock: Mock
 
 
 async def test_revoked_access_key_stops_working_on_open_connections() -> None:
-    """Contract 2: a connection keeps a name, not a verdict."""
+    """Contract 2: a connection caches the access key's id, not the result of authentication."""
     region = Region()
     key = region.add_key()
     async with region.native() as client:
@@ -364,7 +362,7 @@ async def test_revoked_access_key_stops_working_on_open_connections() -> None:
 
 
 async def test_access_key_switched_on_again_wants_a_new_log_in() -> None:
-    """A refusal would be the last word to a client, though its access key works."""
+    """The client would treat an error as final, although its access key works."""
     region = Region()
     key = region.add_key()
     encrypting = EncryptRequest(key_id=key.key_id, plaintext=b"x")
@@ -428,7 +426,7 @@ async def test_operators_operation_needs_an_operators_access_key() -> None:
     assert "ConfirmTime" not in region.dispatch.aws_routes
 
 
-# What nobody can do to others.
+# Isolation between clients.
 
 
 async def test_requests_over_the_limit_are_throttled() -> None:
@@ -443,7 +441,7 @@ async def test_requests_over_the_limit_are_throttled() -> None:
 
 
 async def test_writes_in_flight_over_the_limit_are_throttled_and_come_free_again() -> None:
-    """Of one connection, and of all of its account: a quarter of the server's."""
+    """The limits are per connection and per account. An account gets a quarter of the server's."""
     region = Region(limits=ServerLimits(connection_requests_max=3, requests_in_flight_max=16))
     region.applied.hold = trio.Event()
     async with region.native() as one, region.native() as other:
@@ -462,9 +460,9 @@ async def test_writes_in_flight_over_the_limit_are_throttled_and_come_free_again
 
 
 async def test_answer_that_comes_in_the_step_of_the_connections_end_is_counted_once() -> None:
-    """The connection leaves with all that it had asked for; its task may have been woken before it is cancelled.
+    """Closing a connection releases all of its requests, but a request's task may wake before it is cancelled.
 
-    Which of the two comes first is trio's chance: so it is tried a few times.
+    trio orders the two randomly, so the test runs several times.
     """
     region = Region()
     for _ in range(20):
@@ -496,7 +494,7 @@ async def test_answer_that_comes_in_the_step_of_the_connections_end_is_counted_o
     ],
 )
 async def test_frame_that_is_none_ends_the_connection_with_a_reason(content: bytes) -> None:
-    """After log-in the reason is told, under the number of the connection; others go on."""
+    """After login, the error is sent under the connection's own number. Other connections are unaffected."""
     region = Region()
     async with region.native() as client, region.native() as honest:
         await client.send(content)
@@ -519,7 +517,7 @@ async def test_frame_that_is_none_ends_the_connection_with_a_reason(content: byt
     ],
 )
 async def test_input_that_is_none_is_refused_alone(body: bytes) -> None:
-    """Duplicate names, wrong types, bytes that aren't UTF-8 or msgpack: one request's affair."""
+    """Duplicate names, wrong types, and invalid UTF-8 or msgpack fail only that request."""
     region = Region()
     async with region.native() as client:
         failure = await client.fail("DescribeKey", msgspec.Raw(body))
@@ -567,7 +565,7 @@ async def test_connection_without_requests_is_closed_in_the_end(autojump_clock: 
 
 
 async def test_client_that_does_not_read_is_cut_off(autojump_clock: MockClock) -> None:
-    """Its answers don't pile up here, and its requests aren't read meanwhile."""
+    """Its responses don't pile up, and its requests aren't read meanwhile."""
     region = Region()
     stalled = Stalled(region)
     async with trio.open_nursery() as nursery:
@@ -582,7 +580,7 @@ async def test_client_that_does_not_read_is_cut_off(autojump_clock: MockClock) -
 
 
 async def test_client_that_does_not_read_is_not_read_from_while_another_task_sends() -> None:
-    """The answer of a write is stuck on its way out: data-plane requests are carried out for one receive, no more."""
+    """While a write's response is blocked, data-plane requests are executed for only one more receive."""
     region = Region()
     stalled = Stalled(region)
     client = stalled.client
@@ -601,7 +599,7 @@ async def test_client_that_does_not_read_is_not_read_from_while_another_task_sen
 
 
 async def test_client_that_does_not_read_is_not_read_from_for_reads_either() -> None:
-    """Answers of tasks alone are stuck: they don't pile up here while more is asked for."""
+    """If only the responses of tasks are blocked, further requests don't make them pile up either."""
     region = Region()
     key = region.add_key()
     stalled = Stalled(region)
@@ -648,7 +646,7 @@ class Stalled:
 
 
 async def test_failed_handler_is_an_internal_error_and_the_node_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A fault of ours that a request finds takes nothing else with it, and its text doesn't leave."""
+    """A bug that a request triggers affects nothing else, and its message isn't disclosed."""
     region = Region()
 
     def broken(*_: object) -> None:

@@ -1,4 +1,4 @@
-"""Forms: what botocore writes is read, constraints hold member by member, and nothing else gets in."""
+"""The query protocol: botocore's forms are decoded, each field's constraints hold, and other input is rejected."""
 
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -31,11 +31,11 @@ T = TypeVar("T", bound=Shape)
 VERSIONS = {"sts": "2011-06-15", "iam": "2010-05-08"}
 
 MEMBERS = 78
-"""Of all inputs."""
+"""The number of fields in all inputs."""
 
 
 def decode(operation: Operation, members: dict[str, Any]) -> Any:
-    """What a handler would get of a form as botocore writes it."""
+    """Encodes a form with botocore and returns the request that a handler would get."""
     decoder: FormDecoder[Any] = FormDecoder(request_type(operation))
     route = Route(operation, lambda: None, decoder.decode)
     action, fields = read_form(form_of(operation, members), version=VERSIONS[operation.service])
@@ -53,8 +53,8 @@ def members_of(operation: Operation) -> dict[str, Any]:
 
 @pytest.mark.parametrize("name", OPERATIONS_OF_IDENTITIES)
 def test_each_member_is_checked(name: str) -> None:
-    """Its legal value reaches the handler, or is refused by name if what it stands for isn't offered. Its illegal one
-    is refused in the words of AWS's constraint."""
+    """A valid value reaches the handler, or is rejected by name if the feature isn't offered. An invalid value is
+    rejected with the message of AWS's constraint."""
     operation = OPERATIONS_OF_IDENTITIES[name]
     shapes = members_of(operation)
     needed = {member: VALUES[shapes[member].name][0] for member in model_of(operation).input_shape.required_members}
@@ -74,7 +74,7 @@ def test_each_member_is_checked(name: str) -> None:
 
 
 def test_every_member_has_its_two_values() -> None:
-    """So the test above has tried this many members of the 27 inputs, each legal and illegal."""
+    """This ensures that the test above tries a valid and an invalid value for every field of the 27 inputs."""
     inputs = map(members_of, OPERATIONS_OF_IDENTITIES.values())
     members = [shape.name for shapes in inputs for shape in shapes.values()]
     assert (len(OPERATIONS_OF_IDENTITIES), len(members)) == (27, MEMBERS)
@@ -135,7 +135,7 @@ fields_of_names = st.lists(st.tuples(st.lists(names, max_size=5).map(".".join), 
 @given(body=st.one_of(st.binary(max_size=60), fields_of_names.map(lambda pairs: urlencode(pairs).encode())))
 @settings(derandomize=True, max_examples=200)
 def test_any_bytes_are_a_request_or_a_refusal(body: bytes) -> None:
-    """Never another exception."""
+    """No other exception is raised."""
     with suppress(SerializationException, ValidationException):
         read(AssumeRoleRequest, b"Action=AssumeRole&Version=1&" + body)
 
@@ -175,7 +175,7 @@ def test_malformed_form_is_refused(body: bytes, text: str) -> None:
 
 @pytest.mark.parametrize("number", ["", "ten", "1.0", "1e3", " 1", "+1", "\N{ARABIC-INDIC DIGIT ONE}", "9" * 5_000])
 def test_number_is_written_in_digits(number: str) -> None:
-    """And in no more than a number can have."""
+    """The number of digits is limited too."""
     body = f"Action=ListUsers&Version=1&{urlencode({'MaxItems': number})}".encode()
     with pytest.raises(SerializationException, match=r"Expected `int`, got `str` - at `\$.MaxItems`"):
         read(ListUsersRequest, body)
@@ -192,14 +192,14 @@ def test_number_is_written_in_digits(number: str) -> None:
     ],
 )
 def test_form_names_its_operation_and_the_version(body: bytes, text: str) -> None:
-    """As all of AWS's SDKs do."""
+    """All AWS SDKs send both."""
     with pytest.raises(UnknownOperationException) as refused:
         read_form(body, version="1")
     assert refused.value.message == text
 
 
 def test_unknown_fields_are_ignored() -> None:
-    """As at AWS, and as in JSON."""
+    """AWS ignores them too, as does the JSON protocol."""
     _, fields = read_form(b"Action=CreateUser&Version=1&UserName=a+b%2B&New.member.7=x", version="1")
     assert fields["UserName"] == "a b+"
     request = read(CreateUserRequest, b"Action=CreateUser&Version=1&UserName=ann&New.member.7=x")

@@ -1,4 +1,4 @@
-"""XML: botocore's own parser reads every answer and every refusal of IAM and STS."""
+"""botocore's XML parser reads every response and error of IAM and STS."""
 
 import types
 import typing
@@ -36,7 +36,7 @@ REQUEST_ID = "b25f48e8-84fd-11e6-80d9-574e0c4664cb"
 
 
 def sample(hint: Any) -> Any:
-    """A value with all members."""
+    """Returns a value with all fields set."""
     options = [option for option in typing.get_args(hint) if option is not types.NoneType]
     if typing.get_origin(hint) is tuple:
         return (sample(options[0]), sample(options[0]))
@@ -68,7 +68,7 @@ def with_policies(value: Any) -> Any:
 
 @pytest.mark.parametrize("name", OPERATIONS_OF_IDENTITIES)
 def test_botocore_reads_every_answer(name: str) -> None:
-    """All members, of all kinds, and the request's id."""
+    """Checks fields of every type, and the request id."""
     operation = OPERATIONS_OF_IDENTITIES[name]
     response = sample(response_type(operation))
     namespace = NAMESPACES[operation.service]
@@ -90,7 +90,7 @@ def refused(name: str, error: KmsError) -> tuple[int, dict[str, Any]]:
 
 @pytest.mark.parametrize("name", OPERATIONS_OF_IDENTITIES)
 def test_botocore_reads_every_refusal(name: str) -> None:
-    """Each error that a node has, as the answer to each operation."""
+    """Checks every error of a node as the response to every operation."""
     for kind in ERRORS.values():
         status, error = refused(name, kind(TEXT))
         assert error["Message"] == TEXT
@@ -99,7 +99,7 @@ def test_botocore_reads_every_refusal(name: str) -> None:
 
 @pytest.mark.parametrize("service", MODELS)
 def test_errors_are_those_of_awss_model(service: Service) -> None:
-    """By code and status, so that `client.exceptions` finds them."""
+    """Codes and statuses match, so that `client.exceptions` finds them."""
     operation = next(name for name, one in OPERATIONS_OF_IDENTITIES.items() if one.service is service)
     compared = set()
     for shape in MODELS[service].error_shapes:
@@ -128,14 +128,14 @@ def test_errors_are_those_of_awss_model(service: Service) -> None:
     ],
 )
 def test_common_errors_have_the_names_of_these_services(error: type[KmsError], code: str, status: int) -> None:
-    """Which differ from those of KMS."""
+    """The names differ from those of KMS."""
     assert refused("iam:CreateUser", error("why")) == (status, {"Type": "Sender", "Code": code, "Message": "why"})
 
 
 @given(text=st.text(max_size=50))
 @settings(derandomize=True)
 def test_any_text_is_xml(text: str) -> None:
-    """What XML can't say is replaced, whoever sent it."""
+    """Characters that XML can't represent are replaced."""
     _, body = encode_error(ValidationException(text), service="iam", namespace="n", request_id=REQUEST_ID)
     message = ElementTree.fromstring(body).findtext("{n}Error/{n}Message")
     allowed = [c if c in "\t\n\r" or (c >= " " and c not in "\ufffe\uffff") else "\ufffd" for c in text]

@@ -1,4 +1,4 @@
-"""What metrics count of answers."""
+"""Response metrics."""
 
 from keycluster.cluster.wire.errors import AccessDeniedException, UnknownOperationException
 from keycluster.node.api.response_counts import BOUNDS_S, ResponseCounts
@@ -6,7 +6,7 @@ from keycluster.node.audit.call_result import CallResult
 
 
 def test_successes_are_counted_by_time_and_refusals_by_code() -> None:
-    """A bucket has what took at most its bound; the sum has all seconds."""
+    """A bucket counts the responses that took at most its bound. The sum covers all durations."""
     counts = ResponseCounts()
     taken = CallResult(1, "Encrypt", None, None, None)
     counts.count([taken, taken], BOUNDS_S[1])
@@ -16,7 +16,7 @@ def test_successes_are_counted_by_time_and_refusals_by_code() -> None:
 
 
 def test_clients_cannot_add_names() -> None:
-    """However many operations they invent, metrics stay as small."""
+    """Invented operation names don't add metrics."""
     counts = ResponseCounts()
     for number in range(100):
         counts.count([CallResult(1, f"Invented{number}", None, None, UnknownOperationException("no"))], 0.001)

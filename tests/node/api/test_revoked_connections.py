@@ -1,4 +1,4 @@
-"""A stolen access key can't keep an operator out, and holds nothing once it is withdrawn."""
+"""A stolen access key can't keep an operator out, and holds no connections once it is deactivated."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -55,7 +55,7 @@ async def until_closed() -> AsyncIterator[AsyncExitStack]:
 
 @pytest.mark.parametrize("connect", [native, aws])
 async def test_a_stolen_key_keeps_no_operator_out(connect: Connect) -> None:
-    """All of the account's share is taken. After the withdrawal the owner's new key has all of it."""
+    """The stolen key takes the account's whole share. After deactivation, the owner's new key gets all of it."""
     region, withdrawals = region_with_an_operator()
     async with until_closed() as stack:
         thief = [await connect(region, stack, ACCESS_KEY) for _ in range(SHARE)]

@@ -1,4 +1,4 @@
-"""Signature Version 4: what botocore signs verifies, and nothing else does."""
+"""Signature Version 4: botocore's signatures verify, and nothing else does."""
 
 import hashlib
 import hmac
@@ -61,7 +61,7 @@ def signed(
     service: str = "kms",
     at: int = NOW,
 ) -> SignedRequest:
-    """As botocore signs it and as a server would read it."""
+    """Returns a request signed by botocore, in the form in which a server reads it."""
     given_headers = {"Host": "kms.test", "X-Amz-Target": "TrentService.ListKeys", **(headers or {})}
     url = "http://kms.test/" + (f"?{query}" if query else "")
     request = AWSRequest(method="POST", url=url, data=body, headers=given_headers)
@@ -76,7 +76,7 @@ def changed(request: SignedRequest, **fields: Any) -> SignedRequest:
 
 
 def with_header(request: SignedRequest, name: bytes, value: bytes | None) -> SignedRequest:
-    """With that header instead, or without it."""
+    """Returns the request with this header replaced or removed."""
     headers = {**request.headers}
     if value is None:
         del headers[name]
@@ -157,12 +157,12 @@ def test_any_ending_of_an_authorization_header_is_refused(rest: str) -> None:
     assert refusal(request).status == 400
 
 
-# What must be signed.
+# Required signed headers.
 
 
 @pytest.mark.parametrize("name", [b"x-amz-target", b"x-amz-date", b"host"])
 def test_header_that_must_be_signed_and_is_not_is_refused(name: bytes) -> None:
-    """Whoever sits between could set it to what they like."""
+    """A man in the middle could set it to any value."""
     request = signed(headers={"Content-Type": "application/x-amz-json-1.1"})
     authorization = request.headers[b"authorization"]
     without = authorization.replace(name + b";", b"").replace(b";" + name, b"")
@@ -186,14 +186,14 @@ def test_added_header_that_need_not_be_signed_is_ignored() -> None:
 
 @pytest.mark.parametrize("name", [b"content-type", b"x-amz-user-agent", b"x-amz-content-sha256"])
 def test_headers_that_awss_own_signers_leave_out_need_not_be_signed(name: bytes) -> None:
-    """Those of the SDKs for JavaScript (version 2) and PHP."""
+    """The SDKs for JavaScript (version 2) and PHP omit these."""
     request = with_header(signed(), name, b"x")
     for _ in range(2):
         assert verifier().verify(request, now=NOW, find=find) is KNOWN
 
 
 def test_date_may_stand_in_place_of_x_amz_date() -> None:
-    """As Signature Version 4 says; then it must be signed."""
+    """Signature Version 4 allows this, provided that the header is signed."""
     date = "Sun, 30 Aug 2015 12:36:00 GMT"
     request = AWSRequest(
         method="POST",
@@ -240,7 +240,7 @@ def test_body_hash_header_is_not_believed() -> None:
 
 
 def test_temporary_credentials_need_their_token() -> None:
-    """The right one, each time. Whatever else comes gets the refusal of an unknown access key."""
+    """A missing or wrong token gets the same error as an unknown access key."""
     token = TEMPORARY.session_token
     one = verifier()
     right = signed(access_key_id=TEMPORARY_KEY, headers={"X-Amz-Security-Token": token})
@@ -254,7 +254,7 @@ def test_temporary_credentials_need_their_token() -> None:
 
 
 def test_lasting_access_key_with_a_token_is_refused() -> None:
-    """Also with the one that would be derived from its secret."""
+    """This includes the token that would be derived from its secret."""
     for token in ("token", TEMPORARY.session_token):
         error = refusal(signed(headers={"X-Amz-Security-Token": token}))
         assert isinstance(error, UnrecognizedClientException)
@@ -329,7 +329,7 @@ def test_lasting_access_key_with_a_token_is_refused() -> None:
     ],
 )
 def test_refusal_has_awss_code_and_text(request_: SignedRequest, kind: type[KmsError], text: str) -> None:
-    """And where there are several reasons, the same one every time."""
+    """If several errors apply, the same one is always chosen."""
     error = refusal(request_)
     assert type(error) is kind
     assert text in error.message
@@ -344,7 +344,7 @@ def test_refusal_has_awss_code_and_text(request_: SignedRequest, kind: type[KmsE
     ],
 )  # fmt: skip
 def test_signature_out_of_time_is_refused_with_both_times(minutes: int, text: str) -> None:
-    """So that whoever reads it sees whose clock is wrong."""
+    """This shows the reader whose clock is wrong."""
     error = refusal(signed(), now=NOW + minutes * 60 * SECOND)
     assert isinstance(error, InvalidSignatureException)
     assert error.message == text
@@ -356,7 +356,7 @@ def test_signature_just_in_time_counts(seconds: int) -> None:
     assert verifier().verify(signed(), now=ClusterTime(NOW + seconds * SECOND), find=find) is KNOWN
 
 
-# What is kept.
+# Caching.
 
 
 def test_new_credential_counts_at_once() -> None:
@@ -397,7 +397,7 @@ def test_what_is_kept_is_bounded() -> None:
 
 
 def test_unknown_access_key_does_the_work_of_a_known_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Counted in HMACs and hashes, so that timing tells no more than the answer."""
+    """Work is counted in HMACs and hashes, so that timing reveals no more than the response."""
     counted: list[str] = []
 
     def counting(name: str, real: Any) -> Any:

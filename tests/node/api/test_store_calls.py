@@ -1,4 +1,4 @@
-"""Which HSM a request goes to after one has failed it, and when it gives up. The HSMs' answers are the test's."""
+"""Failover between scripted HSMs: which one a request tries next, and when it gives up."""
 
 from collections.abc import Collection, Sequence
 from typing import Any
@@ -28,7 +28,7 @@ A, B = NodeId("hsm-a"), NodeId("hsm-b")
 
 
 class Hsms(KeyStoreSessions):
-    """Two HSMs, A before B. `takes` says how long each needs, `refuses` what it doesn't do, and why."""
+    """Two HSMs, A preferred to B. `takes` sets their latencies, and `refuses` their errors."""
 
     def __init__(self) -> None:
         self.takes = {A: 0.0, B: 0.0}
@@ -75,7 +75,7 @@ class StoreRegion(Region):
         )
 
     def caller(self, account: AccountId = ACCOUNT) -> Caller:
-        """One that is logged in, and so can be looked up again."""
+        """Returns a logged-in caller, whose credential can be looked up again."""
         credential = self.context.credential(ACCESS_KEY)
         assert credential is not None
         return credential.caller("192.0.2.1")
@@ -97,14 +97,14 @@ def region(autojump_clock: MockClock) -> StoreRegion:
 
 
 async def test_slow_hsms_get_more_time(region: StoreRegion) -> None:
-    """Each gets a second, then two, then four. So an overloaded cluster answers late, and not never."""
+    """Each gets one second, then two, then four, so an overloaded cluster still responds eventually."""
     region.hsms.takes = {A: 3.0, B: 3.5}
     assert (await region.encrypt()).error is None
     assert region.hsms.asked == [A, B, A, B, A]
 
 
 async def test_silence_ends_at_the_deadline(region: StoreRegion) -> None:
-    """Of the caller, however long the HSMs may take."""
+    """The caller's deadline applies, however long the HSMs are allowed to take."""
     region.hsms.takes = {A: 60.0, B: 60.0}
     began = trio.current_time()
     answer = await region.encrypt(seconds=5)
@@ -130,7 +130,7 @@ async def test_refusal_counts_once_every_hsm_has_refused(region: StoreRegion, co
 
 
 async def test_re_encrypt_that_hsms_do_by_halves_ends(region: StoreRegion) -> None:
-    """One only decrypts and the other only encrypts: neither does both, and nobody asks them for ever."""
+    """If one HSM only decrypts and the other only encrypts, the request fails instead of retrying endlessly."""
     sealed = (await region.encrypt()).response
     blob = msgspec.to_builtins(sealed, builtin_types=(bytes,))["CiphertextBlob"]
     region.hsms.refuses = {(A, Encrypt): HsmCode.NOT_READY, (B, Decrypt): HsmCode.NOT_READY}

@@ -66,7 +66,7 @@ async def test_both_apis_use_store_keys_as_any_other(tmp_path: Path) -> None:
 
 
 def ids_in_hsm_logs(region: RegionWithStore) -> set[str]:
-    """Of KMS requests whose use of a key the HSMs have on record."""
+    """Returns the ids of the KMS requests in the HSMs' audit logs."""
     files = [file for config in region.cluster.configs for file in (config.data / LOG_FOLDER).iterdir()]
     frames = [frame for file in files for frame in read_frames(file.read_bytes())]
     return {entry.request_id for frame in frames for entry in frame.entries if entry.operation == "Decrypt"}
@@ -92,7 +92,7 @@ class Load:
         return is_in_store
 
     async def round(self, **fields: Any) -> tuple[float, float, set[str]]:
-        """How long the region's own keys took, how long the store's, and the errors of these."""
+        """Returns the time taken by regular keys and by the store's keys, and the errors of the latter."""
         began = trio.current_time()
         is_in_store = await self.send(**fields)
         own = await self.client.replies(16)
@@ -107,7 +107,7 @@ def errors_of(replies: dict[int, Reply[Any]]) -> set[str]:
 
 
 async def test_hsms_die_and_hang_under_load(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """The other HSM answers. With none left callers are told so at once. Keys of the region never wait."""
+    """The other HSM takes over. With none left, requests fail immediately. Regular keys never wait."""
     figures = {}
     async with region_with_store(tmp_path) as region, region.native() as client:
         load = Load(region, client)
@@ -145,7 +145,7 @@ async def test_hsms_die_and_hang_under_load(tmp_path: Path, capsys: pytest.Captu
 
 
 async def test_nothing_leaves_once_the_store_is_disconnected(tmp_path: Path) -> None:
-    """Not what HSMs are doing, and not what they have done if its record isn't on the disk yet."""
+    """This includes requests in progress at the HSMs, and results whose audit record isn't durable yet."""
     async with region_with_store(tmp_path) as region, region.native() as client:
         load = Load(region, client)
         waiting: list[Judged] = []
@@ -156,7 +156,7 @@ async def test_nothing_leaves_once_the_store_is_disconnected(tmp_path: Path) -> 
         del region.spool.when_kept
         waiting.pop()("")
         assert errors_of(await client.replies(1)) == {f"Custom key store {STORE} is not connected."}
-        assert region.spool.records[-1].error == ""  # The key was used, and that stays on record.
+        assert region.spool.records[-1].error == ""  # The key was used, so the audit record stays.
 
         region.set_state()
         await region.until_ready()
@@ -172,7 +172,7 @@ async def test_nothing_leaves_once_the_store_is_disconnected(tmp_path: Path) -> 
 
 
 async def test_each_call_has_its_own_deadline(tmp_path: Path) -> None:
-    """Those that can't wait for a hanging HSM get an answer in time. The others go on to the next one."""
+    """Calls that can't wait for a hanging HSM get a response in time. The others move on to the next HSM."""
     async with region_with_store(tmp_path) as region, region.native() as client:
         region.relays[0].stall()
         request = EncryptRequest(key_id=region.key.key_id, plaintext=b"x")

@@ -65,7 +65,7 @@ def act_for(region: Region, name: str, *, identity: str, **fields: Any) -> None:
 
 @pytest.mark.parametrize("make", [region_of_a_user, region_of_a_session])
 async def test_nothing_is_allowed_without_policies(make: Any) -> None:
-    """Neither with its account's keys, nor where no key is named."""
+    """This covers operations on the account's keys, and operations without a key."""
     region = make()
     key_id = region.add_key().key_id
     region.add_alias("alias/orders", key_id)
@@ -102,11 +102,11 @@ async def test_session_ends_while_it_is_used() -> None:
 
 
 async def test_sessions_go_with_their_role() -> None:
-    """With the next request, and their connections a moment later."""
+    """The next request fails, and their connections close shortly afterwards."""
     region = region_of_a_session()
     withdrawals = RevokedConnectionCloser(region.consensus, (region.native_server.connections,))
     async with region.native() as client:
-        withdrawals.invalidate([(Table.IDENTITIES, ROLE.encode())])  # It was made.
+        withdrawals.invalidate([(Table.IDENTITIES, ROLE.encode())])  # The role was created.
         assert (await client.fail("ListKeys", ListKeysRequest())).code == "AccessDeniedException"
         region.delete(Table.ROLES, role_row(ACCOUNT, "backup"))
         region.delete(Table.IDENTITIES, ROLE.encode())
@@ -117,7 +117,7 @@ async def test_sessions_go_with_their_role() -> None:
 
 
 async def test_an_account_makes_a_user_and_a_role() -> None:
-    """From the native API to applied rows and back: the secrets that are returned are good for a log-in."""
+    """The secrets that the native API returns work for a login."""
     region = Region()
     region.put(Table.REGION, ONLY_ROW, replace(region.context.region_record, version=2))
     policy = {"UserName": "alice", "PolicyName": "roles", "PolicyDocument": MAY_TAKE_ROLES}
@@ -152,7 +152,7 @@ async def test_an_account_makes_a_user_and_a_role() -> None:
 
 
 async def test_pod_takes_its_role() -> None:
-    """With a token of its Kubernetes cluster and nothing else, through boto3."""
+    """boto3 needs nothing but a token from the pod's Kubernetes cluster."""
     region, issuer = Region(), TokenIssuer()
     region.put(Table.REGION, ONLY_ROW, replace(region.context.region_record, version=2))
     region.put(Table.ISSUERS, URL.encode(), issuer.record)

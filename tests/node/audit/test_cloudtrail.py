@@ -1,4 +1,4 @@
-"""What records say of the key that a call was about."""
+"""The key that an audit record names."""
 
 import json
 from typing import Any
@@ -23,7 +23,7 @@ KEY = "12345678-12ab-34cd-56ef-1234567890ab"
     ],
 )
 def test_key_is_named_by_its_arn(operation: str, parameters: tuple[Any, ...], resource: str | None) -> None:
-    """However the request named it, except by an alias: whoever searches or counts by key has one name for it."""
+    """Unless the request used an alias, the record has the ARN, so that searches and counts need only one name."""
     made = record(1, "2026-12-20T04:00", operation, parameters=parameters)
     event = json.loads(render(made, CloudTrailWriter("us-east-1", "n1", "a"), FIRST_LINK))
     assert [one["ARN"] for one in event.get("resources", [])] == ([] if resource is None else [resource])

@@ -62,7 +62,7 @@ def record(number: int, account: str) -> AuditRecord:
 
 
 class Life:
-    """One life of a node's audit, on a disk that may crash."""
+    """One run of a node's audit subsystem, on a disk that may crash."""
 
     def __init__(
         self,
@@ -135,7 +135,7 @@ async def test_a_segment_may_begin_without_records(nursery: trio.Nursery, autoju
 
 
 async def test_files_are_cloudtrail_s(nursery: trio.Nursery, autojump_clock: Any) -> None:
-    """By account, day and minute. What is delivered leaves the spool."""
+    """Files are split by account, day and minute. Delivered records leave the spool."""
     disk = CrashDisk(1)
     life = Life(disk, "a")
     await nursery.start(life.spool.run)
@@ -155,7 +155,7 @@ async def test_files_are_cloudtrail_s(nursery: trio.Nursery, autojump_clock: Any
 
 
 async def test_nothing_is_lost_or_told_apart_by_a_crash_at_any_step(autojump_clock: Any) -> None:
-    """Between putting a file and forgetting its segment, too: the next life delivers the same again."""
+    """After a crash between storing a file and deleting its segment, the next run delivers the same file again."""
     operations = crashes = 0
     while True:
         operations += 1
@@ -194,7 +194,7 @@ async def test_nothing_is_lost_or_told_apart_by_a_crash_at_any_step(autojump_clo
 
 
 async def test_other_process_gives_the_same(autojump_clock: Any) -> None:
-    """What packs in production is the same code in a process of its own."""
+    """Production runs the same packing code in a separate process."""
 
     class Failing(SimHelpers):
         async def run(self, module: str, question: bytes) -> bytes:
@@ -301,7 +301,7 @@ def spooled(disk: CrashDisk) -> list[str]:
 async def test_outage_delays_delivery_and_nothing_else(
     nursery: trio.Nursery, autojump_clock: Any, outage: Outage
 ) -> None:
-    """Ten minutes of it: records are kept at once as always, and all arrive after. The log has two lines about it."""
+    """During a ten-minute outage, records are spooled as usual, and all arrive afterwards. Two lines are logged."""
     disk, store = CrashDisk(1), SimObjectStore(1)
     life = Life(disk, "a", store=store, segment_bytes_max=2000)
     await nursery.start(life.spool.run)
@@ -355,7 +355,7 @@ async def test_segments_go_by_age_and_by_size(nursery: trio.Nursery, autojump_cl
 
 
 async def test_other_objects_names_are_avoided(nursery: trio.Nursery, autojump_clock: Any) -> None:
-    """A record goes under another name rather than nowhere, and the region is told that one."""
+    """The file is stored under another name, which is the one announced to the region."""
     disk, twin, store = CrashDisk(1), SimObjectStore(1), SimObjectStore(1)
     for place in (twin, store):
         life = Life(disk, "a", store=place)
@@ -375,7 +375,7 @@ async def test_other_objects_names_are_avoided(nursery: trio.Nursery, autojump_c
 
 
 async def test_store_that_has_every_name_is_broken(nursery: trio.Nursery, autojump_clock: Any) -> None:
-    """It isn't asked for ever."""
+    """Delivery tries only a limited number of names."""
     asked = []
 
     class Full(SimObjectStore):
@@ -393,7 +393,7 @@ async def test_store_that_has_every_name_is_broken(nursery: trio.Nursery, autoju
 
 
 async def test_segment_that_cannot_be_packed_waits(nursery: trio.Nursery, autojump_clock: Any) -> None:
-    """So do those after it, whose chains go on from it. Other lives' don't, and nothing is forgotten."""
+    """So do later segments of its chain. Segments of other runs proceed, and nothing is dropped."""
 
     class Choosy(SimHelpers):
         refuses = True
@@ -431,7 +431,7 @@ async def test_segment_that_cannot_be_packed_waits(nursery: trio.Nursery, autoju
 async def test_every_wait_ends(
     nursery: trio.Nursery, autojump_clock: Any, hangs: str, seconds: float, trouble: str
 ) -> None:
-    """Whoever is silent is named, and asked again."""
+    """An unresponsive party is named and retried."""
 
     class Hanging:
         warning = None
@@ -461,7 +461,7 @@ ROT_OF_HEADS = {
 
 @pytest.mark.parametrize("rot", ROT_OF_HEADS.values(), ids=ROT_OF_HEADS)
 async def test_damaged_heads_cost_the_chain_alone(nursery: trio.Nursery, autojump_clock: Any, rot: Any) -> None:
-    """Records still arrive. The break in the chain tells what happened."""
+    """Records are still delivered, and the break in the chain reveals the damage."""
     disk, store = CrashDisk(1), SimObjectStore(1)
     life = Life(disk, "a", store=store)
     await nursery.start(life.spool.run)
@@ -494,8 +494,8 @@ async def test_spool_that_cannot_be_read_is_named(nursery: trio.Nursery, autojum
 
 
 async def test_each_day_has_a_file_of_its_own(nursery: trio.Nursery, autojump_clock: Any) -> None:
-    """Readers find a day's records by names. One without a time goes with the one before it. The last one here tells of
-    a change that was made days before: the whole region was down, and the leader has only now seen to its record."""
+    """Readers find a day's records by file name. A record without a time goes with the preceding one. The last record
+    here is for a write made days earlier: the whole region was down, so the leader recorded it late."""
     disk = CrashDisk(1)
     life = Life(disk, "a")
     await nursery.start(life.spool.run)

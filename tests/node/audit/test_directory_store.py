@@ -1,4 +1,4 @@
-"""A folder as an object store: whole objects, and none that replaces another."""
+"""A directory as an object store: objects are written atomically and never overwritten."""
 
 import json
 import stat
@@ -18,7 +18,7 @@ SIGNED = {"signature": "ab12", "signature-algorithm": "SHA256withRSA"}
 
 
 async def test_objects_are_files(tmp_path: Path) -> None:
-    """Private ones, with nothing else beside them but their metadata."""
+    """The files are private, and have only their metadata beside them."""
     store = DirectoryStore(tmp_path, RealDisk())
     await store.create(NAME, b"content")
     await store.create(f"{NAME}2", b"signed", metadata=SIGNED)
@@ -44,7 +44,7 @@ async def test_the_same_again_is_fine_and_another_is_refused(tmp_path: Path) -> 
 
 
 async def test_one_of_many_creates_it(tmp_path: Path) -> None:
-    """Nodes share the folder of `keycluster dev`. Whoever comes second is told."""
+    """The nodes of `keycluster dev` share a directory. All but the first writer get an error."""
     taken = []
 
     async def create(number: int) -> None:
@@ -72,7 +72,7 @@ async def test_folder_that_was_removed_is_made_again(tmp_path: Path) -> None:
 
 
 async def test_disk_s_refusal_is_told(tmp_path: Path) -> None:
-    """In words, without the traceback."""
+    """The error is a message, without a traceback."""
     (tmp_path / "AWSLogs").write_bytes(b"a file where a folder should be")
     with pytest.raises(ObjectStoreFailed, match="Not a directory"):
         await DirectoryStore(tmp_path, RealDisk()).create(NAME, b"content")
@@ -83,7 +83,7 @@ async def test_disk_s_refusal_is_told(tmp_path: Path) -> None:
 
 
 async def test_what_was_created_outlives_a_crash(autojump_clock: Any) -> None:
-    """And an object that a crash cut off isn't there, or is whole."""
+    """An object whose write was interrupted is either absent or complete."""
     for operations in range(1, 12):
         disk = CrashDisk(operations)
         disk.crash_after(operations)
@@ -100,7 +100,7 @@ async def test_what_was_created_outlives_a_crash(autojump_clock: Any) -> None:
 
 
 async def test_folder_that_hangs_keeps_nobody(tmp_path: Path) -> None:
-    """A folder may be on another machine. Cancelling leaves its thread alone."""
+    """The directory may be on a network file system. Cancellation abandons the thread."""
     disk, resumed = RealDisk(abandons=True), trio.Event()
     token = trio.lowlevel.current_trio_token()
 

@@ -93,7 +93,7 @@ async def test_planned_removals_lose_no_record(tmp_path: Path) -> None:
 
 
 async def test_lost_node_leaves_a_signed_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Although it drained its spool at an earlier stop."""
+    """The gap is recorded although the node drained its spool at an earlier stop."""
     monkeypatch.setattr(departures, "SILENT_NS_MAX", departures.SILENT_NS_MAX // 10)
     async with region_in_process(tmp_path) as region:
         await start_three(region)

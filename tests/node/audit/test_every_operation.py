@@ -1,4 +1,4 @@
-"""For every operation, allowed and denied, within an account and across accounts: who gets a record, listing what."""
+"""Which accounts get which audit record for every operation: allowed or denied, same-account or cross-account."""
 
 import json
 from base64 import b64encode
@@ -46,7 +46,7 @@ def node(tmp_path_factory):
 
 
 def test_every_operation_has_a_call() -> None:
-    """Whoever adds an operation adds its request to tests/support/node/audit/calls.py."""
+    """A new operation needs a request in tests/support/node/audit/calls.py."""
     assert CALLS.keys() == OPERATIONS.keys()
 
 
@@ -130,7 +130,7 @@ def test_called_by_another_account(node, name: str, is_shared: bool) -> None:
 
 
 def comparable(record: dict[str, Any], arn: str) -> str:
-    """The record without what differs between any two calls."""
+    """Returns the record without the fields that vary between calls."""
     varying = dict.fromkeys(record.keys() & {"eventID", "sharedEventID", "requestID", "eventTime"})
     chain = {"additionalEventData": sorted(record["additionalEventData"]["keycluster"])}
     return json.dumps(record | varying | chain).replace(arn, "ARN")

@@ -1,4 +1,4 @@
-"""The gate: nothing leaves without its record, and strangers can't fill the disk with theirs."""
+"""The audit gate: no response is sent without its record, and unauthenticated clients can't fill the disk."""
 
 from typing import Any
 
@@ -34,7 +34,7 @@ def gate_of(spool: KeptAtOnce) -> Gate:
 
 
 async def test_answer_is_held_back_if_its_record_is() -> None:
-    """The caller is told to ask another node, with the operation's own error. Operators still see what is wrong."""
+    """The caller gets the operation's retryable error and can try another node. Operators can still see the cause."""
     answers = [
         CallResult(1, "Decrypt", CALLER, RESPONSE, None),
         CallResult(2, "NodeStatus", CALLER, RESPONSE, None),
@@ -51,7 +51,7 @@ async def test_answer_is_held_back_if_its_record_is() -> None:
     ("caller", "refusal"), [(None, InvalidSignatureException("no")), (CALLER, ThrottlingException("too many"))]
 )
 async def test_floods_of_refusals_are_one_record_a_minute(caller: Caller | None, refusal: Any) -> None:
-    """For each network. They wait for nothing: whoever floods a node mustn't keep its disk busy."""
+    """The limit is per network. These errors don't wait for a sync, so that a flood can't keep the disk busy."""
     spool = Refusing()
     gate = gate_of(spool)
     for host in range(100):

@@ -1,4 +1,4 @@
-"""Audit records about custom key stores: what AWS shows of them, and no password."""
+"""Audit records of custom key stores have the same fields as AWS's, and no password."""
 
 import json
 from typing import Any
@@ -14,7 +14,7 @@ from tests.support.node.operations.tenant_context import PASSWORD, TenantContext
 
 
 class Recorded(TenantContext):
-    """Each change is recorded by the node that answered, and by another one in its place."""
+    """Each write is recorded both by the node that served it and by another node on its behalf."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -19,7 +19,7 @@ from tests.support.node.api.region import KeptAtOnce
 
 ACCOUNT = "111122223333"
 SHA256_BY_0_2_0 = "50237760844a033fb8c72e95a6fad89677746ecea16482c54025e5be77500d07"
-"""Of the file that commit 73672c9 packs from segment-0.2.0.spool.gz, which has two records of each operation."""
+"""SHA-256 of the file that commit 73672c9 packs from segment-0.2.0.spool.gz, which has two records per operation."""
 
 TEXTS = st.text(max_size=8) | st.sampled_from([":key/", "x:key/y", "a:b:c:d:e:key/f g", "AROA", "\n"])
 VALUES = st.recursive(

@@ -49,7 +49,7 @@ HOSTILE: dict[str, list[Any]] = {
     "int": [-(2**63), 0, 2**64 - 1],
     "": TEXTS,
 }
-"""By a word in the field's type. The first that matches counts."""
+"""Hostile values, keyed by a word in the field's type. The first match is used."""
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""Retention: the oldest files go, on record, and nothing that isn't the trail's own."""
+"""Retention removes the oldest files, notes each removal, and touches only the trail's own files."""
 
 import os
 from datetime import date, timedelta
@@ -63,7 +63,7 @@ def retention_on(disk: Any, *, clock: Any = None, keep_days: int = 10, keep_byte
 
 
 async def test_files_go_by_age(autojump_clock: Any) -> None:
-    """All accounts', with digests and their metadata. A line says what went, and empty folders go too."""
+    """This covers all accounts, digests and metadata. A note records the removal, and empty directories go too."""
     days = [TODAY - timedelta(days=age) for age in range(15)]
     digests = [digest_path(day) for day in days]
     metadata = [path.with_name(path.name + ".metadata.json") for path in digests]
@@ -80,7 +80,7 @@ async def test_files_go_by_age(autojump_clock: Any) -> None:
 
 
 async def test_oldest_go_for_want_of_room(autojump_clock: Any) -> None:
-    """By the minute, and a twentieth more than needed. Accounts of one size lose the same."""
+    """Files are removed by minute, 5% more than needed. Accounts of equal size lose the same amount."""
     minutes = [f"{minute // 60:02}{minute % 60:02}" for minute in range(50)]
     files = [log_path(TODAY, account, minute) for minute in minutes for account in ACCOUNTS]
     disk = filled(*files)
@@ -95,7 +95,7 @@ async def test_oldest_go_for_want_of_room(autojump_clock: Any) -> None:
 
 
 async def test_large_account_pushes_out_only_its_own_files(autojump_clock: Any) -> None:
-    """Although the small account's files are the oldest."""
+    """This holds although the small account's files are the oldest."""
     small = [log_path(TODAY - timedelta(days=age), ACCOUNTS[0]) for age in (9, 8, 7)]
     large = [log_path(TODAY, ACCOUNTS[1], f"00{minute:02}") for minute in range(50)]
     disk = filled(*small, *large)
@@ -135,7 +135,7 @@ async def test_nothing_is_removed_until_it_can_be_signed(autojump_clock: Any, nu
 
 
 async def test_each_accounts_last_note_is_kept(autojump_clock: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """However many notes about other accounts follow."""
+    """It survives any number of later notes about other accounts."""
     monkeypatch.setattr(retention, "LINES_MAX", 2)
     disk = filled(*(log_path(TODAY, ACCOUNTS[0], f"00{minute:02}") for minute in range(5)))
     keeper = retention_on(disk, keep_bytes=4000)
@@ -148,7 +148,7 @@ async def test_each_accounts_last_note_is_kept(autojump_clock: Any, monkeypatch:
 
 
 async def test_what_other_nodes_removed_counts_no_more(autojump_clock: Any) -> None:
-    """They look after the same folder in `keycluster dev`."""
+    """The nodes of `keycluster dev` share a directory."""
     files = [log_path(TODAY - timedelta(days=age)) for age in range(7)]
     disk = filled(*files)
     keeper = retention_on(disk, keep_bytes=7000)
@@ -169,7 +169,7 @@ async def test_default_is_a_part_of_the_disk(autojump_clock: Any) -> None:
 
 
 async def test_others_files_are_left_alone(autojump_clock: Any) -> None:
-    """Whatever is in the folder with them."""
+    """This holds even for files in the same directory."""
     old = date(2020, 1, 2)
     logs = log_path(old).parent
     others = [
@@ -208,7 +208,7 @@ async def test_wrong_clock_removes_nothing(autojump_clock: Any) -> None:
 
 
 async def test_removal_is_noted_before_it_happens(autojump_clock: Any) -> None:
-    """Whenever the machine crashes, each file is there, or a line says that it went."""
+    """After a crash at any point, each file either exists or has a removal note."""
     files = [log_path(TODAY - timedelta(days=age)) for age in (0, 11, 12, 13, 14)]
     operations = 0
     while True:
@@ -229,7 +229,7 @@ async def test_removal_is_noted_before_it_happens(autojump_clock: Any) -> None:
 
 
 async def test_notes_stay_small(autojump_clock: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The newest lines tell all: up to when files are gone."""
+    """The newest lines are enough: they give the time up to which files were removed."""
     monkeypatch.setattr(retention, "LINES_MAX", 5)
     assert LINES_MAX >= 365
     files = [log_path(TODAY - timedelta(days=age)) for age in range(30)]
@@ -253,14 +253,14 @@ async def test_failing_disk_ends_nothing(autojump_clock: Any, nursery: trio.Nurs
 
 
 async def test_folder_that_is_not_there_yet_is_fine(tmp_path: Path) -> None:
-    """As at the start of a new node."""
+    """This is the case when a new node starts."""
     keeper = Retention(tmp_path / "objects", owner="n1", disk=RealDisk(), clock=Clock(), keep_days=1)
     await keeper.sweep()
     assert not (tmp_path / "objects").exists()
 
 
 async def test_real_folders(tmp_path: Path) -> None:
-    """As `keycluster dev` makes them: two nodes sweep the same one."""
+    """Two nodes sweep the same directory, as in `keycluster dev`."""
     old, new = (tmp_path / log_path(day).relative_to(ROOT) for day in (date(2020, 1, 2), TODAY))
     for path in (old, new):
         path.parent.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""The spool: a record is on the disk before its answer leaves, and what a crash or rot leaves is read as what it is."""
+"""The spool: a record is durable before its response is sent, and torn or corrupt files are read correctly."""
 
 from itertools import pairwise
 from pathlib import Path
@@ -40,7 +40,7 @@ def on_disk(disk: CrashDisk) -> list[int]:
 
 
 async def test_answers_that_wait_share_a_write(nursery: trio.Nursery, autojump_clock: Any) -> None:
-    """And each returns only once its record is there, whatever the machine does next."""
+    """Each call returns only once its record is durable."""
     disk = CrashDisk(1)
     disk.delay_s = 0.01
     spool = Spool(FOLDER, incarnation="a", disk=disk)
@@ -61,7 +61,7 @@ async def test_answers_that_wait_share_a_write(nursery: trio.Nursery, autojump_c
 
 
 async def test_who_does_not_wait_is_told_after_the_sync(nursery: trio.Nursery, autojump_clock: Any) -> None:
-    """In order. Whoever puts another record then is told after the next one."""
+    """Callbacks run in order. A record added from a callback is confirmed after the next sync."""
     disk = CrashDisk(1)
     disk.delay_s = 0.01
     spool = Spool(FOLDER, incarnation="a", disk=disk)
@@ -88,7 +88,7 @@ async def test_who_does_not_wait_is_told_after_the_sync(nursery: trio.Nursery, a
 async def test_who_does_not_wait_is_told_of_a_hung_disk(
     nursery: trio.Nursery, autojump_clock: Any, pauses: tuple[int, ...]
 ) -> None:
-    """Once each. When the disk is back, all records get there, and answers leave again."""
+    """Each callback runs once. When the disk recovers, all records are written and responses resume."""
     disk = CrashDisk(1)
     spool = Spool(FOLDER, incarnation="a", disk=disk)
     await nursery.start(spool.run)
@@ -119,7 +119,7 @@ async def test_zeros_that_an_earlier_life_left_are_no_records(nursery: trio.Nurs
 
 
 async def test_most_writes_leave_the_length_of_the_file(nursery: trio.Nursery, autojump_clock: Any) -> None:
-    """They go to where zeros were, since syncing a longer file takes longer. Crashes lose no record by that."""
+    """They overwrite preallocated zeros, since syncing a longer file is slower. Crashes still lose no record."""
     disk = CrashDisk(1)
     spool = Spool(FOLDER, incarnation="a", disk=disk)
     await nursery.start(spool.run)
@@ -134,7 +134,7 @@ async def test_most_writes_leave_the_length_of_the_file(nursery: trio.Nursery, a
 
 
 async def test_no_answer_leaves_while_the_disk_refuses(nursery: trio.Nursery, autojump_clock: Any) -> None:
-    """Nobody waits for long. What couldn't be written is written later, once."""
+    """Callers fail quickly. The failed records are written later, exactly once."""
     disk = CrashDisk(1)
     spool = Spool(FOLDER, incarnation="a", disk=disk)
     await nursery.start(spool.run)
@@ -167,7 +167,7 @@ async def test_hung_disk_holds_up_nobody(nursery: trio.Nursery, autojump_clock: 
 
 
 async def test_nearly_full_disk_is_left_to_others(nursery: trio.Nursery, autojump_clock: Any) -> None:
-    """The log of changes needs its room, too. This record still has some."""
+    """The Raft log needs space too. There is still enough for this record."""
     disk = CrashDisk(1)
     disk.bytes_max = FREE_BYTES_MIN
     spool = Spool(FOLDER, incarnation="a", disk=disk)
@@ -219,7 +219,7 @@ async def test_the_last_answers_are_waited_for(nursery: trio.Nursery, autojump_c
 
 
 async def test_segments_are_closed_in_order(nursery: trio.Nursery, autojump_clock: Any) -> None:
-    """When one is full, and when the delivery asks; one without records is none."""
+    """A segment closes when it is full or when delivery requests it. Empty segments aren't listed."""
     disk = CrashDisk(1)
     spool = Spool(FOLDER, incarnation="a", disk=disk, segment_bytes_max=300)
     await nursery.start(spool.run)
@@ -261,7 +261,7 @@ def test_damage_is_reported_and_the_rest_is_read(place: int, mask: int) -> None:
 
 @given(st.binary(max_size=200))
 def test_any_bytes_are_read(content: bytes) -> None:
-    """As nothing, unless they are frames."""
+    """Bytes that aren't valid frames yield no records."""
     assert numbers_in(content) == []
 
 

@@ -1,4 +1,4 @@
-"""No account fills the spool, and the last of it is for changes."""
+"""No account can fill the spool, and its last space is reserved for writes."""
 
 from keycluster.node.audit.spool_capacity import ACCOUNT_PART, ACCOUNT_TEXT, CONTROL_PART, FULL_TEXT, SpoolCapacity
 
@@ -6,7 +6,7 @@ BYTES = 4_000
 
 
 def test_account_has_a_share() -> None:
-    """Others go on, and the account does as soon as its records are delivered."""
+    """Other accounts are unaffected, and the account resumes once its records are delivered."""
     room = SpoolCapacity(BYTES)
     room.take("1", "greedy", BYTES // ACCOUNT_PART)
     assert not room.is_tight

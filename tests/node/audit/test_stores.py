@@ -1,4 +1,4 @@
-"""Each node delivers to the place of its configuration, or says at its start what it lacks."""
+"""Each node delivers to its configured destination, or reports at startup that something is missing."""
 
 import sys
 from dataclasses import replace
@@ -46,7 +46,7 @@ def test_folders_are_kept_in_order(environment: Environment, audit: str, place: 
 
 
 def test_buckets_come_from_the_environment(environment: Environment) -> None:
-    """So a simulation has its own. Nothing is removed from them."""
+    """This lets a simulation supply its own. Nothing is deleted from buckets."""
     opened: list[Bucket] = []
     simulated = SimObjectStore(1)
     environment = replace(environment, open_bucket=lambda bucket: (opened.append(bucket), simulated)[1])
@@ -55,7 +55,7 @@ def test_buckets_come_from_the_environment(environment: Environment) -> None:
 
 
 def test_missing_package_is_named(environment: Environment, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In the one line that operators see. Nodes without a bucket don't load it."""
+    """The one-line error names it. Nodes without a bucket don't import it."""
     monkeypatch.delitem(sys.modules, "keycluster.node.system.bucket", raising=False)
     monkeypatch.setitem(sys.modules, "obstore", None)  # type: ignore[arg-type]  # Then its import fails.
     object_store(node(), environment)

@@ -1,4 +1,4 @@
-"""Each node tells the region when it has used keys: soon if that is news, and else once a period."""
+"""Each node reports key usage to the region: promptly for a first use, otherwise once per period."""
 
 from typing import Any
 
@@ -37,7 +37,7 @@ class Spool(KeptAtOnce):
 
 
 class Node:
-    """What one node of the region notes and reports."""
+    """A node that tracks and reports key usage."""
 
     def __init__(self, region: "Region", name: str) -> None:
         self.region, self.name = region, name
@@ -71,12 +71,12 @@ class Region(ApplyingContext):
         return load_key_use(self.machine.state, KeyId(key))
 
     def reported(self) -> list[int]:
-        """How many keys each report had."""
+        """Returns the number of keys in each report."""
         return [len(body.uses) for body in self.consensus.proposed if isinstance(body, NoteKeyUses)]
 
 
 async def test_first_use_is_reported_with_the_event_of_its_record() -> None:
-    """By that id an auditor finds the very record."""
+    """An auditor can find the record by that id."""
     region = Region()
     node, key = Node(region, "life"), region.create_key()
     node.encrypts(key, key)
@@ -90,7 +90,7 @@ async def test_first_use_is_reported_with_the_event_of_its_record() -> None:
 
 
 async def test_key_in_constant_use_is_renewed_once_a_period_by_all_nodes_together() -> None:
-    """However often it is used, and by however many nodes."""
+    """The number of uses and of nodes makes no difference."""
     region = Region()
     nodes, key = [Node(region, "a"), Node(region, "b")], region.create_key()
     for _ in range(3 * 60):
@@ -102,7 +102,7 @@ async def test_key_in_constant_use_is_renewed_once_a_period_by_all_nodes_togethe
 
 
 async def test_last_use_is_reported_in_the_end() -> None:
-    """Also if it came right after a report, and nobody uses the key again."""
+    """This holds even if it came right after a report and the key is never used again."""
     region = Region()
     node, key = Node(region, "a"), region.create_key()
     node.encrypts(key)
@@ -134,7 +134,7 @@ async def test_stopping_node_reports_what_it_has() -> None:
 
 
 async def test_both_keys_of_a_re_encryption_were_used_and_refusals_use_none() -> None:
-    """Nor do random bytes and descriptions."""
+    """Generating random bytes and describing a key don't count as uses either."""
     region = Region()
     node = Node(region, "a")
     source, target = (region.machine.arn(KeyId(region.create_key())) for _ in range(2))
@@ -157,7 +157,7 @@ async def test_both_keys_of_a_re_encryption_were_used_and_refusals_use_none() ->
 
 
 async def test_many_keys_take_several_reports_with_pauses(autojump_clock: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A region whose keys are all used at once must hardly notice."""
+    """Using all keys simultaneously must put little load on the region."""
     monkeypatch.setattr(use_reports, "USES_PER_COMMAND_MAX", 2)
     region = Region()
     node, keys = Node(region, "a"), [region.create_key() for _ in range(5)]
@@ -224,7 +224,7 @@ async def test_event_is_not_named_before_its_record_is_kept() -> None:
 
 
 async def test_region_that_does_not_take_reports_costs_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One in version 1. The trail has every use."""
+    """The region is in version 1. The trail still has every use."""
     monkeypatch.setattr(use_reports, "HELD_MAX", 3)
     region = Region(version=1)
     node = Node(region, "a")
@@ -235,7 +235,7 @@ async def test_region_that_does_not_take_reports_costs_bounded_memory(monkeypatc
 
 
 async def test_reports_come_sixty_times_a_period(autojump_clock: Any) -> None:
-    """So a key that nobody had used for long is known everywhere within a minute."""
+    """The use of a long-idle key is therefore known everywhere within a minute."""
     region = Region()
     node, key = Node(region, "a"), region.create_key()
     async with trio.open_nursery() as nursery:

@@ -1,4 +1,4 @@
-"""`userIdentity`: who called, with the members that CloudTrail gives each kind."""
+"""`userIdentity` has the fields that CloudTrail gives each kind of caller."""
 
 import json
 from typing import Any
@@ -85,7 +85,7 @@ def test_caller_is_recorded_as_cloudtrail_does(kind: str) -> None:
 
 
 def test_token_s_owner_is_recorded_by_issuer_audience_and_subject() -> None:
-    """Each of which may have colons."""
+    """Each of them may contain colons."""
     subject, audience = "system:serviceaccount:shop:app", "https://kubernetes.default.svc"
     shown = WebIdentity(f"https://{ISSUER}", (("aud", (audience,)), ("sub", (subject,))))
     caller = web_identity_caller(AccountId(ACCOUNT), shown, "192.0.2.1")
@@ -100,7 +100,7 @@ def test_token_s_owner_is_recorded_by_issuer_audience_and_subject() -> None:
 
 
 class Spool:
-    """Remembers what it was given."""
+    """A fake spool that keeps its records in memory."""
 
     def __init__(self) -> None:
         self.records: dict[str, AuditRecord] = {}

@@ -1,4 +1,4 @@
-"""Every change gets its record: from the node that answered, or else from the leader."""
+"""Every write gets an audit record, from the node that served it or else from the leader."""
 
 from typing import Any
 
@@ -22,7 +22,7 @@ from tests.support.node.api.region import KeptAtOnce
 
 
 class Region(ApplyingContext):
-    """With the journal, and the actor of one node."""
+    """A region with the journal and one node's write auditor."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -45,14 +45,14 @@ class Region(ApplyingContext):
         return [list(body.events) for body in self.consensus.proposed if isinstance(body, ForgetChanges)]
 
     async def look(self) -> list[AuditRecord]:
-        """The records that one look writes."""
+        """Runs one poll and returns the records that it writes."""
         noted = len(self.spool.records)
         await self.changes.look()
         return self.spool.records[noted:]
 
 
 async def test_answered_change_has_one_record(autojump_clock: Any) -> None:
-    """The node that answered says that it has it: then nobody else writes another."""
+    """The serving node confirms its record, so no other node writes one."""
     region = Region()
     await region.look()
     event = region.change()
@@ -64,7 +64,7 @@ async def test_answered_change_has_one_record(autojump_clock: Any) -> None:
 
 
 async def test_leader_records_what_nobody_did(autojump_clock: Any) -> None:
-    """Once, with what the caller asked for, under the event id that the other node would have used."""
+    """It writes one record, with the caller's request and the event id that the other node would have used."""
     region = Region()
     await region.look()
     event = region.change(description="for payments")
@@ -89,7 +89,7 @@ async def test_followers_leave_that_to_the_leader(autojump_clock: Any) -> None:
 
 
 async def test_new_life_finds_what_is_left(autojump_clock: Any) -> None:
-    """A node that has just started was told of nothing before."""
+    """A node that has just started knows nothing of earlier writes."""
     region = Region()
     region.create_key()
     assert await region.look() == []
@@ -143,7 +143,7 @@ async def test_call_that_changed_nothing_is_not_reported(autojump_clock: Any) ->
 
 
 async def test_change_that_comes_during_a_look_has_one_record(autojump_clock: Any) -> None:
-    """The look may have passed the place of its row."""
+    """The scan may already have passed the write's row."""
     region = Region()
     for _ in range(3 * write_auditor.SCANNED):
         region.changes.recorded(region.change())

@@ -1,4 +1,4 @@
-"""A backup's file: what opens it, and that whatever was done to it is found."""
+"""Backup files: decryption, and detection of tampering."""
 
 import os
 from pathlib import Path
@@ -25,7 +25,7 @@ DISK, ENTROPY = RealDisk(), RealEntropy()
 def write_backup(
     path: Path, key: RecoveryKey = KEY.for_nodes, content: bytes = CONTENT, version: int = KNOWN.newest
 ) -> bytes:
-    """As a client writes it. Returns the file's content."""
+    """Writes a backup as a client does, and returns the file's content."""
     from hashlib import sha256
 
     beginning, cipher = begin_backup(
@@ -72,7 +72,7 @@ def test_another_recovery_key_is_told_from_the_right_one(tmp_path: Path) -> None
 
 
 def test_a_backup_that_a_stranger_made_is_refused(tmp_path: Path) -> None:
-    """Anybody may know the public key. Without the authentication key what he makes doesn't open."""
+    """The public key isn't secret, but a file forged without the authentication key doesn't open."""
     write_backup(tmp_path / "b", RecoveryKey(KEY.key_pair.public, b"\5" * 32))
     with pytest.raises(BackupRefused, match="wasn't created by this recovery key's region"):
         opened(tmp_path / "b")
@@ -96,7 +96,7 @@ def test_every_damage_is_found_without_a_key(tmp_path: Path) -> None:
 
 
 def test_a_changed_head_or_part_is_found_with_the_key(tmp_path: Path) -> None:
-    """Also if whoever changed it has made the file whole again."""
+    """This holds even if the attacker recomputes the file's checksum."""
     from hashlib import sha256
 
     whole = write_backup(tmp_path / "b")
@@ -129,7 +129,7 @@ def test_other_files_are_no_backups(tmp_path: Path) -> None:
 
 
 def test_recovery_key_vector() -> None:
-    """docs/formats.md: what is derived from the secret."""
+    """Checks the values that docs/formats.md derives from the secret."""
     for vector in format_vectors("recovery key"):
         key = derive_recovery_key(vector["secret"])
         assert key.key_pair.private == vector["private key"]

@@ -1,4 +1,4 @@
-"""One node's copies of the state: who gets one, and that none stays."""
+"""A node's copies of the state for backups: who may get one, and their cleanup."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -30,7 +30,7 @@ KEYRING = Keyring(REGION, dict(GENERATIONS), 1)
 
 
 class CopyingConsensus(StillConsensus):
-    """Copies a state of 1 MB, unless there is no room."""
+    """Copies a 1 MB state, unless the disk is full."""
 
     has_room = True
 
@@ -42,7 +42,7 @@ class CopyingConsensus(StillConsensus):
 
 
 class InlineDisk(RealDisk):
-    """Without threads, for which a mocked clock doesn't wait."""
+    """A disk without threads, because a mock clock doesn't wait for them."""
 
     async def run(self, work: Callable[[], T]) -> T:
         await trio.lowlevel.checkpoint()
@@ -51,7 +51,7 @@ class InlineDisk(RealDisk):
 
 @pytest.fixture
 def consensus() -> CopyingConsensus:
-    """Of a region with a recovery key."""
+    """Returns a fake consensus for a region that has a recovery key."""
     state = MemoryState()
     key = derive_recovery_key(b"\1" * 32).for_nodes
     command = seal_recovery_key(key, GENERATIONS, replaces=b"", keyring=KEYRING, entropy=RealEntropy())
@@ -138,7 +138,7 @@ async def test_no_backup_is_better_than_a_bad_one(
     refusal: type[Exception],
     text: str,
 ) -> None:
-    """Each refusal says what to do, and stands in nobody's way."""
+    """Each error gives the remedy, and blocks no other caller."""
     trouble(consensus)
     with pytest.raises(refusal, match=text):
         await maker.begin()

@@ -1,4 +1,4 @@
-"""What commands count for, by the state that they meet."""
+"""The cost of a command depends on the state that it touches."""
 
 import pytest
 
@@ -50,7 +50,7 @@ def state() -> MemoryState:
     ],
 )
 def test_a_change_counts_what_it_rewrites(state: MemoryState, body: CommandBody) -> None:
-    """However the key is named."""
+    """The cost is the same for every way of naming the key."""
     assert cost_of(encode_command(body, CALLER), state) == CommandCost(units=4, grows=False)
 
 

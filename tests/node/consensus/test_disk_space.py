@@ -1,4 +1,4 @@
-"""When the region stops growing, by what its members say of their disks."""
+"""When the region rejects writes that add data, based on its members' disk reports."""
 
 from pathlib import Path
 from typing import cast
@@ -18,7 +18,7 @@ FULL, ROOMY = RoomLeft(FLOOR_BYTES - 1), RoomLeft(FLOOR_BYTES)
 
 
 class FillingDisk:
-    """Has as much room as the test says."""
+    """A disk whose free space the test sets."""
 
     def __init__(self) -> None:
         self.bytes_free = FLOOR_BYTES
@@ -61,7 +61,7 @@ def test_the_region_grows_while_a_majority_has_room() -> None:
 
 
 def test_the_warning_names_the_full_disks() -> None:
-    """Whoever reads it knows where to make room."""
+    """This tells the reader where to free space."""
     voter = Voter()
     voter.room.be_told(N3, FULL)
     voter.room.be_told(N2, FULL)
@@ -79,7 +79,7 @@ def test_an_older_region_knows_no_floor() -> None:
 
 
 async def test_members_are_told_regularly(nursery: trio.Nursery, autojump_clock: trio.testing.MockClock) -> None:
-    """All of them, so that a new leader knows at once."""
+    """All members get reports, so that a new leader knows immediately."""
     voter = Voter()
     await nursery.start(voter.room.run)
     await trio.testing.wait_all_tasks_blocked()

@@ -1,4 +1,4 @@
-"""What members say to each other, as frames."""
+"""The frames that members send each other."""
 
 import contextlib
 
@@ -44,14 +44,13 @@ def body_of(frame: bytes) -> bytes:
 
 
 def test_frame_round_trip_of_every_kind() -> None:
-    """What one member encodes the other decodes, in order."""
     frame = frame_of([encode_peer_message(message) for message in MESSAGES])
     assert decode_messages(body_of(frame)) == MESSAGES
 
 
 @given(st.binary(max_size=200))
 def test_garbage_is_a_protocol_error(body: bytes) -> None:
-    """Whatever a peer sends, the answer is messages or PeerProtocolError."""
+    """Any input yields messages or PeerProtocolError."""
     with contextlib.suppress(PeerProtocolError):
         decode_messages(body)
     with contextlib.suppress(PeerProtocolError):
@@ -93,7 +92,7 @@ def test_opening_of_another_version_or_region_is_refused(hello: Hello) -> None:
 
 @given(st.tuples(*[st.integers(1, 4)] * 4))
 def test_both_ends_agree_on_the_newest_version_that_both_speak(drawn: tuple[int, int, int, int]) -> None:
-    """Whoever greets whom; ends with none in common part."""
+    """It doesn't matter which end dials. Ends with no common version disconnect."""
     ours, theirs = Versions(*drawn[:2]), Versions(*drawn[2:])
     common = set(range(drawn[0], drawn[1] + 1)) & set(range(drawn[2], drawn[3] + 1))
     for one, other in ((ours, theirs), (theirs, ours)):

@@ -1,4 +1,4 @@
-"""Streams between members over real TLS on loopback: who may speak, and what a malformed word costs."""
+"""Streams between members over real TLS on loopback: authentication, and handling of malformed messages."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -46,7 +46,7 @@ def parties() -> Parties:
 
 
 class Member:
-    """One node's end: its directory, what it received, and what it knows."""
+    """A node's end of the streams, with its directory of members and the messages it received."""
 
     def __init__(
         self, parties: Parties, name: str, *, timing: LeaseTiming = TIMING, versions: Versions = KNOWN
@@ -112,7 +112,7 @@ class Member:
 
 
 class _Directory:
-    """What a member believes of the others."""
+    """A member's view of the other members."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
@@ -145,7 +145,7 @@ async def connected(member: Member, *others: Member) -> None:
 
 
 async def dial(parties: Parties, speaker: Member, listener: Member) -> ByteStream:
-    """A stream made by hand, by whoever has `speaker`'s key."""
+    """Opens a stream manually, with `speaker`'s key."""
     return await RealNetwork().dial_peer(
         listener.address,
         identity=speaker.party.identity,
@@ -171,7 +171,7 @@ async def is_closed(stream: ByteStream) -> bool:
 
 
 async def test_messages_arrive_in_order_from_whom_they_say(parties: Parties) -> None:
-    """Each member hears every other one, by the key that it pinned, and what it is known to have acknowledged."""
+    """Members identify each other by pinned key, and learn which acknowledgement their peers remember."""
     a, b, c = (Member(parties, name) for name in ("n1", "n2", "n3"))
     for member in (a, b, c):
         member.knows(*({a, b, c} - {member}))
@@ -190,7 +190,7 @@ async def test_messages_arrive_in_order_from_whom_they_say(parties: Parties) -> 
 
 @pytest.mark.parametrize("speaks_as", ["n3", "n2"])
 async def test_another_members_name_is_refused(parties: Parties, speaks_as: str) -> None:
-    """Who speaks is who holds the key, whatever the hello says."""
+    """The key identifies the sender, whatever the hello claims."""
     a, b, c = (Member(parties, name) for name in ("n1", "n2", "n3"))
     b.knows(a, c)
     async with running(b):
@@ -226,7 +226,7 @@ async def test_a_node_that_is_no_member_is_refused_without_a_word(parties: Parti
 
 
 async def test_a_removed_node_is_told_and_ends(parties: Parties) -> None:
-    """It must not go on trying, nor serving."""
+    """It must stop redialling and serving."""
     a, b = Member(parties, "n1"), Member(parties, "n2")
     a.knows(b)
     b.removed = True
@@ -241,7 +241,7 @@ async def test_a_removed_node_is_told_and_ends(parties: Parties) -> None:
 
 
 async def test_a_node_that_a_member_says_farewell_to_ends(parties: Parties) -> None:
-    """The member was told to go on without it, and calls to say so. Whoever isn't known says nothing."""
+    """The member was told to continue without this node, and dials to say so. Unknown nodes can't send a farewell."""
     a, b, c = (Member(parties, name) for name in ("n1", "n2", "n3"))
     b.knows(a)
     farewell = encode_opening(Rejection("the region goes on without n2"))
@@ -297,7 +297,7 @@ def membership_entry(payload: bytes, kind: EntryKind = EntryKind.MEMBERSHIP) -> 
     ids=["no msgpack", "too large", "no message", "bad membership", "bad leader", "term beyond all", "cut off"],
 )
 async def test_garbage_closes_its_stream_and_nothing_else(parties: Parties, garbage: bytes) -> None:
-    """What came before it counts, the node runs on, other members are heard, and the sender may dial again."""
+    """Earlier messages still count, the node keeps running, other members are heard, and the sender may redial."""
     a, b, c = (Member(parties, name) for name in ("n1", "n2", "n3"))
     b.knows(a, c)
     async with running(b):
@@ -321,7 +321,7 @@ async def test_garbage_closes_its_stream_and_nothing_else(parties: Parties, garb
 
 
 async def test_a_broken_invariant_is_no_matter_of_one_stream(parties: Parties) -> None:
-    """The core may be half-way through a step: nobody goes on with it."""
+    """The core may be in the middle of a step, so the node must stop."""
     a, b = Member(parties, "n1"), Member(parties, "n2")
     b.knows(a)
 
@@ -355,7 +355,7 @@ async def test_a_hello_that_does_not_fit_is_not_answered(parties: Parties, openi
 
 
 async def test_a_hello_that_does_not_come_ends_the_stream(parties: Parties, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And does so without holding up anybody."""
+    """Other streams aren't delayed meanwhile."""
     monkeypatch.setattr(module, "HELLO_S_MAX", 0.05)
     a, b = Member(parties, "n1"), Member(parties, "n2")
     b.knows(a)
@@ -364,7 +364,7 @@ async def test_a_hello_that_does_not_come_ends_the_stream(parties: Parties, monk
 
 
 async def test_a_changed_key_closes_what_the_old_one_opened(parties: Parties) -> None:
-    """At once, in both directions; the new key is let in."""
+    """Streams close immediately in both directions, and the new key is accepted."""
     a, b = Member(parties, "n1"), Member(parties, "n2")
     successor = Member(parties, "n1")
     successor.address = a.address
@@ -383,7 +383,7 @@ async def test_a_changed_key_closes_what_the_old_one_opened(parties: Parties) ->
 
 
 async def test_a_member_that_leaves_between_its_key_and_its_hello(parties: Parties) -> None:
-    """Who may speak is what holds when it begins to."""
+    """Membership is checked again when the hello arrives."""
     a, b = Member(parties, "n1"), Member(parties, "n2")
     b.knows(a)
     async with running(b):
@@ -415,7 +415,7 @@ async def test_a_newer_stream_takes_the_place_of_the_older(parties: Parties) -> 
 
 
 async def test_who_dials_us_is_dialled_back_at_once(parties: Parties, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that comes back doesn't wait for the others' back-off."""
+    """A returning node doesn't have to wait for the others' backoff."""
     monkeypatch.setattr(module, "DIAL_AGAIN_FIRST_S", 1_000.0)
     monkeypatch.setattr(module, "DIAL_AGAIN_LONGEST_S", 1_000.0)
     a, b = Member(parties, "n1"), Member(parties, "n2")
@@ -476,7 +476,7 @@ async def test_a_peer_that_does_not_read_costs_bounded_memory(
 async def test_what_a_broken_stream_left_is_not_sent_on_the_next(
     parties: Parties, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever sent it was told that the peer was lost, and has sent it again or to others."""
+    """The sender was told that the peer was lost, and has already resent or redirected the messages."""
     monkeypatch.setattr(module, "SEND_S_MAX", 0.2)
     a, b = Member(parties, "n1"), Member(parties, "n2")
     a.knows(b)
@@ -519,7 +519,7 @@ OLDER = Versions(FIRST, FIRST)
 
 
 async def test_release_that_is_too_old_is_told_so(parties: Parties) -> None:
-    """By a farewell, which every release since the first one takes for the reason to stop."""
+    """It gets a farewell, on which every release stops."""
     a, b = Member(parties, "n1"), Member(parties, "n2")
     b.knows(a)
     b.version = KNOWN.newest
@@ -534,7 +534,7 @@ async def test_release_that_is_too_old_is_told_so(parties: Parties) -> None:
 
 
 async def test_streams_of_older_releases_close_when_the_version_rises(parties: Parties) -> None:
-    """In both directions; newer releases' streams stay."""
+    """They close in both directions. Streams of newer releases stay open."""
     a, b, c = Member(parties, "n1", versions=OLDER), Member(parties, "n2"), Member(parties, "n3")
     for member in (a, b, c):
         member.knows(*({a, b, c} - {member}))

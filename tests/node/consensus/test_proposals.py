@@ -1,4 +1,4 @@
-"""A command's way to its outcome, with a replica that does as it is told."""
+"""The path of a command to its outcome, with a scripted replica."""
 
 from collections.abc import Sequence
 
@@ -87,7 +87,7 @@ class ScriptedReplica(Replica):
 
 
 class Bench:
-    """Proposals on a scripted replica, and what became of each command."""
+    """Proposals on a scripted replica, with each command's result."""
 
     def __init__(self, *, clock: Clock | None = None, **limits: int) -> None:
         self.replica = ScriptedReplica()
@@ -168,7 +168,7 @@ async def test_a_leaders_own_command_waits_until_it_may_be_acknowledged(bench: B
 
 
 async def test_commands_of_one_turn_share_an_append(bench: Bench, nursery: trio.Nursery) -> None:
-    """And are acknowledged in the log's order, each with its own outcome."""
+    """They are acknowledged in log order, each with its own outcome."""
     bench.lead(ME, 1)
     for command in (b"a", b"b", b"c"):
         nursery.start_soon(bench.propose, command)
@@ -185,7 +185,7 @@ async def test_commands_of_one_turn_share_an_append(bench: Bench, nursery: trio.
 
 
 async def test_a_command_is_held_while_nobody_leads(bench: Bench, nursery: trio.Nursery) -> None:
-    """It goes to whoever is elected."""
+    """It is sent to the next leader."""
     nursery.start_soon(bench.propose, b"a")
     await trio.testing.wait_all_tasks_blocked()
     assert bench.sent == []
@@ -198,8 +198,8 @@ async def test_a_command_is_held_while_nobody_leads(bench: Bench, nursery: trio.
 async def test_a_command_is_not_held_for_ever(
     bench: Bench, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """A node that has known no leader for so long may be the only one: its callers are to ask another, in good time.
-    Terms that come without a leader don't begin the time anew."""
+    """A node that has long known no leader may be partitioned, so its callers must have time to try another node. Terms
+    without a leader don't restart the timer."""
     nursery.start_soon(bench.propose, b"a")
     began = trio.current_time()
     await trio.sleep(HELD_S_MAX - 0.5)
@@ -215,7 +215,7 @@ async def test_a_command_is_not_held_for_ever(
 async def test_a_command_whose_leader_was_lost_is_held_as_long(
     bench: Bench, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """It may be in the log of that one: nobody is told that nothing was changed."""
+    """It may be in the old leader's log, so the caller isn't told that nothing changed."""
     bench.lead(N2, 2)
     nursery.start_soon(bench.propose, b"a")
     await trio.testing.wait_all_tasks_blocked()
@@ -228,7 +228,7 @@ async def test_a_command_whose_leader_was_lost_is_held_as_long(
 
 
 async def test_a_forwarded_command_gets_its_leaders_reply(bench: Bench, nursery: trio.Nursery) -> None:
-    """The first one, and from nobody else."""
+    """Only the leader's first reply counts."""
     bench.lead(N2, 2)
     nursery.start_soon(bench.propose, b"a")
     await trio.testing.wait_all_tasks_blocked()
@@ -269,7 +269,7 @@ async def test_a_new_leader_gets_the_command_again(bench: Bench, nursery: trio.N
 
 
 async def test_a_lost_stream_sends_the_command_again(bench: Bench, nursery: trio.Nursery) -> None:
-    """At once: the time-out is only for replies that got lost in another way."""
+    """It is resent immediately. The timeout covers only replies that are lost in other ways."""
     bench.lead(N2, 2)
     nursery.start_soon(bench.propose, b"a")
     await trio.testing.wait_all_tasks_blocked()
@@ -308,7 +308,7 @@ async def test_an_unreachable_leader_is_not_tried_for_ever(
 
 
 async def test_a_lost_lead_sends_own_commands_to_the_next_leader(bench: Bench, nursery: trio.Nursery) -> None:
-    """Those in the log and those that others forwarded, which are told to try again."""
+    """This includes commands already in the log. Nodes that forwarded commands are told to retry."""
     bench.lead(ME, 1)
     nursery.start_soon(bench.propose, b"mine")
     bench.proposals.take_forward(N2, Forward(7, b"theirs"))
@@ -322,7 +322,7 @@ async def test_a_lost_lead_sends_own_commands_to_the_next_leader(bench: Bench, n
 
 
 async def test_another_terms_entry_at_its_index_is_no_outcome(bench: Bench, nursery: trio.Nursery) -> None:
-    """What stands there is somebody else's command."""
+    """The entry at that index is another command."""
     bench.lead(ME, 1)
     nursery.start_soon(bench.propose, b"a")
     await trio.testing.wait_all_tasks_blocked()
@@ -346,7 +346,7 @@ async def test_leading_again_in_a_later_term_sets_back_too(bench: Bench, nursery
 async def test_a_leader_that_takes_nothing_is_asked_again(
     bench: Bench, nursery: trio.Nursery, refusal: Exception
 ) -> None:
-    """The caller's deadline ends it, nothing else."""
+    """Only the caller's deadline ends the retries."""
     bench.lead(ME, 1)
     bench.replica.refusal = refusal
     nursery.start_soon(bench.propose, b"a")
@@ -363,7 +363,7 @@ async def test_a_leader_that_takes_nothing_is_asked_again(
 
 
 async def test_a_full_log_throttles(bench: Bench, nursery: trio.Nursery) -> None:
-    """Callers here and elsewhere are told: the command is in no log."""
+    """Local and forwarding callers both get the error, since the command is in no log."""
     bench.lead(ME, 1)
     bench.replica.refusal = ProposalsFull("32 MiB")
     nursery.start_soon(bench.propose, b"a")
@@ -384,7 +384,7 @@ async def test_a_throttled_reply_throttles_the_caller(bench: Bench, nursery: tri
 
 
 async def test_a_full_leader_hides_no_change_that_may_be_made(bench: Bench, nursery: trio.Nursery) -> None:
-    """Once a leader may have it in its log, "throttled" (nothing was changed) is no answer: it is tried on."""
+    """Once the command may be in a leader's log, it is retried, because "throttled" implies that nothing changed."""
     bench.lead(N2, 2)
     nursery.start_soon(bench.propose, b"a")
     await trio.testing.wait_all_tasks_blocked()
@@ -408,7 +408,7 @@ def command_of(account: str, number: int, *, size: int = 0) -> bytes:
 
 
 async def propose_all(bench: Bench, nursery: trio.Nursery, commands: Sequence[bytes]) -> list[int]:
-    """Proposes them one after the other; which of them were throttled."""
+    """Proposes the commands in sequence, and returns which of them were throttled."""
     for command in commands:
         nursery.start_soon(bench.propose, command)
         await trio.testing.wait_all_tasks_blocked()
@@ -428,7 +428,7 @@ async def test_callers_beyond_their_share_are_throttled(nursery: trio.Nursery, l
 
 
 async def test_callers_are_throttled_beyond_the_limit_of_all(nursery: trio.Nursery) -> None:
-    """However many accounts there are."""
+    """The limit holds for any number of accounts."""
     bench = Bench(waiting_max=4)
     commands = [command_of(str(number), number) for number in range(6)]
     assert await propose_all(bench, nursery, commands) == [4, 5]
@@ -443,7 +443,7 @@ async def test_callers_are_throttled_by_bytes_too(nursery: trio.Nursery) -> None
 
 
 async def test_a_leaders_log_takes_no_more_of_an_account_than_its_share(nursery: trio.Nursery) -> None:
-    """From whichever nodes they are forwarded. What is done makes room."""
+    """The share covers all forwarding nodes together. Completed commands free capacity."""
     bench = Bench(waiting_max=8)
     await nursery.start(bench.proposals.run)
     bench.lead(ME, 1)
@@ -476,7 +476,7 @@ async def test_identity_tokens_use_neither_the_share_nor_the_queue_of_the_roles_
 
 
 async def test_a_cancelled_caller_leaves_nothing_behind(bench: Bench, nursery: trio.Nursery) -> None:
-    """Wherever its command is at that moment; what is in the log goes its way without it."""
+    """This holds at every stage. A command that is already in the log continues without its caller."""
     for leader in (None, N2, ME):
         bench.lead(leader, 1)
         with trio.move_on_after(0.001):
@@ -489,7 +489,7 @@ async def test_a_cancelled_caller_leaves_nothing_behind(bench: Bench, nursery: t
 
 
 async def test_an_installed_snapshot_sets_back(bench: Bench, nursery: trio.Nursery) -> None:
-    """What was in this node's log may have been replaced unseen."""
+    """The snapshot may have replaced entries of this node's log."""
     bench.lead(ME, 1)
     bench.proposals.take_forward(N2, Forward(7, b"theirs"))
     await trio.testing.wait_all_tasks_blocked()
@@ -498,7 +498,7 @@ async def test_an_installed_snapshot_sets_back(bench: Bench, nursery: trio.Nurse
 
 
 async def test_reads_wait_until_what_they_saw_is_settled(bench: Bench, nursery: trio.Nursery) -> None:
-    """L10; many that saw the same, and some that gave up, cost one place."""
+    """L10. Reads of the same index share one waiter, even if some of them give up."""
     bench.settle(10)
     done: list[int] = []
 
@@ -522,7 +522,7 @@ async def test_reads_wait_until_what_they_saw_is_settled(bench: Bench, nursery: 
 
 
 async def test_a_retiring_node_waits_for_its_callers(bench: Bench, nursery: trio.Nursery) -> None:
-    """It refuses what needs a lease, and ends once the writes under way have."""
+    """It rejects requests that need a lease, and exits once the writes in flight have completed."""
     bench.lead(ME, 1)
     nursery.start_soon(bench.propose, b"a")
     await trio.testing.wait_all_tasks_blocked()
@@ -552,8 +552,7 @@ STEPS = st.lists(
 @given(steps=STEPS)
 @example(steps=["propose"] * 12)
 def test_every_command_ends_in_its_own_outcome(steps: list[str]) -> None:
-    """Whatever happens in between: once a leader stays, each caller has the outcome of its own command, or was told
-    that nobody led for too long."""
+    """Once a leader is stable, each caller has its own command's outcome, or a "no leader" error."""
     trio.run(_random_walk, steps, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
@@ -586,7 +585,7 @@ async def _random_walk(steps: list[str]) -> None:
                 case "forward":
                     bench.proposals.take_forward(N2, Forward(number, b"f%d" % number))
                 case "lead" | "follow" | "nobody":
-                    apply_all()  # What was proposed in this term is applied in it, or was never committed.
+                    apply_all()  # Entries proposed in this term are applied in it, or were never committed.
                     term += 1
                     bench.lead({"lead": ME, "follow": N2, "nobody": None}[step], term)
                 case "apply":
@@ -615,7 +614,7 @@ async def _random_walk(steps: list[str]) -> None:
 
 
 async def test_retiring_node_notices_its_suspension() -> None:
-    """It still takes writes, so its servers must see that what they read is void."""
+    """It still accepts writes, so its servers must learn that their earlier reads are stale."""
     by_hand = ClockByHand()
     clock = WatchedClock(by_hand)
     bench = Bench(clock=clock)
@@ -642,7 +641,7 @@ def of_account(account: str, body: CommandBody) -> bytes:
 
 
 async def test_nothing_that_grows_is_taken_while_disks_are_nearly_full(bench: Bench, nursery: trio.Nursery) -> None:
-    """Neither from this node's callers nor from others'. What frees room goes on."""
+    """This applies to local and forwarded commands. Writes that free space still succeed."""
     bench.lead(ME, 1)
     bench.may_grow = False
     grows = of_account("1", UpdateKeyDescription("key", "longer"))
@@ -673,7 +672,7 @@ async def test_a_command_that_may_be_made_is_not_refused_for_lack_of_room(bench:
 
 
 async def test_commands_count_by_what_they_rewrite(nursery: trio.Nursery) -> None:
-    """Others would wait for them. So an account has few large ones in the log, and its share is used up much sooner.
+    """Large commands delay others, so an account may have few of them in the log, and they use up its share sooner.
     Operators' commands don't wait for the rest of their account."""
     bench = Bench(waiting_max=400)  # So an account has a share of 400 units.
     await nursery.start(bench.proposals.run)

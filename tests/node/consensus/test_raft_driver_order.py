@@ -1,4 +1,4 @@
-"""In which order the driver works off what a replica wants done, with stores that note what is asked of them."""
+"""The order in which the driver performs a replica's actions, with stores that record their calls."""
 
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -39,7 +39,7 @@ def entry(index: int) -> Entry:
 
 
 class TrioClock:
-    """The loop's own."""
+    """A clock that reads trio's time."""
 
     def now(self) -> Instant:
         return Instant(int(trio.current_time() * SECOND))
@@ -52,7 +52,7 @@ class TrioClock:
 
 
 class Bench:
-    """A driver between a replica that hands out what the test gives it and stores that note what is done."""
+    """A driver between a scripted replica and stores that record their calls."""
 
     def __init__(self) -> None:
         self.events: list[str] = []
@@ -93,7 +93,7 @@ class Bench:
         self.events.append(event)
 
     def hand_out(self, **what: object) -> None:
-        """What `ready` gives next; the driver is told to look."""
+        """Sets the next result of `ready`, and wakes the driver."""
         self._ready.append(ReplicaReady(**what))  # type: ignore[arg-type]  # Passed through.
         self.driver.pump()
 
@@ -102,7 +102,7 @@ class Bench:
         self._released.set()
         self._released = trio.Event()
 
-    # The disk: blocking work is done at once, and ends when the test lets it.
+    # The disk: blocking work runs immediately, and completes when the test allows.
 
     async def run(self, work: Callable[[], T]) -> T:
         await trio.lowlevel.checkpoint()
@@ -238,11 +238,11 @@ async def test_messages_leave_before_the_disk_is_waited_for(bench: Bench) -> Non
     bench.hand_out(persist=persist(3, entry(3)))
     bench.release("write 1")
     await settle_down()
-    assert bench.events[2:] == ["persisted 1", "write 2", "persisted 3"]  # Group commit of what waited.
+    assert bench.events[2:] == ["persisted 1", "write 2", "persisted 3"]  # The waiting writes share one commit.
 
 
 async def test_applied_is_said_once_it_is_visible(bench: Bench) -> None:
-    """L5: on disk, then the view and the caches, then the replica; what follows goes in its own transaction."""
+    """L5: the order is disk, view and caches, then replica. Later entries go in their own transaction."""
     bench.hand_out(committed=[entry(1), entry(2)])
     await settle_down()
     assert bench.events == ["apply 1..2", "refresh", "caches dropped", "applied 2"]
@@ -272,7 +272,7 @@ async def test_a_refused_snapshot_leaves_the_log_alone(bench: Bench) -> None:
 
 
 async def test_making_a_snapshot_holds_up_nothing(bench: Bench) -> None:
-    """Neither applying nor the log; and who asks again meanwhile is not asking for a second one."""
+    """It blocks neither apply nor the log, and a repeated request doesn't create a second snapshot."""
     bench.held = {"make snapshot 1"}
     bench.hand_out(snapshots_wanted=[N2])
     await settle_down()
@@ -288,9 +288,9 @@ async def test_making_a_snapshot_holds_up_nothing(bench: Bench) -> None:
 
 
 async def test_a_snapshot_serves_all_who_want_one_while_it_joins_up(bench: Bench) -> None:
-    """But one that couldn't use it, or is offered what the log doesn't follow any more, gets a new one.
+    """A member gets a new snapshot if it couldn't use the old one, or if the log no longer continues from it.
 
-    For that the node looks at its state, which may be to blame; not again and again.
+    The node then checks its own state, which may be the cause, but not repeatedly.
     """
     bench.hand_out(snapshots_wanted=[N2, N3])
     await settle_down()
@@ -308,7 +308,7 @@ async def test_a_snapshot_serves_all_who_want_one_while_it_joins_up(bench: Bench
 
 
 async def test_no_snapshot_is_made_that_would_fill_the_disk(bench: Bench) -> None:
-    """A member that comes back must not end a healthy one; it asks again, and there may be room then."""
+    """A returning member must not fill a healthy member's disk. It asks again later, when there may be space."""
     bench.has_room = False
     bench.hand_out(snapshots_wanted=[N2])
     await settle_down()
@@ -330,7 +330,7 @@ async def test_old_snapshot_does_not_take_the_space_of_the_next(bench: Bench) ->
 
 
 async def test_log_is_kept_while_a_snapshot_is_made(bench: Bench) -> None:
-    """Of a large state that takes long; with the log cut meanwhile it would be of no use, nor would the next."""
+    """A large snapshot takes long. Compacting the log meanwhile would make it useless, and the next one too."""
     bench.held = {"make snapshot 1"}
     bench.hand_out(snapshots_wanted=[N2])
     await settle_down()
@@ -345,7 +345,7 @@ async def test_log_is_kept_while_a_snapshot_is_made(bench: Bench) -> None:
 
 
 async def test_a_snapshot_nobody_wants_is_erased(bench: Bench) -> None:
-    """Old copies hold what was deleted since (security.md, 3); one that is being fetched stays."""
+    """Old copies contain data that has since been deleted (security.md, 3). One that is being fetched stays."""
     wants = SimpleNamespace(state=ProgressState.SNAPSHOT, heard_at=TrioClock().now())
     bench.core.progress = {N2: wants}
     bench.hand_out(snapshots_wanted=[N2])
@@ -362,7 +362,7 @@ async def test_a_snapshot_nobody_wants_is_erased(bench: Bench) -> None:
 
 
 async def test_chunks_are_stored_one_after_the_other(bench: Bench) -> None:
-    """Each is told once it is stored; what is being received isn't erased."""
+    """Each chunk is acknowledged once it is stored. A snapshot that is being received isn't erased."""
     for offset in (0, 4):
         chunk = IncomingChunk(meta(9), 8, offset, b"data", done=False)
         bench.hand_out(snapshot_chunk=chunk)
@@ -375,7 +375,7 @@ async def test_chunks_are_stored_one_after_the_other(bench: Bench) -> None:
 
 
 async def test_a_transfer_that_entries_overtook_leaves_no_copy(bench: Bench) -> None:
-    """Another leader still had them, so this one goes on without the rest of the snapshot."""
+    """Another leader still had the entries, so the member abandons the snapshot."""
     bench.hand_out(snapshot_chunk=IncomingChunk(meta(9), 8, 0, b"data", done=False))
     bench.hand_out(committed=[entry(8)])
     await settle_down()
@@ -386,7 +386,7 @@ async def test_a_transfer_that_entries_overtook_leaves_no_copy(bench: Bench) -> 
 
 
 async def test_former_leaders_snapshot_goes_while_another_comes_in(bench: Bench) -> None:
-    """And the one that comes in stays."""
+    """The incoming snapshot is kept."""
     bench.hand_out(snapshots_wanted=[N2])
     await settle_down()
     bench.hand_out(snapshot_chunk=IncomingChunk(meta(9), 8, 0, b"data", done=False))
@@ -421,7 +421,7 @@ async def test_member_that_can_use_no_snapshot_takes_none_from_others(
 
 
 async def test_compaction_holds_up_no_applying(bench: Bench) -> None:
-    """And never goes beyond what members that answer still need."""
+    """It also never removes entries that responsive members still need."""
     bench.driver.retention = LogRetention(kept=10, slack=5)
     bench.core.retain_above = LogIndex(7)
     bench.held = {"compact 7"}
@@ -438,7 +438,7 @@ async def test_compaction_holds_up_no_applying(bench: Bench) -> None:
 
 
 async def test_a_log_is_compacted_at_last_whoever_lags(bench: Bench) -> None:
-    """A member that answers and never catches up gets a snapshot in the end."""
+    """A responsive member that never catches up eventually gets a snapshot."""
     bench.driver.retention = LogRetention(kept=10, kept_longest=20, slack=5)
     bench.core.retain_above = LogIndex(0)
     bench.hand_out(committed=[entry(index) for index in range(1, 31)])
@@ -447,7 +447,7 @@ async def test_a_log_is_compacted_at_last_whoever_lags(bench: Bench) -> None:
 
 
 async def test_the_tick_comes_when_the_replica_wants_it(bench: Bench, autojump_clock: trio.testing.MockClock) -> None:
-    """What waits for an instant (an end of a lease, a heartbeat) is done then, whatever the loop was waiting for."""
+    """Timed actions, such as a lease's expiry or a heartbeat, happen on time whatever the loop was waiting for."""
     await trio.testing.wait_all_tasks_blocked()
     began = trio.current_time()
     bench.wakeup_ns = 2 * MILLISECOND
@@ -457,7 +457,7 @@ async def test_the_tick_comes_when_the_replica_wants_it(bench: Bench, autojump_c
 
 
 async def test_nothing_is_ticked_that_has_nothing_to_do(bench: Bench, autojump_clock: trio.testing.MockClock) -> None:
-    """Not before the instant that the replica names, except for one that was named before; and never hours later."""
+    """No tick comes before the requested instant, unless it was requested earlier, and none comes hours late."""
     await trio.testing.wait_all_tasks_blocked()
     await trio.sleep(raft_driver.TICK_S_MAX)
     bench.ticks.clear()

@@ -1,4 +1,4 @@
-"""Who waits for whom before the log."""
+"""The per-account queues in front of the log."""
 
 import trio
 from hypothesis import given
@@ -9,7 +9,7 @@ from keycluster.node.consensus.write_queues import BURST_S, IDLE_LINES_MAX, UNIT
 
 
 async def test_a_busy_account_waits_for_itself_alone() -> None:
-    """In order: a small command doesn't overtake a large one of the same account."""
+    """The queue is FIFO: a small command doesn't overtake a large one of the same account."""
     gone: list[str] = []
     lines = AccountWriteQueues[str](gone.append, units_max=4)
     for units, item in ((3, "a1"), (3, "a2"), (1, "a3")):
@@ -24,7 +24,7 @@ async def test_a_busy_account_waits_for_itself_alone() -> None:
 
 
 async def test_large_items_keep_a_pace(autojump_clock: MockClock) -> None:
-    """Small ones, and those of others, go at once. After a leader's fall nobody waits."""
+    """Small items and other accounts' items pass immediately. Nothing waits after leadership is lost."""
     gone: list[tuple[str, float]] = []
     leads = True
     lines = AccountWriteQueues[str](lambda item: gone.append((item, trio.current_time())), keeps_pace=lambda: leads)
@@ -56,7 +56,7 @@ async def test_large_items_keep_a_pace(autojump_clock: MockClock) -> None:
 
 
 async def test_idle_accounts_are_forgotten(autojump_clock: MockClock) -> None:
-    """Unless they were ahead of their pace just now: else they could start anew all the time."""
+    """An account that just exceeded its rate is kept, or it could keep resetting its limit."""
     lines = AccountWriteQueues[str](lambda _: None)
     for number in range(IDLE_LINES_MAX):
         lines.enter(str(number), 1, "")
@@ -70,7 +70,7 @@ async def test_idle_accounts_are_forgotten(autojump_clock: MockClock) -> None:
 
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.integers(1, 9)), max_size=30))
 async def test_everything_goes_in_the_end(items: list[tuple[str, int]]) -> None:
-    """Once each, never more than the bound at once unless alone, and in order."""
+    """Each item passes once and in order. Only a single item in flight may exceed the bound."""
     under_way: list[tuple[str, int]] = []
     lines = AccountWriteQueues[tuple[str, int]](under_way.append, units_max=8)
     for account, units in items:

@@ -1,4 +1,4 @@
-"""Skips what needs SoftHSM where there is none."""
+"""Skips tests that need SoftHSM if it isn't installed."""
 
 import pytest
 

@@ -92,7 +92,7 @@ class Model:
         self.random = random.Random(seed)
         self.officer = cluster.officer
         self.living: dict[int, HsmNode] = dict(cluster.running)
-        """Members that are neither lost nor removed. A stopped one's node shows what its disk has."""
+        """Members that are neither lost nor removed. A stopped member's node reflects its disk."""
         self.items: list[Key | Object] = []
         self.failed_names: list[str] = []
         self.counts: Counter[str] = Counter()

@@ -1,4 +1,4 @@
-"""`keycluster hsm`: the officer makes a cluster, looks after it, and ends it."""
+"""`keycluster hsm`: the officer creates, maintains and destroys a cluster."""
 
 import json
 import os
@@ -20,7 +20,7 @@ COMMAND = [sys.executable, "-m", "keycluster", "hsm"]
 
 
 def officer(folder: Path, *words: str, status: int = 0) -> Any:
-    """What the command answers as JSON, or its error."""
+    """Returns the command's JSON output, or its error."""
     options = ["--tenant", "tenant", "--passphrase-file", "passphrase", "--json"]
     done = subprocess.run([*COMMAND, *words, *options], cwd=folder, capture_output=True, text=True, check=False)
     assert done.returncode == status, done.stderr

@@ -1,4 +1,4 @@
-"""What members of an HSM cluster know doesn't depend on the order in which they have learnt it."""
+"""The state of HSM members doesn't depend on the order in which they receive signed records."""
 
 import random
 from collections.abc import Iterator, Sequence
@@ -114,7 +114,7 @@ def test_members_that_learn_in_another_order_have_the_same_keys(
 
 
 async def key_facts(*members: ReplicatedState) -> list[Fact]:
-    """Some names, for each of which both members have made a key, as others tell of them after a loss of both disks."""
+    """Returns records in which both members created a key for each name, as relayed after both disks were lost."""
     facts = []
     for sharing in members:
         for number in range(NAMES):
@@ -133,7 +133,7 @@ def refusal(fact: Fact) -> str:
 
 
 def test_nobody_speaks_for_others() -> None:
-    """A fact counts if its origin may say it and has signed it, for this cluster."""
+    """A record is accepted only if its origin is authorised to issue it and has signed it for this cluster."""
     good = user_fact(b"x", "hsm-a", 1, 0)
     check_fact(good, cluster_id=CLUSTER, key_of=PUBLIC.get)
     assert "hasn't signed" in refusal(msgspec.structs.replace(good, origin="hsm-b"))

@@ -1,4 +1,4 @@
-"""Keys of an HSM cluster: where they are, how long they may be used, and how they end."""
+"""Keys in an HSM cluster: replication, usage limits and deletion."""
 
 from pathlib import Path
 
@@ -31,7 +31,7 @@ async def code_of(link: HsmLink, request: Encrypt | Decrypt | MakeKey) -> HsmCod
 
 
 async def test_a_key_counts_once_two_azs_have_it(tmp_path: Path) -> None:
-    """A key that only one AZ can take is refused. Once there is another AZ, the same request makes it good."""
+    """Creation fails if only one AZ can store the key. The same request succeeds once another AZ is available."""
     async with hsm_cluster(tmp_path) as cluster:
         await cluster.stop(1)
         async with cluster.link(0) as link:
@@ -56,7 +56,7 @@ async def test_two_members_in_one_az_are_too_few(tmp_path: Path) -> None:
 
 
 async def test_keys_made_apart_under_one_name_both_open_what_they_encrypted(tmp_path: Path) -> None:
-    """A request that was repeated at another member may find that it can't reach the first one. Nothing is lost."""
+    """A request may be retried at another member that can't reach the first one. No ciphertext is lost."""
     async with hsm_cluster(tmp_path, azs=("a", "b", "c", "d")) as cluster:
         sealed = []
         for living in ((0, 1), (2, 3)):
@@ -82,7 +82,7 @@ async def test_keys_made_apart_under_one_name_both_open_what_they_encrypted(tmp_
 
 
 async def test_a_deleted_key_is_gone_everywhere_for_ever(tmp_path: Path) -> None:
-    """Deletion reaches members that were away before they serve. The name is never used again."""
+    """Members that were down learn of the deletion before they serve. The name is never reused."""
     async with hsm_cluster(tmp_path) as cluster:
         async with cluster.link(0) as link:
             for name in (NAME, OTHER):
@@ -136,7 +136,7 @@ async def test_uses_are_limited_in_their_rate(tmp_path: Path) -> None:
 
 
 async def test_a_member_with_a_full_token_serves_the_keys_that_it_has(tmp_path: Path) -> None:
-    """It says of others that another member may have them, and gets them once there is room."""
+    """It refers requests for other keys to another member, and fetches those keys once it has space."""
     async with hsm_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
         full = cluster.running[2]
         async with cluster.link(0) as link:

@@ -1,4 +1,4 @@
-"""An HSM node is asked over its link."""
+"""Requests to an HSM node over its link."""
 
 from pathlib import Path
 
@@ -60,7 +60,7 @@ async def test_a_password_changes_at_all_members(tmp_path: Path) -> None:
 
 
 async def test_many_long_uses_at_once(tmp_path: Path) -> None:
-    """Answers that don't fit into one frame come in several, each request's own."""
+    """Responses that don't fit into one frame are split over several, and each matches its request."""
     async with hsm_cluster(tmp_path) as cluster, cluster.link(0) as link:
         await link.ask(MakeKey(NAME), KeyMade)
         contents = [number.to_bytes(8_192, "big") for number in range(120)]

@@ -1,4 +1,4 @@
-"""An HSM node's own log: on disk before answers leave, chained, and bounded."""
+"""An HSM node's audit log is hash-chained, bounded, and durable before responses are sent."""
 
 from pathlib import Path
 
@@ -40,7 +40,7 @@ class FailingDisk(RealDisk):
 
 
 async def write(folder: Path, count: int, *, disk: RealDisk | None = None, bytes_max: int = 1 << 20) -> HsmLog:
-    """One life of a log's writer, with a write for each entry."""
+    """Runs a log writer once, with one write per entry."""
     log = HsmLog(folder, disk=disk or RealDisk(), bytes_max=bytes_max, file_bytes_max=bytes_max // 4)
     async with trio.open_nursery() as nursery:
         await nursery.start(log.run)
@@ -63,7 +63,7 @@ def check(folder: Path, known: tuple[int, bytes] | None = None) -> LogChecker:
 async def test_the_chain_goes_on_through_restarts(tmp_path: Path) -> None:
     first = await write(tmp_path, 3)
     last = tmp_path / file_name(1)
-    last.write_bytes(last.read_bytes() + b"KCH1 torn")  # What a power cut may leave of a write.
+    last.write_bytes(last.read_bytes() + b"KCH1 torn")  # Simulates a torn write.
     second = await write(tmp_path, 2)
     assert (first.entries, second.entries) == (3, 5)
     checker = check(tmp_path, (first.entries, first.head))
@@ -79,7 +79,7 @@ async def test_old_files_make_room(tmp_path: Path) -> None:
 
 
 async def test_changes_to_the_log_are_found(tmp_path: Path) -> None:
-    """Entries that were changed, taken out, or written anew by somebody who knows the format."""
+    """Covers entries that were modified, removed, or forged by someone who knows the format."""
     log = await write(tmp_path, 3)
     path = tmp_path / file_name(1)
     content, frame_bytes = path.read_bytes(), path.stat().st_size // 3
@@ -87,7 +87,7 @@ async def test_changes_to_the_log_are_found(tmp_path: Path) -> None:
     with pytest.raises(LogDamaged, match="changed, added or taken out"):
         check(tmp_path)
     path.write_bytes(content[: 2 * frame_bytes])
-    check(tmp_path)  # By itself this may be a whole log. Who knows its head knows better.
+    check(tmp_path)  # The log looks complete on its own. Only a known head reveals the change.
     with pytest.raises(LogDamaged, match="end is missing"):
         check(tmp_path, (log.entries, log.head))
     path.write_bytes(encode_frame([ENTRY] * 3, previous=BEGINNING, sequence=0))

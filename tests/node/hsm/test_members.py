@@ -1,4 +1,4 @@
-"""Members of an HSM cluster: who gets in, what happens when one is lost, and how the cluster ends."""
+"""HSM cluster membership: admission, the loss of a member, and destroying the cluster."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -37,8 +37,8 @@ NAME = b"0123456789abcdef"
 
 @pytest.mark.parametrize("az", ["a", "c"])
 async def test_a_lost_member_is_replaced_and_the_other_may_die(az: str, tmp_path: Path) -> None:
-    """The new member gets the masking key and every key. So what was encrypted before still opens, and keys go on
-    encrypting, also if the new member is in the AZ of the lost one."""
+    """The new member gets the masking key and every key, so existing ciphertexts still decrypt and keys still encrypt.
+    This also holds if it is in the lost member's AZ."""
     async with hsm_cluster(tmp_path) as cluster:
         async with cluster.link(0) as link:
             await link.ask(MakeKey(NAME), KeyMade)
@@ -120,7 +120,7 @@ async def test_strangers_stay_outside(tmp_path: Path) -> None:
                 cluster.members[0], network=network, identity=identity, tenant_ca=other.tenant_ca
             ) as link:
                 await link.log_in(KMS_USER, cluster.password)
-        # Whoever has a certificate, but isn't a member, can't act as one or make itself one.
+        # A non-member with a certificate can't act as a member or admit itself.
         stranger = FactSigner(cluster.cluster_id, "hsm-x", new_private_key(cluster.environment.entropy))
         member = MemberFact("x", "127.0.0.1:1", b"", "software")
         fact = stranger.say(FactKind.MEMBER, b"hsm-x", member)
@@ -137,7 +137,7 @@ async def test_strangers_stay_outside(tmp_path: Path) -> None:
 
 
 async def test_malformed_requests_end_one_connection_at_most(tmp_path: Path) -> None:
-    """A frame that can't be one ends its connection with the reason. A request that can't be right is refused."""
+    """An invalid frame closes its connection with an error. An invalid request is only rejected."""
     async with hsm_cluster(tmp_path, azs=("a",)) as cluster, cluster.link(0) as witness:
         for content in (b"\xff" * 16, frame(b"\xc1"), frame(b"\x91" * 5_000), frame(b"\x91\x95\x00\xa1x\x01\xc0\x90")):
             stream = await cluster.environment.network.dial_peer(
@@ -161,7 +161,7 @@ async def test_malformed_requests_end_one_connection_at_most(tmp_path: Path) -> 
 
 
 async def test_a_member_with_a_full_disk_refuses_changes_and_goes_on(tmp_path: Path) -> None:
-    """What it can't keep it doesn't acknowledge. Keys that it has work."""
+    """It doesn't acknowledge writes that it can't store. Its existing keys still work."""
     async with hsm_cluster(tmp_path) as cluster, cluster.link(0) as link:
         await link.ask(MakeKey(NAME), KeyMade)
         await link.ask(Encrypt(NAME, b"", b""), Content)
@@ -197,8 +197,8 @@ async def test_a_member_moves_to_another_address(tmp_path: Path) -> None:
 
 
 async def test_what_was_cut_off_while_a_member_was_made_goes_on(tmp_path: Path) -> None:
-    """The first member may be made again until the officer has noted it, and another one until it has the masking
-    key."""
+    """Creation can be retried: for the first member until the officer records it, for others until they have the
+    masking key."""
     async with hsm_cluster(tmp_path, azs=()) as cluster:
         config, environment = cluster.config("a", "hsm-a"), cluster.environment
         made = await found_cluster(config, cluster.tenant, password="a lost password", environment=environment)

@@ -77,7 +77,7 @@ async def test_certificates_are_revoked_one_by_one_or_with_their_name(desk, tmp_
         first, serial = await officer.certify("pay/db", "first")
         uid = await in_thread(create, first, cluster.port(0))
 
-        key = rsa.generate_private_key(65537, 2048)  # As vSphere's is.
+        key = rsa.generate_private_key(65537, 2048)  # vSphere's key is of this type.
         subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "officer")])
         request = x509.CertificateSigningRequestBuilder().subject_name(subject).sign(key, SHA256())
         csr = tmp_path / "db.csr"
@@ -107,7 +107,7 @@ async def test_certificates_are_revoked_one_by_one_or_with_their_name(desk, tmp_
 
 
 async def test_reads_work_while_a_member_is_down_and_say_which(desk) -> None:
-    """Also at a member that waits for the other one. Deleting a key that doesn't exist is an error."""
+    """Reads also work at a member that waits for the other one. Deleting a missing key is an error."""
     async with desk() as officer:
         hsm, key = officer.cluster.hsm, bytes(range(16))
         async with hsm.link(0) as link:

@@ -1,5 +1,4 @@
-"""HSM nodes as processes, killed with SIGKILL while keys are made. The long form does it with SoftHSM2 where that
-is."""
+"""HSM node processes are killed with SIGKILL during key creation. The long form uses SoftHSM2 if it is installed."""
 
 import os
 import signal
@@ -35,7 +34,7 @@ class Processes:
         self._running: dict[int, subprocess.Popen[bytes]] = {}
 
     async def start(self, place: int) -> None:
-        """Returns while it starts."""
+        """Starts the process without waiting for it."""
         path = self._folder / f"{place}.toml"
         path.write_text(write_hsm_config(self.cluster.configs[place]))
         command = [
@@ -131,7 +130,7 @@ async def test_no_acknowledged_key_is_lost_by_kills(tmp_path: Path) -> None:
                 if done.is_set():
                     break
                 ready = trio.Event()
-                await trio.sleep(0.02)  # So that the next key is under way.
+                await trio.sleep(0.02)  # Lets the next key's creation begin.
                 await members.kill(place)
                 kills += 1
                 await members.start(place)
@@ -149,7 +148,7 @@ async def test_no_acknowledged_key_is_lost_by_kills(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(600)
 async def test_a_member_that_hangs_holds_up_nobody_for_long(tmp_path: Path) -> None:
-    """Keys are used as before. What needs the other member is refused, and works once it answers again."""
+    """Keys stay usable. Operations that need the other member fail until it responds again."""
     async with processes(tmp_path) as members:
         async with members.cluster.link(0) as link:
             await link.ask(MakeKey(b"a key that works"), KeyMade)

@@ -31,7 +31,7 @@ async def tool(config: HsmConfig, *arguments: str, pin: bytes = PINS.user) -> st
 
 
 async def initialise(config: HsmConfig) -> None:
-    """As the tenant does, who also keeps a key of their own in the token."""
+    """Initialises the token like a tenant, who also stores a key of their own in it."""
     await make_token(module_of(config), TokenSecrets(PINS.officer, b"", b""))
     so = "--login-type", "so", "--so-pin", PINS.officer.decode()
     assert "initialized" in await tool(config, "--init-pin", *so, "--new-pin", PINS.user.decode())

@@ -1,4 +1,4 @@
-"""Who may use an HSM cluster's keys."""
+"""Access control for an HSM cluster's keys."""
 
 from pathlib import Path
 
@@ -33,7 +33,7 @@ async def set_password(cluster: HsmCluster, place: int, password: str) -> Spread
 
 
 async def test_wrong_passwords_lock_the_user_at_all_members(tmp_path: Path) -> None:
-    """Whoever guesses gets five attempts. Sessions that are open go on, and the officer unlocks the user."""
+    """Five wrong attempts lock the user. Open sessions continue, and the officer can unlock the user."""
     async with hsm_cluster(tmp_path) as cluster, cluster.link(1) as open_session:
         async with cluster.link(0, log_in=False) as link:
             assert await refusal(link, "nobody", "password") is HsmCode.USER_NOT_FOUND
@@ -80,7 +80,7 @@ async def test_a_changed_password_reaches_a_member_that_was_away(tmp_path: Path)
 
 
 async def test_each_role_has_its_own_commands(tmp_path: Path) -> None:
-    """Users can't manage the cluster, the officer can't use keys, and nobody does anything before the log-in."""
+    """Users can't manage the cluster, the officer can't use keys, and nothing works before login."""
     async with hsm_cluster(tmp_path, azs=("a",)) as cluster:
         async with cluster.link(0, log_in=False) as link:
             for request in (GenerateRandom(16), ReadStatus(), DeleteUser(KMS_USER)):

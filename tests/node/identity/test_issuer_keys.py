@@ -1,4 +1,4 @@
-"""Operators' files with an issuer's public keys: what is read of them, and what is refused."""
+"""Parsing and validation of the files with an issuer's public keys."""
 
 import json
 from typing import Any
@@ -20,7 +20,7 @@ def number(value: int, size: int = 0) -> str:
 
 
 def jwk(issuer: TokenIssuer, **changed: Any) -> dict[str, Any]:
-    """The public key as providers publish it. None leaves a member out."""
+    """Returns the public key as providers publish it. A value of None omits the field."""
     key = issuer.key.public_key()
     if issuer is EDWARDS:
         kind = {"kty": "OKP", "crv": "Ed25519", "x": encoded(key.public_bytes_raw())}
@@ -58,7 +58,7 @@ def test_key_set_is_read() -> None:
 
 
 def test_pem_is_read() -> None:
-    """What Kubernetes' API server reads with `--service-account-key-file`."""
+    """This is the format of the Kubernetes API server's `--service-account-key-file`."""
     found = read_issuer_keys(b"# old\n" + pem(RSA) + b"\n# new\n" + pem(CURVE))
     assert found == (IssuerKey("", RSA.public_key), IssuerKey("", CURVE.public_key))
 

@@ -1,4 +1,4 @@
-"""Certificates: what the region's authorities issue, and what they refuse."""
+"""Certificates that the region's CAs issue and reject."""
 
 import random
 from datetime import UTC, datetime
@@ -56,7 +56,8 @@ def issued(authority: Authority, *, hosts: tuple[str, ...] = ("10.0.0.1",), now:
 
 
 def test_node_certificate_says_who_and_what_for(parties: Parties) -> None:
-    """A peer certificate serves and asks, a native one only serves; both name node and hosts and are no CA."""
+    """A peer certificate is for servers and clients, a native one for servers only. Both name node and hosts, and
+    aren't CAs."""
     for authority, usages in (
         (parties.peer_ca, [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]),
         (parties.client_ca, [ExtendedKeyUsageOID.SERVER_AUTH]),
@@ -116,7 +117,7 @@ def test_certificate_issued_at_a_time_ahead_is_valid_at_right_clocks(parties: Pa
 
 
 def test_certificate_of_a_ca_is_no_servers(parties: Parties) -> None:
-    """The authority's own certificate, or bytes that are none, don't pass for a server's."""
+    """Neither the CA's own certificate nor invalid bytes are accepted as a server certificate."""
     ca = parties.client_ca.certificate
     with pytest.raises(CertificateRefused, match="not a server certificate"):
         check_issued(ca, authority_certificate=ca, now=RealClock().wall())
@@ -125,7 +126,7 @@ def test_certificate_of_a_ca_is_no_servers(parties: Parties) -> None:
 
 
 def test_public_keys_are_p256_in_one_encoding() -> None:
-    """What a joiner sends is signed only if it is exactly what we would write."""
+    """A joiner's key is certified only if it has our canonical encoding."""
     good = public_key_of_private(new_private_key(RealEntropy()))
     check_public_key(good)
     form = (Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
@@ -147,7 +148,7 @@ def test_pinned_key_is_the_certificates(parties: Parties) -> None:
 
 
 def test_same_seed_gives_the_same_certificates() -> None:
-    """A simulation repeats itself: nothing in a certificate comes from elsewhere than the seams."""
+    """Simulations are reproducible: certificates depend only on the injected clock and entropy."""
     now = WallTime(1_800_000_000 * 1_000_000_000)
 
     def make(seed: int) -> bytes:

@@ -1,4 +1,4 @@
-"""Shares of the recovery key: any M of N give the secret, and every other input is refused with what is wrong."""
+"""Any M of N recovery key shares give the secret. Any other input is rejected with its cause."""
 
 from itertools import combinations
 
@@ -23,7 +23,7 @@ def joined(*texts: str) -> bytes:
 
 
 def test_any_three_of_five_give_the_secret(shares: tuple[str, ...]) -> None:
-    """In whatever order."""
+    """The order doesn't matter."""
     for chosen in combinations(shares, 3):
         assert joined(*reversed(chosen)) == SECRET
 
@@ -56,7 +56,7 @@ def test_a_share_counts_once(shares: tuple[str, ...]) -> None:
 
 @pytest.mark.parametrize("place", [0, 1, 16, 32])
 def test_a_mistyped_word_is_found_and_no_other_is_told(shares: tuple[str, ...], place: int) -> None:
-    """An unknown word by its place; a wrong one that shares may have by the check sum."""
+    """An unknown word is reported by its position. A wrong word from the word list is caught by the checksum."""
     words = shares[0].split()
     unknown = [*words[:place], "xylophone", *words[place + 1 :]]
     with pytest.raises(ShareRefused, match=f"word {place + 1}, 'xylophone'") as refusal:
@@ -84,7 +84,7 @@ def test_a_missing_word_is_said(shares: tuple[str, ...]) -> None:
 
 
 def test_shares_of_another_key_are_refused(shares: tuple[str, ...]) -> None:
-    """At once, and not when all have been typed."""
+    """They are rejected immediately, not after all have been typed."""
     given = ShareSet()
     given.add(shares[0])
     with pytest.raises(ShareRefused, match="another recovery key"):
@@ -106,7 +106,7 @@ def test_numbers_that_make_no_sense(threshold: int, count: int) -> None:
 
 
 def test_one_share_may_be_enough() -> None:
-    """For whoever has nobody to share with."""
+    """This suits a sole operator."""
     assert joined(*split_secret(SECRET, threshold=1, count=1)) == SECRET
 
 

@@ -64,7 +64,7 @@ def starts(disk: CrashDisk, passphrase: bytes, config: NodeConfig | None = None)
 @pytest.mark.parametrize("wanted", [KEY_FILE, PASSPHRASE], ids=["to key file", "to passphrase"])
 @pytest.mark.parametrize("table", [BY_KEY_FILE, BY_PASSPHRASE], ids=["key file", "passphrase"])
 def test_power_may_fail_at_any_step(table: str, wanted: SealConfig) -> None:
-    """The node starts by its configuration. Started or not, the same call goes on, and then the old seal is out."""
+    """The node still starts. Repeating the call completes the change and retires the old seal."""
     for seed, is_started in product(range(4), (False, True)):
         for steps in count():
             with node_sealed(table, seed) as disk:

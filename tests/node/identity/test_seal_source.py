@@ -134,7 +134,7 @@ def test_new_key_file_is_made_and_opens_again(tmp_path: Path) -> None:
 
 
 def test_pending_join_is_opened_by_the_same_passphrase(tmp_path: Path) -> None:
-    """A join that goes on derives the very seal that its pending keys were sealed with."""
+    """A resumed join derives the same seal that protects its pending keys."""
     descriptor = pipe_with(b"a good passphrase\n")
     config = config_with(f'kind = "passphrase"\ndescriptor = {descriptor}', tmp_path)
     seal = new_seal(config, disk=DISK, entropy=ENTROPY)

@@ -1,4 +1,4 @@
-"""Seals: what opens a node's secrets, and that nothing else does."""
+"""A node's secrets open with its seal and with nothing else."""
 
 import os
 import re
@@ -59,7 +59,7 @@ def open_again(seal: Seal, data: Path) -> NodeSecrets:
 
 
 def test_key_file_opens_what_it_sealed(data: Path, key_file: Path) -> None:
-    """A restarted node reads its seal again and gets exactly what it wrote."""
+    """A restarted node reloads its seal and reads exactly the secrets that it wrote."""
     secrets = secrets_of()
     write_secrets(secrets, open_key_file(key_file, data=data, disk=DISK), data=data, disk=DISK, entropy=ENTROPY)
     assert open_again(open_key_file(key_file, data=data, disk=DISK), data) == secrets
@@ -67,7 +67,7 @@ def test_key_file_opens_what_it_sealed(data: Path, key_file: Path) -> None:
 
 
 def test_passphrase_opens_what_it_sealed(data: Path) -> None:
-    """The same passphrase opens it again, another one doesn't, and neither is told from a changed file."""
+    """The same passphrase opens it. A wrong passphrase gives the same error as a modified file."""
     secrets = secrets_of()
     seal = new_passphrase_seal(PASSPHRASE, entropy=ENTROPY)
     write_secrets(secrets, seal, data=data, disk=DISK, entropy=ENTROPY)
@@ -77,7 +77,7 @@ def test_passphrase_opens_what_it_sealed(data: Path) -> None:
 
 
 def test_sealed_file_is_noted_for_older_releases(data: Path, key_file: Path) -> None:
-    """It only rises. In the first version the file is what the first release wrote, byte for byte inside the seal."""
+    """The version only rises. In version 1, the sealed content is byte for byte that of the first release."""
     seal, secrets = open_key_file(key_file, data=data, disk=DISK), secrets_of()
     write_secrets(secrets, seal, data=data, disk=DISK, entropy=ENTROPY)
     content = msgspec.msgpack.decode(open_bytes((data / SEALED_NAME).read_bytes(), seal))
@@ -93,7 +93,7 @@ def test_sealed_file_is_noted_for_older_releases(data: Path, key_file: Path) -> 
 
 
 def test_hybrid_key_pair_is_made_once_and_kept(data: Path, key_file: Path) -> None:
-    """What is wrapped to it must open after every restart."""
+    """Data wrapped to it must be readable after every restart."""
     seal, secrets = open_key_file(key_file, data=data, disk=DISK), secrets_of()
     folder = SealedFile(secrets, seal, data=data, disk=DISK, entropy=ENTROPY)
     folder.rise_to(KNOWN.newest)
@@ -108,7 +108,7 @@ def test_hybrid_key_pair_is_made_once_and_kept(data: Path, key_file: Path) -> No
 
 
 def test_folder_of_a_newer_release_is_refused(data: Path, key_file: Path) -> None:
-    """In one line that says what to do, whatever else the newer release has added."""
+    """The one-line error gives the remedy, whatever else the newer release has added."""
     seal, secrets = open_key_file(key_file, data=data, disk=DISK), secrets_of()
     content = msgspec.msgpack.encode(
         [
@@ -159,7 +159,7 @@ def test_passphrase_file_with_an_altered_salt_does_not_open(data: Path) -> None:
 @settings(max_examples=300)
 @given(st.binary(max_size=200) | st.binary(max_size=150).map(lambda tail: b"KCSEAL\x00\x01\x01" + bytes(16) + tail))
 def test_sealed_file_parser_takes_no_garbage(content: bytes) -> None:
-    """Whatever stands in the file, the answer is the one error."""
+    """Any content gives the same error."""
     with pytest.raises(SealError, match=NOT_OPENED):
         open_bytes(content, Seal(SealTag.KEY_FILE, b"s" * 32))
 
@@ -210,7 +210,7 @@ def test_seal_of_another_kind_does_not_open(data: Path, key_file: Path) -> None:
 
 
 def test_another_nodes_file_is_refused(data: Path, key_file: Path) -> None:
-    """A file moved from another node under the same seal is named for what it is."""
+    """The error identifies it as another node's file, even under the same seal."""
     seal = open_key_file(key_file, data=data, disk=DISK)
     write_secrets(secrets_of(NodeId("node-9")), seal, data=data, disk=DISK, entropy=ENTROPY)
     with pytest.raises(SealError, match="belongs to node 'node-9'"):
@@ -218,13 +218,13 @@ def test_another_nodes_file_is_refused(data: Path, key_file: Path) -> None:
 
 
 def test_empty_folder_says_what_to_do(data: Path, key_file: Path) -> None:
-    """No node here is not a wrong seal."""
+    """A missing node and a wrong seal give different errors."""
     with pytest.raises(SealError, match="keycluster init"):
         open_again(open_key_file(key_file, data=data, disk=DISK), data)
 
 
 def test_key_file_inside_the_data_folder_is_refused(data: Path, tmp_path: Path) -> None:
-    """Neither made nor read there, not by way of a link either."""
+    """It is neither created nor read there, even through a symlink."""
     (tmp_path / "link").symlink_to(data)
     for path in (data / "key", data / "deep" / "key", data / ".." / "data" / "key", tmp_path / "link" / "key"):
         with pytest.raises(SealError, match="inside the data directory"):
@@ -245,7 +245,7 @@ def test_key_file_is_private_and_never_replaced(data: Path, key_file: Path) -> N
 def test_key_file_of_a_killed_process_becomes_durable(
     data: Path, key_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its folder is synced before anything is sealed with it: that process may have ended before it did so."""
+    """Its directory is synced before it seals anything, since that process may have died before syncing."""
     synced: list[str] = []
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.readlink(f"/proc/self/fd/{descriptor}")))
     create_key_file(key_file, data=data, disk=DISK, entropy=ENTROPY)
@@ -306,7 +306,7 @@ def test_wrap_info_has_one_reading() -> None:
 
 
 def test_accepted_generation_survives_a_restart(data: Path, key_file: Path) -> None:
-    """What a node accepted it keeps under its own seal."""
+    """A node stores accepted generations under its own seal."""
     seal = open_key_file(key_file, data=data, disk=DISK)
     grown = secrets_of().with_generation(7, b"7" * 32)
     write_secrets(grown, seal, data=data, disk=DISK, entropy=ENTROPY)

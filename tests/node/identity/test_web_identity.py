@@ -44,7 +44,7 @@ def refused(token: str, *, issuer: TokenIssuer = ISSUER) -> str:
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_token_of_every_algorithm_is_verified(algorithm: str) -> None:
-    """And one changed bit of its signature is seen."""
+    """A single flipped bit in the signature is detected."""
     issuer = TokenIssuer(algorithm)
     token = issuer.token(issuer.claims(NOW))
     found = verified(token, issuer=issuer)
@@ -147,7 +147,7 @@ def test_expired_token_has_an_error_of_its_own() -> None:
 
 
 def test_token_brings_no_key_along() -> None:
-    """Keys and places of keys in a header are nobody's word."""
+    """Keys and key URLs in a token's header aren't trusted."""
     stranger = TokenIssuer("ES256")
     point = stranger.key.public_key().public_numbers()
     jwk = {"kty": "EC", "crv": "P-256", "x": encoded(point.x.to_bytes(32)), "y": encoded(point.y.to_bytes(32))}
@@ -156,7 +156,7 @@ def test_token_brings_no_key_along() -> None:
 
 
 def test_weak_key_verifies_nothing() -> None:
-    """Even if it got into the state."""
+    """This holds even if the key is already in the state."""
     weak = TokenIssuer(bits=1024)
     assert refused(weak.token(weak.claims(NOW)), issuer=weak) == NO_KEY_TEXT
 
@@ -178,7 +178,7 @@ def test_key_is_found_with_and_without_an_id() -> None:
 
 
 def test_claims_are_what_policies_may_ask_for() -> None:
-    """AWS's rule: with an authorised party, that is the audience that conditions see."""
+    """Conditions see the authorised party, if any, as the audience. AWS does the same."""
     claims = ISSUER.claims(NOW, aud=["https://kubernetes.default.svc", "vault"], amr=["authenticated"], email="a@b.c")
     found = dict(verified(ISSUER.token(claims)).identity.claims)
     assert found == {"amr": ("authenticated",), "aud": ("vault",), "sub": (SUBJECT,)}
@@ -187,7 +187,7 @@ def test_claims_are_what_policies_may_ask_for() -> None:
 
 
 def test_longest_token_is_read() -> None:
-    """And one letter more isn't."""
+    """One more character is rejected."""
     claims = ISSUER.claims(NOW, pad="")
     room = (TOKEN_CHARACTERS_MAX - len(ISSUER.token(claims))) * 3 // 4
     token = ISSUER.token({**claims, "pad": "p" * room})
@@ -207,7 +207,7 @@ NAMES = st.sampled_from(["iss", "sub", "aud", "exp", "nbf", "iat", "azp", "amr",
 @settings(max_examples=100, deadline=None, derandomize=True)
 @given(claims=st.dictionaries(NAMES, JSON, max_size=3), header=st.dictionaries(NAMES, JSON, max_size=2))
 def test_signed_nonsense_is_a_refusal(claims: dict[str, Any], header: dict[str, Any]) -> None:
-    """Whatever an issuer signs: there is an answer, and it is one of two errors or a good token."""
+    """Any signed content yields either a valid token or one of two errors."""
     issuer = TokenIssuer("EdDSA")  # Its signatures are quickly made.
     token = issuer.token({**issuer.claims(NOW), **claims}, {**issuer.header(), **header})
     try:

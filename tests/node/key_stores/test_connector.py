@@ -67,7 +67,7 @@ async def no_hsm_that_answers(region: TenantRegion) -> str:
 
 
 async def secret_that_does_not_open(region: TenantRegion) -> str:
-    """As if it were sealed for another store."""
+    """Simulates a secret that was sealed for another store."""
     store = region.create_store()
     spoiled = replace(region.stored(store), password_sealed=b"\x01\x00\x00\x00\x01" + bytes(40))
     region.machine.state.put(Table.KEY_STORES, key_store_row(store), encode_record(spoiled))
@@ -120,7 +120,7 @@ async def test_region_alone_knows_the_password_afterwards(tmp_path: Path) -> Non
 
 
 async def test_hsm_that_missed_the_new_password_refuses_none(tmp_path: Path) -> None:
-    """It was away and can't catch up. Were it to judge, the region's nodes would lock `kmsuser` everywhere."""
+    """It was down and can't catch up. If it rejected the password, nodes would lock `kmsuser` everywhere."""
     async with tenant_region(tmp_path) as region:
         store = region.create_store()
         await region.cluster.stop(1)
@@ -135,7 +135,7 @@ async def test_hsm_that_missed_the_new_password_refuses_none(tmp_path: Path) -> 
 
 
 class CutNetwork:
-    """The HSM nodes' own. They lose each other, and nobody else."""
+    """A network that partitions the HSM nodes from each other, but not from their clients."""
 
     def __init__(self, network: Network) -> None:
         self._network = network

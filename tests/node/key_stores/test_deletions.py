@@ -24,7 +24,7 @@ from tests.support.store_machine import StoreMachine
 
 
 async def create_key(region: TenantRegion, sessions: KeyStoreSessions, store: str) -> KeyId:
-    """By its HSMs and then the region."""
+    """Creates a key at the HSMs and then in the region."""
     call = region.call("CreateKey", None)
     call.request_id = region.cluster.environment.entropy.random_bytes(16)
     ask = create_key_in_store(call, store, "", None, ())
@@ -76,7 +76,7 @@ async def test_deletion_reaches_an_hsm_that_was_away(tmp_path: Path, monkeypatch
 
 
 async def test_keys_of_a_store_that_is_gone_are_left_to_the_officer() -> None:
-    """Nobody can ask its HSMs any more. The region's list doesn't keep them for ever."""
+    """Its HSMs are no longer reachable, so the region drops the pending deletions."""
     region = ApplyingContext()
     region.machine = region.consensus.machine = machine = StoreMachine()
     region.consensus.state = machine.state

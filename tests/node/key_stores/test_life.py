@@ -49,7 +49,7 @@ class Kms:
 
 
 async def aws(region: RegionInProcess, *command: str) -> Any:
-    """The AWS CLI's answer."""
+    """Runs the AWS CLI and returns its output."""
     surroundings = {
         **os.environ,
         "AWS_ACCESS_KEY_ID": ACCESS_KEY.access_key_id,
@@ -74,7 +74,7 @@ async def described(kms: Kms, store: str) -> Any:
 
 
 async def hsm_keys(cluster: HsmCluster) -> list[int]:
-    """How many keys each HSM has."""
+    """Returns the number of keys at each HSM."""
     found = []
     for member in cluster.members:
         async with cluster.officer.link(member) as link:
@@ -83,7 +83,7 @@ async def hsm_keys(cluster: HsmCluster) -> list[int]:
 
 
 async def test_boto3_takes_a_store_through_its_life(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Made, connected, used, disconnected, connected again, emptied and deleted. What one node does another shows."""
+    """Creates, connects, uses, disconnects, reconnects, empties and deletes a store. Both nodes see each step."""
     for module in (maintenance, deletions):
         monkeypatch.setattr(module, "LOOK_EVERY_S", 0.1)
     async with hsm_cluster(tmp_path / "hsm") as cluster, region_in_process(tmp_path) as region:

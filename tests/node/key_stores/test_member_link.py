@@ -1,4 +1,4 @@
-"""One node's link to one HSM."""
+"""A node's link to a single HSM."""
 
 import random
 from dataclasses import replace
@@ -17,7 +17,7 @@ ROUNDS = 8  # trio wakes two tasks in either order.
 
 
 async def test_silent_link_that_ends_is_only_lost(tmp_path: Path) -> None:
-    """Whoever waits for the answer hears of it in the same step as the task that keeps the link."""
+    """The caller that awaits a response learns of the loss in the same step as the task that maintains the link."""
     async with hsm_cluster(tmp_path) as cluster, trio.open_nursery() as nursery:
         relay = Relay(cluster.members[0].address)
         member = replace(cluster.members[0], address=await nursery.start(relay.run))

@@ -1,4 +1,4 @@
-"""What callers are told when HSMs refuse: codes of AWS's model, and no detail that only the operator should see."""
+"""HSM errors reach callers with AWS's codes, and without details meant for operators."""
 
 import pytest
 
@@ -19,7 +19,7 @@ from keycluster.node.key_stores.refusals import as_modelled, error_of_refusal, u
 
 @pytest.mark.parametrize("code", HsmCode)
 def test_every_refusal_of_an_hsm_has_an_error(code: HsmCode) -> None:
-    """For each operation that asks HSMs, with what the HSM said in the log alone."""
+    """This covers each operation that calls HSMs. The HSM's message appears only in the log."""
     special = {HsmCode.CIPHERTEXT_INVALID: InvalidCiphertextException, HsmCode.THROTTLED: ThrottlingException}
     expected: dict[str, type[KmsError]] = {
         "Encrypt": KMSInvalidStateException,

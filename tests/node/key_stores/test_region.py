@@ -1,4 +1,4 @@
-"""Custom key stores in a region of three nodes: leaders that are lost, and what Disconnect promises."""
+"""Custom key stores in a three-node region: leader failover, and the guarantee of Disconnect."""
 
 from pathlib import Path
 
@@ -66,7 +66,7 @@ class User:
 async def test_store_is_connected_though_its_leader_is_lost_and_disconnected_at_all_nodes_at_once(
     tmp_path: Path,
 ) -> None:
-    """Another leader goes on. And no request that is sent after Disconnect has returned succeeds at any node."""
+    """Another leader completes the connection. No request sent after Disconnect has returned succeeds at any node."""
     async with hsm_cluster(tmp_path / "hsm") as cluster, region_in_process(tmp_path) as region:
         await three_nodes(region)
         await register(cluster, region, tmp_path)
@@ -87,7 +87,7 @@ async def test_store_is_connected_though_its_leader_is_lost_and_disconnected_at_
                         await trio.sleep(0.01)
                     await client.disconnect_custom_key_store(custom_key_store_id=store)
                     disconnected = trio.current_time()
-                    await trio.sleep(0.2)  # For answers that would be wrong.
+                    await trio.sleep(0.2)  # Gives wrong responses time to arrive.
                     assert all(user.began_last < disconnected for user in users)
                     await client.connect_custom_key_store(custom_key_store_id=store)
                     await until_connected(client, store)

@@ -1,4 +1,4 @@
-"""Sessions with HSMs follow what the state says of a store: its password, its HSMs and whether it is connected."""
+"""HSM sessions follow the store's password, HSMs and connection state."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Who is known as a member, and what the leader makes of who answers."""
+"""A node's directory of members, and how long the leader waits for unresponsive members."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -26,7 +26,7 @@ def names(directory: PeerDirectory) -> str:
 
 
 def told(applied: LogIndex, *members: str) -> Introduction:
-    """`name@address`, by a member whose state is that new."""
+    """Returns an introduction of `name@address` entries from a member that has applied this index."""
     parts = [member.split("@") for member in members]
     return Introduction(
         applied, tuple(Introduced(NodeId(name), f"key of {name}".encode(), address) for name, address in parts)
@@ -47,7 +47,7 @@ def directory_of(region: RegionOnDisk) -> PeerDirectory:
 
 
 def test_member_that_lags_hears_those_that_it_does_not_know(region: RegionOnDisk) -> None:
-    """Who leads by now may have come while it was away, or have moved: what the newest state says holds."""
+    """The current leader may have joined or moved while this member was down, so the newest state wins."""
     directory, applied = directory_of(region), region.view.applied_index
     assert names(directory) == "n1@h1:1"
     directory.be_told(told(LogIndex(applied + 9), "n1@h1:2", "n3@h3:1", "n4@h4:1"))
@@ -57,7 +57,7 @@ def test_member_that_lags_hears_those_that_it_does_not_know(region: RegionOnDisk
 
 
 def test_member_that_does_not_lag_goes_by_its_own_state(region: RegionOnDisk) -> None:
-    """Those that lag tell it nothing; and once it has caught up, what it was told is over."""
+    """Introductions from lagging members are ignored, and earlier ones expire once this member has caught up."""
     directory, applied = directory_of(region), region.view.applied_index
     directory.be_told(told(applied, "n4@h4:1"))
     assert names(directory) == "n1@h1:1"
@@ -69,7 +69,7 @@ def test_member_that_does_not_lag_goes_by_its_own_state(region: RegionOnDisk) ->
 
 
 def test_node_without_a_state_hears_those_that_it_is_told_of(tmp_path: Path) -> None:
-    """After those that its admission named: whoever of them led may lead no more."""
+    """They supersede the members named in its admission, whose leader may have changed since."""
     keys = Keyring("us-east-1", {1: bytes(32)}, 1).state_keys(1)
     state = StateStore.create(real_environment().disk, tmp_path / "state", keys, membership=NO_MEMBERSHIP)
     directory = PeerDirectory(node=NodeId("n1"), view=state.view, introduced=[INTRODUCED], may_serve=lambda: True)
@@ -105,7 +105,7 @@ def nodes(names: str) -> frozenset[NodeId]:
     ],
 )
 def test_newcomer_is_awaited_for_a_while(known: int, admitted: int, heard: int | None, *, awaited: bool) -> None:
-    """One that never comes, or never catches up, must not keep a node that was removed in the region for ever."""
+    """A newcomer that never arrives or catches up must not block another node's removal indefinitely."""
     assert is_awaited(known_ns=known, admitted_ns_ago=admitted, heard_ns_ago=heard) is awaited
 
 
@@ -117,7 +117,7 @@ def test_newcomer_is_awaited_for_a_while(known: int, admitted: int, heard: int |
     ],
 )
 def test_late_removal_is_told_with_what_it_waits_for(unready: str, what: str) -> None:
-    """Not at once: leases run out and leadership is handed over first."""
+    """The warning is delayed, because leases must expire and leadership must be transferred first."""
     removals, begun = LateRemovals(), Instant(7 * SECOND)
 
     def warning(leaving: str, after_ns: int) -> str | None:

@@ -1,4 +1,4 @@
-"""A region's founding: what it leaves on the disk, and what an interrupted one leaves."""
+"""The files that a complete or interrupted founding of a region leaves on disk."""
 
 import stat
 from collections.abc import Callable, Iterator
@@ -116,14 +116,14 @@ def test_no_file_holds_a_secret(region: RegionOnDisk, tmp_path: Path) -> None:
 
 
 def test_everything_is_private(region: RegionOnDisk, tmp_path: Path) -> None:
-    """Files are 0600, folders 0700, the seal included, whatever the umask."""
+    """Files, including the seal, are 0600 and directories 0700, regardless of the umask."""
     for path in [*region.config.data.rglob("*"), *(tmp_path / "seals").rglob("*")]:
         expected = 0o700 if path.is_dir() else 0o600
         assert stat.S_IMODE(path.stat().st_mode) == expected, path
 
 
 def test_given_access_key_is_used(tmp_path: Path, environment: Environment) -> None:
-    """`dev` may name the key; what is founded with it shows nothing of the secret."""
+    """`dev` may supply the key. The result of the founding doesn't expose its secret."""
     founded = found_region(node_config(tmp_path, "n1"), account=ACCOUNT, access_key=GIVEN, environment=environment)
     assert founded.access_key == GIVEN
     assert GIVEN.secret not in repr(founded)
@@ -143,7 +143,7 @@ def test_given_access_key_is_used(tmp_path: Path, environment: Environment) -> N
 def test_unfit_access_key_is_refused_before_anything_is_made(
     tmp_path: Path, environment: Environment, account: str, access_key: AccessKeySecret | None
 ) -> None:
-    """A refused founding leaves no folder, and its text no secret."""
+    """A rejected founding leaves no directory, and its error contains no secret."""
     with pytest.raises(InvalidAccessKey) as raised:
         found_region(
             node_config(tmp_path, "n1"), account=AccountId(account), access_key=access_key, environment=environment
@@ -169,14 +169,14 @@ def test_folder_with_a_node_is_never_touched(region: RegionOnDisk) -> None:
 
 
 def test_store_without_its_secrets_is_never_touched(region: RegionOnDisk) -> None:
-    """Somebody lost node.sealed: what is left may be wanted."""
+    """If node.sealed was lost, the remaining data may still be needed."""
     (region.config.data / SEALED_NAME).unlink()
     with pytest.raises(DirectoryTaken, match=r"log/log\.db"):
         found_region(region.config, account=ACCOUNT, access_key=None, environment=region.environment)
 
 
 def test_folder_in_use_is_refused(tmp_path: Path, environment: Environment) -> None:
-    """Not while another process works in it."""
+    """Founding fails while another process uses the directory."""
     config = node_config(tmp_path, "n1")
     environment.disk.make_folder(config.data)
     unlock = lock_data(config.data, environment.disk)
@@ -190,7 +190,7 @@ class PowerCut(BaseException):
 
 
 class CutDisk(RealDisk):
-    """Ends the process at its n-th change, before or after the change is made."""
+    """Simulates a crash just before or after the n-th disk operation."""
 
     def __init__(self, *, at: int, after: bool) -> None:
         super().__init__()
@@ -219,7 +219,7 @@ class CutDisk(RealDisk):
 
 @pytest.mark.parametrize("after", [False, True])
 def test_interrupted_founding_can_be_repeated(tmp_path: Path, environment: Environment, after: bool) -> None:
-    """Cut off at any change of the disk, it is either not there, and founds anew, or there and whole."""
+    """After a crash at any disk operation, the region is either complete or can be founded again."""
     finished = False
     at = 0
     while not finished:

@@ -1,4 +1,4 @@
-"""Questions and answers of a join: proven, whole, and each in one encoding."""
+"""Join requests and responses are authenticated, tamper-proof and canonically encoded."""
 
 import hashlib
 import hmac
@@ -68,7 +68,7 @@ def read(
 
 
 def test_both_ends_understand_each_other() -> None:
-    """What is asked and answered arrives as it was said."""
+    """Requests and responses round-trip."""
     assert read_question(QUESTION) == REQUEST
     assert proven(QUESTION)
     assert read(ANSWER) == ADMISSION
@@ -81,7 +81,7 @@ def test_question_counts_for_its_token_and_server_alone() -> None:
 
 
 def test_answer_counts_for_its_question_and_server_alone() -> None:
-    """An answer to another question, or seen through another certificate, is not the region's."""
+    """A response to another request, or one received through another certificate, is rejected."""
     other = ask(replace(REQUEST, nonce=b"m" * 32), secret=SECRET, server_certificate=CERTIFICATE)
     for attempt in (
         partial(read, ANSWER, question=other),
@@ -93,7 +93,7 @@ def test_answer_counts_for_its_question_and_server_alone() -> None:
 
 
 def test_proofs_are_as_documented() -> None:
-    """Key, label, side, certificate and what was said, in the order that the module's docstring gives."""
+    """The proof covers key, label, side, certificate and message, in the order of the module's docstring."""
     key = hmac.digest(SECRET, b"keycluster-join-1", "sha256")
     said = b"keycluster/join/1", hashlib.sha256(CERTIFICATE).digest()
     body, proof = msgspec.msgpack.decode(QUESTION)
@@ -104,7 +104,7 @@ def test_proofs_are_as_documented() -> None:
 
 
 def test_proof_of_one_side_is_not_the_others() -> None:
-    """A question sent back as an answer proves nothing."""
+    """A request reflected as a response proves nothing."""
     with pytest.raises(JoinMalformed, match="not from the token's region"):
         read(QUESTION)
 
@@ -120,7 +120,7 @@ def test_every_altered_byte_of_a_question_is_found() -> None:
 
 
 def test_every_altered_byte_of_an_answer_is_found() -> None:
-    """Nothing of an altered answer is looked at."""
+    """No part of an altered response is used."""
     for at in range(len(ANSWER)):
         with pytest.raises(JoinMalformed):
             read(ANSWER[:at] + bytes([ANSWER[at] ^ 1]) + ANSWER[at + 1 :])
@@ -134,7 +134,7 @@ def test_every_altered_byte_of_an_answer_is_found() -> None:
     | st.tuples(st.binary(max_size=100), st.binary(min_size=32, max_size=32)).map(msgspec.msgpack.encode)
 )
 def test_parser_takes_no_garbage(content: bytes) -> None:
-    """Bytes that are no question are refused, whatever they are, and not shown."""
+    """Invalid requests are rejected, and not echoed."""
     with pytest.raises(JoinMalformed):
         read_question(content)
 
@@ -154,7 +154,7 @@ def test_unfit_fields_are_refused(field: tuple[str, object]) -> None:
 
 
 def test_longer_than_a_frame_is_refused() -> None:
-    """Neither read nor written."""
+    """It is neither decoded nor encoded."""
     with pytest.raises(JoinMalformed, match="too long"):
         read_question(bytes(PAYLOAD_BYTES_MAX + 1))
     contact = Contact(NodeId("n"), b"k" * 91, "a" * 200 + ":1")

@@ -1,4 +1,4 @@
-"""Join tokens as text: one text for each, and a damaged one is told at once."""
+"""Each join token has one text form, and damage is detected immediately."""
 
 import base64
 
@@ -34,7 +34,6 @@ TOKEN = JoinToken(b"i" * 16, b"s" * 32, b"f" * 32, ("10.0.0.1:7720", "kms.exampl
 
 @given(tokens)
 def test_token_survives_both_ways(token: JoinToken) -> None:
-    """What an operator copies is the token that the region made."""
     text = format_join_token(token)
     assert parse_join_token(text) == token
     assert not set(text) & set(" \n\t\"'$\\&|<>")  # Fit for any shell and terminal.
@@ -65,7 +64,7 @@ def test_unused_bits_at_the_end_are_zero() -> None:
 @settings(max_examples=300)
 @given(st.text(max_size=300) | st.text("ABCDwxyz0189-_", max_size=300).map(lambda rest: PREFIX + rest))
 def test_any_other_text_is_refused(text: str) -> None:
-    """Nothing but a token is a token, and the error shows nothing of what was given."""
+    """The error doesn't echo the input."""
     with pytest.raises(JoinTokenMalformed, match="not a complete join token"):
         parse_join_token(text)
 
@@ -82,7 +81,7 @@ def test_any_other_text_is_refused(text: str) -> None:
     ],
 )
 def test_token_of_the_wrong_form_has_no_text(token: JoinToken) -> None:
-    """What could not be parsed again isn't written."""
+    """A token that couldn't be parsed back isn't formatted."""
     with pytest.raises(ValueError, match=r"join token|not an address"):
         format_join_token(token)
 

@@ -59,7 +59,7 @@ def joiner(folder: Path, node: str = "n2", *, az: str = "b", role: str = "learne
 
 
 class Asker:
-    """A joiner's question without a network, against one node of the region."""
+    """Sends a joiner's request to one node of the region, without a network."""
 
     def __init__(self, region: RegionOnDisk, config: NodeConfig, token: JoinToken) -> None:
         self.region = region
@@ -70,7 +70,7 @@ class Asker:
         self.question = ask(self.request, secret=token.secret, server_certificate=self.server)
 
     def admit(self, question: bytes | None = None) -> bytes:
-        """The answer; applies the admission."""
+        """Applies the admission and returns the response."""
         now = self.region.cluster_time()
         assert now is not None
         prepared = prepare_admission(
@@ -153,7 +153,7 @@ async def test_joined_node_and_member_trust_each_other(region: RegionOnDisk, tmp
 
 
 async def test_secret_and_private_keys_never_cross_the_wire(region: RegionOnDisk, tmp_path: Path) -> None:
-    """Neither the question (as the server sees it, inside TLS) nor the command in the log holds any of them."""
+    """Neither the request, as the server sees it inside TLS, nor the command in the log contains any of them."""
     config = joiner(tmp_path)
     async with region.native_port() as address:
         token = region.issue_token(address=address)
@@ -246,7 +246,7 @@ def test_bad_tokens_get_one_refusal(region: RegionOnDisk, tmp_path: Path, make: 
 
 
 def test_proven_question_is_told_what_is_wrong(region: RegionOnDisk, tmp_path: Path) -> None:
-    """Who has a good token learns what to mend: region, name, keys and addresses."""
+    """A joiner with a valid token learns whether its region, name, keys or addresses are wrong."""
     token = region.issue_token()
     good = Asker(region, joiner(tmp_path), token)
     for changes, error, text in (
@@ -267,7 +267,7 @@ def test_proven_question_is_told_what_is_wrong(region: RegionOnDisk, tmp_path: P
 
 
 def test_garbage_question_is_refused(region: RegionOnDisk, tmp_path: Path) -> None:
-    """Bytes that are no question are a ValidationException and nothing worse."""
+    """An invalid request gets a ValidationException."""
     asker = Asker(region, joiner(tmp_path), region.issue_token())
     for garbage in (b"x", asker.question[:-1], asker.question + b"x", bytes(10_000)):
         with pytest.raises(ValidationException, match="malformed"):
@@ -275,7 +275,7 @@ def test_garbage_question_is_refused(region: RegionOnDisk, tmp_path: Path) -> No
 
 
 def test_replayed_question_admits_nobody_else(region: RegionOnDisk, tmp_path: Path) -> None:
-    """Who recorded a question gets what only the first asker's keys open, and no second member appears."""
+    """A replayed request gets a response that only the original joiner's keys open, and adds no member."""
     asker = Asker(region, joiner(tmp_path), region.issue_token())
     asker.admit()
     member = region.member("n2")
@@ -288,7 +288,7 @@ def test_replayed_question_admits_nobody_else(region: RegionOnDisk, tmp_path: Pa
 
 
 async def test_lost_answer_is_asked_for_again(region: RegionOnDisk, tmp_path: Path) -> None:
-    """A joiner whose answer got lost runs the same command again, and is the same member."""
+    """A joiner whose response was lost runs the same command again, and becomes the same member."""
     config = joiner(tmp_path)
     async with region.native_port() as address:
         token = region.issue_token(address=address)
@@ -305,7 +305,7 @@ async def test_lost_answer_is_asked_for_again(region: RegionOnDisk, tmp_path: Pa
 
 
 async def test_lost_answer_is_asked_for_again_with_another_token(region: RegionOnDisk, tmp_path: Path) -> None:
-    """As `keycluster dev` does after a first start that was killed, and an operator after an hour."""
+    """`keycluster dev` does this after a killed first start, and an operator after an hour."""
     config = joiner(tmp_path)
     async with region.native_port() as address:
         region.lose_answers = 1
@@ -351,7 +351,7 @@ async def test_address_that_fails_gives_way_to_the_next(region: RegionOnDisk, tm
 
 
 async def test_refusal_ends_the_join(region: RegionOnDisk, tmp_path: Path) -> None:
-    """What one node says about a token is what all would say: the operator is told at once."""
+    """All nodes would judge the token alike, so the operator gets the error immediately."""
     config = joiner(tmp_path, az="c")
     async with region.native_port() as address:
         token = region.issue_token(address=address)
@@ -363,12 +363,12 @@ async def test_refusal_ends_the_join(region: RegionOnDisk, tmp_path: Path) -> No
 
 
 async def test_folder_with_a_node_joins_nothing(region: RegionOnDisk) -> None:
-    """A node that is there stays what it is."""
+    """The existing node is left unchanged."""
     with pytest.raises(DirectoryTaken, match="holds a node already"):
         await join_region(region.config, region.issue_token(), environment=region.environment)
 
 
-# Who stands between.
+# Man-in-the-middle attacks.
 
 
 @asynccontextmanager
@@ -409,7 +409,7 @@ async def test_relay_with_another_certificate_gets_nothing(region: RegionOnDisk,
 
 
 async def test_impostor_without_the_secret_is_not_believed(region: RegionOnDisk, tmp_path: Path) -> None:
-    """A server that makes up an answer, domain key and all, is told from the region; the next address is asked."""
+    """A server that forges a response, domain key included, is detected, and the next address is tried."""
     config, impostor = joiner(tmp_path), RegionOnDisk(tmp_path / "impostor")
     made_up = Asker(impostor, config, impostor.issue_token()).admit()
 
@@ -432,7 +432,7 @@ async def test_impostor_without_the_secret_is_not_believed(region: RegionOnDisk,
 
 
 def test_answer_is_checked_whole(region: RegionOnDisk, tmp_path: Path) -> None:
-    """Who has the token's secret but not the region's CA and keys (a stolen token) can't pose as the region."""
+    """An attacker with a stolen token, but without the region's CA and keys, can't impersonate the region."""
     asker = Asker(region, joiner(tmp_path), region.issue_token())
     good = asker.admission()
     parties = new_parties()
@@ -487,7 +487,7 @@ async def test_admission_needs_lease_and_time(region: RegionOnDisk, tmp_path: Pa
 async def test_repeated_admission_is_settled_before_it_is_answered(
     region: RegionOnDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Rule L5: applied here isn't yet known everywhere, and the first answer may still be waiting for that."""
+    """Rule L5: an entry applied here may not be settled yet, and the first response may still be waiting for that."""
     asker = Asker(region, joiner(tmp_path), region.issue_token())
     admitter = Admitter(
         secrets=lambda: region.secrets, consensus=region, entropy=region.environment.entropy, timing=TIMING

@@ -1,6 +1,6 @@
-"""A majority is lost for good: what a survivor has, what comes of the others, and who is told what.
+"""Recovery after a majority is permanently lost: the survivor's state, and the fate of the other nodes.
 
-On simulated machines, so that hours on the clock and crashes of whole machines cost nothing.
+The machines are simulated, so that hours of waiting and machine crashes are cheap.
 """
 
 from collections.abc import Sequence
@@ -43,7 +43,7 @@ async def start(region: SimRegion, *nodes: SimNode) -> None:
 
 
 async def told(region: SimRegion, nodes: Sequence[SimNode]) -> list[str]:
-    """Starts forgotten nodes. Returns what each ends by."""
+    """Starts forgotten nodes, and returns the reason for which each exits."""
     endings = []
     ended = region.checks.ended
     region.checks.ended = lambda node, ending: (endings.append(ending.text), ended(node, ending))  # type: ignore[method-assign, assign]
@@ -142,8 +142,8 @@ def test_nothing_is_recovered_while_a_member_answers() -> None:
 
 
 def test_the_whole_log_counts_and_a_crash_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An entry that the survivor hadn't applied may have been acknowledged. And once the log is written, the node is
-    recovered: whatever opens its folder next applies the rest."""
+    """An entry that the survivor hadn't applied may have been acknowledged. Recovery is complete once the log is
+    written: the next process that opens the directory applies the rest."""
 
     async def body(region: SimRegion) -> None:
         node, other, _ = lose(region)

@@ -1,4 +1,4 @@
-"""Makes a node from a backup, on real folders: what is refused, and what an interrupted restore leaves."""
+"""Restoring a node from a backup in real directories: rejected and interrupted restores."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -31,13 +31,13 @@ ENVIRONMENT = real_environment()
 
 @pytest.fixture(scope="module")
 def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Where the old region's node is, which `backup` makes."""
+    """The directory in which `backup` creates the old region's node."""
     return tmp_path_factory.mktemp("old")
 
 
 @pytest.fixture(scope="module")
 def backup(old: Path) -> OpenedBackup:
-    """Of a region that was founded with a recovery key and has never run."""
+    """A backup of a region that was founded with a recovery key and has never run."""
     folder = old
     config, handed_out = node_config(folder, "n1"), []
     recovery = NewRecoveryKey(KEY.for_nodes, lambda: handed_out.append(holds_node(config.data, ENVIRONMENT.disk)))
@@ -90,7 +90,7 @@ def test_an_interrupted_restore_is_done_again(tmp_path: Path, backup: OpenedBack
 def test_a_restore_that_makes_no_sense_is_refused(
     tmp_path: Path, backup: OpenedBackup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Before there is a node."""
+    """It is rejected before a node is created."""
     config = node_config(tmp_path, "m1")
     with pytest.raises(ConfigError, match="us-east-1"):
         restore(node_config(tmp_path, "m1", region="us-east-2"), backup)

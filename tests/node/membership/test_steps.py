@@ -1,4 +1,4 @@
-"""How raft's membership follows the member rows, a step at a time."""
+"""Raft's membership follows the member rows, one step at a time."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Set
@@ -46,9 +46,10 @@ def members(voters: str, learners: str = "") -> Membership:
 def step(
     membership: Membership, *rows: MemberRecord, caught_up: str = "", silent: str = "", leader: str = ""
 ) -> Membership | None:
-    """Voters have caught up; newcomers only if named in `caught_up`, and are awaited else; but for the silent ones.
+    """Returns the next membership.
 
-    None of the rows leads, unless `leader` is one.
+    Voters have caught up unless they are silent. Newcomers have caught up if they are in `caught_up`, and are awaited
+    otherwise. No row's node leads unless `leader` names it.
     """
     answer = {r.node for r in rows} - set(map(NodeId, silent.split()))
     ready = answer.intersection([*map(NodeId, caught_up.split()), *membership.voters])
@@ -62,12 +63,12 @@ def step(
 
 
 def test_a_joining_node_comes_in_as_a_learner() -> None:
-    """Even one that is to vote: it catches up first (dissertation 4.2.1)."""
+    """Even a future voter catches up first (dissertation 4.2.1)."""
     assert step(members("n1"), row("n1"), row("n2", state=JOINING), caught_up="n2") == members("n1", "n2")
 
 
 def test_a_learner_votes_once_it_has_caught_up() -> None:
-    """Not before, and only if it was admitted as a voter."""
+    """It isn't promoted earlier, and only if it was admitted as a voter."""
     rows = (row("n1"), row("n2", az="b"))
     assert step(members("n1", "n2"), *rows) is None
     assert step(members("n1", "n2"), *rows, caught_up="n2") == members("n1 n2")
@@ -75,7 +76,7 @@ def test_a_learner_votes_once_it_has_caught_up() -> None:
 
 
 def test_a_node_that_is_removed_leaves_first() -> None:
-    """Removals go before additions: a node that is trusted no longer goes at once."""
+    """Removals precede additions, so that an untrusted node leaves immediately."""
     rows = (row("n1"), row("n2", state=REMOVING), row("n3", wanted=L, state=JOINING))
     assert step(members("n1 n2"), *rows) == members("n1")
     assert step(members("n1", "n2"), *rows) == members("n1")
@@ -87,7 +88,7 @@ def test_the_last_voter_never_leaves() -> None:
 
 
 def test_newcomers_take_the_places_of_those_who_leave() -> None:
-    """In one step: the region of three never has two voters, nor four, of which one AZ holds half."""
+    """The swap is one step, so a region of three never has two voters, or four with half in one AZ."""
     rows = [row("n1", az="a", state=REMOVING), row("n2", az="b"), row("n3", az="c"), row("n4", az="a")]
     assert step(members("n1 n2 n3", "n4"), *rows, caught_up="n4") == members("n2 n3 n4")
     rows += [row("n5", az="b")]
@@ -111,7 +112,7 @@ def test_a_voter_waits_for_a_newcomer() -> None:
 
 
 def test_a_voter_that_nobody_misses_does_not_wait() -> None:
-    """Without the two that are silent three are left, of whom one may fail; with them none may."""
+    """Without the two silent voters, three remain and one may fail. With them, none may."""
     rows = [*(row(name, state=REMOVING) for name in ("n1", "n2")), *(row(name) for name in ("n3", "n4", "n5", "n6"))]
     five = members("n1 n2 n3 n4 n5", "n6")
     assert step(five, *rows, silent="n1 n2") == members("n3 n4 n5", "n6")
@@ -128,7 +129,7 @@ def test_a_voter_stays_while_the_others_have_no_majority_that_is_ready() -> None
 
 
 def test_some_voters_leave_while_not_all_can() -> None:
-    """Those that don't answer first, then as many as can be spared."""
+    """Unresponsive voters leave first, then as many others as can be spared."""
     leaving = [row(name, state=REMOVING) for name in ("n1", "n2", "n3")]
     rows = [*leaving, row("n4"), row("n5"), row("n6")]
     six = members("n1 n2 n3 n4 n5 n6")
@@ -149,7 +150,7 @@ def test_a_leader_that_is_removed_lets_others_vote_and_go() -> None:
 
 
 def test_nobody_votes_while_too_few_answer() -> None:
-    """Of four voters three must answer: one more that is silent, and nothing is written any more."""
+    """Four voters need three for a quorum, so one more silent voter would stop writes."""
     rows = [row("n1", az="a"), row("n2", az="b"), row("n3", az="c"), row("n4", az="d")]
     assert step(members("n1 n2 n3", "n4"), *rows, caught_up="n4", silent="n3 n4") is None
 
@@ -161,13 +162,13 @@ def test_no_az_gets_a_majority_of_three() -> None:
 
 
 def test_an_az_that_has_a_majority_keeps_nobody_else_from_voting() -> None:
-    """Others only make it less."""
+    """Voters from other AZs only reduce its majority."""
     rows = [row("n1"), row("n2"), row("n3"), row("n4", az="b"), row("n5", az="c"), row("n6")]
     assert step(members("n1 n2 n3", "n4 n5 n6"), *rows, caught_up="n4 n5 n6") == members("n1 n2 n3 n4 n5", "n6")
 
 
 def test_an_az_is_renewed_without_a_moment_in_which_another_holds_a_majority() -> None:
-    """Of 3, 3 and 1 voters the second three go one by one, as others of their AZ come to vote."""
+    """With 3, 3 and 1 voters per AZ, the second AZ's voters leave one by one as their replacements are promoted."""
     azs = {"a": "n1 n2 n3", "b": "n4 n5 n6", "c": "n7"}
     rows = [
         row(name, az=az, state=REMOVING if az == "b" else ACTIVE) for az, names in azs.items() for name in names.split()
@@ -187,13 +188,13 @@ def test_no_az_gets_a_majority_while_somebody_is_awaited() -> None:
     assert step(members("n1 n2 n3 n4", "n5"), *rows, silent="n5") == members("n1 n2 n4", "n5")
 
 
-# All that can be asked for
+# Exhaustive and property tests
 
 
 def steps(
     membership: Membership, rows: Mapping[NodeId, MemberRecord], ready: Set[NodeId], *, awaited_for: int = 0
 ) -> list[Membership]:
-    """From `membership` on, until nothing changes. `awaited_for` steps long those are awaited who never come."""
+    """Yields memberships until nothing changes. Nodes that never arrive are awaited for `awaited_for` steps."""
     path = [membership]
     shall_vote = {node for node, record in rows.items() if record.wanted is V and record.state is not REMOVING}
     for number in range(30):
@@ -213,14 +214,15 @@ def steps(
 
 
 def az_with_majority(nodes: Sequence[NodeId], rows: Mapping[NodeId, MemberRecord]) -> str | None:
-    """Of three AZs or more."""
+    """Applies only to regions with three or more AZs."""
     voters = Counter(rows[node].az for node in nodes)
     az, count = max(voters.items(), key=lambda item: item[1])
     return az if 2 * count > len(nodes) and len(voters) >= 3 else None
 
 
 def every_region(count: int) -> Iterator[tuple[Membership, dict[NodeId, MemberRecord], frozenset[NodeId]]]:
-    """Of so many nodes in up to three AZs, each of which stays, leaves or comes; a majority is ready, now and then."""
+    """Yields regions of `count` nodes in up to three AZs. Each node stays, leaves or joins, and a majority is ready
+    before and after."""
     kinds = list(product("abc", ("stays", "leaves", "comes"), (True, False)))
     for chosen in combinations_with_replacement(kinds, count):
         nodes = {NodeId(f"{az}{number}"): kind for number, (az, *kind) in enumerate(chosen)}
@@ -240,9 +242,9 @@ def every_region(count: int) -> Iterator[tuple[Membership, dict[NodeId, MemberRe
 
 @pytest.mark.parametrize("count", range(1, 6))
 def test_every_small_region_gets_to_where_its_rows_point(count: int) -> None:
-    """In a few steps. On the way there are never fewer than three voters if there are to be, and no AZ gets a majority.
+    """It takes only a few steps, never drops below three voters if the target has three, and gives no AZ a majority.
 
-    Nobody stays who is to leave; all that are ready vote in the end, but for those whom their AZ keeps from it.
+    Every leaving node is removed. Every ready node is promoted, unless the AZ rule prevents it.
     """
     regions = 0
     for membership, rows, ready in every_region(count):
@@ -262,7 +264,7 @@ def test_every_small_region_gets_to_where_its_rows_point(count: int) -> None:
 
 @given(st.data())
 def test_steps_end_where_the_rows_point(data: st.DataObject) -> None:
-    """The like for larger regions, with learners, joining nodes, four AZs, and newcomers that are awaited in vain."""
+    """Checks the same for larger regions, with learners, joining nodes, four AZs, and newcomers that never arrive."""
     names = [NodeId(f"n{number}") for number in range(1, 9)]
     rows = {
         name: row(

@@ -1,4 +1,4 @@
-"""The port for monitoring systems: what it answers, to whom, and that it bears whatever is sent to it."""
+"""The monitoring port: its responses, the information it exposes, and its handling of bad input."""
 
 import socket
 from collections.abc import AsyncIterator, Callable
@@ -32,7 +32,7 @@ class Monitored:
     address: str
 
     async def ask(self, content: bytes) -> tuple[int, str, str]:
-        """The status, the headers and the body that come for these bytes."""
+        """Sends these bytes and returns the response's status, headers and body."""
         host, _, port = self.address.rpartition(":")
         received = b""
         with trio.fail_after(ANSWER_S_MAX):
@@ -92,7 +92,7 @@ async def test_a_node_is_alive_and_ready_or_says_why_not(tmp_path: Path) -> None
 
 
 async def test_metrics_are_what_the_catalogue_says(tmp_path: Path) -> None:
-    """In both formats, as Prometheus' own parsers read them, with the kinds and labels that the manual has."""
+    """Prometheus' own parsers read both formats, and find the types and labels in the manual."""
     async with monitored(tmp_path) as region:
         _, head, text = await region.get("/metrics")
         assert "Content-Type: text/plain; version=0.0.4" in head
@@ -114,7 +114,7 @@ async def test_metrics_are_what_the_catalogue_says(tmp_path: Path) -> None:
 
 
 async def test_who_reaches_the_port_learns_no_names(tmp_path: Path) -> None:
-    """Neither accounts nor access keys."""
+    """Metrics contain neither accounts nor access keys."""
     async with monitored(tmp_path) as region:
         answers = "".join([(await region.get(path))[2] for path in ("/health", "/ready", "/metrics", "/else")])
     assert ACCOUNT not in answers
@@ -144,7 +144,7 @@ async def test_metrics_are_read_once_a_second_however_many_ask(tmp_path: Path) -
     ids=["method", "path", "body", "long header", "many headers", "no HTTP", "no end"],
 )
 async def test_bad_requests_get_an_answer(tmp_path: Path, request_: bytes, status: int) -> None:
-    """And the next good one too."""
+    """The next valid request is served too."""
     async with monitored(tmp_path) as region:
         assert (await region.ask(request_))[0] == status
         assert (await region.ask(b"HEAD /health HTTP/1.1\r\nHost: x\r\n\r\n"))[::2] == (200, "")

@@ -29,7 +29,7 @@ def test_error_codes_exist() -> None:
 
 
 def test_every_alert_is_explained() -> None:
-    """What to do about it stands in the manual, and no other alert does."""
+    """The manual gives a remedy for each alert, and lists no other alerts."""
     page = (ROOT / "docs/monitoring.md").read_text()
     assert {rule["alert"] for rule in RULES} == set(re.findall(r"`(Keycluster[A-Z]\w+)`", page))
     assert {rule["labels"]["severity"] for rule in RULES} == {"critical", "warning"}

@@ -21,7 +21,7 @@ LIMIT = 1 << 20
 
 
 def growth(work: Callable[[], object]) -> int:
-    """The bytes that stay allocated."""
+    """Returns the number of bytes that stay allocated."""
     gc.collect()
     tracemalloc.start()
     try:

@@ -1,4 +1,4 @@
-"""Key pairs and HMAC keys refuse what doesn't fit them, with AWS's errors."""
+"""Key pairs and HMAC keys reject unsuitable requests with AWS's errors."""
 
 import hashlib
 import os
@@ -138,7 +138,7 @@ def test_oaep_takes_plaintext_up_to_its_ceiling_and_says_nothing_of_bad_cipherte
 
 
 def test_a_refusal_takes_as_long_whether_or_not_the_padding_begins_with_zero() -> None:
-    """That is what Manger's attack asks. This finds a check that ends early in Python, not one of nanoseconds."""
+    """Manger's attack exploits this difference. The test detects an early exit in Python, not one of nanoseconds."""
     key = PrivateKey(KEY_SPECS["RSA_2048"], material_of("RSA_2048"))
     public, ratios, rng = key.loaded.public_key().public_numbers(), [], random.Random(1)
     for _ in range(400):

@@ -1,4 +1,4 @@
-"""Handlers, state machine and store together, without raft: what one node does with a key's whole life."""
+"""A key's whole lifecycle on one node, with handlers, state machine and store but without Raft."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -30,7 +30,7 @@ NODE = NodeId("node-a")
 
 
 class RecordingEntropy(SeededEntropy):
-    """Remembers what it gave out, to look for it where it must not be."""
+    """Records its output, so that tests can search for leaked random bytes."""
 
     def __init__(self) -> None:
         super().__init__(seed=7)
@@ -42,7 +42,7 @@ class RecordingEntropy(SeededEntropy):
 
 
 class StoredConsensus:
-    """Raft's place: what is proposed is applied, by the only node there is."""
+    """Stands in for Raft: the only node applies each proposal."""
 
     def __init__(self, store: StateStore) -> None:
         self.store = store
@@ -101,7 +101,7 @@ class StoredRegion:
             assert self.apply(FOUNDING, region_caller(NODE)).error() is None
 
     def apply(self, body: CommandBody, caller: Caller) -> Outcome:
-        """In the order of `node/`: commit, move the view, invalidate."""
+        """Commits, moves the view and invalidates, in the same order as `node/`."""
         payload = stamp(encode_command(body, caller), NOW, 0)
         index = LogIndex(self.store.view.applied_index + 1)
         applied = self.store.apply([Entry(Term(1), index, EntryKind.COMMAND, payload)], apply_entry)
@@ -128,7 +128,7 @@ class StoredRegion:
 
 @pytest.fixture
 def open_region(tmp_path: Path) -> Iterator[Callable[[], StoredRegion]]:
-    """Opens the region in one folder, again and again: what was open before is closed."""
+    """Provides a function that closes the region, if it is open, and reopens it in the same directory."""
     opened: list[StoredRegion] = []
     entropy = RecordingEntropy()
 

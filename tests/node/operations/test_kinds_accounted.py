@@ -80,7 +80,7 @@ class RecordingRegion(KindsRegion):
         return request | {"MessageType": "RAW"} if "SigningAlgorithm" in request else request
 
     def answered(self, operation: str, members: Members) -> CallResult:
-        """Carries out the request and records its answer, as servers do."""
+        """Runs the request and audits its response, as servers do."""
         request, caller = msgspec.convert(members, request_type(OPERATIONS[operation])), self.machine.caller
         try:
             response, error = self.ask(operation, **msgspec.structs.asdict(request)), None

@@ -1,4 +1,4 @@
-"""A key with 10,000 grants: who uses it doesn't notice them."""
+"""10,000 grants on a key don't slow down its use."""
 
 from collections.abc import Mapping
 from statistics import median
@@ -48,11 +48,11 @@ class GrantedRegion(ContextOnMemory):
         self.context.invalidate(self.state.touched)
 
     def grant_for(self, key_id: KeyId, principal: Principal, context: Mapping[str, str]) -> str:
-        """As a node asks for each Encrypt."""
+        """Looks up the grant as a node does for each Encrypt."""
         return self.grants.allowing(self.context.view, key_id, principal, "kms:Encrypt", context)
 
     def cost(self, key_id: KeyId, principal: Principal) -> float:
-        """Processor time of an Encrypt that a grant allows, in µs."""
+        """Returns the CPU time in µs of an Encrypt that a grant allows."""
         context, began = {"file": "7"}, process_time()
         for _ in range(ROUND):
             assert self.grant_for(key_id, principal, context)
@@ -91,7 +91,7 @@ def test_an_encrypt_costs_the_same_beside_10000_grants() -> None:
 
 
 def test_grants_count_and_end_with_the_next_request() -> None:
-    """Of a grantee that is in the cache, and was refused just before."""
+    """The grantee is cached, and was denied just before."""
     region = GrantedRegion()
     key_id = region.add_key().key_id
     region.carry_out(*grants_on(key_id, 8))

@@ -37,7 +37,7 @@ def at_node(key: str, caller: Caller) -> str:
     st.sampled_from(["192.0.2.1", "198.51.100.1"]),
 )
 def test_node_and_apply_agree(on_key: list[dict[str, Any]], own: list[dict[str, Any]], source: str) -> None:
-    """Also in the text of a refusal."""
+    """Their error messages match too."""
     REGION.change(PutUserPolicy("alice", "own", policy(*own)))
     REGION.change(PutRolePolicy("app", "own", policy(*own)))
     key = REGION.key(*on_key, tags=(Tag(tag_key="Team", tag_value="alice"),))
@@ -46,5 +46,6 @@ def test_node_and_apply_agree(on_key: list[dict[str, Any]], own: list[dict[str, 
         outcome = REGION.machine.apply(EnableKey(key), caller=caller)
         REGION.hear()
         assert outcome.error_message == at_node(key, caller)
-        at_node(key, from_address(known, OTHER_SOURCE, secure=False))  # What is kept of this doesn't count for that.
+        # The cached decision must not apply to the next request.
+        at_node(key, from_address(known, OTHER_SOURCE, secure=False))
         assert outcome.error_message == at_node(key, caller)

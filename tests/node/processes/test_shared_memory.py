@@ -1,4 +1,4 @@
-"""Limits count over all processes of a node, and what a dead one held is free again."""
+"""Limits apply across all processes of a node, and a dead process's share is released."""
 
 from collections import Counter
 

@@ -126,7 +126,7 @@ async def test_stolen_machine_opens_nothing_later_and_passes_for_no_node(tmp_pat
 
 
 async def test_retired_domain_key_stays_while_the_log_needs_it(tmp_path: Path, monkeypatch) -> None:
-    """As at a leader whose follower still needs the old entries, and which then crashes."""
+    """This happens if a leader keeps old entries for a follower, and then crashes."""
     async with region_in_process(tmp_path) as region:
         with monkeypatch.context() as patched:
             asked = []

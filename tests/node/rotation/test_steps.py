@@ -1,4 +1,4 @@
-"""The leader's steps against `apply`, with real secrets: what is due when, and what outdated commands do."""
+"""The leader's rotation steps against `apply`, with real secrets: their timing, and the effect of stale commands."""
 
 import pytest
 from msgspec.structs import replace
@@ -100,7 +100,7 @@ def leader() -> Leader:
 
 
 def test_every_sealed_field_of_any_record_is_sealed_anew() -> None:
-    """Whoever adds a secret to the state has to name it, or it is lost with its generation."""
+    """A new secret in the state must be listed, or it is lost when its generation is retired."""
     records = [of for of in Record.__subclasses__() if of.__module__.startswith("keycluster.cluster")]
     sealed = {(of, name) for of in records for name in of.__struct_fields__ if name.endswith("_sealed")}
     assert sealed == {(fields.record, name) for fields in SEALED_FIELDS.values() for name in fields.names}

@@ -78,7 +78,7 @@ async def test_missing_bucket_is_named(moto: str) -> None:
 
 
 async def test_store_that_overwrites_is_told_loudly() -> None:
-    """In the log and in `status`. Then each object is looked for first."""
+    """The warning appears in the log and in `status`. Each upload then first checks whether the object exists."""
     with misbehaving() as (address, state), capture_logs() as logs:
         store = bucket_at(address)
         await store.create(NAME, b"content")
@@ -94,7 +94,7 @@ async def test_store_that_overwrites_is_told_loudly() -> None:
 @pytest.mark.parametrize("may_list", [True, False])
 @pytest.mark.parametrize("refusal", [None, (501, b""), (400, b"<Error><Code>NotImplemented</Code></Error>")])
 async def test_store_without_conditional_puts_needs_only_put_and_get(refusal: Any, may_list: bool) -> None:
-    """Whether it ignores or rejects the condition, and whether it answers 404 or 403 for a missing object."""
+    """The store may ignore or reject the condition, and may return 404 or 403 for a missing object."""
     large = bytes(6 << 20)  # The library would upload it in parts.
     with misbehaving() as (address, state):
         state.conditional_put, state.may_list = refusal, may_list
@@ -156,7 +156,7 @@ def test_other_causes_are_found_in_the_text(source: str, reason: str) -> None:
     ],
 )
 async def test_refusals_are_named_in_a_word(does: str, reason: str) -> None:
-    """Each ends by itself, is not tried again here, and shows nothing of what the server wrote."""
+    """Each call terminates without a retry, and its error doesn't quote the server's response."""
     with misbehaving(does) as (address, state):
         began = time.monotonic()
         with pytest.raises(ObjectStoreFailed) as failed:
@@ -175,7 +175,7 @@ async def test_server_that_is_away_is_named() -> None:
 
 
 async def test_hanging_requests_take_few_threads_and_hold_nobody() -> None:
-    """Whoever is cancelled goes on at once."""
+    """A cancelled caller continues immediately."""
     with misbehaving("hangs") as (address, state):
         store = bucket_at(address, request_s_max=1.0)
         began = time.monotonic()
@@ -217,7 +217,7 @@ async def test_own_authority_is_trusted_where_it_is_named(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("missing", CREDENTIALS)
 def test_credentials_are_taken_from_the_environment_alone(missing: str) -> None:
-    """Without them nobody is asked: a metadata service would be elsewhere."""
+    """Without them no request is sent, not even to a metadata service."""
     environment = {name: value for name, value in CREDENTIALS.items() if name != missing}
     with pytest.raises(ObjectStoreUnfit, match=f"^s3://trail/kms/audit needs {missing} in the environment$"):
         S3Bucket(BUCKET, environment)
@@ -234,7 +234,7 @@ def test_credentials_are_taken_from_the_environment_alone(missing: str) -> None:
     ],
 )
 def test_malformed_variables_are_named_at_the_start(name: str, value: str) -> None:
-    """By name alone. Some make the client panic later."""
+    """Only their names are shown. Some values would make the client panic later."""
     with pytest.raises(ObjectStoreUnfit, match=f"the environment variable {name} has an invalid value") as refused:
         S3Bucket(BUCKET, {**CREDENTIALS, name: value})
     assert SECRET not in str(refused.value)

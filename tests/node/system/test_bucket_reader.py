@@ -1,4 +1,4 @@
-"""Reads what nodes delivered to a bucket: from moto's S3 server, and from servers that misbehave. All on loopback."""
+"""Reading delivered files from a bucket: moto's S3 server and misbehaving servers, all on loopback."""
 
 import time
 from collections.abc import Iterator
@@ -39,7 +39,8 @@ async def test_what_was_created_is_found(moto: str) -> None:
     assert sorted(await reader.folders("t/")) == ["t/a/", "t/b/"]
     assert list(await reader.names("t/", after="", count=3)) == ["t/a-", "t/a/1.gz", "t/a/2.gz"]
     assert list(await reader.names("t/", after="t/a/1.gz", count=9)) == ["t/a/2.gz", "t/b/1.gz"]
-    s3_client(moto).put_object(Bucket=BUCKET.name, Key=f"{BUCKET.prefix}/t/a/", Body=b"")  # As S3's console does.
+    # S3's console creates such directory markers.
+    s3_client(moto).put_object(Bucket=BUCKET.name, Key=f"{BUCKET.prefix}/t/a/", Body=b"")
     assert list(await reader.names("t/", after="t/a-", count=2)) == ["t/a/", "t/a/1.gz"]
     assert list(await reader.names("nothing/", after="", count=9)) == []
     assert await reader.read("t/a/1.gz", bytes_max=8) == StoredObject(b"t/a/1.gz", SIGNED)
@@ -67,7 +68,7 @@ async def test_missing_bucket_is_named(moto: str) -> None:
     ],
 )
 async def test_refusals_are_named_in_a_word(does: str, reason: str, requests: int) -> None:
-    """Each call ends by itself. Only what may pass is tried again."""
+    """Each call terminates, and only transient errors are retried."""
     with misbehaving(does) as (address, state):
         reader = reader_at(address, request_s_max=0.5 if requests == 1 else 10)
         began = time.monotonic()

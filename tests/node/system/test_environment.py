@@ -1,4 +1,4 @@
-"""The real clock, entropy and disk do what their interfaces promise."""
+"""The real clock, entropy and disk meet the contracts of their interfaces."""
 
 import os
 import stat
@@ -82,7 +82,7 @@ def test_wrap_key_pair_hides_its_private_half(entropy: RealEntropy) -> None:
 
 
 def test_replaced_file_is_whole_and_private(disk: RealDisk, tmp_path: Path) -> None:
-    """The new content stands under the name, 0600, and nothing else is left in the folder."""
+    """The file has the new content and mode 0600, and nothing else is left in the directory."""
     path = tmp_path / "file"
     for content in (b"first", b"", b"third" * 10_000):
         disk.replace(path, content)
@@ -115,7 +115,7 @@ def test_replace_that_fails_keeps_the_old_file(disk: RealDisk, tmp_path: Path, m
 
 
 def test_created_file_replaces_none(disk: RealDisk, tmp_path: Path) -> None:
-    """It is whole and private from the first moment, and nothing else is left in the folder."""
+    """It is complete and private from the start, and nothing else is left in the directory."""
     path = tmp_path / "file"
     disk.create(path, b"first" * 10_000)
     with pytest.raises(FileExistsError):
@@ -165,7 +165,7 @@ async def test_helpers_get_no_secret(monkeypatch: pytest.MonkeyPatch, tmp_path: 
 
 @pytest.mark.parametrize("size", [1, SMALL_QUESTION_BYTES + 1])
 async def test_helpers_that_fail_say_so(size: int) -> None:
-    """In a thread or in a process of their own."""
+    """This holds in a thread and in a separate process."""
     with pytest.raises(HelperFailed, match="packing"):
         await RealHelpers().run("keycluster.node.audit.packing", b"x" * size)
 
@@ -194,7 +194,7 @@ def test_replace_syncs_file_before_name_and_folder_after(
 def test_changes_of_a_killed_process_become_durable(
     disk: RealDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may have ended before it synced them. Who needs the same change finds it done, and syncs it."""
+    """It may have died before syncing them. A later caller that finds the change already made syncs it."""
     synced: set[str] = set()
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.add(os.readlink(f"/proc/self/fd/{descriptor}")))
     folder = tmp_path / "made"
@@ -210,7 +210,7 @@ def test_changes_of_a_killed_process_become_durable(
 
 
 def test_parts_of_a_file(disk: RealDisk, tmp_path: Path) -> None:
-    """Parts are written where they belong, offset 0 begins anew, and reads stop at the end."""
+    """Parts are written at their offsets, offset 0 restarts the file, and reads stop at the end."""
     path = tmp_path / "snapshot"
     disk.write_at(path, 0, b"0123456789")
     disk.write_at(path, 4, b"abcdefgh")
@@ -224,7 +224,7 @@ def test_parts_of_a_file(disk: RealDisk, tmp_path: Path) -> None:
 
 
 def test_what_is_missing(disk: RealDisk, tmp_path: Path) -> None:
-    """Absent files and folders are told as the seam says, and removing one is no error."""
+    """Missing files and directories are reported as the interface specifies. Removing one isn't an error."""
     absent = tmp_path / "absent"
     assert disk.read(absent) is None
     assert disk.size(absent) == 0
@@ -233,7 +233,7 @@ def test_what_is_missing(disk: RealDisk, tmp_path: Path) -> None:
 
 
 def test_folders_are_private(disk: RealDisk, tmp_path: Path) -> None:
-    """Each folder that is made is 0700, parents too."""
+    """Each created directory is 0700, including parents."""
     disk.make_folder(tmp_path / "a" / "b")
     disk.make_folder(tmp_path / "a" / "b")
     for folder in (tmp_path / "a", tmp_path / "a" / "b"):
@@ -304,7 +304,7 @@ async def test_disk_work_is_never_abandoned(disk: RealDisk) -> None:
 
 
 async def test_disk_work_of_its_own_is_abandoned() -> None:
-    """Where nobody else writes the files, a cancelled caller goes on at once."""
+    """If nothing else writes the files, a cancelled caller continues immediately."""
     disk, go_on = RealDisk(abandons=True), threading.Event()
     with trio.fail_after(5):
         with trio.move_on_after(0.01):
@@ -316,7 +316,7 @@ async def test_disk_work_of_its_own_is_abandoned() -> None:
 
 
 async def test_disk_work_has_its_outcome(disk: RealDisk) -> None:
-    """Its result or its error, also when the same work runs several times at once, and more than there are threads."""
+    """It returns its result or error, also for concurrent identical work and more calls than threads."""
     done: list[int] = []
 
     def work() -> int:
@@ -340,7 +340,7 @@ async def test_disk_work_has_its_outcome(disk: RealDisk) -> None:
 
 
 async def test_disk_work_without_a_thread_is_told(disk: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And takes no other work's place."""
+    """It also takes no other work's slot."""
 
     def refuse(*_: object) -> None:
         raise RuntimeError("can't start new thread")

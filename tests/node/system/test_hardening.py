@@ -60,7 +60,7 @@ def test_memory_of_a_hardened_process_is_not_its_users() -> None:
 
 
 def test_files_of_a_hardened_process_are_private() -> None:
-    """The umask lets nobody else read what it writes."""
+    """The umask keeps other users from reading its files."""
     done = run_python(
         "import os, tempfile; from keycluster.node.system.hardening import harden\n"
         "harden(); folder = tempfile.mkdtemp(); path = os.path.join(folder, 'f'); open(path, 'w').close()\n"
@@ -84,13 +84,13 @@ def test_key_log_is_refused() -> None:
 
 
 def test_children_inherit_no_key_log() -> None:
-    """What `dev` starts gets the environment without it."""
+    """Processes that `dev` starts don't inherit the variable."""
     inherited = child_environment({"SSLKEYLOGFILE": "/tmp/keys", "PATH": "/bin"})
     assert inherited == {"PATH": "/bin"}
 
 
 def test_uncaught_exception_shows_no_locals() -> None:
-    """Not in the main thread, not in another, and not when somebody installed a hook that does."""
+    """This holds in the main thread, in other threads, and even if a hook that shows locals was installed."""
     done = run_python(
         "import sys, threading\n"
         "def tell_all(*args): print(args[2].tb_next.tb_frame.f_locals if args[2] else args)\n"

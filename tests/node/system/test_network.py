@@ -1,4 +1,4 @@
-"""Who gets through which port: real sockets on loopback, real TLS."""
+"""Access control at each port, with real TLS over loopback sockets."""
 
 import errno
 import socket
@@ -52,7 +52,7 @@ async def echo(stream: ByteStream) -> None:
 
 
 async def ask(stream: ByteStream, question: bytes = b"hello") -> bytes:
-    """What comes back; empty if the other side hung up."""
+    """Returns the response, which is empty if the other side closed the connection."""
     await stream.send_all(question)
     return await stream.receive_some(100)
 
@@ -64,7 +64,7 @@ async def connect(address: str) -> trio.SocketStream:
 
 
 async def is_admitted(network: RealNetwork, address: str, party: Party, server: Party, ca: Authority) -> bool:
-    """Whether a client that shows `party` gets an answer at a peer port: with TLS 1.3 a refusal shows at the read."""
+    """Whether a client with `party`'s certificate gets a response. TLS 1.3 reports a rejection only on read."""
     try:
         stream = await network.dial_peer(
             address, identity=party.identity, peer_ca=ca.certificate, expected_public_key=server.public_key
@@ -169,7 +169,7 @@ async def test_peer_with_expired_certificate_is_refused(network: RealNetwork, pa
     """A certificate that has run out, or is not valid yet, opens no peer port."""
 
     def founded(moment: int) -> Authority:
-        """The same authority, with the same key, as if it were of that moment: what it issues is valid from then on."""
+        """Returns the same CA with the same key, as if created at `moment`, so its certificates are valid from then."""
         return new_authority(AuthorityName.PEER, "us-east-1", entropy=SeededEntropy(), now=WallTime(moment))
 
     now = RealClock().wall()
@@ -182,7 +182,7 @@ async def test_peer_with_expired_certificate_is_refused(network: RealNetwork, pa
 
 
 async def test_client_without_certificate_is_refused_at_the_peer_port(network: RealNetwork, parties: Parties) -> None:
-    """Who shows no certificate never reaches the handler."""
+    """A client without a certificate never reaches the handler."""
     server, reached = parties.node("n1", parties.peer_ca), []
 
     async def handler(stream: ByteStream) -> None:
@@ -244,7 +244,7 @@ async def test_tls_1_2_is_refused(network: RealNetwork, parties: Parties) -> Non
 
 
 async def test_no_session_can_be_resumed(network: RealNetwork, parties: Parties, tmp_path: Path) -> None:
-    """The server gives no tickets, so each connection proves its certificate anew."""
+    """The server issues no tickets, so each connection must prove its certificate."""
     server, client = parties.node("n1", parties.peer_ca), parties.node("n2", parties.peer_ca)
     context = raw_context(identity=client.identity, folder=tmp_path)
 
@@ -307,7 +307,7 @@ async def test_dial_gives_up_on_a_silent_server(network: RealNetwork, monkeypatc
 
 
 async def test_plain_port_serves_loopback_only(network: RealNetwork) -> None:
-    """Without TLS an address that others can reach is refused at once."""
+    """Without TLS, an address other than loopback is rejected immediately."""
     with trio.fail_after(DEADLINE):
         for address in ("0.0.0.0:0", "[::]:0"):
             with pytest.raises(ValueError, match="not a loopback address"):
@@ -361,7 +361,7 @@ async def test_plain_port_may_require_certificates(network: RealNetwork, parties
 
 
 async def test_the_end_is_told(network: RealNetwork, parties: Parties) -> None:
-    """By a close_notify: OpenSSL's own clients take its lack for an error."""
+    """The server sends close_notify, because OpenSSL's own clients treat its absence as an error."""
     server = parties.node("n1", parties.client_ca)
 
     async def answer_once(stream: ByteStream) -> None:
@@ -404,7 +404,7 @@ async def test_slow_handshake_is_ended(network: RealNetwork, parties: Parties) -
 
 
 async def test_connections_beyond_the_limit_are_closed_at_accept(network: RealNetwork, parties: Parties) -> None:
-    """Nobody takes more connections of a port than it has, and one that ends makes room."""
+    """A port never exceeds its connection limit, and a closed connection frees a slot."""
     server, ca = parties.node("n1", parties.client_ca), parties.client_ca.certificate
     limits = ServeLimits(connections_max=1)
     async with port(network.serve_native, echo, identity=server.identity, limits=limits) as address:
@@ -457,7 +457,6 @@ async def test_handler_fault_ends_the_server(network: RealNetwork) -> None:
 
 
 async def test_statistics_count_each_connection(network: RealNetwork) -> None:
-    """What `statistics` tells is what happened."""
     async with port(network.serve_plain, echo) as address:
         connection = await connect(address)
         await connection.send_all(b"x")
@@ -469,7 +468,7 @@ async def test_statistics_count_each_connection(network: RealNetwork) -> None:
 async def test_private_key_never_touches_a_file(
     network: RealNetwork, parties: Parties, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What Python's `ssl` reads the key from is in memory, and encrypted there."""
+    """The file from which Python's `ssl` reads the key is in memory, and encrypted."""
     server = parties.node("n1", parties.client_ca)
     loaded: list[tuple[str, bytes]] = []
     load = ssl.SSLContext.load_cert_chain

@@ -176,7 +176,7 @@ async def test_bytes_that_are_no_tls_break_the_stream() -> None:
 
 @both
 async def test_what_the_system_does_not_take_at_once_follows(tls: bool) -> None:
-    """Nothing may be sent in between."""
+    """Nothing else may be sent in between."""
     sent = bytes(range(251)) * 100_000
     async with connected(tls=tls) as (client, server), trio.open_nursery() as nursery:
         rest = server.send_now(sent)

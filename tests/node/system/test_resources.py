@@ -1,4 +1,4 @@
-"""How much memory and how many cores a node may take, and what it makes of them."""
+"""Detecting a node's memory and CPU limits, and the settings derived from them."""
 
 import os
 from pathlib import Path

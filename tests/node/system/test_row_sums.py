@@ -23,7 +23,7 @@ class Two(RealHelpers):
 
 
 class Start:
-    """Opens a state, and remembers what the processes said."""
+    """Opens a state, and records the results of the verifying processes."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

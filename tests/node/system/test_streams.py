@@ -1,4 +1,4 @@
-"""The streams themselves: what comes in goes out whole, in order, and without harm from who doesn't behave."""
+"""Streams deliver data intact and in order, and tolerate misbehaving peers."""
 
 import socket
 import ssl
@@ -67,7 +67,7 @@ async def receive_exactly(stream: ByteStream, count: int, *, at_a_time: int = 65
 def test_tls_stream_keeps_every_byte_in_order(
     contexts: tuple[ssl.SSLContext, ssl.SSLContext], messages: list[bytes], at_a_time: int
 ) -> None:
-    """Any sequence of sends, in both directions at once, arrives as it was, however it is read."""
+    """Any sequence of concurrent sends in both directions arrives intact, however it is read."""
     sent = b"".join(messages)
     read_size = max(at_a_time, len(sent) // 200 + 1)
 
@@ -88,7 +88,7 @@ def test_tls_stream_keeps_every_byte_in_order(
 
 
 async def test_one_receive_brings_several_records(contexts: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
-    """What one read of the socket brought is handed over together: a server answers it with one write."""
+    """Records from one socket read are delivered together, so that a server can respond with one write."""
     async with tls_pair(contexts) as (client, server):
         for _ in range(10):
             await client.send_all(b"x" * 500)
@@ -96,7 +96,7 @@ async def test_one_receive_brings_several_records(contexts: tuple[ssl.SSLContext
 
 
 async def test_end_of_stream_is_empty(contexts: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
-    """After the other side closed, what it sent before still comes, then nothing."""
+    """After the other side closes, its earlier data still arrives, followed by the end of the stream."""
     async with tls_pair(contexts) as (client, server):
         await client.send_all(b"last words")
         await client.aclose()
@@ -133,7 +133,7 @@ async def test_altered_record_breaks_the_stream(contexts: tuple[ssl.SSLContext, 
 
 
 async def test_second_sender_is_refused(contexts: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
-    """Two tasks never send at once on one stream: their messages would mix."""
+    """Concurrent sends on one stream would interleave their messages."""
     async with tls_pair(contexts) as (client, _), trio.open_nursery() as nursery:
         nursery.start_soon(client.send_all, bytes(50_000_000))
         await trio.testing.wait_all_tasks_blocked()
@@ -218,7 +218,7 @@ async def test_flooding_client_lets_other_tasks_run() -> None:
 
 
 async def test_small_messages_leave_at_once() -> None:
-    """Nagle's algorithm is off on TCP: it would hold a small answer back for 40 ms."""
+    """Nagle's algorithm is off, because it would delay a small response by 40 ms."""
     listener = socket.create_server(("127.0.0.1", 0))
     connected = socket.create_connection(listener.getsockname())
     stream = PlainStream(connected)

@@ -46,7 +46,7 @@ def region() -> Region:
 
 
 async def test_native_session_is_void_after_a_suspension(region: Region) -> None:
-    """What is read then is neither carried out nor answered; the next session is good."""
+    """Requests read afterwards are neither executed nor responded to. The next session works."""
     key = region.add_key(state=KeyState.DISABLED)
     async with region.native() as client:
         region.clock.move(LONG)
@@ -68,7 +68,7 @@ async def test_native_session_outlives_a_busy_moment(region: Region) -> None:
 
 
 async def test_request_that_was_read_before_a_suspension_ends_with_its_session(region: Region) -> None:
-    """What a task is at is dated as of then; its answer would have nobody to wait for it."""
+    """Work in progress keeps its earlier date. No client is left to receive its response."""
     key = region.add_key()
     region.applied.hold = trio.Event()
     async with region.native() as client:

@@ -1,4 +1,4 @@
-"""Announcements: the region learns of every delivered file, whatever it is busy with now."""
+"""Announcements tell the region of every delivered file, even if it is busy."""
 
 from pathlib import Path
 from typing import Any
@@ -33,7 +33,7 @@ def known(region: SignedRegion) -> int:
 
 
 async def test_region_learns_of_files_at_once(nursery: trio.Nursery, autojump_clock: Any) -> None:
-    """In as many commands as it takes. Then nothing is left on the disk."""
+    """The node sends as many commands as needed, and then leaves nothing on disk."""
     region = SignedRegion()
     told = announcements(region)
     await nursery.start(told.run)
@@ -60,7 +60,7 @@ async def test_region_in_version_1_learns_of_them_after_its_rise(nursery: trio.N
 
 
 async def test_disk_that_fails_is_waited_for(nursery: trio.Nursery, autojump_clock: Any) -> None:
-    """Digests are made beside announcements, and must not be begun anew for that. Nor is the region told twice."""
+    """A disk failure must not restart digest creation, which runs alongside. Nothing is announced twice."""
     region = SignedRegion()
     told = announcements(region)
     await told.announce([packed(1)])
@@ -91,7 +91,7 @@ async def test_what_the_region_refuses_is_told_again() -> None:
 
 @pytest.mark.parametrize("rot", [b"\xff", b"\x91\x96\xa1\xb4"], ids=["no files", "no UTF-8"])
 async def test_damaged_announcement_holds_up_no_other(rot: bytes) -> None:
-    """Whoever checks the trail sees that the files are signed by nobody."""
+    """Verification reports the affected files as unsigned."""
     region = SignedRegion()
     region.disk.make_folder(SPOOL)
     region.disk.replace(SPOOL / "0.files", rot)

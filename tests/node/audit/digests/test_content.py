@@ -1,4 +1,4 @@
-"""A digest's bytes follow from the region's state alone, and are what CloudTrail's readers want."""
+"""A digest's bytes depend only on the region's state, and are compatible with CloudTrail's readers."""
 
 import gzip
 import json
@@ -36,7 +36,7 @@ def test_digest_is_the_same_in_every_release() -> None:
 
 
 def test_digest_follows_on_the_one_before() -> None:
-    """By name, hash and signature."""
+    """It refers to the previous digest by name, hash and signature."""
     before = DigestRecord("older", "", ClusterTime(0), ClusterTime(END - SECOND), LogIndex(1), b"p" * 32, b"\x0f")
     members: dict[str, Any] = json.loads(gzip.decompress(made(previous=before).content))
     assert members["previousDigestS3Bucket"] == "older"
@@ -51,7 +51,7 @@ def test_packed_without_compression_everybody_can_unpack_it(content: bytes) -> N
 
 
 def test_key_is_not_shown(capsys: pytest.CaptureFixture[str]) -> None:
-    """Whoever logs it logs its fingerprint."""
+    """Its repr shows the fingerprint instead."""
     print(KEY)
     assert capsys.readouterr().out == f"DigestKey({KEY.fingerprint})\n"
 
@@ -68,4 +68,4 @@ EXPECTED = (
     '686868686868686868686868686868","hashAlgorithm":"SHA-256","newestEventTime":"2026-12-20T04:00:00Z","'
     'oldestEventTime":"1970-01-01T00:00:00Z"}]}'
 )
-"""Whoever has to change this makes it depend on the region's version."""
+"""Any change to these bytes must depend on the region's version."""

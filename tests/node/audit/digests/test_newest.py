@@ -1,4 +1,4 @@
-"""Up to when the trail is signed, as `keycluster status` says it."""
+"""The time up to which the trail is signed, as shown by `keycluster status`."""
 
 from keycluster.cluster.schema.records import AuditChainRecord, DigestRecord, Table, account_row, store
 from keycluster.cluster.types import AccountId, ClusterTime, LogIndex
@@ -8,7 +8,7 @@ from tests.support.node.audit.digests.signed_region import HOUR_S, SignedRegion
 
 
 def sign(state: MemoryState, account: str, end: int) -> tuple[int, bytes]:
-    """Returns the row that a cache is told of."""
+    """Returns the row to invalidate in caches."""
     digest = DigestRecord("bucket", "", ClusterTime(0), ClusterTime(end), LogIndex(1))
     row = account_row(AccountId(account))
     store(state, Table.AUDIT_CHAINS, row, AuditChainRecord(newest=digest))

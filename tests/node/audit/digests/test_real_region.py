@@ -1,4 +1,4 @@
-"""Three real nodes, each with a folder of its own: together these are one sound trail, by AWS's own tool too."""
+"""The directories of three real nodes together form one valid trail, which AWS's own tool accepts."""
 
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -23,7 +23,7 @@ from tests.support.node.region_in_process import ACCESS_KEY, ACCOUNT, RegionInPr
 
 
 async def answer_and_deliver(region: RegionInProcess, count: int) -> None:
-    """Each node answers so many requests, and delivers their records."""
+    """Has each node serve `count` requests and deliver their records."""
     caller = Caller(ACCOUNT, "", ACCESS_KEY.access_key_id, 1, "192.0.2.1")
     for name in region.running:
         node = region.node(name)

@@ -1,4 +1,4 @@
-"""Digests: one chain for each account, whoever leads, and whatever happens to the leader."""
+"""Each account has one digest chain, across leader changes and crashes."""
 
 import json
 from typing import Any
@@ -19,7 +19,7 @@ BEGINS_AT, STEPS = 4, 10
 
 
 async def test_digest_is_made_once_an_hour_for_accounts_with_new_files() -> None:
-    """Not before the hour is over, and none for who has nothing new."""
+    """None is created before the hour is over, or for an account without new files."""
     region = SignedRegion()
     region.announce(1, 2)
     region.announce(3, account=OTHER_ACCOUNT)
@@ -41,7 +41,7 @@ async def test_digest_is_made_once_an_hour_for_accounts_with_new_files() -> None
 
 
 async def test_whoever_leads_next_makes_the_very_same() -> None:
-    """After a kill at any step: before and after each command and each object."""
+    """The leader is killed at every step: before and after each command and each stored object."""
 
     async def run(kill_after: int | None) -> tuple[dict[str, Any], bool]:
         region = SignedRegion()
@@ -70,7 +70,7 @@ async def test_whoever_leads_next_makes_the_very_same() -> None:
 
 
 async def test_follower_makes_none() -> None:
-    """Nor does a leader that doesn't know the time."""
+    """A leader that doesn't know the time creates none either."""
     region = SignedRegion()
     region.announce(1)
     region.machine.pass_time(HOUR_S)
@@ -83,7 +83,7 @@ async def test_follower_makes_none() -> None:
 
 
 async def test_store_that_fails_or_hangs_is_tried_again(autojump_clock: Any) -> None:
-    """Nothing is lost, and nothing waits for ever."""
+    """Nothing is lost, and every wait has a timeout."""
     region = SignedRegion()
     region.announce(1)
     region.machine.pass_time(HOUR_S)
@@ -102,7 +102,7 @@ async def test_store_that_fails_or_hangs_is_tried_again(autojump_clock: Any) -> 
 
 
 async def test_name_that_another_file_has_is_left_to_it() -> None:
-    """Whoever can write to the store must not stop the chain."""
+    """Write access to the store must not be enough to stop the chain."""
     region = SignedRegion()
     region.announce(1)
     region.machine.pass_time(HOUR_S)
@@ -119,7 +119,7 @@ async def test_name_that_another_file_has_is_left_to_it() -> None:
 
 
 async def test_chain_goes_on_in_another_bucket() -> None:
-    """A digest that was begun for the old one is begun anew."""
+    """A digest that was started for the old bucket is restarted."""
     region = SignedRegion()
     region.announce(1)
     region.machine.pass_time(HOUR_S)
@@ -148,7 +148,7 @@ async def test_many_files_get_several_digests_at_once(monkeypatch: pytest.Monkey
 
 
 async def test_run_looks_again_and_again(autojump_clock: Any) -> None:
-    """Until it is cancelled."""
+    """It polls until it is cancelled."""
     region = SignedRegion()
     region.announce(1)
     region.machine.pass_time(HOUR_S)
@@ -160,7 +160,7 @@ async def test_run_looks_again_and_again(autojump_clock: Any) -> None:
 
 
 async def test_bucket_gets_each_signature_as_an_object_too() -> None:
-    """Also that of an idle account's newest digest, which release 0.2.0 stored without it."""
+    """This includes an idle account's newest digest, which release 0.2.0 stored without its signature."""
     region, place = SignedRegion(), TrailPlace("bucket", "kms/")
     region.announce(1)
     region.announce(2, account=OTHER_ACCOUNT)

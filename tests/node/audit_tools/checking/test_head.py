@@ -1,4 +1,4 @@
-"""`keycluster audit head`: what a witness keeps is what `audit verify --head` reads."""
+"""The output of `keycluster audit head` is accepted by `audit verify --head`."""
 
 import io
 import sys
@@ -29,7 +29,7 @@ async def heads(region: SignedRegion, **members: Any) -> admin.ListAuditHeadsRes
 
 
 async def test_heads_are_listed_by_pages() -> None:
-    """In the order of their accounts. Before the first digest there is neither a head nor a key."""
+    """They are sorted by account. Before the first digest there is neither a head nor a key."""
     region = SignedRegion()
     assert await heads(region) == admin.ListAuditHeadsResponse(heads=())
     region.announce(1)
@@ -45,7 +45,7 @@ async def test_heads_are_listed_by_pages() -> None:
 def test_printed_head_is_read_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """From a file or standard input. It also has the public key."""
+    """It is read from a file or standard input, and includes the public key."""
     trail = SmallTrail(tmp_path)
     trio.run(trail.make)
 

@@ -45,7 +45,7 @@ def verify_with_head(folder: Path, *more: str, capsys: Any) -> tuple[int, list[s
 
 
 def test_trail_is_sound_whatever_retention_removes(copy: Path, made: SmallTrail, capsys: Any) -> None:
-    """From one file to nearly all of them. `--since` still insists on them."""
+    """Retention removes from one file to nearly all. `--since` still requires the removed files."""
 
     class Clock(RealClock):
         def wall(self) -> WallTime:
@@ -119,7 +119,7 @@ def test_no_note_excuses_a_changed_file(is_signed: bool, copy: Path, made: Small
 
 
 def test_files_whose_digest_was_removed_are_not_called_checked(copy: Path, made: SmallTrail, capsys: Any) -> None:
-    """As where each node has a directory of its own, and the leader's was the first to be full."""
+    """This happens if each node has its own directory and the leader's fills up first."""
     digests(copy)[0].unlink()
     write_note(copy, sign_removal(NOTE, made.key))
     status, lines = verify_with_head(copy, capsys=capsys)

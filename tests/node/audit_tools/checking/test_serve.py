@@ -1,4 +1,4 @@
-"""The unmodified AWS CLI validates a trail in folders: `keycluster audit serve` answers all that it asks."""
+"""The unmodified AWS CLI validates a trail in local directories through `keycluster audit serve`."""
 
 import urllib.error
 import urllib.request
@@ -24,7 +24,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def environment(folder: Path) -> Iterator[dict[str, str]]:
-    """What the server says to set."""
+    """Provides the environment variables that the server prints."""
     with serving(folder) as (variables, trails):
         assert trails == [ARN]
         yield variables
@@ -35,7 +35,7 @@ def validate(environment: dict[str, str]) -> tuple[int, str]:
 
 
 def test_aws_cli_validates_the_trail(folder: Path, environment: dict[str, str]) -> None:
-    """Sound as it is. A file that was changed is invalid, and so is a digest that is gone."""
+    """The intact trail is valid. A modified file and a missing digest are reported as invalid."""
     status, said = validate(environment)
     assert status == 0, said
     assert "3/3 digest files valid" in said
@@ -59,7 +59,7 @@ def test_who_does_not_know_the_access_key_gets_nothing(folder: Path, environment
 
 
 def test_only_the_trail_is_served(folder: Path, environment: dict[str, str]) -> None:
-    """Whatever a name says, nothing else of the disk."""
+    """No object name reaches a file outside the trail."""
     (folder.parent / "private").write_text("private")
 
     def get(path: str) -> bytes:

@@ -1,4 +1,4 @@
-"""`keycluster audit verify`: each tampering is found, with a line that says what was done."""
+"""`keycluster audit verify` detects and describes each kind of tampering."""
 
 import gzip
 import json
@@ -33,7 +33,7 @@ Tampering = Callable[[Path, SmallTrail], object]
 
 
 def test_sound_trail(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Says what was checked, and what these files alone can't tell."""
+    """The output states which checks ran, and the limits of checking these files alone."""
     status, lines = verify(copy, "--head", copy.parent / "head.json", capsys=capsys)
     assert (status, lines) == (
         0,
@@ -67,7 +67,7 @@ def resign_with_own_key(folder: Path, trail: SmallTrail) -> None:
 
 
 def drop_record(folder: Path, trail: SmallTrail) -> None:
-    """One record is dropped inside a file, and all is signed anew."""
+    """Drops one record from a file and signs everything again."""
     path = logs(folder)[1]
     new_hash = write_records(path, records_in(path)[:1])
 
@@ -145,7 +145,7 @@ TAMPERINGS: dict[str, tuple[Tampering, str]] = {
     "history signed anew": (resign_all, "DIGEST2: was signed anew: it isn't the digest that was noted as head"),
     "history signed by another key": (resign_with_own_key, "DIGEST2: is signed by a key that isn't the region's"),
 }
-"""What is done, and the line that says so."""
+"""Each kind of tampering, with the expected finding."""
 
 UNSEEN_BY_OTHERS: dict[str, tuple[Tampering, str]] = {
     "record dropped inside a file": (drop_record, "LOG2: record 4 of n1 is missing"),
@@ -154,7 +154,7 @@ UNSEEN_BY_OTHERS: dict[str, tuple[Tampering, str]] = {
         "DIGEST2: has no signature",
     ),
 }
-"""The same without a noted head."""
+"""Like `TAMPERINGS`, for verification without a saved head."""
 
 
 def labelled(lines: list[str], names: dict[str, str]) -> list[str]:
@@ -171,7 +171,7 @@ def names_in(folder: Path) -> dict[str, str]:
 
 @pytest.mark.parametrize("what", [*TAMPERINGS, *UNSEEN_BY_OTHERS])
 def test_tampering_is_found(what: str, copy: Path, made: SmallTrail, capsys: pytest.CaptureFixture[str]) -> None:
-    """Exit status 1, and a line that names the file and says what is wrong with it."""
+    """The exit status is 1, and one line names the file and the problem."""
     names = names_in(copy)
     tamper, expected = {**TAMPERINGS, **UNSEEN_BY_OTHERS}[what]
     tamper(copy, made)
@@ -184,7 +184,7 @@ def test_tampering_is_found(what: str, copy: Path, made: SmallTrail, capsys: pyt
 
 
 def test_several_folders_are_one_trail(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Each node delivers to its own. Copies in both are well as long as they are equal."""
+    """Each node delivers to its own directory. Duplicates are fine if they are identical."""
     other = copy.parent / "us-east-1" / "n2" / "data" / "objects"
     shutil.copytree(copy, other)
     for path in logs(copy)[:3]:
@@ -215,7 +215,6 @@ def test_head_without_a_key_pins_nothing(copy: Path, capsys: pytest.CaptureFixtu
 
 
 def test_findings_as_json(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """For machines."""
     logs(copy)[0].unlink()
     status, lines = verify(copy, "--json", capsys=capsys)
     said: dict[str, Any] = json.loads("\n".join(lines))
@@ -248,7 +247,7 @@ def test_mistakes_have_a_status_of_their_own(
 
 
 def test_key_can_be_given(copy: Path, made: SmallTrail, capsys: pytest.CaptureFixture[str]) -> None:
-    """Then the trail's own doesn't count."""
+    """The trail's own key is then ignored."""
     (copy.parent / "key.pem").write_bytes(to_pem(made.key.public_key))
     resign_with_own_key(copy, made)
     assert verify(copy, "--public-key", copy.parent / "key.pem", capsys=capsys)[0] == 1

@@ -1,4 +1,4 @@
-"""Which files are read, and what becomes of damaged ones."""
+"""Selecting the files to read, and handling damaged ones."""
 
 import gzip
 from pathlib import Path
@@ -15,7 +15,7 @@ from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, mom
 
 
 def test_only_files_that_can_have_the_time_are_read(tmp_path: Path) -> None:
-    """By their names. A file may have older records than its name says, but none a day older."""
+    """Files are selected by name. A file's records may be older than its name, but by less than a day."""
     for number, time in enumerate(("2026-12-01T10:00", "2026-12-02T10:00", "2026-12-03T10:00", "2026-12-05T10:00"), 1):
         deliver(tmp_path, [record(number, time)], segment=number)
 
@@ -29,7 +29,7 @@ def test_only_files_that_can_have_the_time_are_read(tmp_path: Path) -> None:
 
 
 def test_folders_are_read_as_one(tmp_path: Path) -> None:
-    """Of all accounts, or of one. Whatever else is there isn't read: digests, files that are being written."""
+    """Reading covers all accounts or one. Digests and incomplete files are skipped."""
     deliver(tmp_path / "n1", [record(1, "2026-12-01T10:00"), record(1, "2026-12-01T10:00", account=OTHER)])
     deliver(tmp_path / "n2", [record(1, "2026-12-01T09:00")], node="n2", incarnation="b")
     sources = [DirectorySource(tmp_path / "n1"), DirectorySource(tmp_path / "n2")]
@@ -79,7 +79,7 @@ def test_no_damage_goes_unnoticed(place: int, value: int) -> None:
 
 
 def test_other_tools_compress_in_several_members() -> None:
-    """As `cat a.gz b.gz` makes them."""
+    """`cat a.gz b.gz` produces such files."""
     assert unpack(PACKED + gzip.compress(b"more")) == CONTENT + b"more"
 
 

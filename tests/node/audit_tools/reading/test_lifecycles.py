@@ -68,7 +68,7 @@ def test_hours_are_those_in_which_it_counts(quarters: list[int], rotations: int)
 
 
 def test_keys_of_the_region_itself_are_free() -> None:
-    """Those that AWS calls AWS managed."""
+    """These are the keys that AWS calls "AWS managed"."""
     life = Lifecycle()
     made = Response(key_metadata=KeyMetadata(key_manager="AWS"))
     life.note(Event(event_id="", event_time=moment("2026-10-01T10:00"), event_name=CREATE, response_elements=made))
@@ -76,7 +76,7 @@ def test_keys_of_the_region_itself_are_free() -> None:
 
 
 def test_a_rotation_on_demand_is_one() -> None:
-    """AWS writes two records of it. An automatic one has one."""
+    """AWS writes two records for it, and one for an automatic rotation."""
     life = Lifecycle()
     for name, kind in ((ROTATE, None), ("RotateKey", "ON_DEMAND"), ("RotateKey", "AUTOMATIC")):
         details = None if kind is None else ServiceDetails(kind)

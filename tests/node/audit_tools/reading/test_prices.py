@@ -41,7 +41,7 @@ def amounts(prices: Prices, used: Usage) -> dict[str, str]:
 
 
 def test_a_bill() -> None:
-    """Of AWS's prices. Each line is rounded half up, and the total is their sum."""
+    """With AWS's prices, each line is rounded half up, and the total is their sum."""
     used = usage(calls={"Decrypt": (99_000, 0), "Encrypt": (1_000, 0), "Sign": (5_000, 0)}, hours=744 + 372)
     assert amounts(parse_prices(FILE), used) == {
         "symmetric": "0.24",
@@ -52,7 +52,7 @@ def test_a_bill() -> None:
 
 
 def test_refused_calls_are_free_unless_the_file_says_otherwise() -> None:
-    """So nobody pays for a node that couldn't serve."""
+    """Callers don't pay for a node that couldn't serve them."""
     used = usage(calls={"Sign": (100_000, 40_000)})
     assert amounts(parse_prices(FILE), used)["asymmetric"] == "0.90"
     assert amounts(parse_prices(b"refused_calls = true\n" + FILE), used)["asymmetric"] == "1.50"
@@ -66,7 +66,6 @@ def test_calls_without_a_price_are_counted() -> None:
 
 @given(st.integers(0, 10**15), st.decimals(0, 10**6, places=6), st.integers(1, 10**9))
 def test_no_amount_is_off_by_more_than_half_a_unit(calls: int, price: Decimal, per: int) -> None:
-    """For any number of calls."""
     text = f'currency = "¥"\ndecimals = 0\n[families.x]\nprice = {price}\nper = {per}\noperations = ["*"]'
     amount = make_bill(usage(calls={"Encrypt": (calls, 0)}), parse_prices(text.encode())).lines[0].amount
     exact_units = int(price.scaleb(6)) * calls * 2
@@ -92,7 +91,7 @@ def test_no_amount_is_off_by_more_than_half_a_unit(calls: int, price: Decimal, p
     ],
 )
 def test_mistakes_in_a_price_file_are_named(change: tuple[bytes, bytes], said: str) -> None:
-    """In one line, with their place."""
+    """The one-line error gives their location."""
     assert change[0] in FILE
     with pytest.raises(PricesMalformed, match=r"\A.*\Z") as refused:
         parse_prices(FILE.replace(*change, 1))
@@ -101,7 +100,7 @@ def test_mistakes_in_a_price_file_are_named(change: tuple[bytes, bytes], said: s
 
 @given(st.binary(max_size=50))
 def test_any_other_file_is_refused(content: bytes) -> None:
-    """Never by another exception."""
+    """No other exception is raised."""
     with pytest.raises(PricesMalformed):
         parse_prices(content)
 

@@ -1,4 +1,4 @@
-"""Searching finds what a reader of all records would find, in order, and each record once."""
+"""A search returns the same records as a full scan, in order and without duplicates."""
 
 import gzip
 import json
@@ -29,7 +29,7 @@ def alias_arn(name: str, account: str) -> str:
 
 @pytest.fixture(scope="module")
 def trail(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
-    """Two nodes' folders. Every third file is in both, and every fourth there a second time under another name."""
+    """Two nodes' directories. Every third file is in both, and every fourth is duplicated under another name."""
     draw = random.Random(7)
     folders = [tmp_path_factory.mktemp(node) for node in ("n1", "n2")]
     for segment in range(1, 25):
@@ -75,7 +75,7 @@ def everything(trail: list[Path]) -> list[dict[str, Any]]:
 
 
 def is_asked_for(one: dict[str, Any], question: Query) -> bool:
-    """The same as `Query.matches`, from whole records."""
+    """A reference implementation of `Query.matches` on fully decoded records."""
     account = one["recipientAccountId"]
     names = {resource["ARN"] for resource in one.get("resources", ())}
     if asked := (one["requestParameters"] or {}).get("keyId"):
@@ -118,7 +118,7 @@ QUESTIONS = st.builds(
 def test_search_finds_what_is_there(
     trail: list[Path], everything: list[dict[str, Any]], question: Query, newest_first: bool
 ) -> None:
-    """Against a reader that decodes everything, and keeps all of it in memory."""
+    """Results are compared with a reader that decodes all records into memory."""
     expected = [one for one in everything if is_asked_for(one, question)]
 
     def place(one: dict[str, Any]) -> tuple[Any, ...]:
@@ -136,7 +136,7 @@ def test_search_finds_what_is_there(
 
 
 def test_a_word_may_stand_in_another_form(tmp_path: Path) -> None:
-    """A file that another tool has written anew says the same."""
+    """A file that another tool has re-encoded still matches."""
     deliver(tmp_path, [record(1, "2026-12-01T10:00", parameters=("alias/a", None, None))])
     path = next(tmp_path.rglob("*.json.gz"))
     text = gzip.decompress(path.read_bytes())
@@ -164,7 +164,6 @@ def test_the_newest_records_are_found_without_reading_all(tmp_path: Path) -> Non
     [b"", b"{}", b'{"Records":[{}]}', b'{"Records":[{"eventID":1}]}', b'{"Records":[]} more', b"[" * 100_000, b"\xff"],
 )
 def test_a_damaged_file_is_named_and_the_others_are_read(tmp_path: Path, content: bytes) -> None:
-    """Whatever is in it."""
     for day in (1, 2, 3):
         deliver(tmp_path, [record(day, f"2026-12-0{day}T10:00")], segment=day)
     files = list_files([DirectorySource(tmp_path)])

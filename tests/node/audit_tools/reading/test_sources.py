@@ -1,4 +1,4 @@
-"""Folders and buckets give the same names and contents, and only those that are asked for."""
+"""Directories and buckets return the same names and contents, and only those requested."""
 
 from collections.abc import Iterator
 from datetime import date
@@ -49,7 +49,7 @@ def copy(objects: dict[str, bytes], root: str) -> DirectorySource:
 @settings(max_examples=50)
 @given(names=st.sets(NAMES, max_size=12), prefix=st.sampled_from(("t/", "t/a/", "t/0/1/")), after=BOUNDS, before=BOUNDS)
 def test_names_of_a_span(loop: BlockingPortal, names: set[str], prefix: str, after: str, before: str) -> None:
-    """In order, with both bounds left out: what a reader of all names would choose."""
+    """Names come in order, with both bounds exclusive, as from filtering a full listing."""
     expected = sorted(n for n in names if n.startswith(prefix) and n > after and (not before or n < before))
     objects = dict.fromkeys(names, b"")
     span = Span(prefix, after, before)
@@ -60,7 +60,7 @@ def test_names_of_a_span(loop: BlockingPortal, names: set[str], prefix: str, aft
 
 
 def test_days_narrow_what_is_listed(loop: BlockingPortal, tmp_path: Path) -> None:
-    """A bucket of years answers for one day with one page for each account."""
+    """Even in a bucket with years of files, listing one day takes one page per account."""
     for number, day in enumerate(("2026-11-30", "2026-12-01", "2026-12-02", "2026-12-04"), 1):
         both = [record(number, f"{day}T10:00"), record(number, f"{day}T10:00", account=OTHER)]
         deliver(tmp_path, both, segment=number)
@@ -80,7 +80,7 @@ def test_days_narrow_what_is_listed(loop: BlockingPortal, tmp_path: Path) -> Non
 
 
 def test_files_come_ahead(loop: BlockingPortal) -> None:
-    """So many at a time, each once, and no more than are waited for."""
+    """Prefetching is bounded, and fetches each file once."""
     names = [f"{number:02}.gz" for number in range(3 * AHEAD)]
     reader = MemoryReader({name: name.encode() for name in names})
     reader.together = AHEAD
@@ -94,7 +94,7 @@ def test_files_come_ahead(loop: BlockingPortal) -> None:
 
 
 def test_large_files_wait_for_their_turn(loop: BlockingPortal, monkeypatch: pytest.MonkeyPatch) -> None:
-    """So memory is bounded. Too large ones don't come at all."""
+    """This bounds memory. Oversized files aren't fetched at all."""
     monkeypatch.setattr(buckets, "AHEAD_BYTES_MAX", 10)
     source = BucketSource(MemoryReader({"small": b"x", "large": b"x" * 11}), loop)
     source.expect(["small", "large"])
@@ -107,7 +107,7 @@ def test_large_files_wait_for_their_turn(loop: BlockingPortal, monkeypatch: pyte
 
 
 def test_bucket_that_fails_is_left(loop: BlockingPortal) -> None:
-    """One file that can't be read is that file's matter. With several in a row it makes no sense to go on."""
+    """One unreadable file is only reported. Several in a row abort the read."""
     reader = MemoryReader({"file": b"x"})
     source = BucketSource(reader, loop)
     for reader.failure in ("SlowDown", "", "ExpiredToken"):

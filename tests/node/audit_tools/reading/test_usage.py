@@ -1,4 +1,4 @@
-"""Usage equals what clients counted, to the call."""
+"""Usage reports match the clients' own call counts exactly."""
 
 import random
 import shutil
@@ -57,7 +57,7 @@ def test_calls_are_those_that_clients_made(tmp_path: Path) -> None:
 
 
 def test_only_calls_of_the_kms_count(tmp_path: Path) -> None:
-    """Not what operators do, nor what the region does by itself. Names that callers made up are counted as one."""
+    """Operators' calls and the region's own actions don't count. Unknown operation names are counted together."""
     unknown = [
         record(number, "2026-12-02T10:00", f"Made{number}Up", error="UnknownOperationException")
         for number in range(1, 4)
@@ -71,7 +71,7 @@ def test_only_calls_of_the_kms_count(tmp_path: Path) -> None:
 
 
 def test_names_of_keys_that_do_not_exist_cost_nothing(tmp_path: Path) -> None:
-    """Whoever mistypes one is refused. A disabled key refuses, too, and is charged."""
+    """A request for a mistyped key fails and is free. A request for a disabled key fails but is charged."""
     refusals = {"mistyped": "NotFoundException", "elsewhere": "InvalidArnException", "disabled": "DisabledException"}
     for number, (key, error) in enumerate(refusals.items(), 1):
         facts = {"parameters": (arn(key), None, None), "error": error}
@@ -82,7 +82,7 @@ def test_names_of_keys_that_do_not_exist_cost_nothing(tmp_path: Path) -> None:
 
 
 def test_managed_keys_are_free(tmp_path: Path) -> None:
-    """Their ids say what they are, whatever records there are of them."""
+    """They are recognised by their ids, regardless of their records."""
     managed, own = "0a397e2b-b67b-8288-9dd4-b94ca888ef87", "0a397e2b-b67b-4288-9dd4-b94ca888ef87"
     facts = [{"parameters": (None,) * 3, "resource": arn(key)} for key in (managed, own)]
     rotation = record(3, "2026-12-02T11:00", "RotateKey", resource=arn(managed), is_region=True)
@@ -93,7 +93,7 @@ def test_managed_keys_are_free(tmp_path: Path) -> None:
 
 
 def test_keys_count_by_their_whole_lives(tmp_path: Path) -> None:
-    """Which are told in other months too."""
+    """The relevant records may be in other months."""
     made = {"keyMetadata": {"arn": arn("made"), "keyId": "made", "keyManager": "CUSTOMER"}}
     lives = [
         ("2026-10-05T10:00", "CreateKey", {"parameters": (None,) * 11, "shown": made}),
@@ -119,7 +119,7 @@ def test_keys_count_by_their_whole_lives(tmp_path: Path) -> None:
 
 
 def test_what_cannot_be_known_is_said(tmp_path: Path) -> None:
-    """What came before the oldest file; the rest of the month; that there is nothing at all."""
+    """The report notes the time before the oldest file, the rest of the month, and an empty trail."""
     assert list(used(tmp_path).remarks()) == [f"there is no file of account {ACCOUNT}"]
     deliver(tmp_path, [record(1, "2026-12-10T12:30", parameters=(None,) * 3, resource=arn("k"))])
     usage = used(tmp_path, now=datetime(2026, 12, 11, 12, 10, tzinfo=UTC))
@@ -130,7 +130,6 @@ def test_what_cannot_be_known_is_said(tmp_path: Path) -> None:
 
 
 def test_a_damaged_file_is_named_and_the_others_count(tmp_path: Path) -> None:
-    """Never silently."""
     for number in (1, 2, 3):
         deliver(tmp_path, [record(number, "2026-12-10T12:30", "ListKeys", parameters=(None, None))], segment=number)
     name = list_files([DirectorySource(tmp_path)])[1].name

@@ -1,4 +1,4 @@
-"""What no client should send, from real sockets: each gets its own answer, and others are served on."""
+"""Malformed requests over real sockets each get a specific error, while other clients are still served."""
 
 import ssl
 from functools import reduce
@@ -40,7 +40,7 @@ ENDS = {
     "a message has at most": ASK[:4] + b"\x7f\xff\xff\xf8" + ASK[8:],
     "the rest of the message doesn't come": ASK[:-4],
 }
-"""After these nobody knows where the next message begins."""
+"""Inputs after which the start of the next message is unknown."""
 
 GOES_ON = {
     "doesn't end within its structure": ASK[:15] + b"\xff" + ASK[16:],
@@ -78,7 +78,7 @@ def send_all(files: Files, port: int) -> None:
 
 
 def ask_as_nobody(files: Files, port: int) -> Item | None:
-    """What comes back without a certificate. In TLS 1.3 the client learns of its refusal only when it reads."""
+    """Connects without a certificate. In TLS 1.3 the client sees the rejection only when it reads."""
     try:
         with RawClient(files, port, ssl.create_default_context(cafile=files.ca)) as client:
             return client.ask(ASK)

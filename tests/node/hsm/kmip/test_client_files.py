@@ -19,7 +19,7 @@ PASSPHRASE = "correct horse battery"
 
 @pytest.fixture
 def tenant(tmp_path: Path) -> list[str]:
-    """The options that open a tenant's folder."""
+    """Returns the options that open a tenant's directory."""
     environment = real_environment()
     made = new_tenant(entropy=environment.entropy, now=environment.clock.wall())
     folder, passphrase = tmp_path / "tenant", tmp_path / "passphrase"
@@ -47,7 +47,7 @@ def test_a_client_gets_its_files(tenant: list[str], tmp_path: Path) -> None:
 
 
 def test_a_certificate_ends() -> None:
-    """Also on connections that were there before: TLS looks at the dates only once."""
+    """Expiry also applies to open connections, although TLS checks the dates only once."""
     environment = real_environment()
     cluster = new_tenant(entropy=environment.entropy, now=environment.clock.wall())
     now = environment.clock.wall()

@@ -35,7 +35,7 @@ async def located(node: HsmNode) -> tuple:
 
 
 async def test_without_a_second_az_nothing_changes(tmp_path: Path) -> None:
-    """Neither while the other member is down, nor while its disk is full."""
+    """The other member is first down, and then has a full disk."""
     async with kmip_cluster(tmp_path) as cluster:
         a = cluster.hsm.running[0]
         old = (await call(a, *create())).payload[-1]
@@ -57,7 +57,7 @@ async def test_without_a_second_az_nothing_changes(tmp_path: Path) -> None:
 
 
 async def test_an_object_stays_hidden_if_the_second_az_fails_during_the_write(tmp_path: Path) -> None:
-    """Also after a restart, and at another member of the same AZ. The retry gets that object."""
+    """It stays hidden after a restart and at another member of the same AZ. The retry gets that object."""
     async with kmip_cluster(tmp_path, azs=("a", "a2", "b")) as cluster:
         hsm = cluster.hsm
         await call(hsm.running[0], *create())

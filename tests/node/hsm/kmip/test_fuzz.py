@@ -1,4 +1,4 @@
-"""Requests that are well-formed TTLV and otherwise anything: each is answered, and none brings out a fault."""
+"""Arbitrary requests in well-formed TTLV each get a response, and none causes an internal error."""
 
 from pathlib import Path
 from random import Random
@@ -101,7 +101,7 @@ def changed(random: Random, item: Item) -> Item:
 
 
 async def answer(cluster: KmipCluster, message: Item) -> bytes:
-    """As the server answers it (`node/hsm/kmip/server.py`)."""
+    """Returns the response, computed as in `node/hsm/kmip/server.py`."""
     version = requested_version(message)
     try:
         asked = read_request(message)
@@ -111,7 +111,7 @@ async def answer(cluster: KmipCluster, message: Item) -> bytes:
 
 
 def some_request(random: Random) -> Item:
-    """An object is made, and five other operations have their way with it. Some of the fields are changed."""
+    """Creates an object and runs five other operations on it. Some fields are mutated."""
     batch = []
     for operation, fields in (OPERATIONS[random.randrange(2)], *random.sample(OPERATIONS[2:], 5)):
         payload = structure(Tag.REQUEST_PAYLOAD, *fields)

@@ -29,7 +29,7 @@ async def state(cluster: KmipCluster, place: int, uid: Item) -> object:
 
 
 async def test_a_destroyed_object_stays_so(tmp_path: Path) -> None:
-    """Whatever another member says of it at the same moment, once Destroy was acknowledged."""
+    """Once Destroy is acknowledged, concurrent updates at another member can't undo it."""
     destroyed = attribute("State", enumeration(0, State.DESTROYED))
     async with kmip_cluster(tmp_path) as cluster:
         for _ in range(ROUNDS):
@@ -52,7 +52,7 @@ async def test_a_destroyed_object_stays_so(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("kind", TokenKind)
 async def test_objects_outlive_restarts(tmp_path: Path, kind: TokenKind) -> None:
-    """A member that was away learns what it missed before it serves again."""
+    """A member that was down catches up before it serves again."""
     async with kmip_cluster(tmp_path, token_kind=kind) as cluster:
         operation, fields = create(attribute("Name", structure(0, text(Tag.NAME_VALUE, "first"))))
         first = named(str((await ask(cluster, 0, operation, *fields)).payload[-1].value))

@@ -48,7 +48,7 @@ def live_a_keys_life(files: Files, port: int, other_port: int) -> None:
 
 
 async def test_a_key_lives_and_dies_at_both_members(tmp_path: Path) -> None:
-    """What one member has answered, the other one knows."""
+    """A change that one member has acknowledged is visible at the other."""
     async with kmip_cluster(tmp_path) as cluster:
         await in_thread(live_a_keys_life, cluster.certify("kmip/db"), cluster.port(0), cluster.port(1))
 
@@ -76,7 +76,7 @@ def keep_each_kind(files: Files, port: int) -> None:
 
 
 def change_attributes(files: Files, port: int) -> None:
-    """As Synology's NAS does: a key gets its last name once it is stored."""
+    """Like a Synology NAS, gives a key its final name after storing it."""
     with client(files, port) as kmip:
         uid = kmip.register(SecretData(SECRET, enums.SecretDataType.PASSWORD, masks=[Mask.VERIFY], name="first"))
         kmip.modify_attribute(uid, attribute=attribute(enums.AttributeType.NAME, "second"))

@@ -81,7 +81,7 @@ async def test_required_attributes(tmp_path: Path) -> None:
         )
         assert algorithm == enums.DigitalSignatureAlgorithm.ECDSA_WITH_SHA256.value
 
-        # A key block may leave out what the key itself says.
+        # A key block may omit values that follow from the key itself.
         key = ec.generate_private_key(ec.SECP384R1()).private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
         value = structure(Tag.KEY_VALUE, octets(Tag.KEY_MATERIAL, key))
         block = structure(Tag.KEY_BLOCK, enumeration(Tag.KEY_FORMAT_TYPE, Format.PKCS_8.value), value)

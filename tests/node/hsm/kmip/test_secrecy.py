@@ -1,4 +1,4 @@
-"""Nobody but the client gets at what it keeps: not by the disk, and not by the link that regions use."""
+"""Only a client can read its objects. They aren't exposed on disk or on the link that regions use."""
 
 from pathlib import Path
 
@@ -50,7 +50,7 @@ def all_files(folder: Path) -> bytes:
 
 
 async def test_objects_are_encrypted(tmp_path: Path) -> None:
-    """Under a key of the tokens, so that members' facts don't have them in the clear either. Disks show no names."""
+    """The key is in the tokens, so members' signed records hold no plaintext either. Disks show no names."""
     async with kmip_cluster(tmp_path) as cluster:
         await in_thread(keep_secret, cluster.certify("kmip/db"), cluster.port(0))
         for node in cluster.hsm.running.values():

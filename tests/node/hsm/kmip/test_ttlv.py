@@ -41,7 +41,7 @@ def test_every_item_comes_back(item: Item) -> None:
 @settings(max_examples=100, derandomize=True)
 @given(ITEMS.map(encode), st.data())
 def test_what_is_accepted_has_one_encoding(content: bytes, data: st.DataObject) -> None:
-    """Whatever bytes a client changes: they are refused as TTLV, or they are the only form of what they say."""
+    """Mutated bytes are either invalid TTLV or the only encoding of their value."""
     place = data.draw(st.integers(0, len(content) - 1))
     changed = content[:place] + data.draw(st.binary(max_size=3)) + content[place + 1 :]
     try:

@@ -26,7 +26,7 @@ def kind(request: pytest.FixtureRequest) -> TokenKind:
 
 @pytest.fixture
 def members(request: pytest.FixtureRequest, kind: TokenKind, tmp_path: Path) -> list[Path]:
-    """The folders of two tokens of this kind that have one masking key."""
+    """The directories of two tokens of this kind that share a masking key."""
     if kind is TokenKind.PKCS11:
         shutil.copytree(request.getfixturevalue("softhsm_cluster"), tmp_path, dirs_exist_ok=True)
     else:
@@ -48,7 +48,7 @@ def made_softhsm_token(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def softhsm_token(made_softhsm_token: Path, tmp_path: Path) -> Path:
-    """The folder of a token in SoftHSM that has a masking key."""
+    """The directory of a SoftHSM token that has a masking key."""
     return Path(shutil.copytree(made_softhsm_token, tmp_path / "token"))
 
 

@@ -1,7 +1,7 @@
-"""What somebody gets who has the token's user PIN and every wrapped key: no key in clear (security.md, 15).
+"""An attacker with the token's user PIN and every wrapped key gets no plaintext key (security.md, 15).
 
-Each attack is played twice: against the product's attributes, and with the one weakened that stops it. Then it reads
-the key.
+Each attack runs twice: against the product's attributes, and with the attribute that stops it weakened. The second run
+must recover the key.
 """
 
 from collections.abc import Callable
@@ -32,7 +32,7 @@ ATTACKS = [
 
 
 PROCESSES = get_context("forkserver")
-"""Importing all that a process needs takes a second. So it is done once, in the process that the others come from."""
+"""Imports take a second, so they are done once in the fork server."""
 PROCESSES.set_forkserver_preload(["__main__", crypto_user.__name__])
 
 

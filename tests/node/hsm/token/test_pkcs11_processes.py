@@ -1,4 +1,4 @@
-"""What a PKCS #11 module's crashes, hangs and errors cost: at most the calls that were on their way."""
+"""A PKCS #11 module's crashes, hangs and errors affect at most the calls in flight."""
 
 import fcntl
 import os
@@ -59,7 +59,7 @@ async def test_no_acknowledged_key_is_lost_by_kills(softhsm_token: Path) -> None
         for number in range(KILLED_KEYS):
             name = number.to_bytes(16, "big")
             async with trio.open_nursery() as nursery:
-                if number % 2:  # Processes that never get to answer are restarted ever more slowly.
+                if number % 2:  # Processes that never respond are restarted with increasing backoff.
                     nursery.start_soon(_kill_after, 0.001 * (number // 2 % 16), token.keeper.pids())
                 try:
                     await token.take_key(name, wrapped)
@@ -112,7 +112,7 @@ async def _kill_after(seconds: float, pids: list[int]) -> None:
 
 
 async def test_a_process_killed_while_it_uses_a_key(softhsm_token: Path, faults: Faults) -> None:
-    """Another process answers."""
+    """Another process handles the call."""
     token = Pkcs11Token(faults.settings(softhsm_token), SECRETS)
     async with opened(token):
         await token.take_key(NAME, await token.make_key())
@@ -132,7 +132,7 @@ async def test_a_process_killed_while_it_uses_a_key(softhsm_token: Path, faults:
 async def test_a_hanging_module_holds_up_only_its_own_calls(
     softhsm_token: Path, faults: Faults, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Others are answered meanwhile, and the one that hangs fails in time. Then all is as before."""
+    """Other calls succeed meanwhile, the hanging one times out, and the token then recovers."""
     monkeypatch.setattr(UseKeys, "seconds", 3.0)
     monkeypatch.setattr(MakeKey, "seconds", 1.0)
     token = Pkcs11Token(faults.settings(softhsm_token), SECRETS)
@@ -174,7 +174,7 @@ async def test_a_stopped_process_is_replaced(softhsm_token: Path, monkeypatch: p
 
 
 async def test_a_module_that_crashes_again_and_again(softhsm_token: Path, faults: Faults) -> None:
-    """A call that ends process after process fails. While none can be started, callers hear why at once."""
+    """A call that crashes several processes fails. While no process can start, callers get the cause immediately."""
     token = Pkcs11Token(faults.settings(softhsm_token), SECRETS)
     async with opened(token):
         await token.take_key(NAME, await token.make_key())
@@ -195,7 +195,7 @@ async def test_a_module_that_crashes_again_and_again(softhsm_token: Path, faults
 
 
 async def test_a_token_without_room_is_full(softhsm_token: Path, faults: Faults) -> None:
-    """By its own word (CKR_DEVICE_MEMORY), or with SoftHSM's general error if only storing the key fails."""
+    """The token reports CKR_DEVICE_MEMORY, or SoftHSM's general error occurs only when storing the key."""
     token = Pkcs11Token(faults.settings(softhsm_token), SECRETS)
     async with opened(token):
         wrapped = await token.make_key()
@@ -212,7 +212,7 @@ async def test_a_token_without_room_is_full(softhsm_token: Path, faults: Faults)
 
 
 async def test_a_broken_token_is_told_from_a_changed_ciphertext(softhsm_token: Path, faults: Faults) -> None:
-    """SoftHSM answers both with a general error."""
+    """SoftHSM returns a general error for both."""
     token = Pkcs11Token(faults.settings(softhsm_token), SECRETS)
     async with opened(token):
         await token.take_key(NAME, await token.make_key())
@@ -243,7 +243,7 @@ async def test_a_module_that_ignores_attributes_gets_no_masking_key(tmp_path: Pa
 
 
 def test_log_ins_take_turns(softhsm_token: Path) -> None:
-    """SoftHSM writes the token's file anew at each log-in. A process that reads it just then finds no token."""
+    """SoftHSM rewrites the token's file at each login. A process that reads it concurrently finds no token."""
 
     def is_free() -> bool:
         with (softhsm_token / "tokens" / LOCK).open() as lock:
@@ -270,7 +270,7 @@ async def test_a_wrong_pin_is_tried_once(softhsm_token: Path, faults: Faults) ->
 
 
 async def test_a_fault_at_the_start_is_outlived(softhsm_token: Path, faults: Faults) -> None:
-    """SoftHSM has such ones when several processes log in at the same moment."""
+    """SoftHSM has such faults when several processes log in simultaneously."""
     faults.order("C_Login", "0x5")
     token = Pkcs11Token(faults.settings(softhsm_token), SECRETS)
     async with opened(token):
@@ -291,7 +291,7 @@ async def test_what_is_no_token_is_said_in_one_line(softhsm_token: Path, tmp_pat
 
 
 async def test_making_a_token_keeps_what_is_there(softhsm_token: Path) -> None:
-    """Repeated by its node it changes nothing. Somebody else's token isn't taken."""
+    """Repeating it from the same node changes nothing. Another owner's token is rejected."""
     await make_token(settings(softhsm_token), SECRETS)
     with pytest.raises(TokenFailed, match="another PIN"):
         await make_token(settings(softhsm_token), TokenSecrets.derive(b"another"))
@@ -318,7 +318,7 @@ async def test_processes_show_no_secrets(softhsm_token: Path) -> None:
 
 @pytest.mark.parametrize("fault", ["hang", None])
 def test_no_process_outlives_its_node(softhsm_token: Path, faults: Faults, fault: str | None) -> None:
-    """It ends with its input. In a module that hangs, it ends by the kernel's timer."""
+    """It exits when its input closes. If it hangs in the module, a kernel timer kills it."""
     module = faults.settings(softhsm_token)
     process = subprocess.Popen(
         [sys.executable, "-m", PROGRAM],
@@ -339,7 +339,7 @@ def test_no_process_outlives_its_node(softhsm_token: Path, faults: Faults, fault
 
 
 async def test_keys_of_strangers_do_not_end_processes(softhsm_token: Path) -> None:
-    """What is refused isn't the module's failure."""
+    """A rejected key isn't a failure of the module."""
     token = Pkcs11Token(settings(softhsm_token), SECRETS)
     async with opened(token):
         pids = token.keeper.pids()

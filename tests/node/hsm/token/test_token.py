@@ -1,4 +1,4 @@
-"""What `interface.py` promises of tokens, tried with both kinds."""
+"""The token contract of `interface.py`, tested with both kinds of token."""
 
 from pathlib import Path
 
@@ -22,7 +22,7 @@ NAME, OTHER = bytes(16), bytes(15) + b"1"
 
 
 async def test_a_key_made_in_one_token_works_in_another(kind: TokenKind, members: list[Path]) -> None:
-    """Each member decrypts what another encrypted, also after a restart."""
+    """Each member decrypts the other's ciphertexts, also after a restart."""
     first, second = [await new_token(kind, folder) for folder in members]
     async with opened(first, second):
         wrapped = await first.make_key()
@@ -110,7 +110,7 @@ async def test_a_transport_pair_serves_once(kind: TokenKind, members: list[Path]
             await second.take_masking_key(wrapped[:-1] + bytes([wrapped[-1] ^ 1]))
         with pytest.raises(KeyNotAccepted, match="expects no masking key"):
             await second.take_masking_key(wrapped)
-        # The answer to a join may get lost, so the same masking key may come again.
+        # The response to a join may be lost, so the same masking key may arrive again.
         await second.take_masking_key(await first.wrap_masking_key(await second.make_transport_key()))
         await second.take_key(NAME, await first.make_key())
 
@@ -125,7 +125,7 @@ async def test_only_transport_keys_get_the_masking_key(kind: TokenKind, members:
 
 
 async def test_a_full_token_says_so(kind: TokenKind, members: list[Path]) -> None:
-    """A full token takes no more keys, goes on with those that it has, and takes another once there is room."""
+    """A full token rejects new keys, still serves existing ones, and accepts another once there is space."""
     token = await new_token(kind, members[0], keys_max=2)
     async with opened(token):
         wrapped = await token.make_key()
@@ -139,7 +139,7 @@ async def test_a_full_token_says_so(kind: TokenKind, members: list[Path]) -> Non
 
 
 async def test_a_zeroised_token_is_empty(kind: TokenKind, members: list[Path]) -> None:
-    """All keys are gone, wrapped ones open no more, and the token can begin anew."""
+    """All keys are gone, wrapped keys no longer unwrap, and the token can be initialised again."""
     token = await new_token(kind, members[0])
     async with opened(token):
         wrapped = await token.make_key()
@@ -160,7 +160,7 @@ async def test_a_zeroised_token_is_empty(kind: TokenKind, members: list[Path]) -
 
 
 async def test_status_tells_kind_and_keys(kind: TokenKind, members: list[Path]) -> None:
-    """The officer sees what the token is, and that it isn't open."""
+    """The officer sees the token's kind, and that it isn't open."""
     token = await new_token(kind, members[0])
     assert (await token.status()).trouble
     async with opened(token):
@@ -180,7 +180,7 @@ async def test_another_secret_opens_nothing(kind: TokenKind, members: list[Path]
 
 
 async def test_random_bytes_are_counted(kind: TokenKind, members: list[Path]) -> None:
-    """The token gives as many as asked for, each time others, up to the limit."""
+    """The token returns the requested number of fresh bytes, up to the limit."""
     token = await new_token(kind, members[0])
     async with opened(token):
         drawn = [await token.random_bytes(count) for count in (16, 16, 1, RANDOM_BYTES_MAX)]

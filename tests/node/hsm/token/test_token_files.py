@@ -15,7 +15,7 @@ def new_file(folder: Path, label: str) -> Path:
 
 
 def test_only_the_token_itself_is_mended_and_forgotten(tmp_path: Path) -> None:
-    """Others in the same folder belong to other programs, also one whose label ends like this one's."""
+    """Other tokens in the directory belong to other programs, even one whose label has the same suffix."""
     ours, theirs = new_file(tmp_path, "keycluster"), new_file(tmp_path, "my keycluster")
     whole = ours.read_bytes()
     files = TokenFiles("keycluster", variables(tmp_path))

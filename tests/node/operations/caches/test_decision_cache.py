@@ -1,4 +1,4 @@
-"""What a node keeps of policies' verdicts never makes it answer otherwise than without."""
+"""Caching policy decisions never changes a result."""
 
 from types import SimpleNamespace
 from typing import Any, Final
@@ -29,7 +29,7 @@ from tests.support.policy_region import ROOT, PolicyRegion, allow, deny, from_ad
 
 CONTEXTS: Final = {"encryption_context", "source_encryption_context"}
 Asked = dict[str, Any]
-"""What of a request a test cares for: `context`, `source`, `secure`, `later` (seconds after `NOW`) and `alias`."""
+"""The parts of a request that tests vary: `context`, `source`, `secure`, `later` (seconds after `NOW`) and `alias`."""
 
 CONDITIONS: Final[list[tuple[dict[str, Any], Asked, Asked]]] = [
     # A condition, a request that fulfils it, and one that doesn't and is alike but for that.
@@ -76,7 +76,7 @@ def refusal(
     later: int = 0,
     alias: str = "",
 ) -> str:
-    """What Alice gets who wants to encrypt. Empty: she may."""
+    """Returns the error for Alice's Encrypt, or "" if it is allowed."""
     REGION.machine.time = ClusterTime(NOW + later * SECOND)
     key = REGION.context.cached_key(KeyId(arn.rpartition("/")[2]))
     assert key is not None
@@ -125,7 +125,7 @@ def test_a_kept_verdict_is_that_of_the_policies(
 
 
 def test_every_value_of_a_request_follows_from_a_known_fact() -> None:
-    """Else a verdict would be kept for requests that differ in it."""
+    """Otherwise a cached decision would be reused for requests that differ in that value."""
     facts = {CONTEXT_PAIR, CONTEXT_NAMES, *FACTS_OF_CALLER, *FACTS_OF_REQUEST, *FACTS_OF_TIME}
     encrypt = EncryptRequest(key_id="alias/one", plaintext=b"x", encryption_context={"a": "b"})
     again = ReEncryptRequest(

@@ -1,4 +1,4 @@
-"""Who may do what, by key policies and identity policies: at a node, and when a command is applied."""
+"""Authorisation by key policies and identity policies, both at a node and in `apply`."""
 
 from collections.abc import Callable
 from typing import Any
@@ -70,7 +70,7 @@ def cast() -> Cast:
 
 @pytest.mark.parametrize("key", EXPECTED)
 def test_who_may_do_what(cast: Cast, key: str) -> None:
-    """Twice, so that what is kept of the first time says the same."""
+    """Runs twice, so that the cached decisions are checked too."""
     encrypt = wire.EncryptRequest(key_id=cast.keys[key], plaintext=b"x")
     disable = wire.DisableKeyRequest(key_id=cast.keys[key])
     encrypting, disabling = EXPECTED[key]
@@ -138,7 +138,7 @@ def test_operations_on_no_key_are_the_identity_policies_matter(cast: Cast) -> No
 
 
 def test_key_of_a_blob_is_refused_in_one_text(cast: Cast) -> None:
-    """Whoever may not use it: of its account or of another."""
+    """The message is the same for callers in the key's account and in others."""
     for key in ("default", "no identity policies", "dave uses"):
         owner = cast.callers["bob" if key == "no identity policies" else "root"]
         blob = cast.ask(wire.EncryptRequest(key_id=cast.keys[key], plaintext=b"x"), owner).ciphertext_blob
@@ -148,7 +148,7 @@ def test_key_of_a_blob_is_refused_in_one_text(cast: Cast) -> None:
 
 
 def test_re_encryption_needs_both_keys() -> None:
-    """By two actions, which may ask whether both keys are the same."""
+    """There is one action per key, and conditions can test whether both keys are the same."""
     region = PolicyRegion()
     same = {"Condition": {"Bool": {"kms:ReEncryptOnSameKey": "true"}}}
     anywhere = region.user("anywhere", allow(["kms:ReEncryptFrom", "kms:ReEncryptTo"]))
@@ -168,7 +168,7 @@ def test_re_encryption_needs_both_keys() -> None:
 
 
 CONDITIONS: dict[str, tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = {
-    # What a condition says, the members of a request for which it holds, and of one for which it doesn't.
+    # Each case has a condition, the fields of a request that matches it, and those of one that doesn't.
     "encryption context": (
         {"StringEquals": {"kms:EncryptionContext:Team": "a"}},
         {"encryption_context": {"Team": "a", "x": "y"}},
@@ -267,7 +267,7 @@ def test_condition_asks_for_a_key_s_tags_and_aliases() -> None:
 
 
 def test_alias_needs_rights_of_its_own() -> None:
-    """On the alias by an identity policy, and on each key that it names."""
+    """It needs permission on the alias, from an identity policy, and on each key that the alias names."""
     region = PolicyRegion()
     one, two = region.key(), region.key()
     aliases = f"arn:aws:kms:us-east-1:{ACCOUNT}:alias/app-*"
@@ -287,7 +287,7 @@ def test_alias_needs_rights_of_its_own() -> None:
     assert region.may(both, delete)
 
 
-# What is kept is never out of date.
+# Cached decisions are never stale.
 
 
 def encrypting(region: PolicyRegion, key: str) -> wire.EncryptRequest:
@@ -320,7 +320,7 @@ STALE: dict[str, tuple[str, Callable[[PolicyRegion, str], None]]] = {
 
 @pytest.mark.parametrize("what", STALE)
 def test_right_ends_in_the_step_that_moves_the_view(what: str) -> None:
-    """Though the node has kept the verdict, the policies and the key."""
+    """This holds although the node has cached the decision, the policies and the key."""
     region = PolicyRegion()
     name, change = STALE[what]
     caller = region.user("alice", allow("kms:*")) if name == "alice" else region.session("app", allow("kms:*"))
@@ -332,7 +332,7 @@ def test_right_ends_in_the_step_that_moves_the_view(what: str) -> None:
 
 
 def test_second_decision_reads_and_evaluates_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Under policies without conditions."""
+    """The policies have no conditions."""
     region = PolicyRegion()
     alice, key = region.user("alice", allow("kms:*")), region.key(allow("kms:*", ROOT), deny("kms:Sign", "*"))
     assert region.may(alice, encrypting(region, key))
@@ -372,7 +372,7 @@ def test_kept_verdict_is_for_requests_that_give_conditions_the_same_answers(monk
 
 
 def test_user_made_again_has_none_of_the_old_one_s_rights() -> None:
-    """Neither by the key's policy nor with the old access key."""
+    """Neither the key's policy nor the old access key applies to the new user."""
     from keycluster.cluster.schema.identity_commands import DeleteUser, DeleteUserAccessKey
 
     region = PolicyRegion()
@@ -388,7 +388,7 @@ def test_user_made_again_has_none_of_the_old_one_s_rights() -> None:
 
 
 def test_another_account_s_key_is_looked_up_only_if_it_may_be_shared(cast: Cast) -> None:
-    """A stranger's request reads no row of the key, and finds as many rows as for a key that isn't there."""
+    """An unrelated account's request reads no row of the key, and finds as many rows as for a missing key."""
     reads = cast.machine.state.reads
     shared, own = cast.keys["another account uses"], cast.keys["default"]
     nowhere = own[:-4] + "0000"

@@ -50,7 +50,7 @@ def cached_key(region: ContextOnMemory, key_id: KeyId) -> CachedKey:
 
 
 def test_cache_drops_the_least_recently_used_first() -> None:
-    """What is asked for stays, what isn't goes, and the weight kept never passes the bound."""
+    """Used entries stay, unused ones are evicted, and the total weight never exceeds the bound."""
     cache = RowCache(bytes_max=160)
     for name in (b"a", b"b", b"c"):
         cache.keep((1, name), name, 50 // 5, account=ACCOUNT)
@@ -94,7 +94,7 @@ def test_garbage_collector_does_not_visit_cached_keys(region: ContextOnMemory) -
 def test_cached_keys_do_not_keep_their_node_alive() -> None:
     """The collector can't see through them, so it would never free a cycle that they are part of."""
     region = ContextOnMemory()
-    region.context.consensus.caches = [region.context]  # As a member has them.
+    region.context.consensus.caches = [region.context]  # A real member refers to its caches in the same way.
     assert cached_key(region, region.add_key().key_id).current
     member = weakref.ref(region.context.consensus)
     del region
@@ -148,7 +148,7 @@ def test_account_that_uses_much_drops_its_own_first() -> None:
     )
 )
 def test_cache_stays_true_to_its_books(steps: list[tuple[str, int, int, str]]) -> None:
-    """Whatever is kept and dropped: never above the bound, nothing counted that isn't there, no other row's value."""
+    """After any operations, the cache is within its bound, its accounting is exact, and each value is its own row's."""
     cache = RowCache(bytes_max=192)
     newest: dict[int, tuple[int, int, str]] = {}
     for kind, number, weight, account in steps:
@@ -191,7 +191,7 @@ def test_key_that_was_written_is_read_anew(region: ContextOnMemory) -> None:
 
 
 def test_row_is_invalidated_by_its_table_s_number(region: ContextOnMemory) -> None:
-    """Whoever applies knows tables as numbers."""
+    """The code that applies entries identifies tables by number."""
     record = region.add_key()
     cached_key(region, record.key_id)
     region.state.delete(Table.KEYS, key_row(record.key_id))
@@ -211,7 +211,7 @@ def test_clear_forgets_what_aliases_meant(region: ContextOnMemory) -> None:
 
 
 def test_permission_is_asked_each_time(region: ContextOnMemory) -> None:
-    """That a name was resolved before is no permission: a withdrawn one is withdrawn at once."""
+    """A cached name resolution grants no permission, so revocation takes effect immediately."""
     record = region.add_key()
     region.context.resolve(record.key_id, region.caller(), action="kms:Encrypt")
     region.change_key(record.key_id, policy=policy(allow("kms:Decrypt", "*")))
@@ -312,7 +312,7 @@ def test_resolutions_are_bounded() -> None:
 
 
 def test_key_deleted_after_it_was_resolved_is_not_found(region: ContextOnMemory) -> None:
-    """The kept meaning of a text is not the key's existence."""
+    """A cached resolution doesn't imply that the key still exists."""
     record = region.add_key()
     region.context.resolve(record.key_id, region.caller(), action="kms:Encrypt")
     region.delete(Table.KEYS, key_row(record.key_id))
@@ -358,7 +358,7 @@ def test_key_of_a_generation_not_held_is_unavailable_here(region: ContextOnMemor
 
 
 def test_credential_is_one_object_until_its_row_changes(region: ContextOnMemory) -> None:
-    """What is derived from a secret may be kept with it: a changed row gives another object."""
+    """Values derived from the secret can be cached on the object, because a changed row gives a new object."""
     region.add_access_key("AKIAONE", b"first secret")
     credential = region.context.credential("AKIAONE")
     assert credential is not None
@@ -374,7 +374,7 @@ def test_credential_is_one_object_until_its_row_changes(region: ContextOnMemory)
 
 
 def test_credential_names_its_caller(region: ContextOnMemory) -> None:
-    """All that authorisation asks of, taken from the row."""
+    """The row provides everything that authorisation needs."""
     region.add_access_key("AKIAONE", b"secret", account=OTHER_ACCOUNT)
     credential = region.context.credential("AKIAONE")
     assert credential is not None

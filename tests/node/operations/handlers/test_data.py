@@ -1,4 +1,4 @@
-"""The data plane's handlers: AWS's answers, and AWS's refusals in AWS's order."""
+"""The data-plane handlers give AWS's responses, and AWS's errors in AWS's order."""
 
 import timeit
 from collections.abc import Callable
@@ -51,7 +51,7 @@ NO_USABLE_KEY = (
 
 
 class Region(ContextOnMemory):
-    """With a key, another of the same account and one of another, and short ways to the handlers."""
+    """A region with two keys in one account and one in another, and shortcuts to the handlers."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -110,7 +110,7 @@ def material(key: KeyRecord, rotation: int = 0) -> str:
     encryption_context=st.none() | st.dictionaries(st.text(max_size=8), st.text(max_size=8), max_size=4),
 )
 def test_decrypt_returns_what_encrypt_was_given(plaintext: bytes, encryption_context: dict[str, str] | None) -> None:
-    """For any plaintext and context, with the key left to the blob."""
+    """This holds for any plaintext and context, with the key taken from the blob."""
     region = Region()
     answer = region.encrypt(region.key.key_id, plaintext, encryption_context=encryption_context)
     assert (answer.key_id, answer.encryption_algorithm) == (key_arn(region.key), "SYMMETRIC_DEFAULT")
@@ -136,7 +136,7 @@ def test_decrypt_under_another_context_is_invalid_ciphertext(region: Region, oth
 
 
 def test_context_too_large_or_not_unicode_is_a_validation_error(region: Region) -> None:
-    """At every operation that takes one, before the key is looked for."""
+    """Every operation that takes a context checks it before looking up the key."""
     for encryption_context in ({"k": "v" * 8192}, {"\ud800": ""}):
         attempts: list[Callable[[], object]] = [
             partial(region.encrypt, ABSENT, encryption_context=encryption_context),
@@ -152,7 +152,7 @@ def test_context_too_large_or_not_unicode_is_a_validation_error(region: Region) 
 
 @pytest.mark.parametrize("form", ["{id}", "{arn}", "alias/mine", "arn:aws:kms:us-east-1:123456789012:alias/mine"])
 def test_key_may_be_named_in_four_ways(region: Region, form: str) -> None:
-    """By every operation; what comes back is the key's ARN, never the alias."""
+    """Every operation accepts all four, and returns the key's ARN, never the alias."""
     region.add_alias("alias/mine", region.key.key_id)
     name = form.format(id=region.key.key_id, arn=key_arn(region.key))
     blob = region.encrypt(name).ciphertext_blob
@@ -179,7 +179,7 @@ def test_key_may_be_named_in_four_ways(region: Region, form: str) -> None:
     ],
 )
 def test_key_that_is_not_there_is_refused(region: Region, name: str, error: type[KmsError]) -> None:
-    """In the own account it isn't found; in another one nobody says."""
+    """A key in the caller's account is "not found". Another account's error doesn't reveal whether it exists."""
     blob = region.blob()
     attempts: list[Callable[[], object]] = [
         lambda: region.encrypt(name),
@@ -217,7 +217,6 @@ def test_disabled_key_is_not_used(region: Region) -> None:
 
 
 def test_key_pending_deletion_is_not_used(region: Region) -> None:
-    """Likewise."""
     uses = region.uses()
     region.change_key(region.key.key_id, state=KeyState.PENDING_DELETION)
     for name, use in uses:
@@ -286,11 +285,11 @@ def test_blob_that_names_no_key_of_the_caller_s_is_denied(region: Region) -> Non
 
 
 def test_refused_blobs_take_the_same_work(region: Region, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Four rows not found, one decryption in vain: absent keys and others' can't be told apart by it.
+    """Each costs four missed row lookups and one failed decryption, so missing and foreign keys look alike.
 
-    The rows would say that the caller's account has the key, that its policy names the account or everybody, or that
-    the caller has a grant. It is the same whether or not the foreign key is in use by its owner, and so in the cache.
-    What is refused never gets there.
+    The rows would show that the caller's account owns the key, that its policy names the account or everyone, or that
+    the caller has a grant. The work is the same whether or not the owner's use has put the key in the cache. Denied
+    keys are never cached.
     """
     work: list[str] = []
     forged = BlobKey(region.foreign.key_id, bytes(16), bytes(32)).encrypt(b"x", EMPTY_CONTEXT, bytes(28))
@@ -331,7 +330,7 @@ def test_blob_of_an_unknown_backing_key_is_invalid_ciphertext(region: Region) ->
 
 
 def test_old_backing_keys_go_on_decrypting(region: Region) -> None:
-    """After any number of rotations; answers name the material that was used."""
+    """This holds after any number of rotations. Responses name the material that was used."""
     blobs = []
     for _ in range(3):
         blobs.append(region.blob())
@@ -382,7 +381,7 @@ def test_re_encrypt_to_a_refused_destination_tells_nothing_of_the_blob(region: R
     ],
 )
 def test_data_key_has_the_size_asked_for(region: Region, fields: dict[str, Any], size: int) -> None:
-    """And the blob opens to it, also where the key itself isn't shown."""
+    """The blob decrypts to the data key, even if the response omits the plaintext."""
     seen = region.data_key(region.key.key_id, encryption_context=CONTEXT, **fields)
     assert len(seen.plaintext) == size
     assert region.decrypt(seen.ciphertext_blob, encryption_context=CONTEXT).plaintext == seen.plaintext
@@ -401,7 +400,7 @@ def test_data_key_of_no_size_or_two_is_refused(region: Region, fields: dict[str,
 
 
 def test_every_blob_has_random_bytes_of_its_own(region: Region) -> None:
-    """Two answers for one request differ, and salt and nonce came from one call for 28 bytes each."""
+    """Two responses to one request differ, and each takes salt and nonce from a single call for 28 bytes."""
     region.encrypt(region.key.key_id)
     region.entropy.asked.clear()
     assert len({region.blob() for _ in range(10)}) == 10
@@ -424,7 +423,7 @@ def test_dry_run_of_what_would_succeed_says_so_and_does_nothing(region: Region) 
 
 
 def test_dry_run_of_what_would_fail_fails_likewise(region: Region) -> None:
-    """A dry run stops only where the answer would leave."""
+    """A dry run makes every check of the real call."""
     blob = region.blob()
     with pytest.raises(InvalidCiphertextException):
         region.decrypt(blob, encryption_context=CONTEXT, dry_run=True)
@@ -467,7 +466,7 @@ def test_ciphertext_is_required_but_for_that_dry_run(region: Region) -> None:
 
 
 def test_modifier_without_a_dry_run_changes_nothing(region: Region) -> None:
-    """No key need be named, and the answer is a real one."""
+    """No key has to be named, and the response is a real one."""
     answer = region.decrypt(region.blob(), dry_run_modifiers=("IGNORE_CIPHERTEXT",))
     assert answer.plaintext == b"a secret"
 
@@ -498,7 +497,7 @@ def test_key_of_another_spec_is_never_used_symmetrically(region: Region) -> None
 
 
 def test_grant_tokens_are_accepted_and_not_needed(region: Region) -> None:
-    """Whether or not there is such a grant, and whatever the text: the right comes otherwise."""
+    """Tokens have no effect, whatever they contain and whether or not the grant exists."""
     token = make_grant_token(NamedGrant(ACCOUNT, region.key.key_id, bytes(32)), bytes(8))
     for _, use in region.uses():
         use(grant_tokens=())
@@ -506,7 +505,7 @@ def test_grant_tokens_are_accepted_and_not_needed(region: Region) -> None:
 
 
 def test_recipient_is_refused(region: Region) -> None:
-    """Who asks for an answer sealed to an enclave never gets it in the clear."""
+    """A caller who asks for a response encrypted to an enclave never gets it in plaintext."""
     recipient = RecipientInfo(key_encryption_algorithm="RSAES_OAEP_SHA_256", attestation_document=b"document")
     blob = region.blob()
     for refused in (
@@ -534,7 +533,7 @@ def test_generate_random_without_size_or_from_a_store_is_refused(region: Region)
 
 
 def test_hot_path_reads_no_row(region: Region) -> None:
-    """Once a key is warm, Encrypt, Decrypt and GenerateDataKey answer from memory."""
+    """Once a key is cached, Encrypt, Decrypt and GenerateDataKey are served from memory."""
     blob = region.blob()
     region.decrypt(blob)
     region.state.reads.clear()
@@ -545,7 +544,7 @@ def test_hot_path_reads_no_row(region: Region) -> None:
 
 
 def test_refusals_hold_no_plaintext(region: Region) -> None:
-    """Neither message nor detail has what was to be hidden."""
+    """Neither the message nor the detail contains the plaintext."""
     blob = region.blob(plaintext=b"topsecret", encryption_context=CONTEXT)
     region.change_key(region.second.key_id, state=KeyState.DISABLED)
     attempts: list[Callable[[], object]] = [
@@ -560,7 +559,7 @@ def test_refusals_hold_no_plaintext(region: Region) -> None:
 
 
 def test_data_plane_speed_is_printed(region: Region, capsys: pytest.CaptureFixture[str]) -> None:
-    """Not a promise, a figure: a handler's own time on a warm key, 1 KiB, two pairs of context."""
+    """Prints a handler's time for a cached key, 1 KiB and two context pairs. It sets no limit."""
     sealing = EncryptRequest(key_id=region.key.key_id, plaintext=bytes(1024), encryption_context=CONTEXT)
     opening = DecryptRequest(ciphertext_blob=region.ask(sealing).ciphertext_blob, encryption_context=CONTEXT)
     generating = GenerateDataKeyRequest(key_id=key_arn(region.key), key_spec="AES_256", encryption_context=CONTEXT)

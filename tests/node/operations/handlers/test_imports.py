@@ -60,7 +60,7 @@ def maintain(region) -> None:
 
 
 def refuses(region, error, key, material, parameters=None, **members) -> None:
-    """And the key stays as it was."""
+    """Asserts that the import fails with this error and leaves the key unchanged."""
     parameters = parameters or region.parameters(key)
     before = region.machine.key(key)
     with pytest.raises(error):

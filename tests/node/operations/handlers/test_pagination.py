@@ -1,4 +1,4 @@
-"""Markers: they lead on where they were given, and nowhere else."""
+"""A pagination marker is valid only for the list that issued it."""
 
 import pytest
 from hypothesis import given

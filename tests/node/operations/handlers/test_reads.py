@@ -45,7 +45,7 @@ def pages(region: ApplyingContext, operation: str, request: type[Any], **members
 
 
 def test_described_key_is_the_created_one() -> None:
-    """By id, ARN, alias and alias ARN alike."""
+    """The result is the same by id, ARN, alias and alias ARN."""
     region = ApplyingContext()
     created = region.write("CreateKey", wire.CreateKeyRequest(description="mine")).key_metadata
     region.write("CreateAlias", wire.CreateAliasRequest(alias_name="alias/a", target_key_id=created.key_id))
@@ -57,7 +57,7 @@ def test_described_key_is_the_created_one() -> None:
 @settings(deadline=None, max_examples=20)
 @given(st.integers(0, 7), st.integers(1, 8))
 def test_keys_are_listed_once_each_whatever_the_page(count: int, limit: int) -> None:
-    """Only the account's own, with their ARNs, and no page longer than asked."""
+    """Only the account's own keys are listed, with their ARNs, in pages of at most the requested size."""
     region = ApplyingContext()
     region.create_key(caller=region.machine.other)
     made = sorted(region.create_key() for _ in range(count))
@@ -82,7 +82,7 @@ def test_list_goes_on_after_a_key_that_was_deleted_in_between() -> None:
 @settings(deadline=None, max_examples=20)
 @given(st.sets(st.sampled_from("abcdef")), st.sets(st.sampled_from("uvwxyz")), st.integers(1, 7))
 def test_aliases_are_listed_for_the_account_or_for_one_key(mine: set[str], others: set[str], limit: int) -> None:
-    """In order of name, each once."""
+    """They are sorted by name, without duplicates."""
     region = ApplyingContext()
     key, another, foreign = region.create_key(), region.create_key(), region.create_key(caller=region.machine.other)
     for name, target in [(name, key) for name in mine] + [(name, another) for name in others]:
@@ -100,7 +100,7 @@ def test_aliases_are_listed_for_the_account_or_for_one_key(mine: set[str], other
 
 
 def test_alias_entry_has_arn_and_dates() -> None:
-    """As AWS answers; a marker of the account's list isn't one of a key's."""
+    """The entry matches AWS's. A marker for the account's list is invalid for a key's list."""
     region = ApplyingContext()
     key = region.create_key()
     for name in ("alias/a", "alias/b"):
@@ -199,7 +199,7 @@ def test_rotations_are_listed_oldest_first_the_first_material_on_request() -> No
 
 
 def test_last_use_is_the_newer_of_the_region_s_and_the_node_s_own() -> None:
-    """An unused key has an empty one, and the dates say what that means."""
+    """An unused key has an empty last use, and the dates show the period that this covers."""
     region = ApplyingContext()
     machine = region.machine
     old = region.create_key()
@@ -254,7 +254,7 @@ ON_A_KEY = {
 
 @pytest.mark.parametrize("operation", ON_A_KEY)
 def test_read_of_another_accounts_key_is_denied(operation: str) -> None:
-    """In one text for keys that exist and that don't; an unknown key of one's own is not found."""
+    """The message is the same for existing and missing keys. An unknown key in the caller's account is "not found"."""
     region = ApplyingContext()
     foreign = region.machine.arn(KeyId(region.create_key()), ACCOUNT)
     nowhere = foreign[:-4] + "0000"
@@ -269,7 +269,7 @@ def test_read_of_another_accounts_key_is_denied(operation: str) -> None:
 
 
 def test_reads_but_describe_take_no_aliases() -> None:
-    """As AWS: aliases name keys to DescribeKey and to the data plane."""
+    """Only DescribeKey and the data plane accept aliases, as in AWS."""
     region = ApplyingContext()
     region.write("CreateAlias", wire.CreateAliasRequest(alias_name="alias/a", target_key_id=region.create_key()))
     for operation in ON_A_KEY.keys() - {"DescribeKey"}:

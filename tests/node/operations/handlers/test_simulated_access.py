@@ -1,4 +1,4 @@
-"""`SimulateAccess` answers as the call itself would, and tells nobody what they couldn't find out."""
+"""`SimulateAccess` decides as the real call would, and reveals nothing that the caller couldn't find out anyway."""
 
 from collections.abc import Callable
 from typing import Any
@@ -27,7 +27,7 @@ CALLERS = (REGION.root, ALICE, APP)
 
 Make = Callable[[str], Any]
 REQUESTS: dict[str, tuple[Make, dict[str, Any]]] = {
-    # The request, and what the simulation has to be told beside key and action.
+    # The request, and the simulation's inputs other than key and action.
     "kms:Encrypt": (
         lambda key: wire.EncryptRequest(key_id=key, plaintext=b"x", encryption_context=CONTEXT),
         {"encryption_context": CONTEXT},
@@ -114,7 +114,7 @@ def simulated(
 def test_answer_is_the_calls_own(
     on_key: list[Any], own: list[Any], granted: dict[str, str] | None, source: str, secure: bool
 ) -> None:
-    """Whatever policies and a grant say: for eleven actions by a root, a user and a role. In its text too."""
+    """Decision and message match for any policies and grant, for eleven actions by a root, a user and a role."""
     REGION.change(PutUserPolicy("alice", "own", policy(*own)))
     REGION.change(PutRolePolicy("app", "own", policy(*own)))
     key = REGION.key(*on_key, tags=(wire.Tag(tag_key="Team", tag_value="alice"),))
@@ -169,7 +169,7 @@ def region() -> PolicyRegion:
 
 
 def test_the_deciding_statement_is_named(region: PolicyRegion) -> None:
-    """By policy, place and Sid: the one that allows, or the one that denies."""
+    """The statement that allows or denies is identified by policy, position and Sid."""
     key = region.key()
     answer = simulated(region, "user/shop", "kms:Encrypt", key)
     assert (answer.allowed, answer.reason) == (True, "a statement allows it")
@@ -182,7 +182,7 @@ def test_the_deciding_statement_is_named(region: PolicyRegion) -> None:
 
 
 def test_the_missing_statement_is_named(region: PolicyRegion) -> None:
-    """By the policy that lacks it, and those that would do under other conditions."""
+    """The result names the policy that lacks it, and statements that would match under other conditions."""
     answer = simulated(region, "user/bob", "kms:Encrypt", region.key())
     assert (answer.allowed, answer.missing, answer.near_misses) == (False, "identity policy", ())
     closed = region.key(allow("kms:*", f"arn:aws:iam::{ACCOUNT}:user/shop"))
@@ -195,7 +195,7 @@ def test_the_missing_statement_is_named(region: PolicyRegion) -> None:
 
 
 def test_a_grant_is_named(region: PolicyRegion) -> None:
-    """By its id, where no policy allows the call."""
+    """If no policy allows the call, the result gives the grant's id."""
     key = region.key()
     bob = f"arn:aws:iam::{ACCOUNT}:user/bob"
     made = region.ask(wire.CreateGrantRequest(key_id=key, grantee_principal=bob, operations=("Encrypt",)))
@@ -248,7 +248,7 @@ OWN_POLICIES: tuple[tuple[dict[str, Any], ...], ...] = (
 
 
 def test_answer_is_the_calls_own_without_a_key() -> None:
-    """For what identity policies alone decide: seven policies, eleven calls of KMS and IAM, and the refusals' texts."""
+    """Compares decisions and messages for seven identity policies and eleven KMS and IAM calls."""
     region = PolicyRegion()
     alice = region.user("alice")
     region.user("bob")
@@ -288,7 +288,7 @@ def test_answer_is_the_calls_own_without_a_key() -> None:
             assert (answer.allowed, answer.message or "") == (not refused, refused), (action, own)
 
 
-# Who may ask, and what they get to know.
+# Who may simulate, and the information they get.
 
 
 def test_asking_needs_a_right_on_the_principal(region: PolicyRegion) -> None:
@@ -299,7 +299,7 @@ def test_asking_needs_a_right_on_the_principal(region: PolicyRegion) -> None:
     key = region.key(allow("kms:*", ROOT, Sid="Everything"), deny("kms:Encrypt", "*", Sid="Frozen"))
     answer = simulated(region, "user/shop", "kms:Encrypt", key, asker=helpdesk)
     assert answer.message.endswith("with an explicit deny in a resource-based policy")  # As shop is told.
-    assert answer.statement is None  # It's in a policy that the help desk may not read.
+    assert answer.statement is None  # It is in a policy that the help desk may not read.
     assert simulated(region, "user/shop", "kms:Encrypt", key).statement.sid == "Frozen"
     for principal in ("user/bob", "user/nobody", "role/app", "root", f"arn:aws:iam::{OTHER_ACCOUNT}:user/carol"):
         with pytest.raises(AccessDeniedException, match="not authorized to perform: iam:SimulatePrincipalPolicy"):
@@ -310,7 +310,7 @@ def test_asking_needs_a_right_on_the_principal(region: PolicyRegion) -> None:
 
 
 def test_nothing_is_told_of_another_accounts_keys(region: PolicyRegion) -> None:
-    """One answer for a key that isn't there, one that nobody shares, and one whose policy denies it."""
+    """A missing key, an unshared key and a key whose policy denies access all give the same response."""
     mine = region.key(caller=region.other_root)
     denied = region.key(
         allow("kms:*", OTHER_ROOT), allow("kms:*", ROOT), deny("kms:Encrypt", ROOT), caller=region.other_root
@@ -351,7 +351,7 @@ def test_nothing_is_told_of_another_accounts_keys(region: PolicyRegion) -> None:
 def test_conditions_that_no_request_can_have(
     region: PolicyRegion, conditions: dict[str, tuple[str, ...]], said: str
 ) -> None:
-    """The answer would be about nothing."""
+    """The result would be meaningless."""
     with pytest.raises(KmsError, match=said) as refused:
         simulated(region, "user/shop", "kms:Encrypt", region.key(), conditions=conditions)
     assert refused.value.code == "ValidationException"
@@ -376,7 +376,7 @@ def test_conditions_that_no_request_can_have(
 def test_questions_without_an_answer(
     region: PolicyRegion, principal: str, action: str, resource: str | None, code: str
 ) -> None:
-    """Refused, and never answered by a guess."""
+    """They are rejected instead of guessed."""
     resource = region.key() if resource == "KEY" else resource
     assert code_of(simulated, region, principal, action, resource) == code
 
@@ -391,7 +391,7 @@ def test_time_may_be_another(region: PolicyRegion) -> None:
 
 
 def test_users_with_a_path_are_found_by_their_names(region: PolicyRegion) -> None:
-    """As IAM's operations find them. An ARN has to have the path."""
+    """IAM's operations find them the same way. An ARN must include the path."""
     region.identities.ok(region.identities.new_user("deep", path="/teams/a/"))
     region.hear()
     found = simulated(region, "user/deep", "kms:ListKeys")
@@ -405,7 +405,7 @@ def test_users_with_a_path_are_found_by_their_names(region: PolicyRegion) -> Non
 
 
 def test_roles_are_taken_as_the_answer_says() -> None:
-    """By a user, a session, a root: for nine trust policies. The refusal has the same text."""
+    """Covers a user, a session and a root with nine trust policies. The error messages match too."""
     region = PolicyRegion()
     alice, bob = region.user("alice", allow("sts:AssumeRole")), region.user("bob")
     app = region.session("app", allow("sts:AssumeRole"))
@@ -471,7 +471,7 @@ def test_bearer_of_a_token_learns_which_condition_fails() -> None:
 
 
 def test_token_and_principal_exclude_each_other(region: PolicyRegion) -> None:
-    """One of both, and each for its own action."""
+    """Exactly one of them is required, and each only for its own action."""
     for members in (
         {},
         {"principal": "user/shop", "web_identity_token": "head.claims.signature"},

@@ -1,4 +1,4 @@
-"""Handlers of the data plane on keys in custom key stores: what they ask of HSMs, and what they make of the answers."""
+"""Data-plane handlers for keys in custom key stores: their HSM requests, and their handling of the responses."""
 
 import os
 from collections.abc import Callable
@@ -52,8 +52,7 @@ CONTEXT = {"tenant": "seven"}
 
 
 class Region(ContextOnMemory):
-    """With a key in a store, one of the region's own, and another account's in another store. `asked` lists what
-    HSMs were asked."""
+    """A region with a store key, a regular key, and another account's store key. `asked` lists the HSM requests."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -82,7 +81,7 @@ class Region(ContextOnMemory):
         return self.change_key(record.key_id, backing_keys=(backing,), origin=AWS_CLOUDHSM, custom_key_store_id=store)
 
     def ask(self, request: Shape, *, caller: Caller | None = None) -> Any:
-        """Carries out the operation. An HSM answers what it asks."""
+        """Runs the operation, with an HSM handling its requests."""
         made = super().ask(request, caller=caller)
         while isinstance(made, KeyStoreRequest):
             assert made.store in (STORE, OTHERS_STORE)
@@ -101,7 +100,7 @@ class Region(ContextOnMemory):
         try:
             return Content(key.decrypt(asked.content[:12], asked.content[12:], asked.aad))
         except InvalidTag:
-            raise InvalidCiphertextException from None  # As the answer CIPHERTEXT_INVALID becomes.
+            raise InvalidCiphertextException from None  # The HSM's CIPHERTEXT_INVALID maps to this.
 
     def encrypt(self, key: KeyRecord) -> bytes:
         sealed = self.ask(EncryptRequest(key_id=key.key_id, plaintext=b"a secret", encryption_context=CONTEXT))
@@ -118,7 +117,7 @@ def region() -> Region:
 
 
 def test_blob_names_its_key_and_opens_with_its_context_only(region: Region) -> None:
-    """As any other blob, but an HSM has sealed it."""
+    """It behaves like any other blob, although an HSM encrypted it."""
     blob = region.encrypt(region.key)
     parsed = parse_blob(blob)
     assert isinstance(parsed, StoreBlob)
@@ -149,7 +148,7 @@ def test_re_encrypt_moves_data_into_a_store_out_of_it_and_within(region: Region,
 
 
 def test_data_keys_are_encrypted_by_an_hsm(region: Region) -> None:
-    """With and without the plaintext in the answer."""
+    """Covers responses with and without the plaintext."""
     fields = {"key_id": region.key.key_id, "key_spec": "AES_256", "encryption_context": CONTEXT}
     made = region.ask(GenerateDataKeyRequest(**fields))
     assert region.decrypt(made.ciphertext_blob).plaintext == made.plaintext
@@ -220,13 +219,13 @@ REFUSED: dict[str, tuple[Callable[[Region], object], type[KmsError]]] = {
 def test_refusals_are_those_of_other_keys(
     region: Region, use: Callable[[Region], object], error: type[KmsError]
 ) -> None:
-    """Whoever has no right to a key can't tell that it is in a store."""
+    """A caller without permission for a key can't tell that it is in a store."""
     with pytest.raises(error):
         use(region)
 
 
 def test_blob_of_a_missing_key_and_of_anothers_look_the_same(region: Region) -> None:
-    """And no HSM is asked."""
+    """Neither causes an HSM request."""
     blob = region.encrypt(region.key)
     foreign = blob[:3] + hsm_key_name(region.foreign.key_id) * 2 + blob[35:]
     missing = blob[:3] + bytes(32) + blob[35:]

@@ -1,4 +1,4 @@
-"""From requests about custom key stores to commands: what HSMs are asked for first, and what stays secret."""
+"""Turning custom key store requests into commands: the preceding HSM calls, and the protection of secrets."""
 
 from typing import Any
 
@@ -24,7 +24,7 @@ REQUEST_ID = b"a request's id  "
 
 
 def test_region_learns_the_password_and_shows_it_nowhere() -> None:
-    """Neither in reprs, errors, audit records and the log, nor by a hash that whoever has a disk could search."""
+    """It appears in no repr, error, audit record or log, nor as a hash that could be brute-forced from a disk."""
     region = TenantContext()
     store_id = region.create_store()
     store = load_key_store(region.machine.state, store_id)
@@ -84,7 +84,7 @@ def test_hsms_without_a_key_of_their_own_are_refused() -> None:
 
 
 def asked_for(region: ApplyingContext, store: str, *, caller: Caller | None = None, id_: bytes = REQUEST_ID) -> Any:
-    """What CreateKey comes to."""
+    """Returns the result of the CreateKey handler."""
     call = region.call("CreateKey", caller)
     call.request_id = id_
     return create_key_in_store(call, store, "", None, ())

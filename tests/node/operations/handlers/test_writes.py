@@ -1,4 +1,4 @@
-"""Control-plane writes: what their handlers put into commands, and what they refuse before the log."""
+"""Control-plane writes: the commands that handlers build, and the requests they reject before the log."""
 
 import uuid
 from typing import Any
@@ -88,7 +88,7 @@ def test_create_key_of_what_cannot_be_made_here_is_refused(members: dict[str, An
 
 
 def test_create_key_with_everything_that_is_the_default_is_made() -> None:
-    """Saying what would be so anyway changes nothing."""
+    """Passing the defaults explicitly changes nothing."""
     region = ApplyingContext()
     key_id = region.create_key(
         policy=default_policy(ACCOUNT, "aws"),
@@ -121,7 +121,7 @@ def test_create_key_with_everything_that_is_the_default_is_made() -> None:
 def test_write_that_the_request_alone_decides_is_refused_before_the_log(
     operation: str, request_: wire.Shape, code: str
 ) -> None:
-    """No entry for what can't succeed."""
+    """A request that can't succeed creates no log entry."""
     with pytest.raises(KmsError) as refused:
         ApplyingContext().body(operation, request_)
     assert refused.value.code == f"{code}Exception"
