@@ -155,7 +155,6 @@ def test_leader_goes_on_from_a_stamp_of_its_predecessor() -> None:
 def test_running_time_is_no_faster_than_time_and_never_far_ahead_of_what_was_applied(
     steps: list[tuple[str, int]],
 ) -> None:
-    """Whatever happens to the process."""
     clock = ClusterClock(node=N1, floor=ClusterTime(0), running_floor=0)
     now = 0
     for what, elapsed in steps:
@@ -214,7 +213,7 @@ def test_nothing_heard_is_no_verdict() -> None:
     )
 )
 def test_time_and_running_time_never_go_back(steps: list[tuple[str, int, int]]) -> None:
-    """Whatever is heard, told and applied in whatever order."""
+    """This holds for any order of observations, reports and applied stamps."""
     clock = ClusterClock(node=N1, floor=ClusterTime(0), running_floor=0)
     now = newest = running = 0
     for what, value, elapsed in steps:

@@ -273,7 +273,7 @@ def test_node_more_than_a_minute_off_serves_nothing(node: str) -> None:
 
 
 def test_leader_that_hears_no_majoritys_clocks_cannot_stamp() -> None:
-    """A region's first leader has been told nothing either."""
+    """A region's first leader has no time from a predecessor either."""
     world = World(1)
     world.meddle = lambda sender, receiver, message: None if isinstance(message, LeaseAsk) else 0
     world.start_all()
@@ -453,7 +453,7 @@ def test_digest_of_a_state_not_reached_yet_is_compared_later() -> None:
     ],
 )
 def test_parameters_that_do_not_fit_are_refused(config: ReplicaConfig) -> None:
-    """Before anything runs on them."""
+    """They are rejected before the replica starts."""
     ReplicaConfig().validate()
     with pytest.raises(ReplicaConfigInvalid):
         config.validate()

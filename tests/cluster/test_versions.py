@@ -65,7 +65,7 @@ def test_older_values_keep_their_bytes(value: Before) -> None:
 
 @given(VALUES)
 def test_values_come_back(value: After) -> None:
-    """Whatever is left out."""
+    """Values round-trip, whichever fields are omitted."""
     assert msgspec.msgpack.decode(encode(value), type=After) == value
     assert msgspec.msgpack.decode(encode(Either(value)), type=Either) == Either(value)
 

@@ -39,7 +39,7 @@ ticks: Counter[str] = Counter()
 
 
 class PairedCore(RaftCore):
-    """With another that is as it was at the start, for the twin."""
+    """A core that also holds a copy of its initial state, for the twin."""
 
     def __init__(self, **arguments: object) -> None:
         jitter = arguments["jitter"]

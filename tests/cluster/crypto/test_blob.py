@@ -124,7 +124,7 @@ def test_blob_under_another_context_does_not_open(other: bytes) -> None:
 
 
 def test_blob_under_another_backing_key_does_not_open() -> None:
-    """One bit of the backing key makes another key."""
+    """A backing key that differs in one bit fails."""
     other = BlobKey(KEY_ID, BACKING_KEY_ID, bytes((BACKING[0] ^ 1,)) + BACKING[1:])
     assert not opens(KEY.encrypt(b"a secret", CONTEXT, RANDOM), key=other)
 

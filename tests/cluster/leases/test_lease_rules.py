@@ -99,7 +99,7 @@ def until_leads(world: World, node: NodeId) -> None:
 
 
 def until_renewed(world: World, node: NodeId) -> None:
-    """Until the node has just got a fresh lease."""
+    """Runs until the node has just received a fresh lease."""
     before = replica_of(world.machines[node]).serve_until
     world.run_while(lambda: replica_of(world.machines[node]).serve_until == before, ns_max=2 * SECOND)
 
@@ -334,7 +334,7 @@ def leader_that_has_not_applied() -> None:
 
 
 def one_who_led_for_a_moment() -> None:
-    """L4: becoming leader ends a lease for good: the next leader doesn't count it."""
+    """L4: becoming leader permanently ends a node's lease, because the next leader doesn't track it."""
     world = region()
     first = leader_of(world)
     second, third = others(world, first.node)
@@ -353,7 +353,7 @@ def one_who_led_for_a_moment() -> None:
 
 
 def leader_dies_and_a_learner_is_cut_off() -> None:
-    """L6: a new leader waits for the silent, learners too, until its election + L, and no longer."""
+    """L6: a new leader waits for silent members, learners included, exactly until its election + L."""
     world = region(learner=True)
     until_renewed(world, LEARNER)
     world.cut_off(LEARNER)
@@ -485,7 +485,7 @@ def removed_learner_is_cut_off() -> None:
 
 
 def removals_end() -> None:
-    """L9: granting stops, so that a member that goes on asking is out after L, and writes go on meanwhile."""
+    """L9: granting stops, so a member that keeps requesting leases is removed after L. Writes continue meanwhile."""
     world = region(voters=5, learner=True)
     leader = leader_of(world)
     for leaving in (LEARNER, others(world, leader.node)[0]):

@@ -29,12 +29,12 @@ def leader_with(progress: dict[str, tuple[int, int | None]], *, learners: str = 
 
 
 def test_the_longest_log_succeeds() -> None:
-    """It need not be sent anything before it can be told to take over."""
+    """It needs no more entries before it can take over."""
     assert best_successor(leader_with({"n2": (8, NOW), "n3": (7, NOW)}), NOW) == "n2"
 
 
 def test_a_dead_voter_is_not_chosen() -> None:
-    """An idle region's dead voter has as long a log as the others; told to campaign it can't, and nobody leads."""
+    """In an idle region, a dead voter's log is as long as the others'. Choosing it would leave no leader."""
     assert best_successor(leader_with({"n2": (7, NOW), "n3": (7, NOW - E - 1)}), NOW) == "n2"
     assert best_successor(leader_with({"n2": (7, None), "n3": (7, NOW - E - 1)}), NOW) is None
 

@@ -179,7 +179,7 @@ def test_a_compiled_policy_takes_no_more_memory_than_it_says(shape: str) -> None
 
 
 def test_a_decision_over_the_budget_is_a_denial_that_says_why() -> None:
-    """Although a later statement allows everything, and so does a grant."""
+    """The request is denied although a later statement and a grant would allow it."""
     shape = "variables in patterns"
     policy, question = compiled(largest(shape)), asking(SHAPES[shape].context)
     verdict = decide(question, resource_policy=None, identity_policies=[policy], grant=lambda: "grant")

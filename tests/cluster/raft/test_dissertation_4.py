@@ -266,7 +266,7 @@ def test_4_2_3_removed_servers_disturb_nobody() -> None:
 
 
 def test_4_2_3_l7_sticky_for_e_since_a_leader_was_heard() -> None:
-    """Rule L7: within E no vote and no term taken over; after E both."""
+    """Rule L7: within E, a voter neither votes nor adopts a new term. After E, it does both."""
     region, a = alone()
     a.receive(B, append(1, (0, 0)))
     a.work()

@@ -51,7 +51,8 @@ def test_probe_sends_one_at_a_time() -> None:
 
 
 def test_uncommitted_cap() -> None:
-    """Above the cap nothing is taken; with nothing uncommitted even a larger batch is, else it never could be."""
+    """Proposals above the cap are rejected. If nothing is uncommitted, an oversized batch is accepted, or it never
+    would be."""
     region = Region(config=small(uncommitted_bytes_max=500))
     a = region.elect("a")
     a.propose(b"x" * 2_000)

@@ -173,12 +173,12 @@ class RegionMachine(RuleBasedStateMachine):
 
     @rule(group=some_nodes)
     def partition(self, group: set[NodeId]) -> None:
-        """Between these and all others, both ways."""
+        """Cuts the links between this group and all other members, in both directions."""
         self.region.cut |= {(a, b) for a in NAMES for b in NAMES if (a in group) != (b in group)}
 
     @rule(sender=nodes, from_leader=st.booleans(), to=nodes)
     def cut_one_way(self, sender: NodeId, from_leader: bool, to: NodeId) -> None:
-        """`to` no longer hears the leader, say, but can still speak to everybody."""
+        """Cuts one direction only: `to` stops hearing the sender, but can still send to everyone."""
         self.region.cut.add((self._acting(sender, from_leader), self._known(to)))
 
     @rule(node=nodes, at_leader=st.booleans())

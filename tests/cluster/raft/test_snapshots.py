@@ -137,7 +137,7 @@ def test_snapshot_keeps_only_a_suffix_that_fits(term: int, last: int) -> None:
 
 
 def test_log_stays_as_it_is_during_installation() -> None:
-    """No entries taken, none to apply, no campaign; heartbeats are answered."""
+    """The member accepts and applies no entries and doesn't campaign, but responds to heartbeats."""
     region, a = alone()
     a.receive(B, append(1, (0, 0), entry(1, 1)))
     a.work()
@@ -225,7 +225,7 @@ def test_leader_installs_nothing(stored_as: Role) -> None:
 
 
 def test_lost_chunk_sent_again() -> None:
-    """After `snapshot_retry_ns`, from where the member is."""
+    """The leader resends after `snapshot_retry_ns`, starting at the member's offset."""
     region, _ = behind_region()
     region.cut = set()
     lost = 0
@@ -277,7 +277,7 @@ def test_failed_read_leads_to_another_snapshot() -> None:
 
 
 def test_no_snapshot_for_a_silent_member() -> None:
-    """A dead one would have snapshots made for nothing."""
+    """Snapshots for a dead member would be wasted."""
     region, a = behind_region()
     region.run(3_000)
     assert list(a.wanted) == []
@@ -285,7 +285,7 @@ def test_no_snapshot_for_a_silent_member() -> None:
 
 
 def test_offers_that_are_of_no_use_are_ignored() -> None:
-    """Too old for the log to go on from, or not asked for."""
+    """An offer is useless if it wasn't requested, or if the log can't continue from it."""
     region, a = behind_region()
     region.cut = set()
     region.tick(60)

@@ -88,7 +88,7 @@ def check_cell(region: KindsRegion, operation: str, request: Members, key: str, 
 
 @pytest.mark.parametrize(("operation", "origin", "state", "mark"), CELLS)
 def test_request_meets_the_cell_of_its_key(operation: str, origin: str, state: KeyState, mark: str) -> None:
-    """Through the operation's handler, and `apply` if it is a change."""
+    """The request goes through the operation's handler and, for a write, through `apply`."""
     region = KindsRegion()
     ask = in_memory(region)
     key = fitting_key(ask, operation, imported=origin == EXTERNAL)

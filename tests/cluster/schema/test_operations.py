@@ -62,5 +62,5 @@ def test_operations_of_iam_and_sts_are_aws_s(operation: Operation) -> None:
 
 
 def test_three_operations_of_sts_and_24_of_iam() -> None:
-    """Those that are promised."""
+    """These are the operations that the product promises."""
     assert Counter(operation.service for operation in IDENTITIES.values()) == {Service.STS: 3, Service.IAM: 24}

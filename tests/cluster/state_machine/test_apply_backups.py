@@ -73,7 +73,7 @@ def test_a_restored_region_has_no_backup_yet(machine: KeyMachine) -> None:
 
 @pytest.mark.parametrize("scope", ["read", "backup"])
 def test_apply_checks_the_scope_of_the_stored_key(machine: KeyMachine, scope: str) -> None:
-    """Even if the command's caller claims to have none."""
+    """This holds even if the command's caller claims to have no scope."""
     key, caller = machine.create_key(), caller_of(access_key_id=SCOPED_KEY)
     machine.ok(CreateScopedAccessKey(new_access_key(SCOPED_KEY, ACCOUNT), scope))
     for body in (

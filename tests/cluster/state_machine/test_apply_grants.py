@@ -153,7 +153,7 @@ def test_a_name_with_other_members_is_another_grant(machine: GrantMachine) -> No
 
 
 def test_a_dry_run_is_refused_with_success_and_changes_nothing(machine: GrantMachine) -> None:
-    """After every check that the real run makes."""
+    """It first makes every check of the real call."""
     grant = machine.grant(ROOT, "Decrypt")
     before = left(machine)
     arn = machine.arn(machine.key_id)
@@ -191,7 +191,7 @@ def test_a_principals_grants_have_so_many_forms_and_no_more(machine: GrantMachin
 
 
 def test_grants_count_towards_the_accounts_bytes(machine: GrantMachine) -> None:
-    """From the first to the last, and are refused beyond the quota."""
+    """Every grant counts, and grants above the quota are rejected."""
     before = load_account(machine.state, ACCOUNT).bytes_used
     grant = machine.grant(ROOT, "Decrypt")
     used = load_account(machine.state, ACCOUNT).bytes_used
@@ -266,7 +266,7 @@ def test_another_account_retires_what_names_it_and_learns_of_nothing_else(machin
 
 
 def test_the_grants_of_a_deleted_key_go_in_small_steps(machine: GrantMachine) -> None:
-    """They count for nobody's quota from the start, and for no other key."""
+    """They immediately stop counting towards any quota, and never apply to another key."""
     kept = machine.create_key().key_id
     machine.grant(ROOT, "Decrypt", key=kept)
     before, used = left(machine), load_account(machine.state, ACCOUNT).bytes_used
@@ -359,7 +359,7 @@ def test_members_are_checked_before_the_key_is_looked_up(machine: GrantMachine) 
 
 @pytest.mark.parametrize("pairs", [(("b", ""), ("a", "")), (("a", ""), ("a", "1"))])
 def test_a_command_has_one_form_of_an_encryption_context(machine: GrantMachine, pairs: Any) -> None:
-    """Sorted, each name once: else one constraint had two."""
+    """Names are sorted and unique, so that a constraint has only one encoding."""
     body = machine.new_grant(ROOT, "Decrypt")
     with pytest.raises(KmsError, match="malformed"):
         check_new_grant(

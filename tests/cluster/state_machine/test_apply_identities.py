@@ -109,7 +109,7 @@ def test_access_keys_are_changed_without_a_gap() -> None:
     assert is_good(machine, old) is False
     assert is_good(machine, new)
     machine.ok(UpdateUserAccessKey("alice", old.access_key_id, active=True))
-    assert is_good(machine, old) is False  # A command of before the change is none of after it.
+    assert is_good(machine, old) is False  # A command authenticated before the change is invalid after it.
     again = load_access_key(machine.state, old.access_key_id)
     assert again is not None
     assert is_good(machine, again)
@@ -233,7 +233,7 @@ def test_operator_withdraws_a_users_key_for_ever() -> None:
 
 
 def test_user_without_an_evaluator_may_do_nothing() -> None:
-    """Neither with its account's keys nor its users, nor as an operator."""
+    """It can use neither its account's keys and users nor operators' commands."""
     machine = IdentityMachine()
     key = machine.create_key()
     caller = machine.traveller()

@@ -1,4 +1,4 @@
-"""The life of a key through the log: made, described, tagged, rotated, scheduled for deletion, destroyed."""
+"""A key's lifecycle through the log: creation, description, tags, rotation, scheduled deletion and destruction."""
 
 import json
 from typing import Any
@@ -49,7 +49,7 @@ def due_of(machine: KeyMachine) -> set[bytes]:
 
 
 def let_days_pass(machine: KeyMachine, days: int) -> None:
-    """With ticks in between, as a region that runs has them: no leap."""
+    """Advances time with regular ticks, as in a running region, so that the clock doesn't jump."""
     machine.pass_time(days * DAY_S)
 
 

@@ -76,7 +76,7 @@ def member(machine: KeyMachine, node: NodeId) -> MemberRecord:
 
 
 def test_founded_region_has_all_that_it_starts_with() -> None:
-    """Region, first member as voter, authorities, generation 1 with its wrap, the operator's access key."""
+    """It has the region's row, the first voter, the CAs, generation 1 with its wrap, and the operator's access key."""
     machine = KeyMachine()
     region = load_region(machine.state)
     assert region is not None
@@ -154,7 +154,7 @@ def test_admission_repeated_for_the_same_node_gets_the_same_answer() -> None:
     ],
 )
 def test_admission_that_the_token_does_not_cover_is_refused(new: NewMember, seconds: int, code: str) -> None:
-    """Expired, another AZ, another role, a taken id, malformed: the token isn't burnt."""
+    """An expired token, another AZ or role, a used id or malformed input is rejected without consuming the token."""
     machine = KeyMachine()
     token = issue(machine, "az-2")
     machine.pass_time(seconds)
@@ -175,7 +175,7 @@ def test_expired_tokens_are_dropped_when_the_next_is_issued() -> None:
 
 
 def test_admission_that_gives_an_az_a_majority_is_refused() -> None:
-    """With three AZs among the voters; a learner may stand anywhere."""
+    """The rule applies if voters span three AZs. A learner may be in any AZ."""
     machine = KeyMachine()
     admit(machine, new_member("node-b", "az-2"))
     admit(machine, new_member("node-c", "az-3"))
@@ -211,7 +211,7 @@ def test_wrapped_domain_keys_leave_the_state_with_the_rise() -> None:
 
 
 def test_members_register_their_hybrid_keys() -> None:
-    """From version 2 on, each for as long as it is a member."""
+    """From version 2 on, a node's key is stored for as long as it is a member."""
     machine = KeyMachine()
     admit(machine, new_member("node-b", "az-2"))
     assert machine.code(RegisterHybridKey(B, bytes(1216)), caller=machine.region_speaks) == "KMSInternalException"

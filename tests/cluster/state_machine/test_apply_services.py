@@ -84,7 +84,7 @@ def test_service_is_let_in() -> None:
 
 
 def test_managed_key_is_nobodys_to_change() -> None:
-    """Neither for the account's root, nor for a user who may do everything."""
+    """Neither the account's root nor a user with full permissions can modify it."""
     machine = ServiceMachine()
     key_id, alias = machine.managed.key_id, "alias/aws/objects"
     machine.create_user("admin")

@@ -94,7 +94,7 @@ def test_malformed_command_is_refused_whole(body: NoteKeyUses) -> None:
 
 
 def test_largest_command_fits() -> None:
-    """With the longest name of an operation."""
+    """The command uses the longest operation name."""
     region = Region()
     uses = tuple((KeyId(key_id_of(number)), use(operation="x" * 64)) for number in range(USES_PER_COMMAND_MAX))
     region.does(NoteKeyUses(uses))

@@ -41,7 +41,7 @@ MISSING, CONFLICT = "NoSuchEntityException", "DeleteConflictException"
 class ModelUser:
     unique_id: str
     keys: dict[str, bool] = field(default_factory=dict)
-    """Whether each is switched on."""
+    """Whether each access key is active."""
     has_policy: bool = False
 
 
@@ -139,7 +139,7 @@ class IdentityLifecycle(RuleBasedStateMachine):
                 user.keys.pop(access_key_id, None)
 
     def any_key(self, number: int) -> str:
-        """One of the newest, gone or not."""
+        """Returns one of the newest access key ids, which may have been deleted."""
         return self.made[-1 - number % len(self.made)].access_key_id
 
     def note(self, access_key_id: str) -> None:

@@ -86,7 +86,7 @@ class ImportedKey(RuleBasedStateMachine):
 
     @rule()
     def erase_what_has_expired(self) -> None:
-        """The leader may propose this at any time: it takes no material that is valid."""
+        """The leader may propose this at any time, since it never erases valid material."""
         machine = self.region.machine
         outcome = machine.apply(DeleteExpiredKeyMaterial(self.key), caller=machine.region_speaks)
         self.region.context.clear()

@@ -29,7 +29,7 @@ def test_time_that_runs_with_the_region_holds_nothing() -> None:
 
 
 def test_region_stopped_for_over_an_hour_holds_for_24_running_hours() -> None:
-    """The stop counts as a leap; a day of running ends the hold, time passing while stopped doesn't."""
+    """The stop counts as a clock jump. A day of running ends the hold; time spent stopped doesn't count."""
     clock = clock_after((2 * HOUR, 0))
     assert destruction_held(clock)
     assert destruction_held(advance(clock, time=ClusterTime(clock.time + 23 * HOUR), running_ns=23 * HOUR))
@@ -40,7 +40,7 @@ def test_region_stopped_for_over_an_hour_holds_for_24_running_hours() -> None:
 
 
 def test_stop_of_less_than_an_hour_holds_nothing() -> None:
-    """A restart or an election is no leap."""
+    """A restart or an election isn't a clock jump."""
     assert not destruction_held(clock_after((EXCESS_MAX_NS, 0)))
     assert destruction_held(clock_after((EXCESS_MAX_NS + 1, 0)))
 

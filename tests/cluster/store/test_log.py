@@ -181,7 +181,7 @@ def test_log_knows_whose_it_is(disk: CrashDisk, keys: StateKeys, log: LogStore) 
 
 
 def test_log_reset_keeps_what_joins_up_with_the_snapshot(disk: CrashDisk, keys: StateKeys, log: LogStore) -> None:
-    """Same term at the snapshot's index: the log goes on behind it. Another term, or no such entry: all goes."""
+    """Later entries are kept if the term at the snapshot's index matches. Otherwise the whole log is dropped."""
     log.write(entries=[entry(i) for i in range(1, 6)])
     log.reset_to(SnapshotMeta(LogIndex(3), Term(1), MEMBERS, None))
     assert (log.base, all_of(log)) == ((3, 1), [entry(4), entry(5)])

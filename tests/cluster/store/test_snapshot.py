@@ -110,7 +110,7 @@ def test_snapshot_is_of_one_commit_though_batches_go_on(
 
 
 def test_snapshot_changed_anywhere_is_refused(disk: CrashDisk, sender: StateStore, receiver: StateStore) -> None:
-    """One byte anywhere, a cut, something appended: the state stays, and goes on."""
+    """A modified, truncated or extended snapshot leaves the state unchanged and usable."""
     meta = sender.write_snapshot(OUT)
     before = content(receiver)
     good = disk.files()[OUT]

@@ -112,7 +112,7 @@ def test_state_refuses_gaps_repeats_and_terms_that_go_back(store: StateStore, ap
 
 
 def test_state_batch_with_an_exception_leaves_nothing(store: StateStore, apply: Applier) -> None:
-    """An exception of `apply_one` takes the whole batch back and comes out as it is; the store goes on."""
+    """An exception in `apply_one` rolls back the batch and propagates unchanged. The store stays usable."""
     apply(put(b"k", b"v"))
     digest = store.view.digest
 

@@ -212,7 +212,7 @@ def test_frames_cut_anywhere_come_out_whole(bodies: list[bytes], cuts: list[int]
 
 @pytest.mark.parametrize("length", [0, 41, 2**32 - 1])
 def test_frame_of_a_length_out_of_bounds_is_refused_by_its_head(length: int) -> None:
-    """Before a byte of it is kept."""
+    """It is rejected before any of its body is buffered."""
     splitter = FrameSplitter(40)
     with pytest.raises(FrameMalformed):
         splitter.feed(length.to_bytes(4, "big"))
@@ -258,7 +258,7 @@ def test_any_bytes_decode_or_are_refused(decode: Any, content: bytes) -> None:
 @pytest.mark.parametrize("decode", [decode_client_greeting, decode_requests, decode_replies])
 @pytest.mark.parametrize("depth", [500, 5_000, 100_000])
 def test_deep_nesting_decodes_or_is_refused(decode: Any, depth: int) -> None:
-    """Without a crash of the interpreter."""
+    """The interpreter doesn't crash."""
     for content in (b"\x91" * depth + b"\xc0", b"\x91\x95\x01\xa1E\x01\xc0" + b"\x81\xa1a" * depth + b"\xc0"):
         with contextlib.suppress(FrameMalformed):
             decode(content)

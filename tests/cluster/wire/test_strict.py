@@ -103,7 +103,7 @@ def test_msgpack_is_taken_exactly_when_no_name_occurs_twice(others: list[tuple[s
 def test_json_is_taken_exactly_when_no_name_occurs_twice(
     others: list[tuple[str, Any]], place: int, blank: str, ascii_only: bool
 ) -> None:
-    """However it is spaced and escaped."""
+    """Spacing and escapes make no difference."""
     written = Pairs([*others[:place], ("Plaintext", "cA=="), *others[place:]])
     if all(name != "KeyId" for name, _ in others):
         written.append(("KeyId", "k"))
@@ -292,7 +292,7 @@ def test_response_types_decode_what_they_encode() -> None:
     ],
 )
 def test_missing_member_is_a_validation_error(decoder: StrictDecoder[Any], content: bytes, text: str) -> None:
-    """At any depth, null or absent."""
+    """This holds at any depth, for null and for absent fields."""
     with pytest.raises(ValidationException) as raised:
         decoder.from_json(content)
     assert raised.value.message == text
@@ -307,7 +307,7 @@ def test_wrong_type_counts_before_a_missing_member() -> None:
 
 
 def test_duplicate_counts_before_a_missing_member() -> None:
-    """Which of the two would be the missing one?"""
+    """With a duplicate name, it is ambiguous whether the field is missing."""
     with pytest.raises(KmsError, match="twice"):
         ENCRYPT.from_json(b'{"KeyId":"a","KeyId":"b"}')
 
