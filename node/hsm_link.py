@@ -86,7 +86,7 @@ class HsmLink:
         if isinstance(given, HsmRefusal):
             raise given
         if not isinstance(given, answer):
-            raise TypeError(f"{type(request).__name__} is answered by {type(given).__name__}")
+            raise TypeError(f"{type(request).__name__} got an unexpected response: {type(given).__name__}")
         return given
 
     async def log_in(self, user: str, password: str) -> Session:
@@ -118,7 +118,7 @@ class HsmLink:
             for number in asked.kinds:
                 self._asked.pop(number, None)
         if len(asked.answers) < len(requests):
-            raise LinkLost(self._lost or "the HSM node doesn't answer in time")
+            raise LinkLost(self._lost or "the HSM node didn't respond in time")
         return [asked.answers[number] for number in asked.kinds]
 
     async def _send(self, frame: bytes) -> None:
@@ -136,7 +136,7 @@ class HsmLink:
                 with trio.move_on_after(SEND_S_MAX, shield=True) as scope:
                     await self._stream.send_all(content)
                 if scope.cancelled_caught:
-                    self.lose("the HSM node takes no more requests")
+                    self.lose("the HSM node isn't reading requests")
                     raise LinkLost(self._lost)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
             self.lose(f"the connection broke: {error}")

@@ -249,7 +249,7 @@ class Delivery:
                     try:
                         await self._deliver_one(incarnation, number)
                     except ObjectStoreFailed as failure:
-                        of_store.append(f"{self._store} takes no audit records: {failure}")
+                        of_store.append(f"{self._store} can't store audit records: {failure}")
                     except (_SegmentBlocked, OSError) as failure:
                         name = segment_name(incarnation, number)
                         of_segments.append(f"audit records in {name} can't be delivered: {failure}")
@@ -269,7 +269,7 @@ class Delivery:
         if trouble is not None and self._trouble is None:
             log.warning(trouble)
         if trouble is None and self._trouble is not None:
-            log.info("all audit records are delivered again", store=str(self._store))
+            log.info("audit delivery has recovered", store=str(self._store))
         self._trouble = trouble
 
     async def _scan_spool(self) -> list[Segment]:
@@ -386,23 +386,23 @@ class Delivery:
                 await self._put(named)
             except ObjectTaken:
                 log.warning(
-                    "an audit file gets another name: its own is taken", store=str(self._store), name=named.name
+                    "renaming an audit file, because its name is taken", store=str(self._store), name=named.name
                 )
             else:
                 return named
-        raise ObjectStoreFailed(f"it has other objects under the names of new ones, such as {file.name}")
+        raise ObjectStoreFailed(f"other objects already have the names of new files, such as {file.name}")
 
     async def _put(self, file: PackedFile) -> None:
         with trio.move_on_after(STORE_S_MAX):
             await self._store.create(file.name, file.content)
             return
-        raise ObjectStoreFailed(f"no answer within {STORE_S_MAX:.0f} s")
+        raise ObjectStoreFailed(f"no response within {STORE_S_MAX:.0f} s")
 
     async def _tell(self, files: Sequence[PackedFile]) -> None:
         with trio.move_on_after(ANNOUNCE_S_MAX):
             await self._announce(files)
             return
-        raise _SegmentBlocked(f"the region takes no note of them within {ANNOUNCE_S_MAX:.0f} s")
+        raise _SegmentBlocked(f"they couldn't be announced to the region within {ANNOUNCE_S_MAX:.0f} s")
 
 
 def _encode_heads(heads: _Heads) -> bytes:
@@ -418,7 +418,7 @@ def _decode_heads(path: Path, content: bytes | None) -> _Heads:
     if checksum == _checksum(body):
         with suppress(msgspec.MsgspecError, UnicodeDecodeError):
             return msgspec.msgpack.decode(body, type=_Heads)
-    log.warning("the chains of audit records begin anew: where they ended can't be read", file=str(path))
+    log.warning("restarting the audit records' hash chains: their saved heads can't be read", file=str(path))
     return _Heads()
 
 

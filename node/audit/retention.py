@@ -237,7 +237,7 @@ class Retention:
             if key is None and self._signing_key is not None:
                 raise _NoKey
             await self._disk.run(partial(self._note, removal, key))
-            log.info("old audit files are removed", folder=str(self._root), **msgspec.to_builtins(removal))
+            log.info("removing old audit files", folder=str(self._root), **msgspec.to_builtins(removal))
         for file in files:
             await self._disk.run(partial(self._disk.remove, file.path))
             self._sizes[file.path.parent] -= file.size

@@ -37,7 +37,7 @@ AHEAD_BYTES_MAX: Final = 64 << 10
 FREE_LOOK_S: Final = 1.0
 FREE_BYTES_MIN: Final = 64 << 20
 """Free disk space that is reserved for Raft."""
-HUNG_TEXT: Final = "The disk for this node's audit records doesn't answer. Try another node of the region."
+HUNG_TEXT: Final = "The disk for this node's audit records isn't responding. Try another node of the region."
 FAILED_TEXT: Final = "This node's audit records can't be written at the moment. Try another node of the region."
 DISK_FULL_TEXT: Final = "The disk for this node's audit records is full. Try another node of the region."
 

@@ -16,8 +16,8 @@ ACCOUNT_PART: Final = 4
 """An account may use 1/`ACCOUNT_PART` of the spool, even if the other accounts use none."""
 CONTROL_PART: Final = 10
 
-FULL_TEXT: Final = "This node has no room for more audit records at the moment. Try another node of the region."
-ACCOUNT_TEXT: Final = "Too many of the account's audit records wait to be delivered. Try another node of the region."
+FULL_TEXT: Final = "This node has no space for more audit records at the moment. Try another node of the region."
+ACCOUNT_TEXT: Final = "Too many of the account's audit records are awaiting delivery. Try another node of the region."
 
 _TOLD: Final = "all spools"
 _SMALL: Final = "accounts within their shares"

@@ -36,9 +36,9 @@ class SpoolMonitor:
         trouble = self._room.trouble
         if trouble != self._known:
             if trouble:
-                log.warning("no answers leave, because audit records can't be kept", reason=trouble)
+                log.warning("rejecting requests, because audit records can't be written", reason=trouble)
             else:
-                log.info("audit records are kept again")
+                log.info("audit records can be written again")
             self._known = trouble
         if trouble and self._consensus.leader == self._node:
             try:

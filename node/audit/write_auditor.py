@@ -113,7 +113,7 @@ class WriteAuditor:
                 refusal = error
             if refusal is None:
                 return True
-            log.info("changes on record can't be reported yet", reason=refusal.message)
+            log.info("audited writes can't be reported yet", reason=refusal.message)
         return False
 
 

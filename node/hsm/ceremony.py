@@ -98,7 +98,7 @@ async def join_cluster(
                         await token.take_masking_key(wrapped.content)
                         await sharing.learn([*known, fact])
             except HsmRefusal as refusal:
-                raise OfficerFailed(f"the cluster refuses the member: {refusal}") from None
+                raise OfficerFailed(f"the cluster rejected the new member: {refusal}") from None
             officer.note_members([*known, fact])
         await environment.disk.run(partial(_finish, config, seal, secrets, environment))
     return _as_member(config, secrets)
@@ -182,17 +182,17 @@ def _next_version(config: HsmConfig, secrets: HsmSecrets, known: Sequence[Fact])
         return 1
     version, same = members[config.node]
     if same.is_removed or same.identity_key != public_key_of_private(secrets.private_key):
-        raise OfficerFailed(f"there was a member {config.node} already: choose another name for this one")
+        raise OfficerFailed(f"the member name {config.node} has been used before: choose another name")
     if secrets.is_joined and same.address == config.link.advertised:
         raise OfficerFailed(
-            f"{config.data} holds an HSM node already: choose another folder, or renew this node's certificate with "
+            f"{config.data} holds an HSM node already: choose another directory, or renew its certificate with "
             "`keycluster hsm renew`"
         )
     return version + 1
 
 
 def _taken(config: HsmConfig) -> OfficerFailed:
-    return OfficerFailed(f"{config.data} holds an HSM node already: choose another folder")
+    return OfficerFailed(f"{config.data} holds an HSM node already: choose another directory")
 
 
 @contextmanager

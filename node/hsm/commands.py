@@ -151,7 +151,7 @@ class CommandHandler:
         if client.role is None and self._members.knows(client.public_key):  # It joined after it connected.
             client.role = HsmRole.MEMBER
         if kind.roles and client.role not in kind.roles:
-            raise HsmRefusal(HsmCode.NOT_ALLOWED, f"{kind.__name__} is for another role, or comes before the log-in")
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, f"{kind.__name__} requires a login, or a different role")
         if client.role is HsmRole.MEMBER and kind is not ReadFacts and not self._members.is_living(client.public_key):
             raise HsmRefusal(HsmCode.NOT_ALLOWED, "the member was removed")
         trouble = self._members.trouble()
@@ -186,7 +186,7 @@ class CommandHandler:
         if self._log.trouble:
             return [HsmRefusal(HsmCode.NOT_READY, self._log.trouble)] * len(requests)
         answers: list[HsmMessage | HsmRefusal] = []
-        refusal = HsmRefusal(HsmCode.THROTTLED, "more uses than this HSM node allows in a second")
+        refusal = HsmRefusal(HsmCode.THROTTLED, "this HSM node's rate limit (uses_per_second) is exceeded")
         try:
             self.check(client, Encrypt)
             answers += await self._keys.use(requests[: self._rate.take(len(requests))])
@@ -226,7 +226,7 @@ class CommandHandler:
 
     async def _log_in(self, client: ClientSession, request: LogIn, _request_id: bytes) -> HsmMessage:
         if client.role in (HsmRole.OFFICER, HsmRole.MEMBER) or client.name.startswith(KMIP_CLIENT):
-            raise HsmRefusal(HsmCode.NOT_ALLOWED, "the officer, members and clients of KMIP don't log in as users")
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, "the officer, members and KMIP clients can't log in as users")
         await self._users.log_in(client, request)
         me = self._members.me
         return Session(HSM_LINK_VERSION, me.cluster_id, me.node, me.az, HsmRole.USER)

@@ -198,13 +198,13 @@ def write_hsm_config(config: HsmConfig) -> str:
 def _checked(file: _File, folder: Path) -> HsmConfig:
     check_name("node", file.node, NAME, NAME_TEXT)
     if file.node == OFFICER:
-        raise ConfigError(f"node: {OFFICER!r} is the officer's name")
+        raise ConfigError(f"node: {OFFICER!r} is reserved for the officer")
     check_name("az", file.az, NAME, NAME_TEXT)
     limits, data = file.limits, checked_path("data", file.data, folder)
     if not 1 <= limits.uses_per_second <= USES_PER_SECOND_MAX:
-        raise ConfigError(f"limits.uses_per_second: 1 to {USES_PER_SECOND_MAX}, not {limits.uses_per_second}")
+        raise ConfigError(f"limits.uses_per_second: must be 1 to {USES_PER_SECOND_MAX}, not {limits.uses_per_second}")
     if not LOG_BYTES_MIN <= limits.log_bytes <= LOG_BYTES_LIMIT:
-        raise ConfigError(f"limits.log_bytes: {LOG_BYTES_MIN} to {LOG_BYTES_LIMIT}, not {limits.log_bytes}")
+        raise ConfigError(f"limits.log_bytes: must be {LOG_BYTES_MIN} to {LOG_BYTES_LIMIT}, not {limits.log_bytes}")
     kmip, active_keys_of = None, tuple[str, ...]()
     if not isinstance(file.kmip, UnsetType):
         active_keys_of = file.kmip.active_keys_of
@@ -236,7 +236,7 @@ def _token(token: _Token, node: str, folder: Path) -> TokenConfig:
         raise ConfigError("token.module: the path of the PKCS #11 module's library is needed")
     for name, value in token.variables.items():
         if not VARIABLE.fullmatch(name) or "\0" in value:
-            raise ConfigError(f"token.variables: {name[:100]!r} can't be a variable of a process's environment")
+            raise ConfigError(f"token.variables: {name[:100]!r} isn't a valid environment variable")
     return TokenConfig(
         kind, label, checked_path("token.module", token.module, folder), tuple(sorted(token.variables.items()))
     )

@@ -90,5 +90,5 @@ class EncryptionBudget:
 
 def _exhausted(fact: Fact) -> HsmRefusal:
     return HsmRefusal(
-        HsmCode.KEY_EXHAUSTED, f"key {fact.name[:KEY_NAME_BYTES].hex()} has encrypted as often as AES-GCM allows"
+        HsmCode.KEY_EXHAUSTED, f"key {fact.name[:KEY_NAME_BYTES].hex()} has reached AES-GCM's limit on encryptions"
     )

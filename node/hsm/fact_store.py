@@ -203,7 +203,9 @@ class FactStore:
         try:
             return self._cipher.decrypt(record[:NONCE_BYTES], record[NONCE_BYTES:], bytes([table]) + key)
         except (InvalidTag, TypeError, ValueError):
-            raise StoreDamaged(self._database.path, f"a row of table {table} isn't this node's") from None
+            raise StoreDamaged(
+                self._database.path, f"a row of table {table} is corrupt, or isn't this node's"
+            ) from None
 
 
 def _row_name(name: FactId) -> bytes:

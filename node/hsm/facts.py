@@ -65,21 +65,21 @@ def check_fact(fact: Fact, *, cluster_id: str, key_of: Callable[[str], bytes | N
     `key_of` returns an origin's public key (SubjectPublicKeyInfo, DER), or None for an unknown name.
     """
     if fact.kind is FactKind.MEMBER and fact.origin != OFFICER:
-        raise FactRefused("only the officer says who is a member")
+        raise FactRefused("only the officer may sign member records")
     if fact.kind is FactKind.KEY and fact.name[KEY_NAME_BYTES:] != fact.origin.encode():
-        raise FactRefused("a key's fact is named by the member that made it")
+        raise FactRefused("a key record's name must end with the member that signed it")
     if fact.kind is FactKind.KEY_DELETED and len(fact.name) != KEY_NAME_BYTES:
-        raise FactRefused("a deleted key has a name of another length")
+        raise FactRefused("a key deletion record has a name of the wrong length")
     public_key = key_of(fact.origin)
     if public_key is None:
-        raise FactRefused(f"{fact.origin!r} is no member")
+        raise FactRefused(f"{fact.origin!r} is not a member")
     loaded = load_der_public_key(public_key)
     if not isinstance(loaded, ec.EllipticCurvePublicKey):
-        raise FactRefused(f"{fact.origin!r} has a key of another kind")
+        raise FactRefused(f"{fact.origin!r} has a key of an unsupported type")
     try:
         loaded.verify(fact.signature, _signed(cluster_id, fact), ec.ECDSA(SHA256()))
     except InvalidSignature:
-        raise FactRefused(f"{fact.origin!r} hasn't signed this") from None
+        raise FactRefused(f"the record isn't validly signed by {fact.origin!r}") from None
     kind = _CONTENTS.get(fact.kind)
     if kind is not None:
         content_of(fact, kind)
@@ -90,7 +90,7 @@ def content_of(fact: Fact, kind: type[S]) -> S:
     try:
         return msgspec.msgpack.decode(fact.content, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise FactRefused(f"a fact of kind {fact.kind.name} has another content") from None
+        raise FactRefused(f"a record of kind {fact.kind.name} has malformed content") from None
 
 
 def supersedes(new: Fact, old: Fact | None) -> bool:

@@ -48,7 +48,7 @@ class KeyMaterialStore:
             await self._use(Use(material, False, content.check, CHECKED))
         except CiphertextRefused:
             await self.remove(material)
-            raise KeyNotAccepted("the token got another key than the one that was sent") from None
+            raise KeyNotAccepted("the imported key doesn't match its check value") from None
 
     async def remove(self, material: bytes) -> None:
         await self._token.delete_key(material)

@@ -73,11 +73,11 @@ class TenantKeys:
             request.key, request_id=request_id, made_at=self._clock.wall(), is_additional=is_additional
         )
         if request.key not in self._sharing.keys:
-            raise HsmRefusal(HsmCode.INVALID, f"key {request.key.hex()} was deleted, and no other gets its name")
+            raise HsmRefusal(HsmCode.INVALID, f"key {request.key.hex()} was deleted, and its name can't be reused")
         azs = await self._spread(request.key)
         if len(azs) < AZS_MIN:
             raise HsmRefusal(
-                HsmCode.TOO_FEW_COPIES, f"the key is only in {' and '.join(azs)}: no member in another AZ can take it"
+                HsmCode.TOO_FEW_COPIES, f"the key is only in {' and '.join(azs)}: no member in another AZ can store it"
             )
         return KeyMade(azs)
 
@@ -142,13 +142,13 @@ class TenantKeys:
         if not facts:
             is_deleted = self._sharing.store.get(FactKind.KEY_DELETED, request.key) is not None
             if self._others.lacking and not is_deleted:  # Another member may have it.
-                raise HsmRefusal(HsmCode.NOT_READY, f"this member hasn't got all keys: {self._others.lacking}")
+                raise HsmRefusal(HsmCode.NOT_READY, f"this member is missing keys: {self._others.lacking}")
             raise HsmRefusal(HsmCode.KEY_NOT_FOUND, f"there is no key {request.key.hex()} here")
         if isinstance(request, Encrypt):
             material = await self._encrypting(request.key, facts)
             return Use(material, True, request.content, request.aad)
         if len(request.content) < SEALED_OVERHEAD_BYTES:
-            raise HsmRefusal(HsmCode.CIPHERTEXT_INVALID, "the ciphertext is too short to be one")
+            raise HsmRefusal(HsmCode.CIPHERTEXT_INVALID, "the ciphertext is too short")
         return Use(next(iter(facts)), False, request.content, request.aad)
 
     async def _encrypting(self, key: bytes, facts: dict[bytes, Fact]) -> bytes:

@@ -82,7 +82,7 @@ class HsmLog:
         self._comes.set()
         await batch.judged.wait()
         if not batch.is_kept:
-            raise NotLogged(self.trouble or "the log's disk doesn't answer")
+            raise NotLogged(self.trouble or "the log's disk isn't responding")
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Writes queued entries until cancelled."""
@@ -169,7 +169,7 @@ class HsmLog:
         while True:
             await trio.sleep(KEPT_S_MAX / 4)
             if self._under_way is not None and trio.current_time() - self._under_way[1] > KEPT_S_MAX:
-                self._report(self.trouble or "the log's disk doesn't answer")
+                self._report(self.trouble or "the log's disk isn't responding")
                 self._under_way[0].judge(is_kept=False)
                 self._batch.judge(is_kept=False)
 

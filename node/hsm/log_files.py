@@ -128,11 +128,11 @@ class LogChecker:
             if self.first is None:
                 self.first = self.entries = frame.sequence
             elif frame.previous != self.head or frame.sequence != self.entries:
-                raise LogDamaged(f"{name}: an entry was changed, added or taken out before number {frame.sequence}")
+                raise LogDamaged(f"{name}: an entry was changed, added or removed before number {frame.sequence}")
             self.head = frame.hash
             self.entries += len(frame.entries)
             if self._known is not None and self._known[0] == self.entries and self._known[1] != self.head:
-                raise LogDamaged(f"{name}: entry {self.entries - 1} and those before it aren't what they were")
+                raise LogDamaged(f"{name}: entry {self.entries - 1} or an earlier one has changed since the last check")
             yield from frame.entries
 
     def finish(self) -> None:

@@ -57,7 +57,7 @@ class MembershipCommands:
         if self.is_removed:
             return "the officer has removed this member, and its keys are destroyed"
         if not self._others.has_caught_up:
-            return "no other member has answered since the start: start one, or remove those that are lost"
+            return "no other member has responded since startup: start one, or remove those that are lost"
         return ""
 
     def knows(self, public_key: bytes) -> bool:
@@ -112,7 +112,7 @@ class MembershipCommands:
     async def change(self, fact: Fact) -> Spread:
         """Stores and replicates a member record that the officer has signed."""
         if fact.kind is not FactKind.MEMBER:
-            raise HsmRefusal(HsmCode.INVALID, "this says nothing about a member")
+            raise HsmRefusal(HsmCode.INVALID, "this is not a member record")
         is_new = NodeId(fact.name.decode(errors="replace")) not in self._sharing.members()
         if is_new and not content_of(fact, MemberFact).is_removed:
             self._check_limits()
@@ -140,7 +140,7 @@ class MembershipCommands:
             raise HsmRefusal(HsmCode.NOT_READY, self.trouble())
         known = self._sharing.members().get(node)
         if known is None or known[1].is_removed or not known[1].transport_key:
-            raise HsmRefusal(HsmCode.INVALID, f"no new member {node!r} waits for the masking key")
+            raise HsmRefusal(HsmCode.INVALID, f"{node!r} is not a new member awaiting the masking key")
         return Content(await self._token.wrap_masking_key(known[1].transport_key))
 
     async def read_log(self, request: ReadLog) -> LogPart:

@@ -195,7 +195,7 @@ class Officer:
         silent = await self.learn_members()
         removed = next((member for member in self.members if member.node == node), None)
         if removed is None:
-            raise OfficerFailed(f"{node} is no member")
+            raise OfficerFailed(f"{node} is not a member")
         if len(self.members) == 1:
             raise OfficerFailed(f"{node} is the last member: `keycluster hsm zeroise` destroys the cluster's keys")
         survivors = [member for member in self.members if member.node != node and member.node not in silent]
@@ -317,7 +317,7 @@ async def _until_budgeted(link: HsmLink, patience_s: float) -> None:
 
 def _nobody_answers(reasons: Mapping[NodeId, str]) -> OfficerFailed:
     troubles = "; ".join(f"{node}: {reason}" for node, reason in reasons.items())
-    return OfficerFailed(f"no member answers ({troubles or 'none is known'})")
+    return OfficerFailed(f"no member responds ({troubles or 'none is known'})")
 
 
 def living_members(facts: Sequence[Fact]) -> list[HsmMember]:

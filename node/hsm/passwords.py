@@ -30,7 +30,9 @@ class Passwords:
     async def hash(self, password: str) -> PasswordHash:
         """Hashes a new password with a fresh salt. Raises `HsmRefusal` if it is too short or too long."""
         if not PASSWORD_CHARS_MIN <= len(password) <= PASSWORD_CHARS_MAX:
-            raise HsmRefusal(HsmCode.INVALID, f"a password has {PASSWORD_CHARS_MIN} to {PASSWORD_CHARS_MAX} characters")
+            raise HsmRefusal(
+                HsmCode.INVALID, f"a password must have {PASSWORD_CHARS_MIN} to {PASSWORD_CHARS_MAX} characters"
+            )
         salt = self._entropy.random_bytes(SALT_BYTES)
         return PasswordHash(salt, await self._derive(password, salt))
 

@@ -129,7 +129,9 @@ class PeerConnections:
             except LinkLost as error:
                 link.lose(str(error))
             except HsmRefusal as refusal:
-                log.warning("another member refuses", member=node, asked=type(request).__name__, reason=str(refusal))
+                log.warning(
+                    "another member rejected a request", member=node, asked=type(request).__name__, reason=str(refusal)
+                )
 
         async with trio.open_nursery() as nursery:
             for node, link in list(self._links.items()):
@@ -194,7 +196,7 @@ class PeerConnections:
                 await self._sharing.release(answer.facts)
             if learnt.postponed and not lacking:
                 lacking = learnt.postponed[0]
-                log.warning("the token can't take a key that another member has", member=node, reason=lacking)
+                log.warning("the token can't import a key from another member", member=node, reason=lacking)
             if answer.last == after:
                 break
             after = answer.last

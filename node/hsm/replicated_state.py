@@ -199,7 +199,7 @@ class ReplicatedState:
             try:
                 check_fact(fact, cluster_id=self.me.cluster_id, key_of=self._key_of)
             except FactRefused as refusal:
-                log.warning("a fact is refused", fact=repr(fact), reason=str(refusal))
+                log.warning("rejected an invalid signed record", fact=repr(fact), reason=str(refusal))
                 learnt.refused.append(str(refusal))
             else:
                 checked.append(fact)

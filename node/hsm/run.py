@@ -145,7 +145,7 @@ class HsmNode:
     async def _hold_keys(self, task_status: trio.TaskStatus[None]) -> None:
         await self.sharing.begin()
         if not self.sharing.is_removed and not await self.token.has_masking_key():
-            raise TokenFailed("the token has lost the cluster's masking key: remove this member and make a new one")
+            raise TokenFailed("the token has lost the cluster's masking key: remove this member and join a new one")
         if reported_version(self.sharing, self.config.node) != HSM_LINK_VERSION:
             with suppress(HsmRefusal):  # With a full disk the node still serves the keys that it has.
                 await write_report(self.sharing)

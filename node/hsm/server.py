@@ -128,7 +128,7 @@ class _Connection:
                 self._slow += 1
                 self._nursery.start_soon(self._answer_slowly, asked)
             else:
-                replies.append(_reply(request.id, HsmRefusal(HsmCode.THROTTLED, "too many requests at once")))
+                replies.append(_reply(request.id, HsmRefusal(HsmCode.THROTTLED, "too many concurrent requests")))
         if uses:
             numbers, asked_uses, request_ids = zip(*uses, strict=True)
             answers = await self._commands.use(self._client, asked_uses, request_ids)
@@ -146,7 +146,7 @@ class _Connection:
         except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
             raise HsmRefusal(HsmCode.INVALID, f"{request.operation}: {error}") from None
         if isinstance(decoded, Encrypt | Decrypt | MakeKey | DeleteKey) and decoded.key == KMIP_KEY:
-            raise HsmRefusal(HsmCode.NOT_ALLOWED, "this key is the HSM node's own")
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, "this key is reserved for the HSM node")
         return decoded
 
     async def _answer_slowly(self, asked: _PendingRequest) -> None:
@@ -167,7 +167,7 @@ class _Connection:
             with trio.move_on_after(SEND_S_MAX) as scope:
                 await self._stream.send_all(content)
         if scope.cancelled_caught:
-            raise trio.BrokenResourceError("the client takes no answers")
+            raise trio.BrokenResourceError("the client isn't reading its responses")
 
 
 def _encode(replies: Sequence[Reply[HsmMessage | Failure]]) -> bytes:

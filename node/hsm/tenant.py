@@ -145,9 +145,9 @@ def write_tenant(folder: Path, tenant: Tenant, passphrase: bytes, *, disk: Disk,
     Raises `SealError` if the passphrase's length is invalid, and `TenantMissing` if the directory is already in use.
     """
     if disk.size(folder / OFFICER_NAME):
-        raise TenantMissing(f"{folder} has a tenant already: choose another folder")
+        raise TenantMissing(f"{folder} has a tenant already: choose another directory")
     if disk.size(folder / MEMBERS_NAME) or disk.size(folder / CA_NAME):
-        raise TenantMissing(f"{folder} has a {CA_NAME} or {MEMBERS_NAME} already: choose another folder")
+        raise TenantMissing(f"{folder} has a {CA_NAME} or {MEMBERS_NAME} already: choose another directory")
     seal = new_passphrase_seal(passphrase, entropy=entropy)
     content = _Sealed(tenant.cluster_id, tenant.ca, tenant.authority.private_key)
     disk.make_folder(folder)
@@ -168,12 +168,12 @@ def has_tenant(folder: Path, *, disk: Disk) -> bool:
 def open_tenant(folder: Path, passphrase: bytes, *, disk: Disk) -> Tenant:
     """Decrypts the tenant's CA. Raises `TenantMissing` if there is none or the passphrase is wrong."""
     if not has_tenant(folder, disk=disk):
-        raise TenantMissing(f"{folder} has no tenant: `keycluster hsm init` makes one")
+        raise TenantMissing(f"{folder} has no tenant: `keycluster hsm init` creates one")
     try:
         seal = open_passphrase_seal(passphrase, data=folder, disk=disk, name=OFFICER_NAME)
         sealed = msgspec.msgpack.decode(open_bytes(read_sealed(folder, disk, OFFICER_NAME), seal), type=_Sealed)
     except (SealError, msgspec.MsgspecError):
-        raise TenantMissing(f"the pass phrase doesn't open {folder / OFFICER_NAME}, or the file was changed") from None
+        raise TenantMissing(f"the passphrase doesn't open {folder / OFFICER_NAME}, or the file was changed") from None
     return Tenant(sealed.cluster_id, Authority(AuthorityName.PEER, sealed.certificate, sealed.private_key))
 
 

@@ -72,7 +72,7 @@ def open_token(config: HsmConfig, secrets: HsmSecrets, *, disk: Disk, entropy: E
     Raises `TokenFailed` if the configuration specifies a different token from the one that the node was created with.
     """
     if config.token.kind is not secrets.token_kind:
-        raise TokenFailed(f"this node was made with a {secrets.token_kind} token: that can't change")
+        raise TokenFailed(f"this node was created with a {secrets.token_kind} token: that can't change")
     settings = _module(config.token)
     if settings is not None:
         if secrets.token_label not in ("", settings.label):

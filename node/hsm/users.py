@@ -85,7 +85,7 @@ class Users:
         user = self.find(client.user)
         if user is None or user.epoch != client.epoch:
             client.role = None
-            raise HsmRefusal(HsmCode.NOT_ALLOWED, "the officer has ended this session: log in again")
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, "the officer has revoked this session: log in again")
 
     # Logins.
 
@@ -94,7 +94,7 @@ class Users:
         self._existing(request.user)
         turn = self._turns[request.user]
         if turn.statistics().tasks_waiting >= WAITING_MAX:
-            raise HsmRefusal(HsmCode.THROTTLED, "too many log-ins at once")
+            raise HsmRefusal(HsmCode.THROTTLED, "too many concurrent logins")
         async with turn:  # Serialised, so that each guess is counted before the next one starts.
             await self._log_in(client, request)
 
@@ -167,7 +167,7 @@ class Users:
             raise HsmRefusal(HsmCode.INVALID, "a user can't have this name")
         new = await self._passwords.hash(password)
         if self.find(name) is None and len(self.names()) >= USERS_MAX:
-            raise HsmRefusal(HsmCode.INVALID, f"there are {USERS_MAX} users already")
+            raise HsmRefusal(HsmCode.INVALID, f"the cluster has reached its limit of {USERS_MAX} users")
         async with self._turns[name]:
             self._wrong.pop(name, None)
             return await self._change_as_officer(name, UserFact(new, self._epoch(name) + 1))

@@ -146,7 +146,7 @@ class KeyStoreConnector:
             with attempt.scope:
                 await self._connect(store_id, attempt.number)
         except AttemptSuperseded as reason:
-            log.info("a custom key store is not connected by this node", store=store_id, reason=str(reason))
+            log.info("abandoned an attempt to connect a custom key store", store=store_id, reason=str(reason))
         finally:
             del self._attempts[store_id]
         if attempt.scope.cancelled_caught:  # There may be a newer attempt.
@@ -177,9 +177,9 @@ class KeyStoreConnector:
         this attempt."""
         store = load_key_store(self._consensus.view, store_id)
         if store is None or store.state is not ConnectionState.CONNECTING or store.attempt != number:
-            raise AttemptSuperseded("the attempt is over")
+            raise AttemptSuperseded("the attempt was superseded")
         if self._consensus.leader != self._node or not self._consensus.may_serve():
-            raise AttemptSuperseded("this node doesn't lead")
+            raise AttemptSuperseded("this node isn't the leader")
         return store
 
     def _new_password(self, store_id: str) -> bytes:
@@ -205,7 +205,7 @@ class KeyStoreConnector:
             if refusal is None:
                 return
             raise AttemptSuperseded(refusal.message)
-        raise AttemptSuperseded("the region doesn't answer")
+        raise AttemptSuperseded("the proposal timed out")
 
     # The HSMs.
 
@@ -249,7 +249,7 @@ class KeyStoreConnector:
                 check()
                 deadline = trio.current_time() + HSM_S_MAX
                 return await link.ask(ChangePassword(access.passwords[0]), Spread, deadline=deadline)
-        raise LinkLost("the HSM doesn't answer in time")
+        raise LinkLost("the HSM didn't respond in time")
 
     async def _tell_missing(self, spread: Spread, access: StoreAccess, check: Callable[[], KeyStoreRecord]) -> None:
         """Changes the password directly on the HSMs that are cut off from their peers but reachable from the region."""

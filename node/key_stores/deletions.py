@@ -110,5 +110,5 @@ class HsmDeletions:
             try:
                 return (await self._consensus.propose(command)).error() is None
             except KmsError as refusal:
-                log.info("deleted HSM keys can't be crossed off yet", reason=refusal.message)
+                log.info("can't record the deletion of HSM keys yet", reason=refusal.message)
         return False

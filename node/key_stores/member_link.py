@@ -105,7 +105,7 @@ class MemberLink:
         """Sends requests to this HSM, which must be ready, and returns the responses. Raises `LinkLost`."""
         link = self._link
         if link is None:
-            raise LinkLost("the link has just ended")
+            raise LinkLost("the link has just closed")
         if self._silent_since is None:
             self._silent_since = trio.current_time()
         self.asked += len(requests)
@@ -119,7 +119,7 @@ class MemberLink:
             self.asked -= len(requests)
         self._silent_since = None
         if any(isinstance(answer, HsmRefusal) and answer.code is HsmCode.NOT_ALLOWED for answer in answers):
-            link.lose("the officer has ended the session")  # A new login will show whether access is revoked.
+            link.lose("the officer has revoked the session")  # A new login will show whether access is revoked.
         return answers
 
     @property
@@ -162,9 +162,9 @@ class MemberLink:
                 # Retry even after a wrong password. Repeating the same one doesn't lock the user, and this HSM may not
                 # have received the region's password change yet.
                 self.refusal = refusal.code
-                return f"log-in refused: {refusal.code}"
+                return f"login refused: {refusal.code}"
         self.refusal = None
-        return "no connection in time"
+        return "the connection timed out"
 
     async def _stay(self, link: HsmLink) -> str:
         """Offers the link for requests until it is lost. Returns the reason."""
@@ -177,7 +177,7 @@ class MemberLink:
             finally:
                 self._link = None  # Before the nursery closes, so that no new probe can start.
             self._nursery.cancel_scope.cancel()
-        trouble = "it doesn't answer" if self.state is LinkState.DOUBTED else "the connection ended"
+        trouble = "it isn't responding" if self.state is LinkState.DOUBTED else "the connection closed"
         self._was_steady = self.state is LinkState.READY and trio.current_time() - began > STEADY_S
         if self._was_steady:
             self._become(LinkState.CONNECTING)
@@ -196,7 +196,7 @@ class MemberLink:
         except HsmRefusal:
             pass  # An error response also shows that it is alive.
         except LinkLost:
-            link.lose("it doesn't answer")
+            link.lose("it isn't responding")
             return
         self._silent_since = None
         self._become(LinkState.READY)
@@ -207,6 +207,6 @@ class MemberLink:
 
     def _go_away(self, trouble: str) -> None:
         if self.state is not LinkState.AWAY:
-            log.warning("HSM is away", hsm=self.access.member.node, reason=trouble)
+            log.warning("HSM is unavailable", hsm=self.access.member.node, reason=trouble)
         self.trouble = trouble
         self._become(LinkState.AWAY)

@@ -22,9 +22,9 @@ UNREACHABLE_TEXT: Final = "KMS cannot communicate with your CloudHSM cluster"
 
 _TEXTS: Final[Mapping[HsmCode, str]] = {
     HsmCode.KEY_NOT_FOUND: "The CloudHSM cluster does not have the key material of this KMS key.",
-    HsmCode.KEY_EXHAUSTED: "This KMS key has encrypted as often as is safe. It still decrypts; encrypt with a new key.",
+    HsmCode.KEY_EXHAUSTED: "This KMS key has reached its encryption limit. It still decrypts; encrypt with a new key.",
     HsmCode.TOO_FEW_COPIES: "The CloudHSM cluster must have active HSMs in at least two Availability Zones.",
-    HsmCode.TOKEN_FULL: "The HSMs of the CloudHSM cluster have no room for another key.",
+    HsmCode.TOKEN_FULL: "The HSMs of the CloudHSM cluster have no capacity for another key.",
 }
 _ELSEWHERE: Final = frozenset({HsmCode.KEY_NOT_FOUND, HsmCode.NOT_ALLOWED})
 _CODES: Final[Mapping[str, type[KmsError]]] = {

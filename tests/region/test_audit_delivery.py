@@ -44,11 +44,11 @@ def test_records_arrive_after_an_outage(machines: Machines, monkeypatch: pytest.
             monkeypatch.setenv(name, value)
         machines.start("a1")
         machines.run("key", "create")
-        refused = "s3://trail/kms takes no audit records: SlowDown"
+        refused = "s3://trail/kms can't store audit records: SlowDown"
         wait_for(lambda: refused in machines.log("a1"))
         store.does = ""
         wait_for(lambda: "CreateKey" in events(dict(store.objects)))
-        wait_for(lambda: "all audit records are delivered again" in machines.log("a1"))
+        wait_for(lambda: "audit delivery has recovered" in machines.log("a1"))
         assert machines.stop("a1") == 0
     assert machines.log("a1").count(refused) == 1
     assert SECRET not in machines.log("a1")

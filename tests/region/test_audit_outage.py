@@ -122,8 +122,8 @@ async def test_answers_go_on_while_the_store_is_out(machines: Machines) -> None:
     assert load.failed == []
     assert during > SECONDS
     assert max(spooled) > 0
-    assert any("takes no audit records: Not a directory" in warning for warning in warnings), json.dumps(warnings)
-    assert machines.log("a1").count("takes no audit records") == 1
+    assert any("can't store audit records: Not a directory" in warning for warning in warnings), json.dumps(warnings)
+    assert machines.log("a1").count("can't store audit records") == 1
 
 
 async def until_delivered_some(objects: Path) -> None:

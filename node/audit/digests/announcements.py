@@ -66,7 +66,7 @@ class FileAnnouncer:
             try:
                 is_told = await self.tell()
             except OSError as error:
-                log.warning("announcements of audit files wait for the disk", reason=error.strerror)
+                log.warning("a disk error delays the announcement of audit files", reason=error.strerror)
                 is_told = False
             if is_told:
                 await self._comes.wait()

@@ -108,7 +108,7 @@ class DigestWriter:
                 account = self._next_account(account)
             await self._copy_head_signatures()
         except _RetryLater as reason:
-            log.info("digests of the audit trail have to wait", reason=str(reason))
+            log.info("audit digests are postponed", reason=str(reason))
 
     async def sign_now(self, account: AccountId) -> bool:
         """Writes digests for the account's pending files even if they aren't due. Returns whether none remain."""
@@ -117,7 +117,7 @@ class DigestWriter:
                 while self._leads() and self._oldest_waiting(account) is not None and await self._make(account):
                     pass
         except _RetryLater as reason:
-            log.info("digests of the audit trail have to wait", reason=str(reason))
+            log.info("audit digests are postponed", reason=str(reason))
         return self._oldest_waiting(account) is None
 
     async def signing_key(self) -> DigestKey | None:
@@ -159,7 +159,7 @@ class DigestWriter:
         region, chain = load_region(view), load_audit_chain(view, account)
         begun = chain.begun
         if region is None or begun is None:
-            raise _RetryLater("another node leads")
+            raise _RetryLater("another node is the leader")
         files = [file for _, file in files_of(view, account, begun)]
         digest = await self._disk.run(
             partial(make_digest, region.region, account, begun, files, previous=chain.newest, key=key)
@@ -188,7 +188,7 @@ class DigestWriter:
             with trio.fail_after(STORE_S):
                 await self._store.create(name, content, metadata=metadata)
         except (ObjectStoreFailed, trio.TooSlowError) as failure:
-            raise _RetryLater(str(failure) or "the store doesn't answer") from None
+            raise _RetryLater(str(failure) or "the store isn't responding") from None
 
     async def _put_signature(self, name: str, signature: bytes) -> None:
         if self._place != FOLDERS:  # `DirectoryStore` writes this file itself.
@@ -236,9 +236,9 @@ class DigestWriter:
             try:
                 await self._put(name, to_pem(key.public_key), {})
             except ObjectTaken:
-                log.warning("another file is where the public key of digests belongs", name=name)
+                log.warning("another file has the name of the digests' public key", name=name)
             self._is_key_stored = True
 
     async def _propose(self, body: CommandBody) -> None:
         if not await carry_out(self._consensus, self._node, body):
-            raise _RetryLater("the region doesn't take commands now")
+            raise _RetryLater("the region isn't accepting writes at the moment")

@@ -99,9 +99,9 @@ def load_public_keys(files: Iterable[bytes]) -> dict[str, RSAPublicKey]:
         try:
             key = load_pem_public_key(content)
         except ValueError:
-            raise InvalidPublicKey("this is no public key in PEM form") from None
+            raise InvalidPublicKey("this is not a public key in PEM format") from None
         if not isinstance(key, RSAPublicKey):
-            raise InvalidPublicKey("this is no RSA key")
+            raise InvalidPublicKey("this is not an RSA key")
         keys[fingerprint_of(encode_public_key(key))] = key
     return keys
 

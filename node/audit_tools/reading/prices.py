@@ -155,7 +155,7 @@ def _operations_of(family: Family) -> set[str]:
     for entry in family.operations:
         named = {REST} if entry == REST else operations_named(entry) & COUNTED
         if not named:
-            raise NeverMatches(f"{entry!r} is never charged: only calls of KMS count as usage")
+            raise NeverMatches(f"{entry!r} is never charged: only KMS calls count as usage")
         found |= named
     return found
 

@@ -195,7 +195,7 @@ def read_attribute(item: Item) -> RequestAttribute:
     fields.end()
     rule = RULES.get(name)
     if not 1 <= len(name) <= NAME_CHARS_MAX:
-        raise KmipRefusal(ResultReason.INVALID_FIELD, f"an attribute's name has 1 to {NAME_CHARS_MAX} characters")
+        raise KmipRefusal(ResultReason.INVALID_FIELD, f"an attribute's name must have 1 to {NAME_CHARS_MAX} characters")
     if value is not None and rule is not None and value.kind is not rule.kind:
         raise KmipRefusal(ResultReason.INVALID_FIELD, f"{name} must be a {rule.kind.name.lower()}")
     if value is not None and len(encode(value)) > ATTRIBUTE_BYTES_MAX:
@@ -267,9 +267,9 @@ def _with(attributes: tuple[Attribute, ...], given: RequestAttribute, if_taken: 
     value = needed(given.value, Tag.ATTRIBUTE_VALUE)
     others = [each.index for each in attributes if each.name == given.name]
     if others and not RULES.get(given.name, OWN).many:
-        raise KmipRefusal(if_taken, f"an object has only one {given.name}")
+        raise KmipRefusal(if_taken, f"an object can have only one {given.name}")
     if len(attributes) >= ATTRIBUTES_MAX:
-        raise KmipRefusal(ResultReason.INDEX_OUT_OF_BOUNDS, f"an object has at most {ATTRIBUTES_MAX} attributes")
+        raise KmipRefusal(ResultReason.INDEX_OUT_OF_BOUNDS, f"an object can have at most {ATTRIBUTES_MAX} attributes")
     return (*attributes, attribute(given.name, value, max(others, default=-1) + 1))
 
 
@@ -280,4 +280,6 @@ def _check_may_set(given: RequestAttribute, state: State, done: str) -> None:
         or (client is ClientPermission.SCHEDULES and state in SCHEDULED_IN[given.name])
         or (client is ClientPermission.TIGHTENS and value.value is STRICTER[given.name])
     ):
-        raise KmipRefusal(ResultReason.PERMISSION_DENIED, f"{given.name} can't be {done} so, or not any more")
+        raise KmipRefusal(
+            ResultReason.PERMISSION_DENIED, f"{given.name} can't be {done} with this value or in this state"
+        )

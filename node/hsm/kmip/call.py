@@ -39,9 +39,9 @@ class Call:
         """Returns the object identifier in the request, or the ID Placeholder if the request has none."""
         uid = fields.text(Tag.UNIQUE_IDENTIFIER)
         if uid is None and not self.placeholder:
-            raise KmipRefusal(ResultReason.ITEM_NOT_FOUND, "no object is named, and none was found or made before")
+            raise KmipRefusal(ResultReason.ITEM_NOT_FOUND, "no Unique Identifier, and the ID Placeholder is empty")
         if uid is not None and not (uid.isprintable() and 0 < len(uid) <= UID_CHARS_MAX):  # It will be logged.
-            raise KmipRefusal(ResultReason.ITEM_NOT_FOUND, "no object has such an identifier")
+            raise KmipRefusal(ResultReason.ITEM_NOT_FOUND, "no object has this identifier")
         self.uid = uid or self.placeholder
         return self.uid
 

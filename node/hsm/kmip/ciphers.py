@@ -98,7 +98,7 @@ def _check_may_use(call: Call, kept: ManagedObject, *, encrypts: bool) -> None:
     state, now_s = kept.state(call.now_s), call.now_s
     start, stop = kept.number(Name.PROCESS_START_DATE), kept.number(Name.PROTECT_STOP_DATE)
     if kept.kind is not ObjectType.SYMMETRIC_KEY or kept.number(Name.ALGORITHM) not in (None, Algorithm.AES):
-        raise KmipRefusal(ResultReason.PERMISSION_DENIED, "only AES keys encrypt and decrypt here")
+        raise KmipRefusal(ResultReason.PERMISSION_DENIED, "only AES keys can encrypt and decrypt")
     if not (kept.number(Name.USAGE_MASK) or 0) & (UsageMask.ENCRYPT if encrypts else UsageMask.DECRYPT):
         raise KmipRefusal(ResultReason.PERMISSION_DENIED, "the key's usage mask doesn't allow this")
     fits = state is State.ACTIVE and (stop is None or now_s < stop) if encrypts else state in READING_STATES
@@ -114,11 +114,11 @@ def _parameters(call: Call, kept: ManagedObject, fields: Fields) -> Parameters:
     padding = chosen.enumeration(Tag.PADDING_METHOD, Padding)
     tag_bytes = chosen.integer(Tag.TAG_LENGTH) or TAG_BYTES[-1]
     if chosen.enumeration(Tag.CRYPTOGRAPHIC_ALGORITHM, Algorithm) not in (None, Algorithm.AES):
-        raise KmipRefusal(ResultReason.INVALID_FIELD, "this is no algorithm for an AES key")
+        raise KmipRefusal(ResultReason.INVALID_FIELD, "the algorithm must be AES")
     if mode is CipherMode.GCM and call.version < GCM_SINCE:
         raise KmipRefusal(ResultReason.FEATURE_NOT_SUPPORTED, "GCM needs KMIP 1.4")
     if tag_bytes not in TAG_BYTES:
-        raise KmipRefusal(ResultReason.INVALID_FIELD, f"a tag has {TAG_BYTES[0]} to {TAG_BYTES[-1]} bytes")
+        raise KmipRefusal(ResultReason.INVALID_FIELD, f"a tag must have {TAG_BYTES[0]} to {TAG_BYTES[-1]} bytes")
     return Parameters(mode, padding is Padding.PKCS5 and mode in (CipherMode.CBC, CipherMode.ECB), tag_bytes)
 
 
@@ -126,7 +126,7 @@ def _check_is_whole(fields: Fields) -> None:
     """Rejects multi-part (streaming) operations. A single part that is marked both first and last is accepted."""
     is_first, is_last = fields.boolean(Tag.INIT_INDICATOR), fields.boolean(Tag.FINAL_INDICATOR)
     if is_first is not is_last or fields.octets(Tag.CORRELATION_VALUE) is not None:
-        raise KmipRefusal(ResultReason.FEATURE_NOT_SUPPORTED, "data is encrypted and decrypted as a whole here")
+        raise KmipRefusal(ResultReason.FEATURE_NOT_SUPPORTED, "multi-part encryption and decryption aren't supported")
 
 
 async def _new_iv(call: Call, mode: CipherMode) -> bytes:
@@ -147,7 +147,7 @@ async def _aes_key(call: Call, kept: ManagedObject) -> bytes:
     """Returns the key material after checking its length, since a client can register any bytes as an AES key."""
     key = key_material(await call.keeper.open(kept))
     if len(key) not in KEY_BYTES:
-        raise KmipRefusal(ResultReason.CRYPTOGRAPHIC_FAILURE, f"AES has no keys of {len(key)} bytes")
+        raise KmipRefusal(ResultReason.CRYPTOGRAPHIC_FAILURE, f"{len(key)} bytes is not a valid AES key length")
     return key
 
 
@@ -165,7 +165,7 @@ def _encrypted(key: bytes, parameters: Parameters, *, iv: bytes, data: bytes, aa
     try:
         return encryptor.update(data) + encryptor.finalize(), b""
     except ValueError:
-        raise KmipRefusal(ResultReason.CRYPTOGRAPHIC_FAILURE, "without padding, whole blocks are needed") from None
+        raise KmipRefusal(ResultReason.CRYPTOGRAPHIC_FAILURE, "the data must be whole blocks without padding") from None
 
 
 def _decrypted(key: bytes, parameters: Parameters, *, iv: bytes, data: bytes, aad: bytes, tag: bytes | None) -> bytes:

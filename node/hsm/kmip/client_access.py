@@ -58,7 +58,7 @@ class ClientAccess:
         try:
             certificate = ClientCertificate.read(der)
         except ValueError:
-            raise HsmRefusal(HsmCode.INVALID, "the certificate doesn't parse") from None
+            raise HsmRefusal(HsmCode.INVALID, "the certificate can't be parsed") from None
         if self._awaits_revocation(certificate.name) and not await self._outdated():
             await self._revoke_all(certificate.name, until_s=certificate.issued_s - 1)
         return await self._others.spread(await self._record(certificate))

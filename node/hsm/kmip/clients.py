@@ -56,5 +56,5 @@ def owner_of(name: str) -> str:
     """Returns the owner (client or group) for a client name. Raises `NoKmipClient`."""
     match = _NAME.fullmatch(name)
     if match is None:
-        raise NoKmipClient(f"{name!r} is no name of a KMIP client")
+        raise NoKmipClient(f"{name!r} is not a valid KMIP client name")
     return match[1]

@@ -50,7 +50,7 @@ class Fields:
 
     def __init__(self, item: Item) -> None:
         if not isinstance(item.value, tuple):
-            raise KmipRefusal(ResultReason.INVALID_MESSAGE, f"{named(item.tag)} is no structure")
+            raise KmipRefusal(ResultReason.INVALID_MESSAGE, f"{named(item.tag)} is not a structure")
         self._name = named(item.tag)
         self._fields: defaultdict[int, list[Item]] = defaultdict(list)
         for field in item.value:
@@ -110,6 +110,6 @@ def value_of(item: Item, kind: Kind, values: type[V]) -> V:
     value: Value = item.value
     if item.kind is not kind or not isinstance(value, values):
         raise KmipRefusal(
-            ResultReason.INVALID_MESSAGE, f"{named(item.tag)} is no {kind.name.lower().replace('_', ' ')}"
+            ResultReason.INVALID_MESSAGE, f"{named(item.tag)} is not of type {kind.name.lower().replace('_', ' ')}"
         )
     return value

@@ -72,7 +72,7 @@ class KmipHost:
 
     async def _use(self, request: Encrypt | Decrypt) -> bytes:
         if not self._rate.take(1):
-            raise HsmRefusal(HsmCode.THROTTLED, "more uses than this HSM node allows in a second")
+            raise HsmRefusal(HsmCode.THROTTLED, "this HSM node's rate limit (uses_per_second) is exceeded")
         [answer] = await self._keys.use([request])
         if isinstance(answer, HsmRefusal):
             raise answer

@@ -26,15 +26,17 @@ async def create(call: Call, fields: Fields) -> Payload:
     attributes = _template(fields)
     fields.end()
     if kind is not ObjectType.SYMMETRIC_KEY:
-        raise KmipRefusal(ResultReason.INVALID_FIELD, "only symmetric keys are created here")
+        raise KmipRefusal(ResultReason.INVALID_FIELD, "Create supports only symmetric keys")
     if find(attributes, Name.LENGTH) is None:
         attributes = with_value(attributes, Name.LENGTH, integer(Tag.ATTRIBUTE_VALUE, DEFAULT_BITS))
     algorithm, bits = _number(attributes, Name.ALGORITHM), _number(attributes, Name.LENGTH)
     _number(attributes, Name.USAGE_MASK)
     if algorithm not in ALGORITHMS:
-        raise KmipRefusal(ResultReason.INVALID_FIELD, f"keys of algorithm {algorithm} aren't created here")
+        raise KmipRefusal(ResultReason.INVALID_FIELD, f"Create doesn't support algorithm {algorithm}")
     if bits not in (AES_BITS if algorithm == Algorithm.AES else HMAC_BITS):
-        raise KmipRefusal(ResultReason.INVALID_FIELD, f"{Algorithm(algorithm).name} has no keys of {bits} bits")
+        raise KmipRefusal(
+            ResultReason.INVALID_FIELD, f"{Algorithm(algorithm).name} doesn't support keys of {bits} bits"
+        )
     key = new_key(algorithm, await call.keeper.host.random_bytes(bits // 8))
     await _keep(call, kind, key, attributes, is_generated=True)
     return enumeration(Tag.OBJECT_TYPE, kind), call.identifier()
@@ -50,7 +52,7 @@ async def register(call: Call, fields: Fields) -> Payload:
         if given is None:
             attributes = (*attributes, implied)
         elif given != implied:
-            raise KmipRefusal(ResultReason.INVALID_FIELD, f"{implied.name} isn't the object's")
+            raise KmipRefusal(ResultReason.INVALID_FIELD, f"{implied.name} doesn't match the object")
     await _keep(call, kind, item, attributes, is_generated=False)
     return (call.identifier(),)
 
@@ -158,7 +160,9 @@ async def revoke(call: Call, fields: Fields) -> Payload:
             changes.append((Name.DEACTIVATION_DATE, date(Tag.ATTRIBUTE_VALUE, call.now_s)))
         else:
             state = _words(kept.state(call.now_s))
-            raise KmipRefusal(ResultReason.ILLEGAL_OPERATION, f"the object is {state}: only a compromise changes that")
+            raise KmipRefusal(
+                ResultReason.ILLEGAL_OPERATION, f"the object is {state}: it can only be revoked as compromised"
+            )
         await _change(call, kept, *changes, weight=VersionStep.REVOCATION)
     return (call.identifier(),)
 

@@ -87,14 +87,14 @@ async def get(call: Call, fields: Fields) -> Payload:
     wanted = fields.one(Tag.KEY_FORMAT_TYPE)
     wrapping = fields.one(Tag.KEY_WRAPPING_SPECIFICATION)
     if fields.one(Tag.KEY_COMPRESSION_TYPE) is not None:
-        raise KmipRefusal(ResultReason.KEY_COMPRESSION_TYPE_NOT_SUPPORTED, "keys aren't compressed here")
+        raise KmipRefusal(ResultReason.KEY_COMPRESSION_TYPE_NOT_SUPPORTED, "key compression isn't supported")
     fields.end()
     if kept.number(Name.EXTRACTABLE) == 0:
         raise KmipRefusal(ResultReason.NOT_EXTRACTABLE, "the object isn't extractable")
     if wrapping is not None:
-        raise KmipRefusal(ResultReason.FEATURE_NOT_SUPPORTED, "keys aren't wrapped here")
+        raise KmipRefusal(ResultReason.FEATURE_NOT_SUPPORTED, "key wrapping isn't supported")
     if kept.number(Name.SENSITIVE):
-        raise KmipRefusal(ResultReason.SENSITIVE, "the object is sensitive, so it isn't handed out")
+        raise KmipRefusal(ResultReason.SENSITIVE, "the object is sensitive, so it can't be exported")
     item = await call.keeper.open(kept)
     if wanted is not None:
         item = in_format(kept.kind, item, value_of(wanted, Kind.ENUMERATION, int))
@@ -106,7 +106,7 @@ async def get_attributes(call: Call, fields: Fields) -> Payload:
     names = [value_of(item, Kind.TEXT, str) for item in fields.all(Tag.ATTRIBUTE_NAME)]
     fields.end()
     if len(set(names)) < len(names):
-        raise KmipRefusal(ResultReason.INVALID_MESSAGE, "an attribute is asked for twice")
+        raise KmipRefusal(ResultReason.INVALID_MESSAGE, "an attribute is requested twice")
     described = (await completed(call.keeper, kept, names or None)).described(call.now_s, minor=call.version[1])
     wanted = [each for name in names for each in described if each.name == name] if names else described
     return call.identifier(), *(write_attribute(each) for each in wanted)

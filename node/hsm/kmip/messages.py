@@ -71,7 +71,7 @@ def write_version(version: Version) -> Item:
 def read_request(message: Item) -> Request:
     """Parses a request. Raises `KmipRefusal` for errors that affect the whole message."""
     if message.tag != Tag.REQUEST_MESSAGE:
-        raise KmipRefusal(ResultReason.INVALID_MESSAGE, "this is no request")
+        raise KmipRefusal(ResultReason.INVALID_MESSAGE, "the message is not a request")
     fields = Fields(message)
     header = Fields(needed(fields.one(Tag.REQUEST_HEADER), Tag.REQUEST_HEADER))
     items = tuple(_read_item(item) for item in fields.all(Tag.BATCH_ITEM))
@@ -79,13 +79,13 @@ def read_request(message: Item) -> Request:
     version = read_version(needed(header.one(Tag.PROTOCOL_VERSION), Tag.PROTOCOL_VERSION))
     _check_version(version, items)
     if header.integer(Tag.BATCH_COUNT) != len(items) or not items:
-        raise KmipRefusal(ResultReason.INVALID_MESSAGE, "Batch Count isn't the number of operations")
+        raise KmipRefusal(ResultReason.INVALID_MESSAGE, "Batch Count doesn't match the number of operations")
     if len(items) > BATCH_ITEMS_MAX:
-        raise KmipRefusal(ResultReason.INVALID_MESSAGE, f"a request has at most {BATCH_ITEMS_MAX} operations")
+        raise KmipRefusal(ResultReason.INVALID_MESSAGE, f"a request can have at most {BATCH_ITEMS_MAX} operations")
     header.boolean(Tag.ASYNCHRONOUS_INDICATOR)  # Permits an asynchronous response, but doesn't require one (6.7).
     continuation = header.enumeration(Tag.BATCH_ERROR_CONTINUATION_OPTION, ErrorContinuation)
     if continuation is ErrorContinuation.UNDO and len(items) > 1:
-        raise KmipRefusal(ResultReason.FEATURE_NOT_SUPPORTED, "operations can't be undone")
+        raise KmipRefusal(ResultReason.FEATURE_NOT_SUPPORTED, "the Undo option isn't supported")
     # Other header fields are ignored: credentials (only the certificate counts), attestation and fields that can't be
     # rejected.
     return Request(
@@ -104,7 +104,7 @@ def _read_item(item: Item) -> RequestItem:
     payload = fields.one(Tag.REQUEST_PAYLOAD)
     for extension in fields.all(Tag.MESSAGE_EXTENSION):
         if Fields(extension).boolean(Tag.CRITICALITY_INDICATOR):
-            raise KmipRefusal(ResultReason.FEATURE_NOT_SUPPORTED, "a critical message extension isn't known")
+            raise KmipRefusal(ResultReason.FEATURE_NOT_SUPPORTED, "critical message extensions aren't supported")
     fields.end()
     number = value_of(needed(operation, Tag.OPERATION), Kind.ENUMERATION, int)
     return RequestItem(number, payload or structure(Tag.REQUEST_PAYLOAD), batch_id)
@@ -114,7 +114,7 @@ def _check_version(version: Version, items: Sequence[RequestItem]) -> None:
     """Rejects unsupported versions, except in Discover Versions requests."""
     if version not in VERSIONS and any(item.operation != Operation.DISCOVER_VERSIONS for item in items):
         major, minor = version
-        raise KmipRefusal(ResultReason.INVALID_MESSAGE, f"KMIP {major}.{minor} isn't supported, but 1.0 to 1.4")
+        raise KmipRefusal(ResultReason.INVALID_MESSAGE, f"KMIP {major}.{minor} isn't supported: use 1.0 to 1.4")
 
 
 # Responses.
@@ -139,7 +139,7 @@ def write_answers(
     message = encode(structure(Tag.RESPONSE_MESSAGE, header, *(_write_answer(answer) for answer in answers)))
     if bytes_max is None or len(message) <= bytes_max:
         return message
-    refusal = KmipRefusal(ResultReason.RESPONSE_TOO_LARGE, f"the answer has {len(message)} bytes")
+    refusal = KmipRefusal(ResultReason.RESPONSE_TOO_LARGE, f"the response has {len(message)} bytes")
     return write_answers(version, [Response(refusal=refusal, item=answers[0].item)], now_s=now_s)
 
 

@@ -94,7 +94,7 @@ class ManagedObjectStore:
             if not kept.sealed:
                 await self._shared.forget(kept)
                 return
-        raise KmipRefusal(ResultReason.GENERAL_FAILURE, f"the client has {OBJECTS_MAX:,} objects already")
+        raise KmipRefusal(ResultReason.GENERAL_FAILURE, f"the client has reached its limit of {OBJECTS_MAX:,} objects")
 
     # Object contents.
 
@@ -104,7 +104,7 @@ class ManagedObjectStore:
     async def seal(self, uid: str, item: Item) -> bytes:
         content = encode(item)
         if len(content) > OBJECT_BYTES_MAX:
-            raise KmipRefusal(ResultReason.INVALID_FIELD, f"an object has at most {OBJECT_BYTES_MAX} bytes")
+            raise KmipRefusal(ResultReason.INVALID_FIELD, f"an object can have at most {OBJECT_BYTES_MAX} bytes")
         key, aad = self._entropy.random_bytes(DATA_KEY_BYTES), _aad(uid)
         sealed = _Sealed(await self.host.encrypt(key, aad), AESGCM(key).encrypt(_NONCE, content, aad))
         return msgspec.msgpack.encode(sealed)
@@ -117,7 +117,9 @@ class ManagedObjectStore:
         try:
             return decode(AESGCM(key).decrypt(_NONCE, sealed.content, aad))
         except InvalidTag:
-            raise KmipRefusal(ResultReason.CRYPTOGRAPHIC_FAILURE, "the stored object was changed") from None
+            raise KmipRefusal(
+                ResultReason.CRYPTOGRAPHIC_FAILURE, "the stored object failed its integrity check"
+            ) from None
 
 
 def _aad(uid: str) -> bytes:

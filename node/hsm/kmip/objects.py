@@ -213,7 +213,7 @@ def key_material(item: Item) -> bytes:
     if material.kind is Kind.STRUCTURE:
         material = needed(Fields(material).one(Tag.KEY), Tag.KEY)
     if not isinstance(material.value, bytes):
-        raise KmipRefusal(ResultReason.ILLEGAL_OPERATION, "this is no symmetric key")
+        raise KmipRefusal(ResultReason.ILLEGAL_OPERATION, "the object is not a symmetric key")
     return material.value
 
 
@@ -224,7 +224,7 @@ def in_format(kind: ObjectType, item: Item, wanted: int) -> Item:
     if present is not None and present.value == wanted:
         return item
     if kind not in _FORMATS or wanted not in _FORMATS[kind]:
-        raise KmipRefusal(ResultReason.KEY_FORMAT_TYPE_NOT_SUPPORTED, "the object can't be had in this format")
+        raise KmipRefusal(ResultReason.KEY_FORMAT_TYPE_NOT_SUPPORTED, "the object can't be converted to this format")
     material = octets(Tag.KEY_MATERIAL, key_material(item))
     if wanted == KeyFormat.TRANSPARENT_SYMMETRIC_KEY:
         material = structure(Tag.KEY_MATERIAL, octets(Tag.KEY, key_material(item)))

@@ -124,8 +124,8 @@ async def _attempt(call: Call, item: RequestItem) -> tuple[Payload, KmipRefusal 
         raise
     except Exception as error:  # noqa: BLE001  # A bug must produce an error response, not stop the node.
         fault = _place_of(error)
-        log.error("a KMIP operation has met a fault", operation=item.operation, fault=fault)  # noqa: TRY400
-        return (), KmipRefusal(ResultReason.GENERAL_FAILURE, "the HSM node has met a fault", outcome=FAULT)
+        log.error("internal error in a KMIP operation", operation=item.operation, fault=fault)  # noqa: TRY400
+        return (), KmipRefusal(ResultReason.GENERAL_FAILURE, "internal error in the HSM node", outcome=FAULT)
 
 
 def _place_of(error: Exception) -> str:
@@ -145,5 +145,5 @@ def _translated(failure: HsmRefusal) -> KmipRefusal:
     """
     if failure.code is HsmCode.NOT_ALLOWED:
         return KmipRefusal(ResultReason.PERMISSION_DENIED, failure.message)
-    text = f"the HSM node can't do this now ({failure.code})"
+    text = f"the HSM node is temporarily unavailable ({failure.code})"
     return KmipRefusal(ResultReason.GENERAL_FAILURE, text, outcome=failure.code)

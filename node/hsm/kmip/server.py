@@ -82,9 +82,9 @@ async def _next_message(stream: ByteStream) -> bytes:
     with trio.move_on_after(MESSAGE_S_MAX):
         header = start + await _exactly(stream, HEADER_BYTES - len(start))
         if not header.startswith(_START):
-            raise TtlvError("this is no KMIP request")
+            raise TtlvError("the message is not a KMIP request")
         return header + await _exactly(stream, item_bytes(header) - HEADER_BYTES)
-    raise CutOff("the rest of the message doesn't come")
+    raise CutOff("timed out waiting for the rest of the message")
 
 
 async def _exactly(stream: ByteStream, count: int) -> bytes:
@@ -102,4 +102,4 @@ async def _send(stream: ByteStream, message: bytes) -> None:
     with trio.move_on_after(SEND_S_MAX) as scope:
         await stream.send_all(message)
     if scope.cancelled_caught:
-        raise trio.BrokenResourceError("the client takes no answers")
+        raise trio.BrokenResourceError("the client isn't reading its responses")

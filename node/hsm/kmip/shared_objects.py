@@ -75,7 +75,7 @@ class SharedObjects:
         """
         content = msgspec.msgpack.encode(msgspec.structs.replace(kept, version=0))
         if len(content) > FACT_BYTES_MAX:
-            raise KmipRefusal(ResultReason.INVALID_FIELD, f"an object has at most {FACT_BYTES_MAX} bytes")
+            raise KmipRefusal(ResultReason.INVALID_FIELD, f"an object can have at most {FACT_BYTES_MAX} bytes")
         if kept.version:
             await self._say(kept.uid, kept.version, content, weight)
             return
@@ -172,7 +172,7 @@ def _name(uid: str) -> bytes:
 
 
 def _too_few_copies() -> HsmRefusal:
-    return HsmRefusal(HsmCode.TOO_FEW_COPIES, "no member in another AZ can take the object")
+    return HsmRefusal(HsmCode.TOO_FEW_COPIES, "no member in another AZ can store the object")
 
 
 def _read(fact: Fact) -> ManagedObject | None:

@@ -184,18 +184,18 @@ def item_bytes(header: bytes) -> int:
     """Returns the total length of the item with this eight-byte header. Raises `TooLong`."""
     length = HEADER_BYTES + int.from_bytes(header[4:8], "big")
     if length > MESSAGE_BYTES_MAX:
-        raise TooLong(f"a message has at most {MESSAGE_BYTES_MAX} bytes")
+        raise TooLong(f"a message can have at most {MESSAGE_BYTES_MAX} bytes")
     return length + -length % 8
 
 
 def decode(content: bytes) -> Item:
     """Decodes `content`, which must be exactly one item."""
     if len(content) > MESSAGE_BYTES_MAX:
-        raise TooLong(f"a message has at most {MESSAGE_BYTES_MAX} bytes")
+        raise TooLong(f"a message can have at most {MESSAGE_BYTES_MAX} bytes")
     decoder = _Decoder(content)
     item, end = decoder.item(0, len(content), depth=1)
     if end != len(content):
-        raise TrailingBytes("bytes follow the message")
+        raise TrailingBytes("the message has trailing bytes")
     return item
 
 
@@ -210,7 +210,7 @@ class _Decoder:
         """Decodes the item at offset `at`, which must not extend beyond `end`. Returns it and the next offset."""
         self._items += 1
         if self._items > ITEMS_MAX:
-            raise TooMany(f"a message has at most {ITEMS_MAX} items")
+            raise TooMany(f"a message can have at most {ITEMS_MAX} items")
         if depth > DEPTH_MAX:
             raise TooDeep(f"structures are nested more than {DEPTH_MAX} deep")
         start = at + HEADER_BYTES

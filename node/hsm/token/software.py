@@ -132,14 +132,14 @@ class SoftwareToken:
     async def take_masking_key(self, wrapped: bytes) -> None:
         pair, self._transport_pair = self._transport_pair, None
         if pair is None:
-            raise KeyNotAccepted("the token expects no masking key: make a transport key first")
+            raise KeyNotAccepted("the token has no transport key: generate one first")
         try:
             key = self._entropy.unwrap(wrapped, key_pair=pair, info=TRANSPORT_INFO)
         except WrapError:
             raise KeyNotAccepted("the masking key wasn't wrapped for this token") from None
         async with self._changing:
             if len(key) != KEY_BYTES or self._content.masking_key not in (b"", key):
-                raise KeyNotAccepted("this is no masking key, or the token has another one")
+                raise KeyNotAccepted("this is not a masking key, or the token has a different one")
             await self._keep(_Content(key))
 
     async def make_key(self) -> bytes:
@@ -151,12 +151,12 @@ class SoftwareToken:
         except (InvalidUnwrap, ValueError):
             raise KeyNotAccepted("the key wasn't wrapped under this cluster's masking key") from None
         if len(key) != KEY_BYTES:
-            raise KeyNotAccepted("this is no AES-256 key")
+            raise KeyNotAccepted("this is not an AES-256 key")
         async with self._changing:
             if name in self._names:
                 return
             if len(self._names) >= self._keys_max:
-                raise TokenFull(f"the token has {self._keys_max:,} keys already")
+                raise TokenFull(f"the token has reached its limit of {self._keys_max:,} keys")
             await self._off_the_loop(partial(self._write, self._path(name), _Named(name, key)))
             self._names.add(name)
 
@@ -214,7 +214,7 @@ class SoftwareToken:
                 continue
             named = _named.decode(content)
             if named.name != name:
-                raise TokenFailed(f"the file of key {name.hex()} is another key's")
+                raise TokenFailed(f"the file of key {name.hex()} contains a different key")
             ciphers[name] = AESGCM(named.key)
         return ciphers
 

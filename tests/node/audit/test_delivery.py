@@ -315,7 +315,7 @@ async def test_outage_delays_delivery_and_nothing_else(
             await trio.sleep(2)
         await trio.sleep(LOOK_S)
         status = life.delivery.status()
-        assert status.trouble == f"s3://trail takes no audit records: it {outage}"
+        assert status.trouble == f"s3://trail can't store audit records: it {outage}"
         assert status.oldest == MADE_AT + 1
         written = sum(len(disk.read(SPOOL / name).rstrip(b"\0")) for name in spooled(disk))
         assert 0.8 * written < status.spooled_bytes <= written  # Frames have a few bytes of their own.
@@ -323,8 +323,8 @@ async def test_outage_delays_delivery_and_nothing_else(
         store.outage = None
         await trio.sleep(RETRY_LONGEST_S + 30 + 0.5 * len(spooled(disk)) + EVERY_S)
     assert [(one["log_level"], one["event"]) for one in logs] == [
-        ("warning", f"s3://trail takes no audit records: it {outage}"),
-        ("info", "all audit records are delivered again"),
+        ("warning", f"s3://trail can't store audit records: it {outage}"),
+        ("info", "audit delivery has recovered"),
     ]
     assert 5 < store.suffered[outage] < 60
     assert {place: len(records) for place, records in delivered(store).items()} == {
@@ -389,7 +389,7 @@ async def test_store_that_has_every_name_is_broken(nursery: trio.Nursery, autoju
     await life.write(1, 2)
     assert not await life.delivery.deliver()
     assert len(asked) == len(set(asked)) == NAMES_MAX * len(ACCOUNTS)
-    assert "other objects under the names of new ones" in (life.delivery.status().trouble or "")
+    assert "other objects already have the names of new files" in (life.delivery.status().trouble or "")
 
 
 async def test_segment_that_cannot_be_packed_waits(nursery: trio.Nursery, autojump_clock: Any) -> None:
@@ -424,8 +424,8 @@ async def test_segment_that_cannot_be_packed_waits(nursery: trio.Nursery, autoju
     ("hangs", "seconds", "trouble"),
     [
         ("helpers", PACKING_S_MAX, "packing them takes more than 120 s"),
-        ("store", STORE_S_MAX, "no answer within 120 s"),
-        ("announce", ANNOUNCE_S_MAX, "the region takes no note of them within 60 s"),
+        ("store", STORE_S_MAX, "no response within 120 s"),
+        ("announce", ANNOUNCE_S_MAX, "they couldn't be announced to the region within 60 s"),
     ],
 )
 async def test_every_wait_ends(

@@ -136,13 +136,15 @@ def test_nobody_speaks_for_others() -> None:
     """A record is accepted only if its origin is authorised to issue it and has signed it for this cluster."""
     good = user_fact(b"x", "hsm-a", 1, 0)
     check_fact(good, cluster_id=CLUSTER, key_of=PUBLIC.get)
-    assert "hasn't signed" in refusal(msgspec.structs.replace(good, origin="hsm-b"))
-    assert "hasn't signed" in refusal(msgspec.structs.replace(good, version=2))
-    assert "hasn't signed" in refusal(FactSigner("cluster-other", "hsm-a", KEYS["hsm-a"]).say(FactKind.USER, b"x"))
-    assert "is no member" in refusal(SIGNERS["stranger"].say(FactKind.USER, b"x"))
+    assert "isn't validly signed" in refusal(msgspec.structs.replace(good, origin="hsm-b"))
+    assert "isn't validly signed" in refusal(msgspec.structs.replace(good, version=2))
+    assert "isn't validly signed" in refusal(
+        FactSigner("cluster-other", "hsm-a", KEYS["hsm-a"]).say(FactKind.USER, b"x")
+    )
+    assert "is not a member" in refusal(SIGNERS["stranger"].say(FactKind.USER, b"x"))
     assert "only the officer" in refusal(SIGNERS["hsm-a"].say(FactKind.MEMBER, b"hsm-c"))
-    assert "named by the member" in refusal(SIGNERS["hsm-a"].say(FactKind.KEY, bytes(16) + b"hsm-b"))
-    assert "another content" in refusal(SIGNERS["hsm-a"].say(FactKind.USER, b"x", b"\x01"))
+    assert "must end with the member" in refusal(SIGNERS["hsm-a"].say(FactKind.KEY, bytes(16) + b"hsm-b"))
+    assert "malformed content" in refusal(SIGNERS["hsm-a"].say(FactKind.USER, b"x", b"\x01"))
 
 
 def test_facts_are_as_documented() -> None:

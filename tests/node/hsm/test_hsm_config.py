@@ -54,13 +54,13 @@ def test_a_file_says_what_the_node_is() -> None:
 @pytest.mark.parametrize(
     ("old", "new", "refusal"),
     [
-        ('node = "hsm-a"', 'node = "officer"', "officer's name"),
+        ('node = "hsm-a"', 'node = "officer"', "reserved for the officer"),
         ('node = "hsm-a"', 'node = "a b"', "is not a valid name"),
         ('az = "a"', 'zone = "a"', "unknown name 'zone'"),
         ('kind = "pkcs11"', 'kind = "software"', "has no module"),
         ('kind = "pkcs11"', 'kind = "usb"', 'is not "pkcs11" or "software"'),
         ('module = "softhsm.so"', "", "library is needed"),
-        ("SOFTHSM2_CONF", '"A=B"', "can't be"),
+        ("SOFTHSM2_CONF", '"A=B"', "isn't a valid environment variable"),
         ('path = "hsm-a.key"', 'path = "hsm-a/key"', "inside the data directory"),
         ('advertised = "hsm-a.example.com:7400"', "", "an address at which others can reach"),
         ("uses_per_second = 500", "uses_per_second = 0", "1 to 10000000"),

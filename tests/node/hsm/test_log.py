@@ -84,14 +84,14 @@ async def test_changes_to_the_log_are_found(tmp_path: Path) -> None:
     path = tmp_path / file_name(1)
     content, frame_bytes = path.read_bytes(), path.stat().st_size // 3
     path.write_bytes(content[:frame_bytes] + content[2 * frame_bytes :])
-    with pytest.raises(LogDamaged, match="changed, added or taken out"):
+    with pytest.raises(LogDamaged, match="changed, added or removed"):
         check(tmp_path)
     path.write_bytes(content[: 2 * frame_bytes])
     check(tmp_path)  # The log looks complete on its own. Only a known head reveals the change.
     with pytest.raises(LogDamaged, match="end is missing"):
         check(tmp_path, (log.entries, log.head))
     path.write_bytes(encode_frame([ENTRY] * 3, previous=BEGINNING, sequence=0))
-    with pytest.raises(LogDamaged, match="aren't what they were"):
+    with pytest.raises(LogDamaged, match="has changed since the last check"):
         check(tmp_path, (log.entries, log.head))
 
 

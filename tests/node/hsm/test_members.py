@@ -130,7 +130,7 @@ async def test_strangers_stay_outside(tmp_path: Path) -> None:
                     await link.ask(request, answer)
                 assert refused.value.code is HsmCode.NOT_ALLOWED
         async with cluster.officer.link(cluster.members[0]) as officer:
-            with pytest.raises(HsmRefusal, match="only the officer says who is a member"):
+            with pytest.raises(HsmRefusal, match="only the officer may sign member records"):
                 await officer.ask(ChangeMember(fact), Taken)
             status = await officer.ask(ReadStatus(), HsmStatus)
             assert [member.node for member in status.members] == [NodeId("hsm-a")]
@@ -243,7 +243,7 @@ async def test_a_member_that_may_have_missed_something_makes_no_other(tmp_path: 
         await cluster.stop(0)
         await cluster.stop(1)
         await cluster.start(0)
-        with pytest.raises(OfficerFailed, match="no other member has answered"):
+        with pytest.raises(OfficerFailed, match="no other member has responded"):
             await join_cluster(cluster.config("c", "hsm-c"), cluster.officer, environment=cluster.environment)
 
 

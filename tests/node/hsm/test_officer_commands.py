@@ -115,7 +115,7 @@ async def test_reads_work_while_a_member_is_down_and_say_which(desk) -> None:
         assert "there is no key" in await officer.run("keys", "delete", "0" * 32, status=1)
         await hsm.stop(0)
         await hsm.stop(1)
-        assert "no member answers" in await officer.run("users", "list", status=1)
+        assert "no member responds" in await officer.run("users", "list", status=1)
         await hsm.start(1)
         for group, count in (("users", 1), ("keys", 1), ("kmip-certs", 0)):
             listed, missing = (await officer.run(group, "list")).values()
@@ -158,6 +158,6 @@ def test_the_tenants_directory(tmp_path: Path) -> None:
     write_tenant(tmp_path / "old", tenant, (tmp_path / "passphrase").read_bytes(), disk=disk, entropy=entropy)
     assert unlock_tenant(tmp_path / "old", read_secret_variants(tmp_path / "passphrase", ""), disk=disk) == tenant
     (tmp_path / "ca.pem").write_text("a region's")
-    with pytest.raises(TenantMissing, match="choose another folder"):
+    with pytest.raises(TenantMissing, match="choose another directory"):
         write_tenant(tmp_path, tenant, PASSPHRASE.encode(), disk=disk, entropy=entropy)
     assert (tmp_path / "ca.pem").read_text() == "a region's"

@@ -53,7 +53,7 @@ async def test_a_token_of_the_tenants(tmp_path: Path, kind: TokenKind) -> None:
             with pytest.raises(TokenFailed, match="initialised already, and no PIN was tried"):
                 await found(None)
         assert "PIN count low" not in await tool(config, "--list-slots")
-        with pytest.raises(TokenFailed, match="user has another PIN"):
+        with pytest.raises(TokenFailed, match="user rejected the PIN"):
             await found(TokenPins(PINS.officer, b"mistyped"))
         with pytest.raises(TokenFailed, match="no PIN was tried"):  # The wrong PIN wasn't kept.
             await found(None)

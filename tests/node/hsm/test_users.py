@@ -45,7 +45,7 @@ async def test_wrong_passwords_lock_the_user_at_all_members(tmp_path: Path) -> N
         await open_session.ask(GenerateRandom(16), Content)
         cluster.password = "a new password"
         assert (await set_password(cluster, 0, cluster.password)).missing == ()
-        with pytest.raises(HsmRefusal, match="the officer has ended this session"):
+        with pytest.raises(HsmRefusal, match="the officer has revoked this session"):
             await open_session.ask(GenerateRandom(16), Content)
         async with cluster.link(1):
             pass

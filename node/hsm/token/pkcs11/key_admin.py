@@ -115,7 +115,7 @@ class KeyAdmin:
     def take_masking_key(self, call: TakeMaskingKey) -> Answer:
         pair, self._transport_pair = self._transport_pair, None
         if pair is None:
-            raise KeyNotAccepted("the token expects no masking key: make a transport key first")
+            raise KeyNotAccepted("the token has no transport key: generate one first")
         try:
             self._take_masking_key(partial(self._unwrap, call.wrapped, under=pair[1], mechanism=Mechanisms.RSA_OAEP))
         finally:
@@ -137,7 +137,7 @@ class KeyAdmin:
             if self._masking_key:
                 if self._opens(self._witness, under=temporary):
                     return
-                raise KeyNotAccepted("the token has another masking key")
+                raise KeyNotAccepted("the token has a different masking key")
             witness = self._make_key(under=temporary)
             id_ = witness + self._token.mark(MASKING_KEY_LABEL.encode(), witness)
             self._accept_masking_key(unwrap(_lasting(MASKING_KEY, MASKING_KEY_LABEL, id_)), witness)
@@ -218,7 +218,7 @@ class KeyAdmin:
         """
         masking_key = self._require_masking_key()
         if len(call.wrapped) != WRAPPED_KEY_BYTES:
-            raise KeyNotAccepted("this is no wrapped AES-256 key")
+            raise KeyNotAccepted("this is not a wrapped AES-256 key")
         wrapped, proof = call.wrapped[:-PROOF_BYTES], call.wrapped[-PROOF_BYTES:]
         template = _lasting(TENANT_KEY, call.name.hex(), proof + self._token.mark(call.name, proof))
         try:
@@ -227,7 +227,7 @@ class KeyAdmin:
             raise self._why_not_taken(error, call.wrapped) from None
         if not self._token.is_proved(key, proof) or not self._token.has_attributes(key, TENANT_KEY):
             self._destroy(key)
-            raise KeyNotAccepted("the key isn't the one that was made, or the module ignores its attributes")
+            raise KeyNotAccepted("the imported key failed verification, or the module ignores its attributes")
         return []
 
     def _why_not_taken(self, error: Pkcs11Error, wrapped: bytes) -> Exception:

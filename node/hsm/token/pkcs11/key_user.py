@@ -52,7 +52,7 @@ class KeyUser:
             if not token.is_proved(key.handle, key.proof):
                 raise
             if use.encrypts:
-                raise TokenFailed(f"the token doesn't encrypt this ({error})") from None
+                raise TokenFailed(f"the token failed to encrypt ({error})") from None
             raise CiphertextRefused("the ciphertext doesn't verify") from None
 
     def _key(self, name: bytes) -> TenantKey:

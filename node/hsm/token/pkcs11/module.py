@@ -42,7 +42,7 @@ class Pkcs11Error(Exception):
     """A function of the module returned an error code."""
 
     def __init__(self, function: str, code: int) -> None:
-        super().__init__(f"{function} answered {ERROR_NAMES.get(code, hex(code))}")
+        super().__init__(f"{function} returned {ERROR_NAMES.get(code, hex(code))}")
         self.code = code
 
 
@@ -97,7 +97,7 @@ class Module:
         functions = POINTER(FunctionList)()
         get_functions.argtypes, get_functions.restype = (c_void_p,), c_ulong
         if get_functions(byref(functions)) or not functions:
-            raise ModuleUnfit(f"{path} doesn't tell its functions")
+            raise ModuleUnfit(f"{path} doesn't provide a function list")
         self._functions = functions.contents
         self._call = {name: self.function(name, *arguments) for name, arguments in _ARGUMENTS.items()}
         self._gcm = Gcm()

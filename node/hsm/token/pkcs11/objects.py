@@ -178,7 +178,7 @@ class OpenToken:
             if key := self._verified(candidate, name):
                 return key
         if found:
-            raise TokenFailed(f"the token's key {name.hex()} isn't the one that the node made")
+            raise TokenFailed(f"the token's key {name.hex()} isn't the one that the node stored")
         raise KeyMissing(f"the token has no key {name.hex()}")
 
     def tenant_keys(self) -> set[bytes]:
@@ -232,7 +232,7 @@ def make_token(module: Module, call: MakeToken) -> None:
         if not module.token_info(slot).flags & CKF_TOKEN_INITIALIZED:
             module.init_token(slot, officer_pin=call.officer_pin, label=call.label)
             return
-    raise TokenFailed("the module has no token that isn't in use yet")
+    raise TokenFailed("the module has no uninitialised token")
 
 
 def check_pins(module: Module, call: CheckPins) -> None:
@@ -266,7 +266,7 @@ def _log_in(module: Module, slot: int, session: int, user: int, pin: bytes) -> N
         module.login(session, user, pin)
     except Pkcs11Error as error:
         if error.code in (CKR_PIN_INCORRECT, CKR_PIN_LOCKED):
-            why = "is locked" if error.code == CKR_PIN_LOCKED else "has another PIN than the node"
+            why = "is locked" if error.code == CKR_PIN_LOCKED else "rejected the PIN"
             raise PinRefused(f"the token's {who} {why}") from None
         raise
 

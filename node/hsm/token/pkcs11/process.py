@@ -69,7 +69,7 @@ class WorkerProcess:
         with trio.move_on_after(seconds):
             return await self._exchange(frame(encode(Batch(list(calls), seconds + GRACE_S, forget))))
         self._is_lost = True
-        raise ProcessHangs(f"the PKCS #11 module didn't answer for {seconds:.0f} s")
+        raise ProcessHangs(f"the PKCS #11 module didn't respond within {seconds:.0f} s")
 
     async def _exchange(self, question: bytes) -> Sequence[Answer]:
         questions, answers = self._process.stdin, self._process.stdout
@@ -83,7 +83,7 @@ class WorkerProcess:
         except trio.BrokenResourceError:
             pass
         self._is_lost = True
-        raise ProcessEnded("the PKCS #11 module's process ended")
+        raise ProcessEnded("the PKCS #11 module's process exited")
 
     async def wait(self) -> None:
         await self._process.wait()

@@ -119,7 +119,7 @@ def encoded_value(value: Value) -> bytes:
         return bytes(c_ulong(value))
     if isinstance(value, bytes):
         return value
-    raise TypeError("a template in a template has no bytes of its own")
+    raise TypeError("a nested template can't be encoded as bytes")
 
 
 def encoded(template: Template) -> tuple[Any, int]:

@@ -186,7 +186,7 @@ class Pkcs11Token:
     async def wrap_masking_key(self, transport_key: bytes) -> bytes:
         """`transport_key` is the modulus of an RSA key. Its exponent is always 65,537."""
         if int.from_bytes(transport_key, "big").bit_length() != TRANSPORT_KEY_BITS or not transport_key[-1] & 1:
-            raise KeyNotAccepted("this is no transport key of a PKCS #11 token")
+            raise KeyNotAccepted("this is not a PKCS #11 token's transport key")
         [wrapped] = await self.keeper.ask(WrapMaskingKey(transport_key))
         return wrapped
 
@@ -203,7 +203,7 @@ class Pkcs11Token:
         if name in self._names:
             return
         if len(self._names) >= self._keys_max:
-            raise TokenFull(f"the token has {self._keys_max:,} keys already")
+            raise TokenFull(f"the token has reached its limit of {self._keys_max:,} keys")
         await self.keeper.ask(TakeKey(name, wrapped))
         self._names.add(name)
 

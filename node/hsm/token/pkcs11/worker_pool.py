@@ -109,7 +109,7 @@ class WorkerPool:
         if self.trouble and not self._has_open():
             asked.fail(self.trouble)
         elif len(self._waiting) >= WAITING_MAX:
-            asked.fail(f"{WAITING_MAX:,} calls wait for the token already")
+            asked.fail(f"{WAITING_MAX:,} calls are already queued for the token")
         else:
             self._waiting.append(asked)
             self._idle.unpark()
@@ -201,7 +201,7 @@ class WorkerPool:
             self._processes.discard(process)
             self._idle.unpark()  # Pass on a wake-up that this task may have consumed.
         if self._may_run.is_set():
-            log.warning("a PKCS #11 process has ended, and another is started", pid=process.pid)
+            log.warning("a PKCS #11 process exited; restarting it", pid=process.pid)
         return has_answered
 
     def _next_batch(self) -> Sequence[PendingCall]:

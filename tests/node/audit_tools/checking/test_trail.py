@@ -229,7 +229,7 @@ def test_findings_as_json(copy: Path, capsys: pytest.CaptureFixture[str]) -> Non
         (["."], "has no audit trail"),
         (["objects", "--head", "nothing.json"], "nothing.json: No such file"),
         (["objects", "--head", "garbage"], "this isn't what `keycluster audit head` prints"),
-        (["objects", "--public-key", "garbage"], "this is no public key"),
+        (["objects", "--public-key", "garbage"], "this is not a public key"),
     ],
 )
 def test_mistakes_have_a_status_of_their_own(

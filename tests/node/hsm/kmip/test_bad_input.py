@@ -36,9 +36,9 @@ GET = request((Operation.GET, (text(Tag.UNIQUE_IDENTIFIER, "x"), text(Tag.UNIQUE
 HEADER = structure(Tag.REQUEST_HEADER, structure(Tag.PROTOCOL_VERSION))
 
 ENDS = {
-    "this is no KMIP request": b"GET / HTTP/1.1\r\n\r\n",
-    "a message has at most": ASK[:4] + b"\x7f\xff\xff\xf8" + ASK[8:],
-    "the rest of the message doesn't come": ASK[:-4],
+    "the message is not a KMIP request": b"GET / HTTP/1.1\r\n\r\n",
+    "a message can have at most": ASK[:4] + b"\x7f\xff\xff\xf8" + ASK[8:],
+    "timed out waiting for the rest of the message": ASK[:-4],
 }
 """Inputs after which the start of the next message is unknown."""
 
@@ -52,9 +52,9 @@ GOES_ON = {
     "at most 64 operations": request(*[(Operation.QUERY, ())] * (BATCH_ITEMS_MAX + 1)),
     "Unique Identifier occurs twice": GET,
     "can't have field 540001 here": request((Operation.QUERY, (octets(0x540001, b""),))),
-    "Unique Identifier is no text": request((Operation.GET, (integer(Tag.UNIQUE_IDENTIFIER, 1),))),
+    "Unique Identifier is not of type text": request((Operation.GET, (integer(Tag.UNIQUE_IDENTIFIER, 1),))),
     "operation 2 isn't supported": request((2, ())),
-    "the answer has": request((Operation.QUERY, ()), header=(integer(Tag.MAXIMUM_RESPONSE_SIZE, 1),)),
+    "the response has": request((Operation.QUERY, ()), header=(integer(Tag.MAXIMUM_RESPONSE_SIZE, 1),)),
 }
 
 

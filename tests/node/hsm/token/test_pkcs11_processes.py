@@ -145,7 +145,7 @@ async def test_a_hanging_module_holds_up_only_its_own_calls(
             async def hang() -> None:
                 [answer] = await token.use([ENCRYPT])
                 assert isinstance(answer, TokenFailed)
-                assert "didn't answer" in str(answer)
+                assert "didn't respond" in str(answer)
 
             nursery.start_soon(hang)
             hanging = await faults.hanging()
@@ -155,7 +155,7 @@ async def test_a_hanging_module_holds_up_only_its_own_calls(
         faults.order("C_GenerateKey", "hang")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(faults.hanging)
-            with pytest.raises(TokenFailed, match="didn't answer"):
+            with pytest.raises(TokenFailed, match="didn't respond"):
                 await token.make_key()
         await token.make_key()
 
@@ -167,7 +167,7 @@ async def test_a_stopped_process_is_replaced(softhsm_token: Path, monkeypatch: p
     async with opened(token):
         [stopped] = token.keeper.pids()
         os.kill(stopped, signal.SIGSTOP)
-        with pytest.raises(TokenFailed, match="didn't answer"):
+        with pytest.raises(TokenFailed, match="didn't respond"):
             await token.make_key()
         await token.make_key()
         assert stopped not in token.keeper.pids()
@@ -183,7 +183,7 @@ async def test_a_module_that_crashes_again_and_again(softhsm_token: Path, faults
             os.kill(pid, signal.SIGKILL)
         with trio.fail_after(10):
             assert isinstance((await token.use([ENCRYPT]))[0], TokenFailed)
-        assert "ended" in (await token.status()).trouble
+        assert "exited" in (await token.status()).trouble
         faults.repair("C_Login")
         for _ in range(300):
             await trio.sleep(0.1)
@@ -264,7 +264,7 @@ def test_log_ins_take_turns(softhsm_token: Path) -> None:
 async def test_a_wrong_pin_is_tried_once(softhsm_token: Path, faults: Faults) -> None:
     """Tokens lock after a few wrong PINs, some erase themselves."""
     token = Pkcs11Token(faults.settings(softhsm_token), TokenSecrets.derive(b"another"))
-    with pytest.raises(TokenFailed, match="another PIN"):
+    with pytest.raises(TokenFailed, match="rejected the PIN"):
         await token.run()
     assert faults.calls("C_Login") == 1
 
@@ -293,7 +293,7 @@ async def test_what_is_no_token_is_said_in_one_line(softhsm_token: Path, tmp_pat
 async def test_making_a_token_keeps_what_is_there(softhsm_token: Path) -> None:
     """Repeating it from the same node changes nothing. Another owner's token is rejected."""
     await make_token(settings(softhsm_token), SECRETS)
-    with pytest.raises(TokenFailed, match="another PIN"):
+    with pytest.raises(TokenFailed, match="rejected the PIN"):
         await make_token(settings(softhsm_token), TokenSecrets.derive(b"another"))
     token = Pkcs11Token(settings(softhsm_token), SECRETS)
     async with opened(token):

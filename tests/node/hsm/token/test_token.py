@@ -94,7 +94,7 @@ async def test_a_key_of_another_cluster_is_not_accepted(kind: TokenKind, members
             with pytest.raises(KeyNotAccepted):
                 await token.take_key(NAME, wrapped)
         assert await token.keys() == []
-        with pytest.raises(KeyNotAccepted, match="another"):
+        with pytest.raises(KeyNotAccepted, match="a different"):
             await token.take_masking_key(await stranger.wrap_masking_key(await token.make_transport_key()))
         await token.take_key(NAME, own)
 
@@ -103,12 +103,12 @@ async def test_a_transport_pair_serves_once(kind: TokenKind, members: list[Path]
     """A wrapped masking key opens only in the token that waits for it, and only one time."""
     first, second = [await new_token(kind, folder) for folder in members]
     async with opened(first, second):
-        with pytest.raises(KeyNotAccepted, match="expects no masking key"):
+        with pytest.raises(KeyNotAccepted, match="has no transport key"):
             await second.take_masking_key(bytes(384))
         wrapped = await first.wrap_masking_key(await second.make_transport_key())
         with pytest.raises(KeyNotAccepted):
             await second.take_masking_key(wrapped[:-1] + bytes([wrapped[-1] ^ 1]))
-        with pytest.raises(KeyNotAccepted, match="expects no masking key"):
+        with pytest.raises(KeyNotAccepted, match="has no transport key"):
             await second.take_masking_key(wrapped)
         # The response to a join may be lost, so the same masking key may arrive again.
         await second.take_masking_key(await first.wrap_masking_key(await second.make_transport_key()))
