@@ -1,4 +1,4 @@
-"""A node context whose state is changed by real commands: control-plane handlers from request to response.
+"""A node context that applies real commands, for testing control-plane handlers from request to response.
 
 region = ApplyingContext()
 created = region.write("CreateKey", CreateKeyRequest())
@@ -29,7 +29,7 @@ NODE = NodeId("node-a")
 
 
 class ApplyingConsensus(StillConsensus):
-    """Applies what is proposed at once. `proposed` lists the bodies; `lost` are proposals that never return."""
+    """Applies each proposal immediately. `proposed` lists the command bodies."""
 
     def __init__(self, machine: KeyMachine) -> None:
         super().__init__(machine.state)
@@ -54,7 +54,7 @@ class ApplyingConsensus(StillConsensus):
 
 
 def with_slow_work(handler: Callable[[dict], Any]) -> Any:
-    """Runs a handler as dispatch does: again with each result that it has asked for."""
+    """Runs a handler as dispatch does: each time it needs slow work, computes the result and runs it again."""
     computed: dict = {}
     while True:
         try:
@@ -83,11 +83,11 @@ class ApplyingContext:
         return Invocation(OPERATIONS[operation], caller or self.machine.caller, self.context, computed=computed)
 
     def body(self, operation: str, request: wire.Shape, *, caller: Caller | None = None) -> Any:
-        """The command that a write proposes. Raises what the handler itself refuses."""
+        """Returns the command that a write would propose. Raises the handler's own errors."""
         return with_slow_work(lambda computed: HANDLERS[operation](self.call(operation, caller, computed), request))
 
     def write(self, operation: str, request: wire.Shape, *, caller: Caller | None = None) -> Any:
-        """The response after the command was applied; raises its refusal."""
+        """Applies the write and returns its response. Raises its error if it is rejected."""
         outcome = self.machine.apply(self.body(operation, request, caller=caller), caller=caller)
         self.context.clear()
         refusal = outcome.error()
@@ -101,11 +101,11 @@ class ApplyingContext:
         return with_slow_work(lambda computed: carry_out(*asked, computed=computed))
 
     def ask(self, operation: str, *, caller: Caller | None = None, **members: Any) -> Any:
-        """Any operation of KMS, by the members of its request."""
+        """Calls any KMS operation, with the request's fields as keyword arguments."""
         carry = self.write if OPERATIONS[operation].plane is Plane.WRITE else self.read
         return carry(operation, getattr(wire, f"{operation}Request")(**members), caller=caller)
 
     def create_key(self, *, caller: Caller | None = None, **members: Any) -> str:
-        """A new key's id."""
+        """Creates a key and returns its id."""
         created: wire.CreateKeyResponse = self.write("CreateKey", wire.CreateKeyRequest(**members), caller=caller)
         return created.key_metadata.key_id

@@ -1,11 +1,10 @@
-"""A node context on a state in memory, for tests of handlers: no store, no raft, no clock; all random bytes from a
-seed.
+"""A node context over in-memory state, for handler tests. It has no store, Raft or clock, and seeded randomness.
 
     region = ContextOnMemory()
     key = region.add_key()
     region.ask(EncryptRequest(key_id=key.key_id, plaintext=b"x"))
 
-Every change goes through `put` or `delete`, which invalidate the context's cache as a node does.
+Every write goes through `put` or `delete`, which invalidate the context's cache as a node does.
 """
 
 import random
@@ -57,7 +56,7 @@ NOW = ClusterTime(1_800_000_000_000_000_000)
 
 
 class MemoryState(StateView):
-    """The applied state as dictionaries: reads as StateView's, writes as StateTx's. `reads` lists what was got."""
+    """Applied state in dictionaries, with StateView's reads and StateTx's writes. `reads` lists the rows read."""
 
     applied_index = LogIndex(0)
 
@@ -98,7 +97,7 @@ class MemoryState(StateView):
 
 
 class SeededEntropy:
-    """Random bytes from a seed, never twice the same. `asked` lists the sizes."""
+    """Seeded random bytes that never repeat. `asked` lists the requested sizes."""
 
     def __init__(self, seed: int = 1) -> None:
         self._random = random.Random(seed)
@@ -127,7 +126,7 @@ class SeededEntropy:
 
 
 class StillConsensus:
-    """A node that may serve, whose state only a test changes."""
+    """Consensus for a node that may serve, and whose state only the test changes."""
 
     def __init__(self, state: MemoryState) -> None:
         self.state = state
@@ -171,7 +170,7 @@ class StillConsensus:
 
 
 class ContextOnMemory:
-    """The node context, and methods by which a test changes its state."""
+    """A node context, with methods that let a test change its state."""
 
     def __init__(self, *, seed: int = 1, cache_bytes_max: int = CACHE_BYTES_MAX) -> None:
         self.state = MemoryState()
@@ -189,7 +188,7 @@ class ContextOnMemory:
         self.put(Table.REGION, ONLY_ROW, RegionRecord(region=REGION, founded=NOW, generation=1))
 
     def put(self, table: Table, key: bytes, record: Record | None) -> None:
-        """None puts the empty row of an index."""
+        """Stores a record. If `record` is None, stores the empty row of an index."""
         self.state.put(table, key, EMPTY_ROW if record is None else encode_record(record))
         self.context.invalidate([(table, key)])
 
@@ -207,7 +206,7 @@ class ContextOnMemory:
         )
 
     def ask(self, request: Shape, *, caller: Caller | None = None) -> Any:
-        """Carries out the operation that the request's type names."""
+        """Runs the operation that the request's type names."""
         operation = OPERATIONS[type(request).__name__.removesuffix("Request")]
         return carry_out(operation, HANDLERS[operation.name], caller or self.caller(), self.context, request)
 
@@ -235,12 +234,12 @@ class ContextOnMemory:
         return record
 
     def put_key(self, record: KeyRecord) -> None:
-        """A new key's row, and its account's index row."""
+        """Stores a new key's row and its account's index row."""
         self.put(Table.KEYS, key_row(record.key_id), record)
         self.put(Table.ACCOUNT_KEYS, account_key_row(record.account, record.key_id), None)
 
     def change_key(self, key_id: KeyId, **fields: Any) -> KeyRecord:
-        """The key's row with other fields: `state=KeyState.DISABLED`."""
+        """Replaces fields of the key's row, as in `state=KeyState.DISABLED`."""
         record = self.context.key(key_id)
         assert record is not None
         changed = msgspec.structs.replace(record, **fields)
@@ -255,7 +254,7 @@ class ContextOnMemory:
         return self.change_key(key_id, backing_keys=(*record.backing_keys, backing))
 
     def add_alias(self, name: str, key_id: KeyId, *, account: AccountId = ACCOUNT) -> None:
-        """Makes the alias, or lets it name another key."""
+        """Creates the alias, or points it to another key."""
         self.put(Table.ALIASES, alias_row(account, name), AliasRecord(key_id=key_id, created=NOW, updated=NOW))
 
     def add_access_key(self, access_key_id: str, secret: bytes, *, account: AccountId = ACCOUNT) -> AccessKeyRecord:

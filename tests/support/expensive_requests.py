@@ -37,7 +37,7 @@ from tests.support.region.dev_region import REGION, NodeEndpoint
 
 Statement = dict[str, Any]
 Build = Callable[[int], list[Statement]]
-"""Statements that grow with the number. They have no principal."""
+"""Builds a list of statements, without a principal, whose size grows with the argument."""
 Send = Callable[[], str]
 
 PAIR = "kms:EncryptionContext:"
@@ -60,7 +60,7 @@ def _resources(arn: str) -> Build:
 
 @dataclass(frozen=True)
 class Shape:
-    """A kind of costly policy, and the encryption context that makes the most of it. None of its statements holds."""
+    """A kind of expensive policy, and the encryption context that maximises its cost. No statement matches."""
 
     build: Build
     context: dict[str, str] = field(default_factory=dict)
@@ -105,7 +105,7 @@ SHAPES = {
 
 
 def document(statements: list[Statement], principal: Any = None, label: str = "000000") -> str:
-    """The policy, with a last statement that allows everything. A key policy if it has a principal."""
+    """Returns the policy, with a final statement that allows everything. With a principal it is a key policy."""
     whom = {} if principal is None else {"Principal": principal}
     allowing = {"Sid": label, "Effect": "Allow", "Action": "*", "Resource": "*"}
     content = {"Version": "2012-10-17", "Statement": [{**each, **whom} for each in (*statements, allowing)]}
@@ -114,7 +114,7 @@ def document(statements: list[Statement], principal: Any = None, label: str = "0
 
 @cache
 def largest(shape: str, *, storable: bool = True) -> list[Statement]:
-    """The most statements of this shape that version 3 stores. Not `storable`: the most that version 2 does."""
+    """Returns the most statements of this shape that version 3 stores, or version 2 if `storable` is false."""
 
     def fits(n: int) -> bool:
         try:
@@ -136,12 +136,12 @@ _labels: Iterator[str] = map("{:06}".format, count())
 
 @dataclass(frozen=True)
 class Tenant:
-    """An account's root. `credentials` is a `tests.support.region.callers.Credentials`."""
+    """An account's root user. `credentials` is a `tests.support.region.callers.Credentials`."""
 
     credentials: Any
     account: str
     node: NodeEndpoint
-    """For the native API."""
+    """The node that native API requests go to."""
 
     @cache  # noqa: B019
     def client(self, service: str) -> Any:
@@ -170,7 +170,7 @@ class Tenant:
         return partial(_outcome, getattr(client, method))
 
     def sending_frame(self, operation: str, content: Any, times: int = 1) -> Send:
-        """Logs in at the native API, and sends one frame with this request so many times."""
+        """Logs in to the native API and sends one frame with `times` copies of the request."""
         requests = [[number + 1, operation, 10_000, None, content] for number in range(times)]
         return partial(trio.run, self._exchange, frame(msgspec.msgpack.encode(requests)), times)
 
@@ -206,7 +206,7 @@ def _outcome(call: Callable[[], object]) -> str:
 
 
 def _re_encrypt(shape: str, tenant: Tenant) -> Send:
-    """Two decisions, by three policies."""
+    """ReEncrypt needs two decisions, which evaluate three policies."""
     statements, context = largest(shape), SHAPES[shape].context
     user = tenant.user(document(statements, label=next(_labels)))
     source, destination = tenant.key(statements), tenant.key(statements)
@@ -244,7 +244,7 @@ def _many_principals(tenant: Tenant) -> Send:
 
 
 def _grant_forms(tenant: Tenant) -> Send:
-    """Every form of grant fits the request's names, and none its values."""
+    """Every grant form matches the names in the request's context, and none matches its values."""
     user, key = tenant.user(), tenant.key()
     arn = user.client("sts").get_caller_identity()["Arn"]
     context = dict(islice(MANY_NAMES.items(), 1_200))
@@ -294,7 +294,7 @@ def _largest_key(tenant: Tenant) -> Send:
 
 
 def _simulate(shape: str, tenant: Tenant) -> Send:
-    """Compiles three policies, and decides for the caller, for the principal, and about reading the key policy."""
+    """Compiles three policies and makes three decisions: for the caller, the principal and reading the key policy."""
     statements = [{**statement, "Action": "*"} for statement in largest(shape)]
     caller, principal = (tenant.user(document(statements, label=next(_labels))) for _ in range(2))
     asked = {

@@ -1,7 +1,7 @@
-"""Reads the test vectors out of docs/formats.md, so that document and code can't disagree.
+"""Reads the test vectors from docs/formats.md, so that the document and the code can't disagree.
 
-A vector is a fenced block whose info string is `vector KIND`. Each line is `name = value`; a value is JSON (text,
-numbers, maps) or bytes as h'…' in hexadecimal, which may go on over indented lines.
+A vector is a fenced block whose info string is `vector KIND`. Each line is `name = value`. A value is JSON (strings,
+numbers, maps) or hexadecimal bytes as h'…', which may continue on indented lines.
 """
 
 import json
@@ -16,7 +16,7 @@ _FIELD = re.compile(r"^(?P<name>[a-z0-9][a-z0-9 -]*?) *= (?P<value>h'[0-9a-f\s]*
 
 
 def format_vectors(kind: str) -> list[dict[str, Any]]:
-    """Every vector of that kind, in the document's order; at least one, or the document has lost it."""
+    """Returns the vectors of this kind in document order. Fails if there is none."""
     blocks = [match["body"] for match in _BLOCK.finditer(FORMATS.read_text()) if match["kind"] == kind]
     assert blocks, f"docs/formats.md has no vector of kind {kind!r}"
     return [_fields(body) for body in blocks]

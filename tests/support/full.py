@@ -1,4 +1,4 @@
-"""Whether tests run with the numbers that the docs promise (`make test-full`), or with those that fit a few minutes."""
+"""Selects the test sizes: those that the docs promise (`make test-full`), or smaller ones that take a few minutes."""
 
 import os
 

@@ -23,7 +23,7 @@ class GrantMachine(IdentityMachine):
     def __init__(self, state: StateWriter | None = None) -> None:
         super().__init__(state)
         self.key_id = self.create_key().key_id
-        """Of the key that grants are for, unless another one is given."""
+        """The default key for grants."""
 
     def new_grant(
         self,
@@ -53,12 +53,12 @@ class GrantMachine(IdentityMachine):
         )
 
     def grant(self, grantee: str | None, *operations: str, **members: Any) -> str:
-        """The new grant's id."""
+        """Creates a grant and returns its id."""
         grant_id: str = self.ok(self.new_grant(grantee, *operations, **members))["GrantId"]
         return grant_id
 
     def principal(self, arn: str, *, session_name: str = "s") -> Principal:
-        """The user, or a session of the role, as it is now."""
+        """Returns the current principal for a root, a user, or a session of a role."""
         if arn.endswith(":root"):
             return root(arn.split(":")[4])
         name = arn.rpartition("/")[2]
@@ -69,7 +69,7 @@ class GrantMachine(IdentityMachine):
     def allows(
         self, principal: Principal, action: str | GrantQuery, context: Mapping[str, str] | None = None, key: Any = None
     ) -> str:
-        """The id of a grant that allows it, or an empty text."""
+        """Returns the id of a grant that allows the action, or an empty string."""
         wanted = use(action, context) if isinstance(action, str) else action
         return allowing_grant(partial(grantee_in, self.state), key or self.key_id, principal, wanted)
 

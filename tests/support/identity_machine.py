@@ -35,7 +35,7 @@ from tests.support.key_machine import KeyMachine, bytes_of
 from tests.support.token_issuer import AUDIENCE, SUBJECT, URL, TokenIssuer
 
 SEALED = b"\x01\x00\x00\x00\x01" + bytes(40)
-"""Has the form of a secret that is sealed under the first domain key."""
+"""Has the format of a secret sealed under the first domain key."""
 MAY_TAKE_ROLES = json.dumps(
     {"Version": "2012-10-17", "Statement": {"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": "*"}}
 )
@@ -49,7 +49,7 @@ def trust_policy(principal: dict[str, Any], action: str = "sts:AssumeRole", **co
 
 
 def web_trust_policy(subject: str | list[str] = SUBJECT) -> str:
-    """Who trusts one service account of a Kubernetes cluster."""
+    """Returns a trust policy for one service account of a Kubernetes cluster."""
     name = URL.removeprefix("https://")
     provider = {"Federated": f"arn:aws:iam::{ACCOUNT}:oidc-provider/{name}"}
     return trust_policy(provider, "sts:AssumeRoleWithWebIdentity", **{f"{name}:sub": subject, f"{name}:aud": AUDIENCE})
@@ -60,7 +60,7 @@ class IdentityMachine(KeyMachine):
         super().__init__(state)
         self.apply_payload(encode_version(version), EntryKind.VERSION)
 
-    # What proposers make
+    # Commands, as a node would propose them
 
     def unique_id(self, prefix: str) -> str:
         self._numbers += 1
@@ -82,7 +82,7 @@ class IdentityMachine(KeyMachine):
         return replace(AssumeRole(arn, "session", 900, "", self.credential("ASIA")), **fields)
 
     def new_web_session(self, role: str, **fields: Any) -> AssumeRoleWithWebIdentity:
-        """As the node proposes it that has verified a token."""
+        """Returns the command that a node proposes after verifying a token."""
         body = AssumeRoleWithWebIdentity(
             role_arn=f"arn:aws:iam::{ACCOUNT}:role/{role}",
             session="pod",
@@ -93,7 +93,7 @@ class IdentityMachine(KeyMachine):
         )
         return replace(body, **fields)
 
-    # Shorter
+    # Shortcuts
 
     def create_user(self, name: str, **fields: Any) -> str:
         """Returns the ARN."""
@@ -103,20 +103,20 @@ class IdentityMachine(KeyMachine):
         return self.made(CreateUserAccessKey(user, self.credential("AKIA")))
 
     def made(self, body: CreateUserAccessKey | AssumeRole | AssumeRoleWithWebIdentity, **how: Any) -> AccessKeyRecord:
-        """The access key that the command makes."""
+        """Applies the command and returns the access key that it creates."""
         self.ok(body, **how)
         found = load_access_key(self.state, body.credential.access_key_id)
         assert found is not None
         return found
 
     def create_role(self, name: str, *, trusts: str | None = None, **fields: Any) -> str:
-        """Returns the ARN. `trusts`: a user's or role's."""
+        """Returns the role's ARN. `trusts` is the ARN of a user or role that may assume it."""
         if trusts is not None:
             fields["trust_policy"] = trust_policy({"AWS": trusts})
         return self.ok(self.new_role(name, **fields), iam.CreateRoleResponse).role.arn
 
     def traveller(self, name: str = "alice") -> Caller:
-        """A user who may take every role that trusts the account."""
+        """Creates a user who may assume every role that trusts the account."""
         self.create_user(name)
         self.ok(PutUserPolicy(name, "roles", MAY_TAKE_ROLES))
         return self.caller_with(self.create_access_key(name))
@@ -137,7 +137,7 @@ class IdentityMachine(KeyMachine):
 
     @staticmethod
     def caller_with(access_key: AccessKeyRecord) -> Caller:
-        """As the node that was asked makes it of the access key's record."""
+        """Builds the caller from an access key's record, as the receiving node does."""
         return Caller(
             access_key.account,
             access_key.principal,

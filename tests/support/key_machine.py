@@ -1,11 +1,11 @@
-"""The key state machine on a state in memory, for tests: commands in, outcomes out, time under the test's hand.
+"""The key state machine over in-memory state. Tests apply commands, inspect outcomes and control time.
 
     machine = KeyMachine()
     key = machine.create_key()
     machine.ok(DisableKey(key.key_id))
     assert machine.key(key.key_id).state is KeyState.DISABLED
 
-Random bytes come from a counter: tokens are well-formed, but nothing is sealed in them.
+Random bytes come from a counter, so tokens are well-formed but contain no sealed material.
 """
 
 import struct
@@ -50,7 +50,7 @@ OTHER_KEY = "AKIAOTHERACCOUNT0000"
 
 
 def bytes_of(*parts: object, count: int) -> bytes:
-    """Deterministic filler, different for different parts."""
+    """Returns deterministic filler bytes derived from `parts`."""
     return (sha256(repr(parts).encode()).digest() * (count // 32 + 1))[:count]
 
 
@@ -98,7 +98,7 @@ FOUNDING = FoundRegion(
 
 
 class KeyMachine:
-    """One replica's state machine, with every entry that it was given."""
+    """A replica's state machine, which records every entry that it applies."""
 
     def __init__(self, state: StateWriter | None = None, *, founded: bool = True) -> None:
         self.state: Any = MemoryState() if state is None else state
@@ -127,9 +127,9 @@ class KeyMachine:
         params_hash: bytes | None = None,
         asked: RunningTime | None = None,
     ) -> Outcome:
-        """Stamps the command with the time as it is, and applies it. A request id of its own unless one is given.
+        """Stamps the command with the current time and applies it. The request id defaults to a new one.
 
-        `asked`: by when it was taken from its caller, now unless given.
+        `asked` is the time at which the node accepted the request, by default now.
         """
         self._numbers += 1
         if caller is None:
@@ -152,14 +152,14 @@ class KeyMachine:
         return self.apply_payload(encode_membership_entry(membership), EntryKind.MEMBERSHIP)
 
     def ok(self, body: CommandBody, response: Any = Any, **how: Any) -> Any:
-        """Applies what must succeed; the response decoded as `response`."""
+        """Applies a command that must succeed. Returns the response, decoded as `response`."""
         outcome = self.apply(body, **how)
         assert outcome.error_code is None, outcome
         assert outcome.ok is not None
         return msgspec.msgpack.decode(outcome.ok, type=response)
 
     def refusal(self, body: CommandBody, **how: Any) -> tuple[str, str]:
-        """Applies what must be refused, and must leave every row as it was but the clock's and the remembered ones."""
+        """Applies a command that must be rejected. Returns the error's code and message."""
         outcome = self.apply(body, **how)
         assert outcome.error_code is not None, outcome
         assert outcome.ok is None
@@ -169,7 +169,7 @@ class KeyMachine:
         return self.refusal(body, **how)[0]
 
     def pass_time(self, seconds: float, *, running: bool = True) -> None:
-        """Both clocks, or cluster time alone."""
+        """Advances cluster time and, if `running` is set, running time."""
         self.time = ClusterTime(self.time + int(seconds * SECOND))
         if running:
             self.running_ns += int(seconds * SECOND)
@@ -189,7 +189,7 @@ class KeyMachine:
         self._numbers += 1
         return backing_key(self._numbers)
 
-    # Questions
+    # Queries
 
     def key(self, key_id: KeyId) -> KeyRecord:
         key = load_key(self.state, key_id)
@@ -198,7 +198,7 @@ class KeyMachine:
 
     @property
     def running_time(self) -> RunningTime:
-        """By which a command that is taken now is dated; a stamp from the past doesn't set the region back."""
+        """The running time for a command accepted now. It never falls behind the region's clock."""
         clock = load_clock(self.state)
         return RunningTime(max(self.running_ns, 0 if clock is None else clock.running_ns))
 
@@ -218,5 +218,5 @@ class KeyMachine:
         return f"arn:aws:kms:{REGION}:{account}:key/{key_id}"
 
     def rows(self) -> dict[int, dict[bytes, bytes]]:
-        """Every row of the state in memory."""
+        """Returns a copy of all rows, by table."""
         return {table: dict(rows) for table, rows in self.state.tables.items() if rows}

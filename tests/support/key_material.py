@@ -1,4 +1,4 @@
-"""Key material as its owner makes and wraps it for an import."""
+"""Generates key material and wraps it for import, as its owner would."""
 
 import os
 from functools import cache
@@ -17,7 +17,7 @@ RSA_AES = "RSA_AES_KEY_WRAP_SHA_256"
 
 @cache
 def material_of(spec: str, number: int = 0) -> bytes:
-    """The same for the same arguments within a process, because RSA keys take long to make."""
+    """Returns key material. Cached per process, because generating RSA keys is slow."""
     known = KEY_SPECS[spec]
     return new_private_key(known) if known.is_pair else os.urandom(known.size // 8)
 
@@ -32,7 +32,7 @@ def wrap(material: bytes, public_key: bytes, algorithm: str = RSA_AES) -> bytes:
 
 
 async def prepared_import(client: Any, spec: str, usage: str, material: bytes) -> dict[str, Any]:
-    """Makes a key of origin EXTERNAL. Returns the arguments of `import_key_material` that give it this material."""
+    """Creates a key of origin EXTERNAL. Returns the `import_key_material` arguments that import this material."""
     key = (await client.create_key(key_spec=spec, key_usage=usage, origin="EXTERNAL")).key_metadata.key_id
     given = await client.get_parameters_for_import(key_id=key, wrapping_algorithm=RSA_AES, wrapping_key_spec="RSA_2048")
     return {

@@ -1,4 +1,4 @@
-"""A region in memory with keys of every kind: handlers and `apply` are real, and time is the test's."""
+"""An in-memory region with keys of every kind. Handlers and `apply` are real, and the test controls time."""
 
 from itertools import count
 from typing import Any
@@ -17,7 +17,7 @@ class KindsRegion(ApplyingContext):
         self.context.entropy.new_private_key = lambda spec: material_of(spec.name, next(numbers[spec.name]))
 
     def key(self, spec: str = SYMMETRIC_DEFAULT, usage: str = "", **members: Any) -> str:
-        """A new key's id. Without `usage` it has the spec's first."""
+        """Creates a key and returns its id. `usage` defaults to the spec's first."""
         return self.create_key(key_spec=spec, key_usage=usage or next(iter(KEY_SPECS[spec].algorithms)), **members)
 
     def parameters(self, key: str, algorithm: str = RSA_AES, spec: str = "RSA_2048", **more: Any) -> Any:

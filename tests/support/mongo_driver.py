@@ -1,7 +1,7 @@
 """MongoDB's client-side encryption without MongoDB.
 
-libmongocrypt, the engine of all drivers, makes the messages to a key provider itself. A driver only carries them there
-and keeps the data keys, which `MongoDriver` does here.
+libmongocrypt, which all drivers use, builds the key provider's requests itself. A driver only sends them and stores the
+data keys, as `MongoDriver` does here.
 """
 
 import socket
@@ -23,7 +23,7 @@ class MongoDriver(MongoCryptCallback):  # type: ignore[misc]
     """A driver with its key vault in memory. Blocking."""
 
     def __init__(self, tls: ssl.SSLContext) -> None:
-        """`tls`: for connections to the key provider."""
+        """`tls` is used for connections to the key provider."""
         self._tls = tls
         self._vault: list[bytes] = []
 
@@ -57,7 +57,7 @@ class MongoDriver(MongoCryptCallback):  # type: ignore[misc]
         """There is nothing to close."""
 
     def make_data_key(self, provider: str, settings: dict[str, str], master_key: dict[str, Any]) -> bytes:
-        """Returns its id. `settings`: of the provider."""
+        """Creates a data key and returns its id. `settings` configures the provider."""
         with closing(self._encrypter(provider, settings)) as encrypter:
             return bytes(encrypter.create_data_key(provider, master_key=master_key))
 
@@ -68,4 +68,5 @@ class MongoDriver(MongoCryptCallback):  # type: ignore[misc]
             assert bson.decode(encrypter.decrypt(sealed)) == {"v": "plain"}
 
     def _encrypter(self, provider: str, settings: dict[str, str]) -> ExplicitEncrypter:
-        return ExplicitEncrypter(self, MongoCryptOptions({provider: settings}, key_expiration_ms=1))  # Asks each time.
+        # In effect disables the key cache.
+        return ExplicitEncrypter(self, MongoCryptOptions({provider: settings}, key_expiration_ms=1))

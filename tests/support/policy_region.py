@@ -1,11 +1,11 @@
-"""A region whose policies count: commands are applied, and a node answers from the same state.
+"""A region that enforces policies: commands are applied, and a node serves requests from the same state.
 
-region = PolicyRegion()
-alice = region.user("alice", allow("kms:Encrypt"))
-key = region.key(policy=key_policy(allow("kms:*", region.root)))
-region.may(alice, EncryptRequest(key_id=key, plaintext=b"x"))
+    region = PolicyRegion()
+    alice = region.user("alice", allow("kms:Encrypt"))
+    key = region.key(policy=key_policy(allow("kms:*", region.root)))
+    region.may(alice, EncryptRequest(key_id=key, plaintext=b"x"))
 
-The node's caches hear of each change as a real node's do: by the rows that were written. So they can be out of date.
+As on a real node, the caches are invalidated only for the rows that were written, so tests can detect stale entries.
 """
 
 import json
@@ -30,7 +30,7 @@ OTHER_ROOT = f"arn:aws:iam::{OTHER_ACCOUNT}:root"
 
 
 def allow(action: str | list[str], principal: str | dict[str, Any] | None = None, **elements: Any) -> dict[str, Any]:
-    """A statement: of an identity policy, or of a key policy if it has a principal."""
+    """Returns an Allow statement: for a key policy if it has a principal, otherwise for an identity policy."""
     statement = {"Effect": "Allow", "Action": action, "Resource": "*", **elements}
     if principal is not None:
         statement["Principal"] = {"AWS": principal} if isinstance(principal, str) and principal != "*" else principal
@@ -52,7 +52,7 @@ class PolicyRegion(ApplyingContext):
         self.root = self.machine.caller
         self.other_root = self.machine.other
 
-    # Who there is
+    # Callers
 
     def user(self, name: str, *statements: dict[str, Any], account: AccountId = ACCOUNT) -> Caller:
         root = self._root_of(account)
@@ -62,7 +62,7 @@ class PolicyRegion(ApplyingContext):
         return self.user_again(name, account=account)
 
     def user_again(self, name: str, *, account: AccountId = ACCOUNT) -> Caller:
-        """With another access key."""
+        """Returns a caller for an existing user, with a new access key."""
         from keycluster.cluster.schema.identity_commands import CreateUserAccessKey
 
         made = self.identities.made(
@@ -72,7 +72,7 @@ class PolicyRegion(ApplyingContext):
         return self.identities.caller_with(made)
 
     def session(self, role: str, *statements: dict[str, Any]) -> Caller:
-        """Of a new role, taken by a new user."""
+        """Returns a session of a new role, assumed by a new user."""
         traveller = self.identities.traveller(f"{role}-traveller")
         trusts = trust_policy({"AWS": traveller.principal})
         self.identities.ok(self.identities.new_role(role, trust_policy=trusts))
@@ -85,10 +85,10 @@ class PolicyRegion(ApplyingContext):
     def _root_of(self, account: AccountId) -> Caller:
         return self.root if account == ACCOUNT else self.other_root
 
-    # What they do
+    # Requests
 
     def key(self, *statements: dict[str, Any], caller: Caller | None = None, **members: Any) -> str:
-        """A new key's ARN. Without statements it has the default policy."""
+        """Creates a key and returns its ARN. Without statements it has the default policy."""
         if statements:
             members = {"policy": policy(*statements), "bypass_policy_lockout_safety_check": True, **members}
         created = self.ask(CreateKeyRequest(**members), caller)
@@ -96,7 +96,7 @@ class PolicyRegion(ApplyingContext):
         return arn
 
     def change(self, body: CommandBody, *, caller: Caller | None = None) -> Any:
-        """Applies a command, and tells the node. Raises its refusal."""
+        """Applies a command and invalidates the node's caches. Raises the command's error if it is rejected."""
         outcome = self.machine.apply(body, caller=caller)
         self.hear()
         refusal = outcome.error()
@@ -105,13 +105,13 @@ class PolicyRegion(ApplyingContext):
         return outcome
 
     def hear(self) -> None:
-        """The step that moves the node's view."""
+        """Invalidates the node's caches for the rows written since the last call."""
         touched = sorted(self.machine.state.touched)
         self.machine.state.touched.clear()
         self.context.invalidate(touched)
 
     def ask(self, request: Shape, caller: Caller | None = None) -> Any:
-        """Carries out a request by its type, as a node does: writes by a command."""
+        """Runs the operation that the request's type names. Writes go through a command, as on a node."""
         operation = OPERATIONS[type(request).__name__.removesuffix("Request")]
         if operation.plane is not Plane.WRITE:
             return self.read(operation.name, request, caller=caller)
@@ -119,7 +119,7 @@ class PolicyRegion(ApplyingContext):
         return msgspec.msgpack.decode(outcome.ok, type=response_type(operation))
 
     def refusal(self, request: Shape, caller: Caller) -> str:
-        """The text of the refusal for want of rights. Empty: the caller may do it."""
+        """Returns the AccessDenied message, or an empty string if the request is allowed."""
         try:
             self.ask(request, caller)
         except AccessDeniedException as refused:
@@ -131,7 +131,7 @@ class PolicyRegion(ApplyingContext):
 
 
 def code_of(call: Any, *arguments: Any, **named: Any) -> str:
-    """The code of the refusal."""
+    """Returns the call's error code, or an empty string on success."""
     try:
         call(*arguments, **named)
     except KmsError as refused:

@@ -1,6 +1,6 @@
-"""Ports for servers whose address must be known before they listen.
+"""Allocates ports for servers whose address must be known before they listen.
 
-One that the system chose won't do: it may give the same to an outgoing connection meanwhile.
+An ephemeral port isn't safe: the kernel may give it to an outgoing connection in the meantime.
 """
 
 import itertools
@@ -9,13 +9,13 @@ import random
 
 from keycluster.cli.dev.settings import is_free
 
-PORTS_FROM, WORKER_PORTS, WORKERS = 10_000, 1_000, 8  # Below those of `keycluster dev` and of outgoing connections.
+PORTS_FROM, WORKER_PORTS, WORKERS = 10_000, 1_000, 8  # Below the ports of `keycluster dev` and the ephemeral range.
 
 _turns = itertools.count(random.randrange(WORKER_PORTS))
 
 
 def free_port(in_a_row: int = 1) -> int:
-    """One that nobody listens at and nobody is given meanwhile: each worker of pytest goes round its own."""
+    """Returns an unused port. Each pytest worker cycles through its own range, so workers never collide."""
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % WORKERS
     for _ in range(WORKER_PORTS):
         ports = [PORTS_FROM + worker * WORKER_PORTS + next(_turns) % WORKER_PORTS for _ in range(in_a_row)]

@@ -1,4 +1,4 @@
-"""Bounds on the processor time of work, for machines of any speed: the same one may be six times slower for an hour."""
+"""CPU time limits that scale with the machine's current speed, which can drop sixfold for an hour."""
 
 import gc
 from collections.abc import Iterator
@@ -7,12 +7,13 @@ from time import process_time
 
 ROUNDS = 500_000
 USUAL_S = 0.03
-"""What `_rounds` usually takes."""
+"""Typical CPU time of `_rounds`."""
 
 
 @contextmanager
 def at_most(seconds: float) -> Iterator[None]:
-    """Fails if what it encloses takes a usual processor longer. Other tests' garbage isn't collected meanwhile."""
+    """Fails if the block would take longer on a typical CPU. Disables garbage collection, to exclude other tests'
+    garbage."""
     gc.disable()
     try:
         began = process_time()

@@ -1,6 +1,6 @@
-"""Released versions, each in a venv of its own, for tests that run one beside today's code.
+"""Installs released versions, each in its own venv, for tests that run one beside the current code.
 
-They are taken from git, so a clone needs its history. An installation takes a minute and is kept in `.released/`.
+They come from git, so the clone needs its history. An installation takes a minute and is cached in `.released/`.
 """
 
 import fcntl

@@ -1,7 +1,7 @@
-"""Each lease rule left out, one at a time, for scenarios to show that they notice it.
+"""Disables lease rules one at a time, so that scenarios can show that they detect the violation.
 
-A rule left out is a context manager that replaces a method while it is open. The names are the rules' (design.md). The
-simulators look for the like of them by random runs: simulations/planted/.
+Each is a context manager that patches a method, named after its rule in design.md. The simulators look for similar bugs
+with random runs: see simulations/planted/.
 """
 
 from collections.abc import Callable, Iterator
@@ -150,7 +150,7 @@ def _lead_on() -> dict[tuple[type | object, str], object]:
 
 
 def _assume(which: str) -> Patches:
-    """A new leader assumes leases of some members only."""
+    """A new leader assumes that only some members hold leases."""
 
     def patches() -> dict[tuple[type | object, str], object]:
         begin = LeaderLeases.__init__

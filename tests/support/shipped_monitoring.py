@@ -1,4 +1,4 @@
-"""The dashboard and the alert rules in `monitoring/`, and all that they ask Prometheus."""
+"""Loads the dashboard and the alert rules in `monitoring/`, and lists their Prometheus queries."""
 
 import json
 from collections.abc import Iterator

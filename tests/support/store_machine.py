@@ -1,4 +1,4 @@
-"""Custom key stores on the key state machine: what a tenant and a leader say about them, as commands.
+"""Custom key stores on the key state machine, driven by the tenant's and the leader's commands.
 
 machine = StoreMachine()
 store = machine.connected_store()
@@ -35,7 +35,7 @@ from tests.support.key_machine import KeyMachine
 CLUSTER, OTHER_CLUSTER = "cluster-abcdefghijk", "cluster-bcdefghijkl"
 ANCHOR = b"the tenant's CA"
 SEALED = b"\x01\x00\x00\x00\x01" + bytes(40)
-"""Has the form of a secret that is sealed under the first domain key."""
+"""Has the format of a secret sealed under the first domain key."""
 
 
 def hsm(az: str) -> HsmRecord:
@@ -43,7 +43,7 @@ def hsm(az: str) -> HsmRecord:
 
 
 def registration(cluster_id: str = CLUSTER, *, azs: str = "ab", **fields: Any) -> RegisterHsmCluster:
-    """The first half: the region makes its key pair."""
+    """Returns the command for the first step of a registration, in which the region generates its key pair."""
     body = RegisterHsmCluster(
         cluster_id=cluster_id,
         trust_anchor=ANCHOR,
@@ -61,10 +61,10 @@ def new_store(number: int, **fields: Any) -> CreateCustomKeyStore:
 
 
 class StoreSpeech(KeyMachine):
-    """What is said about stores, to a region in version 2."""
+    """Applies key store commands to a region in version 2."""
 
     def register(self, cluster_id: str = CLUSTER, *, caller: Caller | None = None, **fields: Any) -> None:
-        """Both halves."""
+        """Performs both steps of a registration."""
         self.ok(registration(cluster_id, **fields), caller=caller)
         self.ok(registration(cluster_id, certificate=b"certificate", **fields), caller=caller)
 
@@ -74,7 +74,7 @@ class StoreSpeech(KeyMachine):
         return store
 
     def end_connecting(self, store_id: str, error: ConnectionErrorCode | None = None) -> None:
-        """As the leader does."""
+        """Finishes a connection attempt, as the leader does."""
         attempt = self.store(store_id).attempt
         if not self.store(store_id).next_password_sealed:
             self.ok(ChooseKeyStorePassword(store_id, attempt, SEALED), caller=self.region_speaks)
@@ -89,7 +89,7 @@ class StoreSpeech(KeyMachine):
         return body.custom_key_store_id
 
     def new_store_key(self, store_id: str) -> CreateKey:
-        """What follows once the HSMs have made the key."""
+        """Returns the command that a node proposes after the HSMs have generated the key."""
         made = self.new_create_key()
         key_id = KeyId(f"{made.key_id[:14]}4{made.key_id[15:]}")
         return replace(
@@ -102,13 +102,13 @@ class StoreSpeech(KeyMachine):
         return self.key(body.key_id)
 
     def state_shown(self, key_id: KeyId) -> KeyState | None:
-        """By DescribeKey. None: there is no such key."""
+        """Returns the state that DescribeKey shows, or None if the key doesn't exist."""
         key = load_key(self.state, key_id)
         return None if key is None else KeyState(key_metadata(key, self.region, self.state).key_state)
 
 
 class StoreMachine(StoreSpeech):
-    """In the region's newest version."""
+    """Applies key store commands to a region in the newest version."""
 
     def __init__(self, state: StateWriter | None = None) -> None:
         super().__init__(state)

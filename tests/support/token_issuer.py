@@ -1,4 +1,4 @@
-"""An issuer of identity tokens, with real keys: what a Kubernetes cluster or another OpenID Connect provider does.
+"""Issues identity tokens with real keys, like a Kubernetes cluster or another OpenID Connect provider.
 
 issuer = TokenIssuer()
 token = issuer.token(issuer.claims(NOW))
@@ -28,7 +28,7 @@ CURVES = {"ES256": ec.SECP256R1(), "ES384": ec.SECP384R1(), "ES512": ec.SECP521R
 
 @cache
 def private_key(algorithm: str, bits: int = 2048, number: int = 0) -> Any:
-    """Made once: RSA keys take long."""
+    """Returns a private key. Cached, because generating RSA keys is slow."""
     if algorithm[:2] in ("RS", "PS"):
         return _rsa_key(bits, number)
     return ec.generate_private_key(CURVES[algorithm]) if algorithm in CURVES else Ed25519PrivateKey.generate()
@@ -36,7 +36,7 @@ def private_key(algorithm: str, bits: int = 2048, number: int = 0) -> Any:
 
 @cache
 def _rsa_key(bits: int, number: int) -> rsa.RSAPrivateKey:
-    """The same for all algorithms of RSA. `number` tells several apart."""
+    """Returns a key that all RSA algorithms share. `number` selects one of several."""
     return rsa.generate_private_key(65537, bits)
 
 
@@ -47,7 +47,7 @@ def encoded(content: bytes | dict[str, Any]) -> str:
 
 
 def sign(algorithm: str, key: Any, signed: bytes) -> bytes:
-    """As the RFC has it, written apart from the code that verifies."""
+    """Signs as the RFC specifies, independently of the verifier under test."""
     if algorithm.startswith("Ed"):
         return key.sign(signed)
     digest = HASHES[algorithm[2:]]
@@ -77,7 +77,7 @@ class TokenIssuer:
         return self.record if url == URL else None
 
     def claims(self, now: ClusterTime, **changed: Any) -> dict[str, Any]:
-        """As Kubernetes' API server makes them. None leaves one out."""
+        """Returns claims like those from Kubernetes' API server. A value of None omits a claim."""
         issued = now // SECOND
         claims = {
             "aud": [AUDIENCE],
@@ -102,8 +102,7 @@ class TokenIssuer:
 
 
 def key_set(*issuers: TokenIssuer) -> bytes:
-    """The JSON Web Key Set that issuers publish, here with the keys of several. Written apart from the code that reads
-    it."""
+    """Returns a JSON Web Key Set with these issuers' keys, written independently of the parser under test."""
     return json.dumps({"keys": [_published(issuer) for issuer in issuers]}).encode()
 
 

@@ -1,9 +1,9 @@
-"""For each operation on a key: a key that fits it, and a request that succeeds. Members have AWS's names.
+"""A suitable key and a successful request for each operation on a key. Fields have AWS's names.
 
     key = fitting_key(ask, "Verify")
     ask("Verify", **usual_request(ask, "Verify", key))
 
-`ask` carries out an operation, by boto3 or in memory (`in_memory`).
+`ask` runs an operation, through boto3 or in memory (`in_memory`).
 """
 
 from collections.abc import Callable
@@ -34,7 +34,7 @@ KINDS = {
     "DeriveSharedSecret": (P256, "KEY_AGREEMENT"),
     **dict.fromkeys(("Encapsulate", "Decapsulate"), ("ML_KEM_768", "ENCAPSULATE_DECAPSULATE")),
 }
-"""Key spec and usage, for the operations that no symmetric key fits."""
+"""Key spec and usage for the operations that can't use a symmetric key."""
 
 
 def in_memory(region: ApplyingContext, caller: Caller | None = None) -> Ask:
@@ -52,12 +52,12 @@ def kind_for(operation: str) -> Members:
 
 
 def new_key(ask: Ask, **members: Any) -> str:
-    """Its ARN."""
+    """Creates a key and returns its ARN."""
     return ask("CreateKey", **members)["KeyMetadata"]["Arn"]
 
 
 def fitting_key(ask: Ask, operation: str, *, imported: bool = False) -> str:
-    """The ARN of a new key, enabled. That for an operation on imported material always has such."""
+    """Creates an enabled key and returns its ARN. Operations on imported material always get an imported key."""
     kind = kind_for(operation)
     if not imported and operation not in IMPORTING:
         return new_key(ask, **kind)
@@ -67,7 +67,7 @@ def fitting_key(ask: Ask, operation: str, *, imported: bool = False) -> str:
 
 
 def import_request(ask: Ask, key: str, material: bytes) -> Members:
-    """It lacks the material's expiry."""
+    """Returns an ImportKeyMaterial request, without the material's expiry."""
     given = ask("GetParametersForImport", KeyId=key, **WRAPPING)
     wrapped = wrap(material, given["PublicKey"])
     return {"KeyId": key, "ImportToken": given["ImportToken"], "EncryptedKeyMaterial": wrapped}
@@ -78,13 +78,13 @@ def peer_key() -> bytes:
 
 
 def naming(request: Members, key: str) -> Members:
-    """The same request about another key."""
+    """Returns the request with its key replaced."""
     [member] = request.keys() & {"KeyId", "TargetKeyId", "SourceKeyId"}
     return request | {member: key}
 
 
 def usual_request(ask: Ask, operation: str, key: str) -> Members:
-    """`key` is an ARN. The key is used for what the request needs, such as a signature to verify."""
+    """Returns a valid request for `key`, an ARN. Uses the key to create inputs, such as a signature to verify."""
     return _REQUESTS.get(operation, _with())(ask, key)
 
 
@@ -93,7 +93,7 @@ def _with(**members: Any) -> Callable[[Ask, str], Members]:
 
 
 def _checking(maker: str, member: str) -> Callable[[Ask, str], Members]:
-    """The request of `maker`, with this member of its answer."""
+    """Builds a request from the request for `maker`, plus one field of its response."""
 
     def request(ask: Ask, key: str) -> Members:
         asked = usual_request(ask, maker, key)

@@ -1,4 +1,4 @@
-"""A region that speaks frames, in this process, on real TLS sockets."""
+"""An in-process fake of a region that speaks the native protocol over real TLS sockets."""
 
 import os
 import ssl
@@ -32,14 +32,14 @@ REGION = "us-east-1"
 
 AnyRequest = frames.Request[msgspec.Raw]
 Handler = Callable[[AnyRequest], object]
-"""Returns a response, returns a KmsError to refuse, or raises `Drop` or `Hold`."""
+"""Returns a response or a KmsError, or raises `Drop` or `Hold`."""
 Held = tuple[TLSStream, AnyRequest]
-"""A request without an answer as yet, and where that goes."""
+"""A request that has no response yet, and the stream that it arrived on."""
 
 
 @dataclass(frozen=True)
 class Authority:
-    """A CA and certificates for 127.0.0.1 under it."""
+    """A CA that issues server certificates for 127.0.0.1."""
 
     folder: Path
     key: ec.EllipticCurvePrivateKey
@@ -50,7 +50,7 @@ class Authority:
         return str(self.folder / "ca.pem")
 
     def server_context(self, host: str = "127.0.0.1") -> tuple[ssl.SSLContext, bytes]:
-        """For a server with a fresh certificate of its own, and that certificate's fingerprint."""
+        """Returns a TLS context with a new server certificate, and the certificate's fingerprint."""
         key = ec.generate_private_key(ec.SECP256R1())
         certificate = certify(key, self.key, self.certificate.subject, host=host)
         file = self.folder / f"{certificate.serial_number}.pem"
@@ -86,15 +86,15 @@ def new_authority(folder: Path) -> Authority:
 
 
 class Drop(Exception):
-    """A handler raises it to have the connection closed without an answer."""
+    """Raised by a handler to close the connection without a response."""
 
 
 class Hold(Exception):
-    """A handler raises it to leave a request without an answer for now; `FakeNode.release` answers it."""
+    """Raised by a handler to delay the response until `FakeNode.release`."""
 
 
 def metadata(key_id: str) -> operations.KeyMetadata:
-    """A key's metadata with something in each member that every key has."""
+    """Returns key metadata with a placeholder in each required field."""
     required = [member for member in msgspec.structs.fields(operations.KeyMetadata) if member.required]
     made: dict[object, object] = {str: "text", bool: True, float: 1.0}
     values = {member.encode_name: made.get(member.type, ()) for member in required}
@@ -102,17 +102,17 @@ def metadata(key_id: str) -> operations.KeyMetadata:
 
 
 def hold(request: AnyRequest) -> NoReturn:
-    """A handler that leaves every request without an answer."""
+    """A handler that never responds."""
     raise Hold
 
 
 def drop(request: AnyRequest) -> NoReturn:
-    """A handler that has the connection closed at every request."""
+    """A handler that closes the connection on every request."""
     raise Drop
 
 
 def echo(request: AnyRequest) -> object:
-    """What nodes answer unless a test says otherwise: something of the operation's own shape."""
+    """The default handler: returns a plausible response of the operation's type."""
     if request.operation == "Encrypt":
         wanted = msgspec.msgpack.decode(request.input, type=operations.EncryptRequest)
         return operations.EncryptResponse(
@@ -129,7 +129,7 @@ def echo(request: AnyRequest) -> object:
 
 
 class FakeNode:
-    """One node that serves the native API: logs clients in as a node does and answers with `handler`."""
+    """A fake node that serves the native API: it performs the real login handshake and responds with `handler`."""
 
     def __init__(self, authority: Authority, node: str, az: str) -> None:
         self.context, self.fingerprint = authority.server_context()
@@ -151,12 +151,12 @@ class FakeNode:
 
     @property
     def requests(self) -> list[AnyRequest]:
-        """All requests so far, but not those that the client makes by itself."""
+        """The requests received so far, without the client's own health checks and node discovery."""
         own = ("NodeStatus", "ListNodes")
         return [request for batch in self.batches for request in batch if request.operation not in own]
 
     async def serve(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
-        """Listens until `stop`; then all connections are closed. May be started again: the port stays."""
+        """Listens until `stop`, which closes all connections. A restarted node keeps its port."""
         listener = await anyio.create_tcp_listener(local_host="127.0.0.1", local_port=self.port, reuse_port=True)
         self.port = listener.extra(SocketAttribute.local_port)
         with anyio.CancelScope() as self._scope:
@@ -238,13 +238,13 @@ class FakeNode:
         return frames.Reply(number, False, answer)
 
     async def release(self, order: Callable[[list[Held]], list[Held]] | None = None) -> None:
-        """Answers what is held with `echo`, each in a frame of its own, in `order` if one is given."""
+        """Responds to the held requests with `echo`, one frame each, in `order` if one is given."""
         held, self.held = self.held, []
         for stream, request in order(held) if order else held:
             await stream.send(frames.encode_replies([self.reply(request.id, echo(request))]))
 
     async def hang_up(self) -> None:
-        """Closes all connections; goes on listening."""
+        """Closes all connections and keeps listening."""
         for stream in self.streams:
             with suppress(anyio.BrokenResourceError, anyio.ClosedResourceError):
                 await stream.aclose()
@@ -252,7 +252,7 @@ class FakeNode:
 
 
 class FakeRegion:
-    """Nodes in zones of their own. `async with` it; `client()` makes a client of it."""
+    """Fake nodes, one per zone. Use it with `async with`; `client()` creates a client for it."""
 
     def __init__(self, authority: Authority, count: int) -> None:
         self.authority = authority
@@ -281,7 +281,7 @@ class FakeRegion:
         credentials: Credentials | None = None,
         ca_file: str | None = None,
     ) -> Endpoints:
-        """Of all nodes, with the access key that they know, unless told otherwise."""
+        """Returns endpoints that default to all nodes and the access key that they accept."""
         if nodes is None:
             nodes = tuple(NodeAddress(NodeId(node.node), node.az, "127.0.0.1", node.port) for node in self.nodes)
         credentials = credentials or Credentials(ACCESS_KEY_ID, SECRET)
@@ -296,7 +296,7 @@ class FakeRegion:
         credentials: Credentials | None = None,
         ca_file: str | None = None,
     ) -> KeyClient:
-        """One that asks nothing by itself but for signs of life."""
+        """Returns a client without node discovery, whose only background requests are health checks."""
         endpoints = self.endpoints(credentials=credentials, ca_file=ca_file)
         return KeyClient(endpoints, az=az, timeout=timeout, in_flight_max=in_flight_max, discover_nodes=False)
 
@@ -306,6 +306,6 @@ RegionOf = Callable[[int], FakeRegion]
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Lets other tasks run until the condition holds; the test's own time-out ends it otherwise."""
-    while not condition():  # noqa: ASYNC110  # What it waits for has no event.
+    """Lets other tasks run until the condition holds. Only the test's own timeout limits the wait."""
+    while not condition():  # noqa: ASYNC110  # There is no event for the condition.
         await anyio.sleep(0.001)

@@ -1,4 +1,4 @@
-"""Keys that need no node."""
+"""An in-memory KMS, for envelope encryption tests that need no node."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""Running an async function on an event loop of either kind."""
+"""Runs an async function on asyncio or trio."""
 
 from collections.abc import Awaitable, Callable
 
@@ -9,7 +9,7 @@ Run = Callable[[Body], None]
 
 
 def run_on(backend: str, body: Body) -> None:
-    """To its end, within 30 seconds."""
+    """Runs `body` to completion, with a timeout of 30 seconds."""
 
     async def main() -> None:
         with anyio.fail_after(30):

@@ -5,8 +5,9 @@
 # can't exist; `ERRORS` has the rest.
 #
 # That table has no rows for Decapsulate, DeriveSharedSecret, Encapsulate, GetKeyLastUsage, ListKeyRotations and
-# RotateKeyOnDemand, and no key pairs or HMAC keys that are pending import: those cells follow the nearest row. Today's
-# AWS rotates imported material on demand, which isn't offered here. Nor are multi-Region keys: "M" stands for success.
+# RotateKeyOnDemand, and no key pairs or HMAC keys that are pending import: those cells follow the nearest row. AWS has
+# since added on-demand rotation of imported material, which Keycluster doesn't offer. "M" marks a success that needs
+# multi-Region keys, which it doesn't offer either.
 AWS_TABLE = """
 CancelKeyDeletion                    N N ·   N N · N
 CreateAlias                          · · P   · · P ·

@@ -17,7 +17,7 @@ WRAPS = ((1, bytes(1168)),)
 
 
 def restore(machine: KeyMachine, **changes: Any) -> RestoreRegion:
-    """What follows on the state as it is, a second later."""
+    """Advances time by a second and returns a restore command for the current state."""
     machine.pass_time(1)
     body = RestoreRegion(
         after=machine.entries[-1].index,

@@ -18,7 +18,7 @@ class Upgrading(IdentityMachine):
         self.apply_payload(encode_version(3), EntryKind.VERSION)
 
     def survey(self) -> int:
-        """Returns the number of steps."""
+        """Applies `CountKeys` until the survey is complete. Returns the number of steps."""
         for steps in range(200):
             if is_surveyed(self.state):
                 return steps

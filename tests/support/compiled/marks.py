@@ -1,4 +1,4 @@
-"""What differs for tests if the request path is compiled."""
+"""Pytest marks for tests that are affected by compiling the request path."""
 
 import pytest
 

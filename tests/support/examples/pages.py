@@ -1,4 +1,4 @@
-"""Pages of the manual, run as they are printed."""
+"""Runs the commands and programs in pages of the manual, exactly as printed."""
 
 import json
 import os
@@ -12,11 +12,11 @@ from pathlib import Path
 from tests.support.examples.warm_shell import warm_shell
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE_SECONDS_MAX = 60  # For all commands of a page: each is a process.
+PAGE_SECONDS_MAX = 60  # Covers all commands of a page; each starts a process.
 
 
 def beside_region(endpoints: Path, folder: Path) -> Path:
-    """A folder as a page's reader has it: the region in `my-region`."""
+    """Sets up a directory like the reader's, with the region's files in `my-region`."""
     (folder / "my-region").mkdir()
     (folder / "my-region/endpoints.json").symlink_to(endpoints)
     (folder / "my-region/ca.pem").symlink_to(json.loads(endpoints.read_text())["ca_file"])
@@ -24,11 +24,11 @@ def beside_region(endpoints: Path, folder: Path) -> Path:
 
 
 def run_page(name: str, folder: Path, *, programs_in: Mapping[str, str] | None = None) -> str:
-    """Runs a page from top to bottom: its commands as one script, then its programs. Returns what they print.
+    """Runs a page from top to bottom: its commands as one script, then its programs. Returns their output.
 
-    Commands that set up, test or start a region are left out: the region is there. So are those that need a tool
-    which isn't installed. Tools may lie in `folder`. A command with the comment `refused` has to fail. `programs_in`:
-    the whole environment of the programs, if it isn't the shell's.
+    The region already runs, so commands that set up, test or start one are skipped. So are commands that need a tool
+    which isn't installed; tools may also be in `folder`. A command with the comment `refused` must fail. `programs_in`
+    replaces the shell's environment for the programs.
     """
     page = re.sub(r"^(keycluster .*?) +# refused.*$", r"if \1; then exit 9; fi", (ROOT / name).read_text(), flags=re.M)
     blocks = re.findall(r"```(sh|python)\n(.*?)```", page, re.DOTALL)

@@ -1,9 +1,9 @@
-"""Runs shell scripts in which `keycluster` starts at once: a process that has imported everything forks for each call.
+"""Speeds up `keycluster` in shell scripts: a fork server imports everything once and forks for each call.
 
-with warm_shell() as path: subprocess.run(["bash", "-c", script], env={**os.environ, "PATH": path})
+    with warm_shell() as path: subprocess.run(["bash", "-c", script], env={**os.environ, "PATH": path})
 
-Each call has its own process, folder, environment and files, as the installed command has. Only its start is saved,
-which takes longer than all that a page's commands do.
+Like the installed command, each call has its own process, working directory, environment and files. It skips only the
+startup, which takes longer than all the work of a page's commands.
 """
 
 import json
@@ -35,8 +35,8 @@ sys.exit(status[0] if status else 70)
 
 @contextmanager
 def warm_shell() -> Iterator[str]:
-    """Gives the PATH of such a shell."""
-    with TemporaryDirectory() as folder:  # It has a short name, as a socket needs.
+    """Yields a PATH on which `keycluster` calls the fork server."""
+    with TemporaryDirectory() as folder:  # A Unix socket needs a short path.
         address, command = f"{folder}/warm", Path(folder, "keycluster")
         command.write_text(CALLER.format(python=sys.executable, address=address))
         command.chmod(0o700)
@@ -59,7 +59,7 @@ def serve(address: str) -> None:
     from keycluster.cli import main  # noqa: F401
 
     assert keycluster.KeyClient is not None
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Nobody waits for those who have answered.
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Reaps finished children automatically.
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(address)
         listener.listen()
@@ -88,7 +88,8 @@ def _answer(caller: socket.socket) -> int:
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(environment)
-    sys.stdin, sys.stdout, sys.stderr = open(0), open(1, "w"), open(2, "w")  # noqa: SIM115  # They end with the process.
+    # They are closed when the process exits.
+    sys.stdin, sys.stdout, sys.stderr = open(0), open(1, "w"), open(2, "w")  # noqa: SIM115
     try:
         return main(words)
     except SystemExit as ended:

@@ -1,4 +1,4 @@
-"""A region of whole nodes in one process: real sockets, TLS, disks and threads. Its API servers aren't used.
+"""A region of complete nodes in one process, with real sockets, TLS, disks and threads. Its API servers aren't used.
 
     async with region_in_process(tmp_path) as region:
         await region.found("n0")
@@ -6,7 +6,7 @@
         await region.all_serve()
         key = await region.create_key("n1")
 
-Waiting is for the nodes' own steps (`until`), each with a deadline; nothing sleeps.
+Waits are driven by the nodes' own steps (`until`) and have deadlines. Nothing sleeps.
 """
 
 import os
@@ -55,12 +55,13 @@ from tests.support.ports import free_address, free_port
 
 ACCOUNT = AccountId("123456789012")
 ACCESS_KEY = AccessKeySecret("AKIAEXAMPLEEXAMPLE12", "secretsecretsecretsecret")
-UNTIL_S = 30.0  # Long: tests wait for what happens, and a busy machine may take its time.
-TIMING = TimingConfig(election_ns=600 * MILLISECOND, heartbeat_ns=100 * MILLISECOND)  # No elections by a busy machine.
+UNTIL_S = 30.0  # Generous, because a busy machine can be slow.
+# Slow enough that a busy machine causes no elections.
+TIMING = TimingConfig(election_ns=600 * MILLISECOND, heartbeat_ns=100 * MILLISECOND)
 
 
 class WatchedMember(Member):
-    """Tells of each of its steps."""
+    """A member that reports each of its steps."""
 
     on_step: Callable[[], None] = staticmethod(lambda: None)
 
@@ -76,7 +77,7 @@ class WatchedNode(Node):
 
 @dataclass
 class Running:
-    """A node that runs, and how it ended."""
+    """A started node, and the exception that stopped it, if any."""
 
     node: WatchedNode
     close: Callable[[], None]
@@ -87,7 +88,7 @@ class Running:
 
 
 class RegionInProcess:
-    """Nodes by their ids; made by `region_in_process`."""
+    """A region's nodes, keyed by id. Create it with `region_in_process`."""
 
     def __init__(self, folder: Path, nursery: trio.Nursery) -> None:
         self._folder = folder
@@ -98,7 +99,7 @@ class RegionInProcess:
         self.environments: dict[str, Environment] = {}
         """A test may replace a node's environment here before the node starts."""
         self.versions: dict[str, Versions] = {}
-        """Nodes that shall know other versions than this release, from their next start on."""
+        """Overrides the versions that a node supports, from its next start."""
 
     # Nodes
 
@@ -111,11 +112,11 @@ class RegionInProcess:
         await self.until(self.node(name).member.consensus.may_serve)
 
     def configure(self, name: str, *, az: str = "a") -> NodeConfig:
-        """For a voter that the test makes itself."""
+        """Returns the configuration for a voter that the test creates itself."""
         return self._config(name, az, MemberRole.VOTER)
 
     async def join(self, name: str, *, az: str, role: MemberRole = MemberRole.VOTER) -> None:
-        """Admits a node through any node that runs, and starts it."""
+        """Admits a node through any running node, and starts it."""
         config = self._config(name, az, role)
         asked = next(iter(self.running.values())).node
         context = asked.request_server.context
@@ -126,7 +127,7 @@ class RegionInProcess:
         await self.start(name)
 
     async def start(self, name: str) -> None:
-        """Starts a node from its folder; returns once it is up."""
+        """Starts a node from its directory. Returns once it is up."""
         config = self._configs[name]
         node, close = await trio.to_thread.run_sync(
             self._open,
@@ -140,7 +141,7 @@ class RegionInProcess:
         await self._nursery.start(self._run, running)
 
     def move(self, name: str, *, host: str = "127.0.0.1") -> NodeConfig:
-        """Gives a node that doesn't run other addresses, as an operator would in its configuration."""
+        """Changes a stopped node's addresses, as an operator would in its configuration."""
         peer, native, aws = (f"{host}:{free_port()}" for _ in range(3))
         old = self._configs[name]
         self._configs[name] = replace(
@@ -152,19 +153,19 @@ class RegionInProcess:
         return self._configs[name]
 
     async def kill(self, name: str) -> None:
-        """Ends a node where it stands: no hand-over, no farewell."""
+        """Stops a node abruptly, without transferring leadership or notifying its peers."""
         running = self.running.pop(name)
         running.scope.cancel()
         await running.ended.wait()
 
     async def stop(self, name: str) -> None:
-        """As a signal does."""
+        """Stops a node gracefully, as SIGTERM does."""
         running = self.running.pop(name)
         running.stop.set()
         await running.ended.wait()
 
     async def failure_of(self, name: str) -> BaseException:
-        """What a node that must not run on ended by."""
+        """Waits for a node to fail, and returns its exception."""
         running = self.running[name]
         with trio.fail_after(UNTIL_S):
             await running.ended.wait()
@@ -184,13 +185,13 @@ class RegionInProcess:
     # Waiting
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Looks after each step of any node."""
+        """Waits for the condition, checking it after each step of any node."""
         with trio.fail_after(UNTIL_S):
             while not condition():
                 await self._moved.wait()
 
     async def all_serve(self, *, voters: int | None = None) -> None:
-        """All that run hold a lease, and so many of the region's members vote."""
+        """Waits until all running nodes hold a lease and the region has `voters` voters."""
 
         def holds() -> bool:
             nodes = [running.node for running in self.running.values()]
@@ -203,7 +204,7 @@ class RegionInProcess:
         await self.until(holds)
 
     async def leader(self) -> str:
-        """Of those that run."""
+        """Waits until a running node leads, and returns its id."""
         found: list[str] = []
 
         def leads() -> bool:
@@ -216,7 +217,7 @@ class RegionInProcess:
     # Commands
 
     async def create_key(self, name: str, *, request_id: bytes | None = None) -> KeyId:
-        """Creates a key at a node; returns once that may be answered."""
+        """Creates a key at a node. Returns once the node may send the response."""
         context = self.node(name).request_server.context
         credential = context.credential(ACCESS_KEY.access_key_id)
         assert credential is not None
@@ -230,18 +231,18 @@ class RegionInProcess:
         return await self.node(name).request_server.native.dispatch._under_active_key(create)
 
     async def carry_out(self, name: str, body: CommandBody) -> None:
-        """Any other command, given to a node by the region's operator; returns once it may be answered."""
+        """Proposes a command at a node as the region's operator. Returns once the node may send the response."""
         await self._carry_out(self.node(name), body)
 
     async def remove(self, name: str, *, at: str) -> None:
         await self._carry_out(self.node(at), BeginRemoveMember(NodeId(name)))
 
     def has(self, name: str, key_id: KeyId) -> bool:
-        """Whether a node acts on a key."""
+        """Whether the node can find the key through its request context."""
         return self.node(name).request_server.context.key(key_id) is not None
 
     def stored(self, name: str, key_id: KeyId) -> KeyRecord | None:
-        """The row itself, past all caches."""
+        """Reads the key's row, bypassing all caches."""
         assert key_row(key_id)
         return load_key(self.node(name).member.stores.state.view, key_id)
 
@@ -260,7 +261,7 @@ class RegionInProcess:
             raise refusal
         return outcome.ok or b""
 
-    # Inside
+    # Internals
 
     def _config(self, name: str, az: str, role: MemberRole) -> NodeConfig:
         folder = self._folder / name
@@ -311,7 +312,7 @@ class RegionInProcess:
         try:
             with running.scope:
                 await running.node.run(running.stop, task_status=up)
-        except Exception as failure:  # noqa: BLE001  # What a node ends by is what tests ask for.
+        except Exception as failure:  # noqa: BLE001  # Tests inspect the exception that stopped a node.
             running.failure = failure
         finally:
             running.close()
@@ -325,7 +326,7 @@ class RegionInProcess:
 
 
 class _Once:
-    """A node that ends before it is up has been waited for all the same."""
+    """Reports the start only once, so that a node which exits before it is up doesn't leave its starter waiting."""
 
     def __init__(self, status: trio.TaskStatus[None]) -> None:
         self._status = status
@@ -339,7 +340,7 @@ class _Once:
 
 @asynccontextmanager
 async def region_in_process(folder: Path) -> AsyncIterator[RegionInProcess]:
-    """Everything in it has ended when the block is left."""
+    """Yields an empty region, and stops all of its nodes on exit."""
     with trio.fail_after(100):
         async with trio.open_nursery() as nursery:
             region = RegionInProcess(folder, nursery)
@@ -352,7 +353,7 @@ async def region_in_process(folder: Path) -> AsyncIterator[RegionInProcess]:
 async def client_of(
     region: RegionInProcess, name: str, access_key: AccessKeySecret = ACCESS_KEY
 ) -> AsyncIterator[KeyClient]:
-    """At one node."""
+    """Yields a client that is connected to one node."""
     config = region.config(name)
     ca_file = config.data.parent / "ca.pem"
     authority = load_authority(region.node(name).member.stores.state.view, AuthorityName.CLIENT)

@@ -1,10 +1,10 @@
-"""A founded region of one node on a real folder, with a log in memory: enough to issue join tokens and admit nodes.
+"""A one-node region in a real directory, with an in-memory log: enough to issue join tokens and admit nodes.
 
     region = RegionOnDisk(tmp_path)
     text = region.issue_token(role=MemberRole.LEARNER, az="b")
     async with region.native_port() as address: ...
 
-Commands are applied at once by the real state machine on the real state store.
+The real state machine applies commands immediately to the real state store.
 """
 
 from collections.abc import AsyncIterator, Callable
@@ -72,7 +72,7 @@ TIMING = LeaseTiming(TimingConfig().lease_ns, TimingConfig().election_ns)
 def node_config(
     folder: Path, node: str, *, az: str = "a", role: str = "voter", region: str = "us-east-1", data: Path | None = None
 ) -> NodeConfig:
-    """A node with a key file beside its data folder."""
+    """Returns the configuration of a node whose seal is a key file beside its data directory."""
     text = f"""
     region = "{region}"
     node = "{node}"
@@ -98,7 +98,7 @@ def secrets_on_disk(config: NodeConfig, environment: Environment) -> NodeSecrets
 
 
 class RegionOnDisk:
-    """`Consensus` of a region that is its only node."""
+    """Implements `Consensus` for a one-node region."""
 
     def __init__(self, folder: Path) -> None:
         self.environment = real_environment()
@@ -115,11 +115,11 @@ class RegionOnDisk:
         self._state = StateStore.open(self.environment.disk, self.config.data / STATE_FOLDER, keys)
         self._index = 0
         self.late_by = 0
-        """How far cluster time has gone on since the founding."""
+        """Cluster time that has passed since the region was founded."""
         self.leases_missing = 0
-        """So many times the region's node finds that it has no lease."""
+        """Number of times that the node will find that it has no lease."""
         self.lose_answers = 0
-        """So many answers the native port doesn't give, after it carried out what was asked."""
+        """Number of responses that the native port will drop after executing the request."""
         self.questions: list[bytes] = []
         self.outcomes = self._apply(*self.first_entries)
 
@@ -157,13 +157,13 @@ class RegionOnDisk:
     async def settled(self, index: LogIndex) -> None:
         pass
 
-    # What tests ask for
+    # Helpers for tests
 
     def carry_out(self, body: CommandBody) -> Outcome:
         return self._propose(encode_command(body, region_caller("test")))
 
     def issue_token(self, *, role: MemberRole = MemberRole.LEARNER, az: str = "b", address: str = "h:1") -> JoinToken:
-        """A token as an operator gets it, asking at `address` alone."""
+        """Returns a join token like an operator's, with `address` as its only address."""
         issued = new_join_token(role=role, az=az, keyring=self.keyring, entropy=self.environment.entropy)
         self._write(partial(_put_token, issued, ClusterTime(self.environment.clock.wall() + HOUR)))
         record = load_join_token(self.view, issued.token_id)
@@ -183,7 +183,7 @@ class RegionOnDisk:
 
     @asynccontextmanager
     async def native_port(self, *, identity: NodeSecrets | None = None) -> AsyncIterator[str]:
-        """The part of the native API that a join needs."""
+        """Serves the part of the native API that a join needs, and yields its address."""
         shown = (identity or self.secrets).native_identity
         with trio.fail_after(20):
             async with trio.open_nursery() as nursery:
@@ -220,7 +220,7 @@ class RegionOnDisk:
         return [outcome for outcome in applied.results if outcome is not None]
 
     def _write(self, change: Callable[[StateTx], None]) -> None:
-        """Rows that a test wants changed behind the state machine's back."""
+        """Changes rows directly, bypassing the state machine."""
 
         def apply(tx: StateTx, entry: Entry) -> None:
             change(tx)

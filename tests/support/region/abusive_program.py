@@ -1,7 +1,7 @@
 """An account that makes every kind of expensive call at the same time: `abusive_program.py ENDPOINTS TOKEN ROLE_ARN`.
 
 TOKEN is a file with a valid identity token that the role, which is another account's, doesn't trust. The program prints
-a line when the calls begin. At the end of standard input it prints how they ended, as JSON, and exits.
+a line when the calls begin. At the end of standard input it prints their outcomes as JSON and exits.
 """
 
 import itertools
@@ -81,7 +81,7 @@ async def send_token(url: str, token: str, role: str) -> None:
 
 
 async def prepare(opened: AsyncExitStack, file: Path, token: str, role: str) -> dict[str, list[Call]]:
-    """The callers of each kind."""
+    """Returns the callers for each kind of call."""
     endpoints = read_endpoints(file)
     root = await opened.enter_async_context(KeyClient(endpoints, timeout=60))
     me = await root.sts.get_caller_identity()

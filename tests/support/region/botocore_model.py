@@ -1,4 +1,4 @@
-"""What botocore's models say of values, and whether botocore reads all of an answer."""
+"""Derives invalid values from botocore's models, and checks that botocore parses all of a response."""
 
 import json
 import re
@@ -9,7 +9,7 @@ Names = set[str]
 
 
 def illegal(shape: Any) -> Any:
-    """A value that the model forbids: one that breaks a constraint, or has another type where there is none."""
+    """Returns a value that violates one of the shape's constraints or, if it has none, has the wrong type."""
     match shape.type_name:
         case "string":
             texts = ("", "x" * (shape.metadata.get("max", 0) + 1), "no such value", "\N{HEAVY CHECK MARK}")
@@ -18,7 +18,7 @@ def illegal(shape: Any) -> Any:
             return bytes(shape.metadata["max"] + 1)
         case "integer":
             return shape.metadata["max"] + 1
-        case "timestamp":  # botocore sends nothing but numbers, so it is one that no request may have.
+        case "timestamp":  # botocore only sends numbers here, so use one that no request may have.
             return -1
         case "boolean":
             return "perhaps"
@@ -44,8 +44,8 @@ def _is_legal_text(shape: Any, text: str) -> bool:
 
 
 def check_answer(http_response: Any, parsed: dict[str, Any], model: Any, **_: Any) -> None:
-    """For botocore's event `after-call`. Fails if an answer has a member that botocore passes over, or a refusal lacks
-    what programs act on."""
+    """Handles botocore's `after-call` event. Fails if a response has a field that botocore ignores, or if an error
+    lacks the fields that programs rely on."""
     assert parsed["ResponseMetadata"]["RequestId"]
     if http_response.status_code >= 300:
         assert parsed["Error"]["Code"]

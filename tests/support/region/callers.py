@@ -1,11 +1,11 @@
-"""Who calls a region in tests: users with policies, roles to take, and an issuer of identity tokens.
+"""Test callers for a region: users with policies, roles to assume, and an issuer of identity tokens.
 
     callers = Callers(region)
     admin = callers.user("admin", allow("*"))
     clerk = callers.role("clerk", allow("kms:Encrypt"))
     clerk.boto3("kms").encrypt(…)
 
-All is set up as a person would: by boto3 with the access key of the account's root, and by an operator's client.
+Everything is set up through the public APIs: with boto3 and the root user's access key, and with an operator's client.
 """
 
 import os
@@ -30,7 +30,7 @@ ROOT = f"arn:aws:iam::{ACCOUNT}:root"
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """As AWS's tools take them."""
+    """Credentials and an endpoint, in the form that AWS's tools need."""
 
     endpoint: str
     ca_file: str
@@ -40,7 +40,7 @@ class Credentials:
 
     @property
     def variables(self) -> dict[str, str]:
-        """All that a program is told: no files, and no service of the machine's."""
+        """Returns a program's whole environment. It needs no credential files or metadata service."""
         token = {"AWS_SESSION_TOKEN": self.session_token} if self.session_token else {}
         return {
             **surroundings(self.endpoint, self.ca_file),
@@ -64,9 +64,9 @@ class Credentials:
 
 
 def surroundings(endpoint: str, ca_file: str) -> dict[str, str]:
-    """The environment of an AWS tool, without what it was told before.
+    """Returns the environment for an AWS tool, without inherited AWS or proxy settings.
 
-    Whatever it wants to ask of any other host goes to the region's node as to a proxy, which refuses it.
+    The region's node is set as the proxy for all other hosts, and rejects such requests.
     """
     kept = {
         name: value
@@ -100,32 +100,32 @@ class Callers:
         self._traveller: Credentials | None = None
 
     def user(self, name: str, *statements: dict[str, Any]) -> Credentials:
-        """A new user, who may do this."""
+        """Creates a user whose policy has these statements."""
         self._iam.create_user(UserName=name)
         self._iam.put_user_policy(UserName=name, PolicyName="own", PolicyDocument=policy(*statements))
         made = self._iam.create_access_key(UserName=name)["AccessKey"]
         return self._credentials(made["AccessKeyId"], made["SecretAccessKey"])
 
     def role(self, name: str, *statements: dict[str, Any]) -> Credentials:
-        """A session of a new role, which may do this. A user has taken it who may do nothing else."""
+        """Creates a role with these statements. Returns a session assumed by a user who has no other permission."""
         arn = self.make_role(name, trust_policy({"AWS": ROOT}), *statements)
         self._traveller = self._traveller or self.user("traveller", allow("sts:AssumeRole"))
         taken = self._traveller.boto3("sts").assume_role(RoleArn=arn, RoleSessionName="test")["Credentials"]
         return self._credentials(taken["AccessKeyId"], taken["SecretAccessKey"], taken["SessionToken"])
 
     def web_role(self, name: str, *statements: dict[str, Any]) -> str:
-        """The ARN of a new role for whoever shows the token of `identity_token`."""
+        """Creates a role that the holder of `identity_token` may assume, and returns its ARN."""
         return self.make_role(name, web_trust_policy(), *statements)
 
     def make_role(self, name: str, trusting: str, *statements: dict[str, Any]) -> str:
-        """Returns its ARN."""
+        """Creates a role and returns its ARN."""
         arn: str = self._iam.create_role(RoleName=name, AssumeRolePolicyDocument=trusting)["Role"]["Arn"]
         if statements:
             self._iam.put_role_policy(RoleName=name, PolicyName="own", PolicyDocument=policy(*statements))
         return arn
 
     def identity_token(self) -> str:
-        """Of a service account, as Kubernetes mounts it into a pod. Its cluster is registered as an issuer."""
+        """Returns a service account token, as Kubernetes mounts it into a pod, and registers its issuer."""
         issuer = TokenIssuer()
 
         async def register() -> None:

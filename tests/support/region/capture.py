@@ -1,4 +1,4 @@
-"""A wire tap: TCP proxies that a test puts before a node's ports, and all that went through them."""
+"""TCP proxies in front of a node's ports that capture all traffic."""
 
 from collections import defaultdict
 
@@ -10,14 +10,14 @@ READ_BYTES = 65_536
 
 
 class Tap:
-    """Everything said through its proxies, by port and direction, the streams of each joined by NULs."""
+    """Captured traffic, by port and direction. The streams of each are joined by NUL bytes."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
         self._said: dict[str, list[bytearray]] = defaultdict(list)
 
     async def stand_before(self, name: str, port: int) -> int:
-        """Listens; what comes is passed on to `port`, and back. Returns the port to tell others."""
+        """Starts a proxy to `port`, and returns the port that it listens on."""
         listeners = await trio.open_tcp_listeners(0, host=HOST)
 
         async def pass_on(asking: trio.SocketStream) -> None:

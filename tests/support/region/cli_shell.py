@@ -1,4 +1,4 @@
-"""Runs commands of the command line inside the test's process, in a working directory of their own."""
+"""Runs CLI commands inside the test's process, in a separate working directory."""
 
 import json
 import shlex
@@ -12,7 +12,7 @@ from tests.support.region.dev_region import DevRegion
 
 
 class CommandLine:
-    """Takes each command as one line, without `keycluster`."""
+    """Runs commands given as one string, without the leading `keycluster`."""
 
     def __init__(
         self, region: DevRegion, directory: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -25,7 +25,7 @@ class CommandLine:
         monkeypatch.setattr("keycluster.cli.region.operator_recovery.set_up_logging", lambda *_, **__: None)
 
     def run(self, line: str) -> tuple[int, str, str]:
-        """The exit status, standard output and standard error."""
+        """Returns the exit status, standard output and standard error."""
         status = main(shlex.split(line))
         return status, *self._capfd.readouterr()
 

@@ -1,4 +1,4 @@
-"""A load for measurements: callers that each make their next call as soon as the last one is answered."""
+"""A closed-loop load for measurements: each caller sends its next request as soon as it gets a response."""
 
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -33,7 +33,7 @@ async def calls_a_second(call: Callable[[], Awaitable[object]], count: int) -> f
 
 
 async def a_round(client: KeyClient, keys: Iterator[str], pid: int) -> tuple[float, float]:
-    """Encrypts a second, and the node's processor time for each."""
+    """Returns the Encrypt calls per second, and the node's CPU time per call."""
     used = processor_seconds(pid)
     rate = await calls_a_second(lambda: client.encrypt(key_id=next(keys), plaintext=PLAINTEXT), CALLS_A_ROUND)
     return rate, (processor_seconds(pid) - used) / CALLS_A_ROUND

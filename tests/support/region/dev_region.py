@@ -1,7 +1,6 @@
-"""A region of real processes for tests: `keycluster dev` in a folder, and what may happen to it.
+"""A region of real processes for tests: runs `keycluster dev` in a directory and injects faults.
 
-Whatever a test does, nothing it started outlives it: nodes end with `dev` (PDEATHSIG), and `dev` is ended by its own
-process id.
+No process outlives its test: nodes exit with `dev` (PDEATHSIG), and `dev` is stopped by its process id.
 """
 
 import json
@@ -35,17 +34,17 @@ COMMAND_S_MAX = 90.0
 REGION_PORTS = 32
 CONNECTIONS_MAX = 1_024
 PROCESSES = 2 if FULL else 1
-"""Of a node that is configured by hand. Each takes a second to start."""
+"""Processes of a manually configured node. Each takes a second to start."""
 
 
 def rounds(full: int, few: int) -> int:
-    """How often to do it."""
+    """Returns the number of repetitions: `full` in a full run, otherwise `few`."""
     return full if FULL else few
 
 
 @dataclass(frozen=True, slots=True)
 class NodeEndpoint:
-    """One line of endpoints.json."""
+    """A node's entry in endpoints.json."""
 
     id: str
     az: str
@@ -56,18 +55,18 @@ class NodeEndpoint:
     metrics: str = ""
 
     def signal(self, number: signal.Signals) -> None:
-        """To the node's process alone."""
+        """Sends a signal to the node's main process only."""
         os.kill(self.pid, number)
 
     @property
     def memory_bytes(self) -> int:
-        """Resident."""
+        """The process's resident memory."""
         pages = int(Path(f"/proc/{self.pid}/statm").read_text().split()[1])
         return pages * os.sysconf("SC_PAGE_SIZE")
 
     @property
     def is_running(self) -> bool:
-        """Whether its process is there and not a zombie."""
+        """Whether the process exists and is not a zombie."""
         with suppress(OSError):
             state = Path(f"/proc/{self.pid}/stat").read_text().rpartition(") ")[2][0]
             return state not in "ZX"
@@ -76,7 +75,7 @@ class NodeEndpoint:
 
 @dataclass(frozen=True, slots=True)
 class Ports:
-    """Where a node that joins listens, and what it tells others, where that differs: for tests that stand between."""
+    """A joining node's listening ports, and the ports that it advertises if a test puts a proxy in between."""
 
     peer: int
     native: int
@@ -91,7 +90,7 @@ class Ports:
 
 @dataclass(frozen=True, slots=True)
 class NodeRun:
-    """A node's process started by a test, with an output of its own."""
+    """A node process started by a test, with its own output file."""
 
     process: subprocess.Popen[bytes]
     output: Path
@@ -102,7 +101,7 @@ class NodeRun:
 
     @property
     def last_words(self) -> list[str]:
-        """What the command line said of its end: at most one line is allowed."""
+        """The CLI's error lines and tracebacks. At most one such line is allowed."""
         return [line for line in self.text.splitlines() if line.startswith(("keycluster:", "Traceback"))]
 
     def end(self, number: signal.Signals = signal.SIGKILL) -> None:
@@ -115,15 +114,16 @@ class DevRegion:
     """One `keycluster dev`, and nodes that join its region."""
 
     def __init__(self, folder: Path, *options: str, program: Sequence[str] = ("-m", "keycluster")) -> None:
-        """`program`: what runs the command line of `dev`."""
+        """`program` is the Python program that runs the `dev` command."""
         self.folder = folder
-        # Left to themselves, two that start together may draw the same port.
+        # Two regions that start together could otherwise choose the same port.
         self._options = ("--port-base", str(free_port(REGION_PORTS)), *options)
         self._program = program
         self._process: subprocess.Popen[bytes] | None = None
         self._restarted: dict[tuple[str, str], subprocess.Popen[bytes]] = {}
         self._starter = ThreadPoolExecutor(max_workers=1)
-        """Nodes end with the thread that started them (PDEATHSIG): so not one of trio's, which end when idle."""
+        """Nodes exit with the thread that started them (PDEATHSIG), so it can't be one of trio's, which exit when idle.
+        """
 
     @property
     def endpoints_file(self) -> Path:
@@ -154,7 +154,7 @@ class DevRegion:
         return self
 
     def says(self) -> str:
-        """What `dev` and its nodes have printed, for a failed assertion."""
+        """Returns the output of `dev` and its nodes, for assertion messages."""
         logs = [self.folder.with_suffix(".log"), *sorted(self.folder.glob("*/*/node.log"))]
         return "\n".join(
             f"--- {path.name} {path.parent.name}\n{path.read_text()[-2000:]}" for path in logs if path.exists()
@@ -180,7 +180,7 @@ class DevRegion:
         return [node["pid"] for node in self.read()["hsm"]["nodes"]]
 
     def with_software_tokens(self) -> Self:
-        """Chooses them for this folder, which isn't made yet, though there may be SoftHSM2."""
+        """Selects software tokens even if SoftHSM2 is installed. The directory must not exist yet."""
         self.folder.mkdir(mode=0o700)
         with patch.object(softhsm, "library", return_value=None):
             settle(build_parser().parse_args(["dev", "--dir", str(self.folder), *self._options]), self.folder)
@@ -190,11 +190,11 @@ class DevRegion:
         return self.folder / region / name
 
     def restart_node(self, name: str, region: str = REGION) -> NodeRun:
-        """Starts a node that died, as an operator would: `dev` leaves it dead."""
+        """Restarts a dead node, as an operator would. `dev` doesn't restart nodes."""
         return self._start_node(name, region, self.node_folder(name, region) / "node.log")
 
     def run_node(self, name: str, region: str = REGION) -> NodeRun:
-        """The same, with an output of its own."""
+        """Restarts a dead node with a separate output file."""
         output = self.node_folder(name, region) / "run.log"
         output.unlink(missing_ok=True)
         return self._start_node(name, region, output)
@@ -214,7 +214,7 @@ class DevRegion:
         return NodeRun(process, output)
 
     def command(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """One `keycluster` command, to its end."""
+        """Runs a `keycluster` command to completion."""
         return subprocess.run(
             [sys.executable, "-m", "keycluster", *arguments],
             stdin=subprocess.DEVNULL,
@@ -225,13 +225,13 @@ class DevRegion:
         )
 
     def operate(self, command: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """A command on this region."""
+        """Runs a command against this region."""
         return self.command(command, "--endpoints", str(self.endpoints_file), *arguments)
 
     def admit_node(
         self, name: str, az: str, role: str = "voter", *, ports: Ports | None = None
     ) -> subprocess.CompletedProcess[str]:
-        """`token` and `join`, as the runbook says. The node isn't started; `nodes` knows it if it was admitted."""
+        """Runs `token` and `join` as in the runbook, without starting the node. If admitted, it appears in `nodes`."""
         ports = ports or Ports.free()
         folder = self.node_folder(name)
         folder.mkdir(mode=0o700)
@@ -251,7 +251,7 @@ class DevRegion:
         return joined
 
     def join_node(self, name: str, az: str, role: str = "voter", *, ports: Ports | None = None) -> NodeRun:
-        """Admitted and started."""
+        """Admits a node and starts it."""
         joined = self.admit_node(name, az, role, ports=ports)
         assert joined.returncode == 0, joined.stderr
         return self.restart_node(name)
@@ -262,14 +262,14 @@ class DevRegion:
         self.endpoints_file.write_text(json.dumps(content))
 
     def forget_node(self, name: str) -> None:
-        """Clients that read the file from now on don't know it."""
+        """Removes the node from the endpoints file."""
         content = self.read()
         nodes = content["regions"][REGION]["nodes"]
         content["regions"][REGION]["nodes"] = [node for node in nodes if node["id"] != name]
         self.endpoints_file.write_text(json.dumps(content))
 
     def kill_node(self, name: str, region: str = REGION) -> None:
-        """SIGKILL, and gone when this returns."""
+        """Sends SIGKILL and waits for the process to exit."""
         node = self.node(name, region)
         node.signal(signal.SIGKILL)
         restarted = self._restarted.get((region, name))
@@ -287,7 +287,7 @@ class DevRegion:
         self._restarted.clear()
 
     def stop(self) -> None:
-        """SIGTERM to `dev`, as a person's Ctrl-C does."""
+        """Sends SIGTERM to `dev`, which has the same effect as Ctrl-C."""
         self._end_restarted(signal.SIGTERM)
         if self._process is not None:
             with suppress(ProcessLookupError):
@@ -296,7 +296,7 @@ class DevRegion:
             self._process = None
 
     def kill_all(self) -> None:
-        """SIGKILL to everything at once, as a power cut: nodes first, then `dev`."""
+        """Simulates a power cut: sends SIGKILL to all nodes, then to `dev`."""
         for name in self.read()["regions"]:
             for node in self.nodes(name):
                 with suppress(ProcessLookupError):
@@ -306,7 +306,7 @@ class DevRegion:
             self._process.kill()
             self._process.wait(timeout=STOP_S_MAX)
             self._process = None
-        self.dev_endpoints_file.unlink()  # What a killed `dev` left; the next one would remove it as it starts.
+        self.dev_endpoints_file.unlink()  # Left behind by the killed `dev`. The next one would remove it at startup.
 
     def boto3(self, node: NodeEndpoint, **changes: Any) -> Any:
         """A boto3 client for one node's AWS API, which does not retry by itself."""
@@ -344,7 +344,7 @@ def _joining_config(name: str, az: str, role: str, folder: Path, ports: Ports) -
 
 @contextmanager
 def dev_region(folder: Path, *options: str) -> Iterator[DevRegion]:
-    """A running region, stopped in the end whatever happened."""
+    """Yields a running region, and always stops it on exit."""
     region = DevRegion(folder, *options)
     try:
         yield region.start()

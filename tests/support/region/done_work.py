@@ -1,6 +1,6 @@
-"""What each operation of KMS is for, seen from outside: a later call or another library finds its effect.
+"""Checks the effect of each KMS operation from outside, with a later call or an independent library.
 
-A story names the operations whose effect it asserts. Others that it calls on the way don't count.
+Each story names the operations whose effect it asserts. Operations that it only calls for setup don't count.
 """
 
 import hmac
@@ -134,7 +134,7 @@ def aliases(scene: Scene) -> None:
 
 @_shows("CreateGrant", "ListGrants", "ListRetirableGrants", "RetireGrant", "RevokeGrant")
 def grants(scene: Scene) -> None:
-    """The key's policy lets nobody encrypt."""
+    """The key policy allows no one to encrypt, so only a grant can."""
     kms, caller = scene.kms, scene.clients["sts"].get_caller_identity()["Arn"]
     key = new_key(scene.ask, Policy=policy(allow("kms:*Grant*", ROOT)), BypassPolicyLockoutSafetyCheck=True)
     for ending in ("RetireGrant", "RevokeGrant"):
@@ -214,7 +214,7 @@ def encapsulation(scene: Scene) -> None:
     "DisconnectCustomKeyStore",
 )
 def custom_key_stores(scene: Scene) -> None:
-    """The account's store makes way for another. That one has a wrong password first, so the update has to count."""
+    """Replaces the account's store with a new one. Its first password is wrong, so the update must take effect."""
     kms, hsm = scene.kms, scene.region.read()["hsm"]
     old = {"CustomKeyStoreId": the_store(scene)["CustomKeyStoreId"]}
     kms.disconnect_custom_key_store(**old)
@@ -238,7 +238,7 @@ def the_store(scene: Scene) -> dict[str, Any]:
 
 
 def store_request(scene: Scene, name: str) -> dict[str, str]:
-    """For a store on the region's HSM cluster, with a password that isn't `kmsuser`'s."""
+    """Returns a request for a store on the region's HSM cluster, with a wrong password for `kmsuser`."""
     hsm = scene.region.read()["hsm"]
     return {
         "CustomKeyStoreName": name,
@@ -249,7 +249,7 @@ def store_request(scene: Scene, name: str) -> dict[str, str]:
 
 
 def connect(scene: Scene) -> str:
-    """Returns the state in which the attempt ends."""
+    """Connects the store and returns the resulting connection state."""
     scene.kms.connect_custom_key_store(CustomKeyStoreId=the_store(scene)["CustomKeyStoreId"])
     deadline = time.monotonic() + CONNECTS_S_MAX
     while (state := the_store(scene)["ConnectionState"]) == "CONNECTING" and time.monotonic() < deadline:

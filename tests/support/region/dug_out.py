@@ -1,4 +1,4 @@
-"""Digs the secrets of nodes out of their disks, with their seals, and looks for them anywhere."""
+"""Extracts nodes' secrets from their disks, using their seals, and searches for leaks of them."""
 
 import os
 import re
@@ -39,15 +39,15 @@ R = TypeVar("R", bound=Record)
 
 @dataclass
 class Secrets:
-    """What must be nowhere, by what it is; and what is allowed to be somewhere."""
+    """Named secrets that must not leak, and the places where some of them are allowed."""
 
     by_name: dict[str, bytes] = field(default_factory=dict)
     allowed: dict[str, tuple[str, ...]] = field(default_factory=dict)
     private_keys: dict[str, bytes] = field(default_factory=dict)
-    """Whole, as PKCS #8."""
+    """Complete private keys, as PKCS #8."""
 
     def add(self, name: str, secret: bytes, *, allowed: tuple[str, ...] = ()) -> None:
-        """`allowed`: ends of the names of places where it belongs."""
+        """Adds a secret. `allowed` has the suffixes of the names of places that may contain it."""
         self.by_name[name] = secret
         self.allowed[name] = allowed
 
@@ -69,7 +69,7 @@ class Secrets:
 
 
 def _unwrapped(content: bytes) -> bytes:
-    """Without line ends, if it has PEM's: they cut through both ends of a key of P-521."""
+    """Removes the line breaks from PEM content, where they split both ends of a P-521 key. Empty for other content."""
     return content.translate(None, b"\r\n") if _PEM_LINE.search(content) else b""
 
 
@@ -84,7 +84,7 @@ def files_of(folder: Path) -> dict[str, bytes]:
 
 
 def process_tables(pids: Iterable[int]) -> dict[str, bytes]:
-    """What other processes can read of these."""
+    """Returns the environments and command lines of these processes, which other processes can read."""
     return {
         f"process: {pid} {name}": Path(f"/proc/{pid}/{name}").read_bytes()
         for pid in pids
@@ -94,7 +94,7 @@ def process_tables(pids: Iterable[int]) -> dict[str, bytes]:
 
 
 def dig_out(secrets: Secrets, disks: Iterable[NodeDisk]) -> None:
-    """With each node's seal: its own keys, and what the state holds sealed. The nodes' folders are copies."""
+    """Adds each node's own keys and the sealed secrets in its state. The nodes' directories are copies."""
     for disk in disks:
         own = disk.secrets()
         node = own.node
@@ -115,7 +115,7 @@ def _dig_out_state(secrets: Secrets, view: StateView, keyring: Keyring) -> None:
     for key in _rows(view, Table.KEYS, KeyRecord):
         for backing_key in key.backing_keys:
             if not backing_key.token:
-                continue  # HSMs have it.
+                continue  # The material is in the HSMs.
             material = open_backing_key(keyring, backing_key.token, token_meta(key, backing_key.id))
             if key.public_key:
                 secrets.add_private_key(f"private key {key.key_id}", material)
@@ -151,7 +151,7 @@ def _rows(view: StateView, table: Table, kind: type[R]) -> list[R]:
 
 
 def memory_of(pid: int) -> bytes:
-    """All that a process can write to, which is where it keeps what it has made or received."""
+    """Returns a process's writable memory, which holds everything that it has generated or received."""
     found = bytearray()
     with Path(f"/proc/{pid}/mem").open("rb", buffering=0) as memory:
         for line in Path(f"/proc/{pid}/maps").read_text().splitlines():

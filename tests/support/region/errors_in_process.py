@@ -1,6 +1,6 @@
-"""The modelled errors that a real region gives only after a day, with many HSM clusters, or when it fails.
+"""Provokes the modelled errors that a real region returns only after a day, with many HSM clusters, or when it fails.
 
-Each function yields the operations that it has asked, with the codes of their refusals.
+Each function yields the operations that it called, with their error codes.
 """
 
 from collections.abc import Iterator
@@ -59,7 +59,7 @@ def with_many_clusters() -> Iterator[Pair]:
 
 
 def cut_off(requests: dict[str, Members]) -> Iterator[Pair]:
-    """At a node without a lease or a leader."""
+    """Sends the requests to a node that has neither a lease nor a leader."""
     region = newest_region()
 
     async def unled(_command: bytes) -> NoReturn:
@@ -73,7 +73,7 @@ def cut_off(requests: dict[str, Members]) -> Iterator[Pair]:
 
 
 def with_a_bug(requests: dict[str, Members]) -> Iterator[Pair]:
-    """In every handler."""
+    """Sends the requests to a node whose handlers all raise an unexpected exception."""
     region = newest_region()
     for route in region.dispatch.aws_routes.values():
         route.handler = lambda *_: 1 / 0
@@ -81,7 +81,7 @@ def with_a_bug(requests: dict[str, Members]) -> Iterator[Pair]:
 
 
 def _server_errors(region: Region, requests: dict[str, Members]) -> Iterator[Pair]:
-    """By botocore, which has to see HTTP 500: then it tries again."""
+    """Sends the requests with botocore, which must see HTTP 500 in order to retry."""
 
     def refused(kms: Any, operation: str) -> Pair:
         with pytest.raises(ClientError) as refusal:

@@ -208,7 +208,7 @@ class Scene:
         await root.revoke_role_sessions(role_name="narrowed")
 
     async def _write_key_stores(self, root):
-        """No HSM runs: the store never gets beyond connecting."""
+        """No HSM runs, so the store stays in the connecting state."""
         entropy, now = RealEntropy(), time.time_ns()
         authority = pki.new_authority(pki.AuthorityName.CLIENT, "hsm", entropy=entropy, now=now)
         hsms = [

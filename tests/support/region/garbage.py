@@ -1,4 +1,4 @@
-"""What no honest client sends, made by chance from a seed."""
+"""Generates malformed input from a seed, for fuzz tests."""
 
 import random
 from collections.abc import Callable, Sequence
@@ -10,7 +10,7 @@ LONG = 300_000
 
 
 class Garbage:
-    """Bytes, msgpack, JSON and frames, malformed in every way that the issue lists."""
+    """Generates malformed bytes, msgpack, JSON and frames."""
 
     def __init__(self, seed: int) -> None:
         self.choice = random.Random(seed)
@@ -19,7 +19,7 @@ class Garbage:
         return self.choice.randbytes(self.choice.randrange(1, count_max))
 
     def mutated(self, real: bytes) -> bytes:
-        """A real message with something done to it."""
+        """Returns a valid message with random mutations."""
         changed = bytearray(real)
         for _ in range(self.choice.choice((1, 1, 1, 2, 5))):
             at = self.choice.randrange(len(changed) + 1)
@@ -39,21 +39,21 @@ class Garbage:
         return bytes(changed)
 
     def msgpack(self) -> bytes:
-        """A value, or what looks like the beginning of one."""
+        """Returns a msgpack value, or the beginning of one."""
         return self.choice.choice(
             (
                 b"\x91" * DEPTH + b"\xc0",  # Deep arrays; deep maps.
                 b"\x81\xa1a" * DEPTH + b"\xc0",
-                b"\xdd\xff\xff\xff\xff",  # An array, a text, a map of four thousand million.
+                b"\xdd\xff\xff\xff\xff",  # An array, a string and a map of length four billion.
                 b"\xdb\xff\xff\xff\xff" + self.some_bytes(),
                 b"\xdf\xff\xff\xff\xff" + self.some_bytes(),
                 b"\xc6\x7f\xff\xff\xff",
-                b"\x82\xa5KeyId\xa1a\xa5KeyId\xa1b",  # One name twice.
-                b"\x81\xa5KeyId\xa3\xff\xfe\xfd",  # No UTF-8.
+                b"\x82\xa5KeyId\xa1a\xa5KeyId\xa1b",  # A duplicate key.
+                b"\x81\xa5KeyId\xa3\xff\xfe\xfd",  # Invalid UTF-8.
                 b"\x81\xa5KeyId\xa3\xed\xa0\x80",  # A lone surrogate.
                 b"\x81\xc4\x02\xff\xfe\xa1b",
                 b"\x81\xa5KeyId\xcf\xff\xff\xff\xff\xff\xff\xff\xff",
-                b"\x81\xa5KeyId\xcb\x7f\xf8\x00\x00\x00\x00\x00\x00",  # Not a number.
+                b"\x81\xa5KeyId\xcb\x7f\xf8\x00\x00\x00\x00\x00\x00",  # NaN.
                 b"\x81\xa5KeyId\xd9\xff" + b"k" * 255,
                 b"\x81\xa9Plaintext\xc6" + LONG.to_bytes(4, "big") + bytes(LONG),
                 b"\xc1",
@@ -85,20 +85,20 @@ class Garbage:
         )
 
     def framed(self, body: bytes) -> bytes:
-        """With its length, or with a lie about it."""
+        """Adds a length prefix, which is sometimes wrong."""
         length = len(body)
         if self.choice.random() < 0.2:
             length = self.choice.choice((0, 1, length + 1, 1 << 20, (1 << 20) + 1, 1 << 31, (1 << 32) - 1))
         return length.to_bytes(4, "big") + body
 
     def tls(self, client_hello: bytes) -> bytes:
-        """What a TLS port may get instead of a handshake."""
+        """Returns input for a TLS port that isn't a valid handshake."""
         return self.choice.choice(
             (
                 self.mutated(client_hello),
                 client_hello[: self.choice.randrange(len(client_hello))],
                 b"\x16\x03\x01\xff\xff" + self.some_bytes(),
-                b"\x15\x03\x03\x00\x02\x02\x28",  # An alert first of all.
+                b"\x15\x03\x03\x00\x02\x02\x28",  # An alert as the first record.
                 b"\x17\x03\x03\x40\x00" + bytes(200),
                 b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
                 b"SSH-2.0-OpenSSH_9.0\r\n",
@@ -107,7 +107,7 @@ class Garbage:
         )
 
     def http(self, real: bytes) -> bytes:
-        """What an HTTP port may get."""
+        """Returns malformed input for an HTTP port."""
         return self.choice.choice(
             (
                 self.mutated(real),
@@ -130,7 +130,7 @@ class Garbage:
         )
 
     def value_for(self, real: dict[str, object]) -> dict[str, object]:
-        """A request's members, one of them of another type or out of its bounds."""
+        """Returns the request's fields, with one of the wrong type or out of range."""
         changed = dict(real)
         name = self.choice.choice([*real, "KeyId", "Plaintext", "NoSuchMember"])
         odd: Sequence[Callable[[], object]] = (
@@ -152,7 +152,7 @@ class Garbage:
         return changed
 
     def request_input(self, real: dict[str, object]) -> bytes:
-        """In msgpack: well-formed with odd values, mutated, or garbage."""
+        """Returns a msgpack request: well-formed with odd values, mutated, or garbage."""
         match self.choice.randrange(4):
             case 0:
                 return self.msgpack()
@@ -162,7 +162,7 @@ class Garbage:
                 return msgspec.msgpack.encode(self.value_for(real))
 
     def request_body(self, real: dict[str, object]) -> bytes:
-        """In JSON, the same."""
+        """Returns a JSON request: well-formed with odd values, mutated, or garbage."""
         match self.choice.randrange(4):
             case 0:
                 return self.json()

@@ -1,4 +1,4 @@
-"""An account that writes as fast and as large as it may, until it is killed: `greedy_program.py ENDPOINTS`."""
+"""An account that sends the largest writes as fast as it can, until it is killed: `greedy_program.py ENDPOINTS`."""
 
 import os
 import sys
@@ -10,12 +10,12 @@ from keycluster import KeyClient, errors
 from keycluster.cluster.wire.operations import Tag
 
 CLIENTS = 4
-WRITERS = 16  # Of each client.
+WRITERS = 16  # Per client.
 TAGS = tuple(Tag(tag_key=f"{number:02}" + "k" * 126, tag_value="v" * 256) for number in range(50))
 
 
 async def write(client: KeyClient) -> None:
-    """Makes the largest keys, and rewrites them once it may have no more."""
+    """Creates keys of the maximum size, and rewrites them once it reaches its quota."""
     keys: list[str] = []
     while True:
         try:
@@ -50,5 +50,5 @@ async def run_client(endpoints: Path, task_status: trio.TaskStatus[KeyClient]) -
 
 
 if __name__ == "__main__":
-    os.nice(19)  # Elsewhere it has a machine of its own. Here it gets what the nodes leave.
+    os.nice(19)  # A real tenant has its own machine. Here it gets the CPU time that the nodes leave.
     trio.run(main, Path(sys.argv[1]))

@@ -1,4 +1,4 @@
-"""The programs of `sdks/`, with what they need from their languages' registries. They are kept in `.sdks/`."""
+"""Installs the programs in `sdks/`, with their dependencies from each language's registry. Cached in `.sdks/`."""
 
 import shutil
 import subprocess
@@ -18,7 +18,7 @@ GO = "go build -o program ."
 
 @cache
 def installed(name: str, command: str) -> Path:
-    """The program's folder. Skips the test on a machine that lacks the language."""
+    """Returns the installed program's directory. Skips the test if the language isn't installed."""
     words = command.split()
     if shutil.which(words[0]) is None:
         pytest.skip(f"there is no {words[0]} on this machine")

@@ -1,8 +1,8 @@
-"""A legal value for each member of each input of KMS that is offered, in calls that a region can carry out.
+"""KMS calls that a region can execute, which together have a valid value for each field of each supported request.
 
-A call is its members, and the code of the refusal if what a legal value asks for isn't to be had. DryRun is one of
-these: AWS answers its success by an error. The calls here leave the account's custom key store alone: `done_work.py`
-has those that change it.
+A call is a pair of its fields and the expected error code, since a valid value can ask for something unavailable.
+DryRun is such a case: AWS reports its success as an error. These calls don't modify the account's custom key store;
+those that do are in `done_work.py`.
 """
 
 import os
@@ -40,7 +40,7 @@ Call = tuple[Members, str]
 
 
 def answer(call: Callable[..., Any], members: Members) -> str:
-    """The code of the refusal, or an empty text."""
+    """Returns the call's error code, or an empty string on success."""
     try:
         call(**members)
     except ClientError as refused:
@@ -49,16 +49,16 @@ def answer(call: Callable[..., Any], members: Members) -> str:
 
 
 class Scene:
-    """Makes what calls are about. `key` and the like lead to new ones."""
+    """Creates the resources that calls need. `key` and similar methods return a new one each time."""
 
     def __init__(self, region: DevRegion, clients: dict[str, Any], *, role: str, web_role: str, token: str) -> None:
-        """`token`: an identity token by which `web_role` is taken. Roles are ARNs."""
+        """`token` is an identity token that can assume `web_role`. Roles are given as ARNs."""
         self.region, self.clients, self.kms, self.iam = region, clients, clients["kms"], clients["iam"]
         self.certificate = Path(region.read()["ca_file"]).read_text()
         self.role_to_take, self.web_role, self.token = role, web_role, token
         self._numbers = count(1)
         self.shared = self.key()
-        """For calls that leave it as it is."""
+        """A key for calls that don't modify it."""
 
     def ask(self, operation: str, **members: Any) -> Members:
         return getattr(self.kms, xform_name(operation))(**members)
@@ -85,7 +85,7 @@ class Scene:
         return blob
 
     def grant(self) -> dict[str, str]:
-        """GrantId and GrantToken."""
+        """Creates a grant. Returns its GrantId and GrantToken."""
         made: dict[str, str] = self.kms.create_grant(
             KeyId=self.shared, GranteePrincipal=ROOT, RetiringPrincipal=ROOT, Operations=["Decrypt"]
         )
@@ -114,7 +114,7 @@ class Scene:
         return name
 
     def service(self) -> str:
-        """The principal of a service that the account may let in."""
+        """Registers a service that the account can give access to, and returns its principal."""
         name = self.name("service")
         self.region.command("service", "create", name, "--endpoints", str(self.region.endpoints_file))
         return f"{name}.amazonaws.com"
@@ -236,7 +236,7 @@ def _revoke(scene: Scene) -> list[Call]:
 
 
 def _page(call: Callable[..., Any], **members: Any) -> Call:
-    """The page behind the first entry."""
+    """Returns the call for the page after the first entry."""
     first = call(**members, Limit=1)
     return {**members, "Limit": 1, "Marker": first["NextMarker"]}, ""
 
@@ -280,7 +280,7 @@ def _retirable(scene: Scene) -> list[Call]:
 
 
 def _policies(scene: Scene) -> list[Call]:
-    """A key has one policy, so no answer has a marker."""
+    """A key has one policy, so no response has a marker."""
     return [
         ({"KeyId": scene.shared, "Limit": 1}, ""),
         ({"KeyId": scene.shared, "Marker": "any"}, "InvalidMarkerException"),

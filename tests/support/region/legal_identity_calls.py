@@ -1,4 +1,4 @@
-"""The same as legal_calls.py, for users, roles and temporary credentials."""
+"""Valid IAM and STS calls for users, roles and temporary credentials. See `legal_calls.py`."""
 
 from collections.abc import Callable
 from typing import Any
@@ -18,7 +18,7 @@ def _create_role(scene: Scene) -> list[Call]:
 
 
 def _page(call: Callable[..., Any], **members: Any) -> list[Call]:
-    """The page behind the first entry."""
+    """Returns the call for the page after the first entry."""
     return [({**members, "MaxItems": 1, "Marker": call(**members, MaxItems=1)["Marker"]}, "")]
 
 

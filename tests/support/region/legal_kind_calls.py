@@ -1,4 +1,4 @@
-"""As `legal_calls.py`, for key pairs, HMAC keys, imported material and multi-Region keys."""
+"""Valid calls for key pairs, HMAC keys, imported material and multi-Region keys. See `legal_calls.py`."""
 
 import time
 from collections.abc import Callable

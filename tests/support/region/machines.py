@@ -1,4 +1,4 @@
-"""Nodes as an operator installs them, on one machine: each step of the runbook a process of its own."""
+"""Installs nodes on one machine as an operator would, running each step of the runbook as a separate process."""
 
 import json
 import os
@@ -19,7 +19,7 @@ Started = subprocess.Popen[bytes]
 
 
 class Machines:
-    """Node folders in one folder, and the processes in them."""
+    """Node directories under one parent directory, and the nodes' processes."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -50,7 +50,7 @@ class Machines:
         )
 
     def run(self, *words: str, given: bytes = b"", status: int = 0, seconds_max: float = WAIT_S_MAX) -> str:
-        """A command to its end; what it prints, or complains of where it has to fail."""
+        """Runs a command to completion. Returns its output, or its error output if it is expected to fail."""
         done = subprocess.run(
             [sys.executable, "-m", "keycluster", *words],
             input=given,
@@ -70,7 +70,7 @@ class Machines:
         return self.run("init", *self.config(name), "--endpoints", str(self.endpoints), given=given, status=status)
 
     def start(self, name: str, given: bytes = b"", *, under: Sequence[str] = ()) -> None:
-        """Starts the node; `given` is piped into it. `under`: a command that runs the node's."""
+        """Starts the node with `given` as its standard input. `under` is a wrapper command."""
         with (self.folder / name / "node.log").open("ab") as log:
             process = subprocess.Popen(
                 [*under, sys.executable, "-m", "keycluster", "node", *self.config(name), "--parent", str(os.getpid())],
@@ -84,30 +84,30 @@ class Machines:
         self._nodes[name] = process
 
     def stop(self, name: str) -> int:
-        """SIGTERM; returns the exit status."""
+        """Sends SIGTERM and returns the exit status."""
         process = self._nodes.pop(name)
         process.send_signal(signal.SIGTERM)
         return process.wait(timeout=WAIT_S_MAX)
 
     def kill(self, name: str) -> None:
-        """SIGKILL, and gone when this returns."""
+        """Sends SIGKILL and waits for the process to exit."""
         process = self._nodes.pop(name)
         process.kill()
         process.wait(timeout=WAIT_S_MAX)
 
     def end_of(self, name: str) -> int:
-        """The exit status of a node that ends by itself."""
+        """Waits for a node to exit by itself, and returns its exit status."""
         return self._nodes.pop(name).wait(timeout=WAIT_S_MAX)
 
     def log(self, name: str) -> str:
         return (self.folder / name / "node.log").read_text()
 
     def leader(self) -> str:
-        """Empty if nobody leads."""
+        """Returns the leader's id, or an empty string if there is none."""
         return str(self._region()["leader"] or "")
 
     def status(self) -> dict[str, dict[str, object]]:
-        """Of each node in the endpoints file."""
+        """Returns the status of each node in the endpoints file."""
         return {node["id"]: node for node in self._region()["nodes"]}
 
     def _region(self) -> dict[str, Any]:
@@ -130,7 +130,7 @@ class Machines:
         self.until(lambda nodes: nodes[name]["lease"] is True and nodes[name]["role"] == role)
 
     def list_node(self, name: str) -> None:
-        """Adds a node to the endpoints file, as the runbook tells."""
+        """Adds a node to the endpoints file, as the runbook describes."""
         config = tomllib.loads((self.folder / name / "node.toml").read_text())
         content = json.loads(self.endpoints.read_text())
         content["regions"]["on-prem-1"]["nodes"].append(

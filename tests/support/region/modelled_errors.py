@@ -1,7 +1,7 @@
-"""The errors that botocore's model lists for each operation of KMS: how each is provoked, or why it can't be.
+"""Provokes each error that botocore's model lists for each KMS operation, or explains why it can't occur.
 
-Most have a rule for all their operations (`RULES`). The others need a region in a certain condition, and have a story
-that yields what it was answered. What is left needs a reason (`why_not`).
+Most errors have one rule for all their operations (`RULES`). Others need the region in a particular state, and have a
+story that yields the errors it received. Each remaining error needs a reason (`why_not`).
 """
 
 from collections.abc import Callable, Iterator
@@ -30,7 +30,7 @@ from tests.support.usual_requests import (
 )
 
 Pair = tuple[str, str]
-"""An operation and the code of an error."""
+"""An operation and an error code."""
 Rule = Callable[[Scene, str], Members]
 """Returns a request of the operation that gets the rule's error."""
 
@@ -42,7 +42,7 @@ NO_CLUSTER = "cluster-2a23b4cdefg"
 
 
 def why_not(operation: str, code: str) -> str:
-    """Empty for a pair that has to be provoked."""
+    """Returns the reason why the error can't occur, or an empty string if a test must provoke it."""
     known = OPERATIONS[operation]
     if code.startswith("Xks"):
         return "external key stores are refused as unsupported"
@@ -93,7 +93,7 @@ def _after(change: str) -> Rule:
     def rule(scene: Scene, operation: str) -> Members:
         key = fitting_key(scene.ask, operation)
         request = usual_request(scene.ask, operation, key)
-        if operation != "CancelKeyDeletion":  # It is the one that an enabled key refuses.
+        if operation != "CancelKeyDeletion":  # That operation is the one that fails on an enabled key.
             scene.ask(change, KeyId=key)
         return request
 
@@ -115,7 +115,7 @@ def _invalid_arn(scene: Scene, operation: str) -> Members:
 def _other_usage(scene: Scene, operation: str) -> Members:
     unfit = scene.shared if operation in KINDS else new_key(scene.ask, **kind_for("Sign"))
     request = naming(_usual(scene, operation), unfit)
-    if operation in ("Decrypt", "ReEncrypt"):  # A blob would name another key, which is told first.
+    if operation in ("Decrypt", "ReEncrypt"):  # A real blob would name another key, and that error is reported first.
         algorithm = "EncryptionAlgorithm" if operation == "Decrypt" else "SourceEncryptionAlgorithm"
         return request | {"CiphertextBlob": bytes(256), algorithm: "RSAES_OAEP_SHA_256"}
     return request
@@ -215,7 +215,8 @@ RULES: dict[str, Rule] = {
     "TagException": _reserved_tag,
     "UnsupportedOperationException": _unsupported,
 }
-_TOO_MANY_STORES = "CreateCustomKeyStore", "LimitExceededException"  # Each needs an HSM cluster: it is done in memory.
+# Each store needs an HSM cluster, so this is tested in memory.
+_TOO_MANY_STORES = "CreateCustomKeyStore", "LimitExceededException"
 BY_RULE = [pair for pair in PAIRS if pair[1] in RULES and not why_not(*pair) and pair != _TOO_MANY_STORES]
 
 

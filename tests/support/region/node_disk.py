@@ -1,4 +1,4 @@
-"""A node's disk as its thief, or its owner with the seal, sees it: for tests that read or change it."""
+"""Reads and modifies a node's disk, as a thief could or as its owner could with the seal."""
 
 import shutil
 import sqlite3
@@ -16,7 +16,7 @@ from keycluster.node.system.environment import real_environment
 
 @dataclass(frozen=True, slots=True)
 class NodeDisk:
-    """One node's folder, with its seal beside the data."""
+    """A node's directory, with its seal beside the data."""
 
     folder: Path
     data: Path
@@ -26,7 +26,7 @@ class NodeDisk:
         return cls(folder, folder / "data")
 
     def copy_to(self, place: Path) -> "NodeDisk":
-        """The data as it is now; the seal stays where it is."""
+        """Copies the current data to `place`. The seal is not copied."""
         if place.exists():
             shutil.rmtree(place)
         shutil.copytree(self.data, place)
@@ -49,14 +49,14 @@ class NodeDisk:
         return replace(load_config(self.folder / "node.toml"), data=self.data)
 
     def secrets(self) -> NodeSecrets:
-        """What its seal opens."""
+        """Returns the node's secrets, unsealed."""
         disk, config = real_environment().disk, self.config
         seal = open_seal(replace(config, data=self.folder / "data"), disk=disk)
         return open_secrets(seal, region=config.region, node=config.node, data=self.data, disk=disk)
 
     @contextmanager
     def stores(self) -> Iterator[Stores]:
-        """Opened and verified as at a node's start. Raises StoreError. Only where no node has the folder open."""
+        """Opens and verifies the stores as a starting node does. Raises StoreError. No node may have them open."""
         stores = open_stores(self.config, self.secrets(), environment=real_environment())
         try:
             yield stores
@@ -67,7 +67,7 @@ class NodeDisk:
 
 @contextmanager
 def sql(database: Path) -> Iterator[sqlite3.Connection]:
-    """Changes a database as anybody with the file could, and leaves no WAL behind."""
+    """Opens a database for direct modification, and leaves no WAL behind."""
     connection = sqlite3.connect(database)
     try:
         with connection:

@@ -39,13 +39,13 @@ def program(name: str) -> str:
 
 
 class Prometheus:
-    """One that runs."""
+    """A running Prometheus server."""
 
     def __init__(self, address: str) -> None:
         self._address = address
 
     def ask(self, path: str, **parameters: str) -> Any:
-        """What its API has there."""
+        """Sends a request to the HTTP API and returns the result."""
         query = urllib.parse.urlencode(parameters)
         with urllib.request.urlopen(f"http://{self._address}/api/v1/{path}?{query}", timeout=ANSWER_S_MAX) as answer:
             return json.load(answer)["data"]
@@ -56,7 +56,7 @@ class Prometheus:
 
 @contextmanager
 def prometheus(folder: Path, targets: Sequence[str], rules: Path) -> Iterator[Prometheus]:
-    """Asks each target once a second. Ends with the block."""
+    """Runs Prometheus for the duration of the block, scraping each target once a second."""
     config, address = folder / "prometheus.yml", f"{HOST}:{free_port()}"
     config.write_text(CONFIG.format(rules=json.dumps(str(rules)), targets=json.dumps(list(targets))))
     with (folder / "prometheus.log").open("wb") as log:

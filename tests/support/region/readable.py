@@ -1,4 +1,4 @@
-"""The command line in a process whose memory its parent may read: `python readable.py dev …`."""
+"""Runs the CLI in a process whose memory its parent may read: `python readable.py dev …`."""
 
 import runpy
 

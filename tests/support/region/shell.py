@@ -14,7 +14,7 @@ class Shell:
         self._capfd = capfd
 
     def fails(self, *words: str | Path) -> str:
-        """What a command that has to fail says, in one line and perhaps a hint. Nothing else is printed."""
+        """Runs a command that must fail. Returns its only output: one error line and possibly a hint."""
         status = main([str(word) for word in words])
         printed, complaints = self._capfd.readouterr()
         assert (status, printed) == (1, "")
@@ -23,7 +23,7 @@ class Shell:
         return lines[0]
 
     def says(self, *words: str | Path) -> str:
-        """What a command prints that has to work."""
+        """Runs a command that must succeed, and returns its output."""
         status = main([str(word) for word in words])
         printed, complaints = self._capfd.readouterr()
         assert status == 0, complaints

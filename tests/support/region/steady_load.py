@@ -1,4 +1,4 @@
-"""A load on a region that must never notice what a test does to it: writes and reads all the time."""
+"""A continuous load of writes and reads, which must be unaffected by the faults that a test injects."""
 
 from collections import deque
 from collections.abc import AsyncIterator
@@ -15,12 +15,12 @@ CALL_S_MAX = 15.0
 PLAINTEXT = b"what must come back"
 WRITERS_OF_MANY = 64
 PAUSE_S = 0.005 if FULL else 0.05
-"""After each call. With short pauses the load takes a processor of its own."""
+"""Pause after each call. With short pauses the load uses a whole CPU."""
 
 
 @dataclass
 class SteadyLoad:
-    """One writer, and readers of both planes. `failed` and `wrong` stay empty, whatever happens to the region."""
+    """One writer, and readers on the control and data planes. `failed` and `wrong` must always stay empty."""
 
     client: KeyClient
     key: str
@@ -32,7 +32,7 @@ class SteadyLoad:
     slowest_s: float = 0.0
 
     async def write(self) -> None:
-        """Changes one key's description, again and again."""
+        """Updates one key's description in a loop."""
         while True:
             async with self._call("write"):
                 await self.client.update_key_description(
@@ -42,7 +42,7 @@ class SteadyLoad:
             await trio.sleep(PAUSE_S)
 
     async def describe(self) -> None:
-        """What a write has returned, every later read shows."""
+        """Checks in a loop that reads reflect every acknowledged write."""
         while True:
             async with self._call("describe"):
                 acknowledged = self.writes
@@ -53,7 +53,7 @@ class SteadyLoad:
             await trio.sleep(PAUSE_S)
 
     async def use(self) -> None:
-        """The data plane."""
+        """Uses the key on the data plane in a loop."""
         while True:
             async with self._call("use"):
                 opened = await self.client.decrypt(ciphertext_blob=self.blob, timeout=CALL_S_MAX)
@@ -88,7 +88,7 @@ class SteadyLoad:
 
 @asynccontextmanager
 async def steady_load(region: DevRegion) -> AsyncIterator[SteadyLoad]:
-    """Running inside, through a client of its own; what it saw is for the test to judge."""
+    """Runs the load during the block, with its own client. The test checks the results."""
     async with KeyClient.from_endpoints(region.endpoints_file) as client:
         key = (await client.create_key(description="0")).key_metadata.key_id
         sealed = await client.encrypt(key_id=key, plaintext=PLAINTEXT)
@@ -101,7 +101,7 @@ async def steady_load(region: DevRegion) -> AsyncIterator[SteadyLoad]:
 
 
 async def write_many(client: KeyClient, key: str, count: int) -> None:
-    """Cheap commands, one log entry each."""
+    """Sends `count` cheap writes, one log entry each."""
     left = deque(range(count))
 
     async def writer() -> None:
@@ -114,7 +114,7 @@ async def write_many(client: KeyClient, key: str, count: int) -> None:
 
 
 async def until_serves(region: DevRegion, *names: str, role: str | None = None, seconds: float = 30.0) -> None:
-    """Until each of these nodes holds a lease, and has that role by its own applied state."""
+    """Waits until each of these nodes holds a lease and has the role in its own applied state."""
     async with KeyClient.from_endpoints(region.endpoints_file) as client:
         with trio.fail_after(seconds):
             for name in names:

@@ -1,4 +1,4 @@
-"""An account whose root gives rights to others and takes them away again, each time at another node.
+"""An account whose root user grants and revokes permissions, each time at a different node.
 
 async with Team.of(region) as team:
     given, ended = await team.give_and_end(team.user, give=…, end=…, count=1000)
@@ -25,7 +25,7 @@ Change = Callable[[RegionOperations], Awaitable[Any]]
 
 
 async def try_encrypt(client: KeyClient, node: str, key: str, seen: Counter[str]) -> None:
-    """One Encrypt at one node, not retried elsewhere; what it came to is counted."""
+    """Sends one Encrypt to one node, without failover, and counts the outcome in `seen`."""
     try:
         await client.at(node).encrypt(key_id=key, plaintext=b"x", timeout=5)
     except errors.KmsError as refusal:
@@ -48,10 +48,10 @@ ENCRYPTS = policy(allowing("kms:Encrypt"))
 
 
 class Team:
-    """The account has a key, a user who may take roles and nothing else, and a role that trusts the user."""
+    """An account with a key, a user who may only assume roles, and a role that trusts the user."""
 
     def __init__(self, region: DevRegion, root: KeyClient, *, key: str, user: KeyClient, arn: str, own: str) -> None:
-        """`arn`, `own`: the user's, and the id of the user's access key."""
+        """`arn` is the user's ARN, and `own` the id of the user's access key."""
         self.nodes = [node.id for node in region.nodes()]
         self.key, self.user, self.user_arn, self.access_key_id = key, user, arn, own
         self._region = region
@@ -78,7 +78,7 @@ class Team:
 
     @property
     def root(self) -> RegionOperations:
-        """At the next node."""
+        """The root user's client. Each access selects the next node."""
         return next(self._roots)
 
     async def make_role(self) -> None:
@@ -87,7 +87,7 @@ class Team:
 
     @asynccontextmanager
     async def session(self, role: str = "", taker: KeyClient | None = None) -> AsyncIterator[KeyClient]:
-        """The role with that ARN, taken by `taker`: the team's own, taken by the user."""
+        """Yields a session of `role` assumed by `taker`. They default to the team's role and user."""
         role = role or f"{self.user_arn.partition(':user/')[0]}:role/{ROLE}"
         taken = await (taker or self.user).sts.assume_role(role_arn=role, role_session_name="nightly")
         async with _client_of(self._region, taken.credentials) as holder:
@@ -95,13 +95,13 @@ class Team:
 
     @asynccontextmanager
     async def service(self) -> AsyncIterator[KeyClient]:
-        """A service's own client. No account has let it in yet."""
+        """Yields a client for a new service, to which no account has given access yet."""
         registered = await self.root.register_service(name=SERVICE)
         async with _client_of(self._region, await self.root.create_access_key(account=registered.account)) as program:
             yield program
 
     async def encrypt_everywhere(self, holder: KeyClient, seen: Counter[str], *, key: str = "") -> None:
-        """At all nodes at once, with the team's key unless another one is given."""
+        """Encrypts at all nodes concurrently, by default with the team's key."""
         async with trio.open_nursery() as nursery:
             for name in self.nodes:
                 nursery.start_soon(try_encrypt, holder, name, key or self.key, seen)
@@ -109,7 +109,7 @@ class Team:
     async def give_and_end(
         self, holder: KeyClient, *, give: Change, end: Change, count: int
     ) -> tuple[Counter[str], Counter[str]]:
-        """What came of the holder's calls once it had been given the right to encrypt, and once that had ended."""
+        """Grants and revokes permission to encrypt. Returns the outcomes of the holder's calls in each phase."""
         given, ended = Counter[str](), Counter[str]()
         for _ in range(count):
             await give(self.root)

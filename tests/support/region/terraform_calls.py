@@ -1,8 +1,8 @@
-"""What Terraform's AWS provider asks for a key with a policy, an alias and a grant.
+"""The calls that Terraform's AWS provider makes for a key with a policy, an alias and a grant.
 
-The provider isn't run here. These are its calls in its order, read from its source (`internal/service/kms` of
-hashicorp/terraform-provider-aws), with the members that it sends. It reads everything that it has made, and has to find
-what it has asked for, or the next plan shows a difference.
+The provider isn't run here. The calls, their order and their fields come from its source (`internal/service/kms` of
+hashicorp/terraform-provider-aws). It reads back everything that it creates, and any mismatch appears as a difference in
+the next plan.
 """
 
 import json
@@ -20,7 +20,7 @@ RIGHTS = (
 
 
 def read_key(kms: Any, key: str) -> dict[str, Any]:
-    """All that the provider keeps of an `aws_kms_key`."""
+    """Returns the attributes that the provider stores for an `aws_kms_key`."""
     metadata = kms.describe_key(KeyId=key)["KeyMetadata"]
     return {
         "description": metadata["Description"],
@@ -35,7 +35,7 @@ def read_key(kms: Any, key: str) -> dict[str, Any]:
 
 
 def read_alias(kms: Any) -> str | None:
-    """The key that the alias stands for."""
+    """Returns the id of the alias's target key, if the alias exists."""
     pages = kms.get_paginator("list_aliases").paginate()
     found = [entry["TargetKeyId"] for page in pages for entry in page["Aliases"] if entry["AliasName"] == ALIAS]
     return found[0] if found else None
@@ -48,7 +48,7 @@ def read_grant(kms: Any, key: str, grant: str) -> dict[str, Any] | None:
 
 
 def create_read_change_destroy(callers: Callers) -> None:
-    """With a role that may do just that."""
+    """Runs the resources' whole life cycle, with a role that has only the permissions needed."""
     callers.user("orders", allow("kms:ListKeys"))
     kms = callers.role("terraform", allow([f"kms:{right}" for right in RIGHTS])).boto3()
     user = f"arn:aws:iam::{ACCOUNT}:user/orders"
@@ -80,7 +80,7 @@ def create_read_change_destroy(callers: Callers) -> None:
     kms.create_alias(AliasName=ALIAS, TargetKeyId=key)
     assert read_alias(kms) == key
 
-    # aws_kms_grant. The constraint that isn't meant is sent too, and empty.
+    # aws_kms_grant. The provider also sends the unused constraint, empty.
     constraints: dict[str, dict[str, str]] = {"EncryptionContextEquals": {}, "EncryptionContextSubset": {"app": "shop"}}
     members = {"GranteePrincipal": user, "Operations": ["Decrypt", "Encrypt"], "Name": "orders"}
     grant = kms.create_grant(KeyId=key, **members, Constraints=constraints)["GrantId"]
@@ -89,7 +89,7 @@ def create_read_change_destroy(callers: Callers) -> None:
     assert {name: found[name] for name in members} == members
     assert found["Constraints"] == {"EncryptionContextSubset": {"app": "shop"}}
 
-    # Another policy.
+    # Update the policy.
     wider = policy(allow("kms:*", ROOT), allow(["kms:Encrypt", "kms:Decrypt"], user, Sid="Orders"))
     kms.put_key_policy(KeyId=key, PolicyName="default", Policy=wider, BypassPolicyLockoutSafetyCheck=False)
     assert read_key(kms, key) == wanted | {"policy": json.loads(wider)}

@@ -29,7 +29,7 @@ class Comparison(ctypes.Structure):
 
 
 def settings(unit: Path) -> dict[str, list[str]]:
-    """The values of each setting."""
+    """Parses a unit file into the values of each setting."""
     found: dict[str, list[str]] = {}
     for line in unit.read_text().splitlines():
         name, equals, value = line.partition("=")
@@ -39,7 +39,7 @@ def settings(unit: Path) -> dict[str, list[str]]:
 
 
 def system_calls(group: str) -> set[str]:
-    """The names in one of systemd's groups, and in the groups in it."""
+    """Returns the system calls in one of systemd's groups, including nested groups."""
     listed = subprocess.run(
         ["systemd-analyze", "syscall-filter", group], capture_output=True, text=True, check=True
     ).stdout.split("\n")
@@ -60,7 +60,7 @@ def allowed(unit: Path) -> set[str]:
 
 
 def refuse_others(calls: set[str], families: list[str]) -> None:
-    """Has the kernel refuse all but `calls`, from now on and in all children."""
+    """Makes the kernel reject all system calls but `calls`, in this process and its children."""
     library = ctypes.CDLL("libseccomp.so.2")
     library.seccomp_init.restype = ctypes.c_void_p
     context = ctypes.c_void_p(library.seccomp_init(ctypes.c_uint32(REFUSE)))
@@ -71,7 +71,7 @@ def refuse_others(calls: set[str], families: list[str]) -> None:
     }
     for name in sorted(calls):
         number = library.seccomp_syscall_resolve_name(name.encode())
-        if number < 0:  # Another machine's.
+        if number < 0:  # The call doesn't exist on this architecture.
             continue
         for condition in conditions.get(name, [None]):
             count = 0 if condition is None else 1
@@ -83,7 +83,7 @@ def refuse_others(calls: set[str], families: list[str]) -> None:
 
 
 def may_lock_memory() -> set[int]:
-    """Removes the limit on locked memory. Where this process may not, returns the capability that does the same."""
+    """Removes the limit on locked memory. If that isn't permitted, returns the capability that bypasses it."""
     try:
         resource.setrlimit(resource.RLIMIT_MEMLOCK, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
     except ValueError:

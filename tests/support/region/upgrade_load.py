@@ -1,13 +1,13 @@
-"""A load on a region that is being upgraded. Each release's interpreter runs this same program, so with its own client:
+"""A load on a region that is being upgraded. Each release's interpreter runs this program, and so uses its own client:
 
     PYTHON tests/support/region/upgrade_load.py ENDPOINTS
 
-It tells *stories*: a key is made, changed, disabled and nearly deleted, each step at another node. Then every change is
-asked for again at the other nodes, under its old request id: that must bring the first answer, and change nothing.
-Beside that, calls that any node may answer go on without a pause.
+It runs *stories*: a key is created, updated, disabled and nearly deleted, each step at a different node. Every write is
+then retried at the other nodes with its original request id, which must return the original response and change
+nothing. Meanwhile, calls that any node may serve run continuously.
 
-After each story a line of JSON says what has come of it all so far (`Report`). At the end of standard input the program
-finishes what it has begun, and ends.
+After each story it prints the cumulative results as a line of JSON (`Report`). At the end of standard input it finishes
+its current work and exits.
 """
 
 import dataclasses
@@ -28,23 +28,23 @@ from keycluster.client.endpoints import read_endpoints
 
 try:
     from keycluster.client.environment import REAL
-except ImportError:  # As the released version calls it.
+except ImportError:  # The released version uses another name.
     from keycluster.client.surroundings import REAL
 
 CALL_S_MAX = 15.0
-NODE_BACK_S_MAX = 60.0  # A call to one certain node waits until that has been upgraded.
+NODE_BACK_S_MAX = 60.0  # A call pinned to a node waits this long for the node's upgrade.
 PAUSE_S = 0.03  # After each call of a story.
 PAUSE_ANYWHERE_S = 0.1
 PLAINTEXT = b"what must come back"
 
 REQUEST_ID: ContextVar[bytes] = ContextVar("request_id")
 Answer = tuple[str, Any]
-"""The name of a refusal and its text, or an empty name and the response."""
+"""An error's name and message, or an empty name and the response."""
 
 
 @dataclass
 class Report:
-    """`failed` and `wrong` stay empty, whatever happens to the region."""
+    """Cumulative results. `failed` and `wrong` must always stay empty."""
 
     stories: int = 0
     calls: int = 0
@@ -68,7 +68,7 @@ class Change:
 
 
 class Caller:
-    """Makes calls and notes what comes of them."""
+    """Makes calls and records their outcomes."""
 
     def __init__(self, client: KeyClient, nodes: list[str], report: Report) -> None:
         self.client = client
@@ -76,7 +76,7 @@ class Caller:
         self.report = report
 
     async def ask(self, node: str | None, operation: str, /, refused: str = "", **arguments: Any) -> Answer:
-        """The answer of that node, or of any. One that isn't `refused` by that name, or not at all, has failed."""
+        """Calls the node, or any node if it is None. The call must fail with the error `refused`, or else succeed."""
         at = self.client if node is None else self.client.at(node)
         began = trio.current_time()
         try:
@@ -96,7 +96,7 @@ class Caller:
 
 
 class Story:
-    """One key's life."""
+    """The life cycle of one key."""
 
     def __init__(self, caller: Caller, number: int) -> None:
         self._caller = caller
@@ -119,7 +119,7 @@ class Story:
             await self._look(key, blobs)
 
     async def _change(self, operation: str, /, refused: str = "", **arguments: Any) -> Answer:
-        """Made at the next node, under a request id that `_repeat` uses again."""
+        """Sends a write to the next node, with a request id that `_repeat` reuses."""
         node, request_id = next(self._nodes), os.urandom(16)
         with request_id_is(request_id):
             answer = await self._caller.ask(node, operation, refused=refused, **arguments)
@@ -127,7 +127,7 @@ class Story:
         return answer
 
     async def _use(self, key: str) -> list[bytes]:
-        """What one node encrypts, the next one decrypts."""
+        """Encrypts at each node and decrypts at the next."""
         blobs = []
         for node in self._caller.nodes:
             sealed = await self._caller.ask(node, "encrypt", key_id=key, plaintext=PLAINTEXT)
@@ -155,7 +155,7 @@ class Story:
         await self._change("create_alias", alias_name=f"{self._alias}/kept", target_key_id=key)
 
     async def _disable(self, key: str) -> None:
-        """Once that has returned no node uses the key, and all refuse in the same words."""
+        """Disables the key. Every node must then reject its use, with the same message."""
         await self._change("disable_key", key_id=key)
         await self._change("disable_key", key_id=key)
         refusals = [
@@ -180,7 +180,7 @@ class Story:
         await self._change("enable_key", key_id=key)
 
     async def _repeat(self) -> None:
-        """At the other nodes, where the state has long moved on."""
+        """Retries each write at the other nodes, long after the state has moved on."""
         for change in self._changes:
             for node in self._caller.nodes:
                 if node != change.node:
@@ -198,7 +198,7 @@ class Story:
             await self._caller.ask(next(self._nodes), made.operation, description="another", refused=mismatch)
 
     async def _look(self, key: str, blobs: list[bytes]) -> None:
-        """The repeats changed nothing, and what was encrypted at first can still be read."""
+        """Checks that the retries changed nothing, and that the first ciphertexts still decrypt."""
         for node in self._caller.nodes:
             refusal, described = await self._caller.ask(node, "describe_key", key_id=key)
             if not refusal:
@@ -216,7 +216,7 @@ async def tell_stories(caller: Caller, ending: trio.Event) -> None:
 
 
 async def work_anywhere(caller: Caller, ending: trio.Event) -> None:
-    """As an application does, which doesn't care which node answers."""
+    """Makes calls like an application, which doesn't care which node responds."""
     refusal, made = await caller.ask(None, "create_key", description="0")
     count = 0
     while not refusal and not ending.is_set():
@@ -232,7 +232,7 @@ async def work_anywhere(caller: Caller, ending: trio.Event) -> None:
 
 @contextmanager
 def request_id_is(request_id: bytes) -> Iterator[None]:
-    """For the changes that this task makes meanwhile."""
+    """Sets the request id for this task's writes during the block."""
     token = REQUEST_ID.set(request_id)
     try:
         yield

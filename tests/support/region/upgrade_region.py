@@ -1,4 +1,4 @@
-"""A region of single `keycluster node` processes, each started by a released version or by today's code."""
+"""A region of separate `keycluster node` processes, each running a released version or the current code."""
 
 import json
 import os
@@ -30,7 +30,7 @@ from tests.support.released import released_python
 
 WAIT_S_MAX = 60.0
 ENTRIES_MISSED = KEPT_LONGEST + 64
-"""After so many the log of whoever leads no longer has what a member needs that was away."""
+"""A member that misses this many entries can't catch up from the leader's log."""
 ROWS_MAX = 1_000_000
 ENTRIES_BYTES_MAX = 1 << 30
 HERE = Path(__file__).parent
@@ -59,12 +59,12 @@ class Run:
         return self.log.read_text()
 
     def wait(self) -> int:
-        """The exit status, once it ends."""
+        """Waits for the process to exit, and returns its exit status."""
         return self.process.wait(timeout=WAIT_S_MAX)
 
 
 class UpgradeRegion:
-    """Node folders in one folder, and the processes in them. `client` is of today's release."""
+    """Node directories under one parent directory, and the nodes' processes. `client` uses the current code."""
 
     node_script = HERE / "short_log.py"
 
@@ -72,14 +72,14 @@ class UpgradeRegion:
         self.folder = folder
         self.endpoints = folder / "region.json"
         self.settings = ""
-        """More tables for the configuration of each node that is configured from now on."""
+        """Extra TOML tables for each node that is configured from now on."""
         self.runs: dict[str, list[Run]] = {}
-        """Of each node, the newest last."""
+        """Each node's runs, oldest first."""
 
-    # Commands, as the runbook has them.
+    # Commands from the runbook.
 
     def configure(self, name: str) -> None:
-        """A voter in an AZ of its own, sealed by a file beside its data folder."""
+        """Configures a voter in its own AZ, sealed by a file beside its data directory."""
         folder = self.folder / name
         folder.mkdir()
         peer, native, aws = (f"{HOST}:{free_port()}" for _ in range(3))
@@ -99,7 +99,7 @@ class UpgradeRegion:
         return ("--config", str(self.folder / name / "node.toml"))
 
     def run(self, release: Release, *words: str, given: str = "") -> subprocess.CompletedProcess[str]:
-        """A command to its end."""
+        """Runs a command to completion."""
         return subprocess.run(
             [release.python, "-m", "keycluster", *words],
             input=given,
@@ -112,11 +112,11 @@ class UpgradeRegion:
         )
 
     def token(self, release: Release, name: str) -> str:
-        """One for that node."""
+        """Issues a join token for the node."""
         return succeeded(self.run(release, "token", "--az", f"room-{name}"))
 
     async def found(self, release: Release, first: str, *others: str) -> None:
-        """Returns once all of them vote."""
+        """Founds a region of these nodes. Returns once all of them vote."""
         self.configure(first)
         succeeded(self.run(release, "init", *self.config(first), "--endpoints", str(self.endpoints)))
         self.start(first, release)
@@ -127,13 +127,13 @@ class UpgradeRegion:
             await self.join(name, release, token)
 
     async def join(self, name: str, release: Release, token: str) -> None:
-        """Returns once it votes."""
+        """Joins and starts the node. Returns once it votes."""
         succeeded(self.run(release, "join", *self.config(name), given=token))
         self.start(name, release)
         await self.until_serves(name)
 
     def remove(self, name: str, release: Release) -> None:
-        """By that release's command. Returns once the node has ended, and forgets it."""
+        """Removes the node with that release's CLI, waits for it to exit, and forgets it."""
         succeeded(self.run(release, "remove", name))
         run = self.runs.pop(name)[-1]
         assert run.wait() == 1
@@ -146,7 +146,7 @@ class UpgradeRegion:
     # Processes.
 
     def environment(self, name: str) -> Mapping[str, str]:
-        """What the node's process is started with."""
+        """Returns the environment for the node's process."""
         return os.environ
 
     def start(self, name: str, release: Release) -> Run:
@@ -164,7 +164,7 @@ class UpgradeRegion:
         return runs[-1]
 
     def stop(self, *names: str) -> None:
-        """SIGTERM to one after the other. A node that ended by itself, or not in peace, fails the test."""
+        """Sends SIGTERM to each node in turn. Fails if one had already exited, or exits uncleanly."""
         for name in names:
             run = self.runs[name][-1]
             self.assert_runs(name)
@@ -179,12 +179,12 @@ class UpgradeRegion:
             assert run.process.poll() is None, f"{name} ended by itself:\n{run.text[-2000:]}"
 
     def end(self) -> None:
-        """Whatever happened."""
+        """Kills all nodes, whatever their state."""
         for name in self.runs:
             self.kill(name)
 
     def pause(self, name: str) -> None:
-        """Its connections stay, but it takes nothing in any more. Only `kill` may follow."""
+        """Stops the process with SIGSTOP, leaving its connections open. Only `kill` may follow."""
         self.runs[name][-1].process.send_signal(signal.SIGSTOP)
 
     def kill(self, name: str) -> None:
@@ -192,7 +192,7 @@ class UpgradeRegion:
         self.runs[name][-1].process.wait()
 
     def assert_turned_away(self, name: str, release: Release, reason: str) -> None:
-        """The release can't run this node: it ends by itself, with one line that says why."""
+        """Asserts that the release can't run this node, and exits with one line that gives the reason."""
         run = self.start(name, release)
         assert run.wait() == 1, run.text
         last_words = [line for line in run.text.splitlines() if not line.startswith("timestamp=")]
@@ -200,18 +200,18 @@ class UpgradeRegion:
         assert reason in last_words[0]
 
     def content(self, name: str) -> Mapping[str, bytes]:
-        """The files in the node's data folder, without those that only lock it."""
+        """Returns the files in the node's data directory, except lock files."""
         data = self.folder / name / "data"
         files = (path for path in data.rglob("*") if path.is_file() and path.name != LOCK_NAME)
         return {str(path.relative_to(data)): path.read_bytes() for path in files}
 
     async def upgrade(self, name: str) -> None:
-        """As the runbook says."""
+        """Upgrades the node as the runbook describes."""
         self.stop(name)
         self.start(name, Release.TODAYS)
         await self.until_serves(name)
 
-    # What the nodes say.
+    # Node status.
 
     @asynccontextmanager
     async def client(self) -> AsyncIterator[KeyClient]:
@@ -220,7 +220,7 @@ class UpgradeRegion:
             yield client
 
     async def until_status(self, name: str, holds: Callable[[NodeStatusResponse], bool]) -> NodeStatusResponse:
-        """The node's first status of which that holds."""
+        """Polls the node's status, and returns the first that satisfies `holds`."""
         with trio.fail_after(WAIT_S_MAX):
             async with self.client() as client:
                 while not holds(status := await client.at(name).node_status()):
@@ -228,7 +228,7 @@ class UpgradeRegion:
         return status
 
     async def until_serves(self, *names: str) -> None:
-        """Until they hold leases and vote."""
+        """Waits until these nodes hold leases and vote."""
         with trio.fail_after(WAIT_S_MAX):
             async with self.client() as client:
                 for name in names:
@@ -237,7 +237,7 @@ class UpgradeRegion:
                         await trio.sleep(0.05)
 
     async def lead(self, name: str) -> int:
-        """Has that node lead. Returns its term."""
+        """Makes the node the leader, and returns its term."""
         with trio.fail_after(WAIT_S_MAX):
             async with self.client() as client:
                 while (status := await client.at(name).node_status()).leader != name:
@@ -247,7 +247,7 @@ class UpgradeRegion:
         return status.term
 
     async def catch_up_by_snapshot(self, name: str, release: Release, *, leader: str) -> None:
-        """The node is away until the leader's log no longer has what it needs, and comes back by that release."""
+        """Stops the node until it needs a snapshot from the leader, then restarts it with `release`."""
         assert self.runs[leader][-1].release is not release
         term = await self.lead(leader)
         self.stop(name)
@@ -260,17 +260,17 @@ class UpgradeRegion:
             assert (status.leader, status.term) == (leader, term), "another node may have sent the snapshot"
         assert "snapshot installed" in run.text, run.text
 
-    # What is on their disks.
+    # Disk contents.
 
     async def assert_equal_states(self) -> None:
-        """Stops all nodes, compares all that they have applied, and starts them again."""
+        """Stops all nodes, compares their applied state, and restarts them."""
         releases = {name: runs[-1].release for name, runs in self.runs.items()}
         self.stop(*releases)
         disks = [NodeDisk.of(self.folder / name).copy_to(self.folder / name / "copy") for name in releases]
         with opened(disks) as stores:
             newest = max(stores, key=lambda store: store.state.view.applied_index)
             upto = newest.state.view.applied_index
-            for store in stores:  # The last ones to be stopped may have applied some entries more.
+            for store in stores:  # The nodes that stopped last may have applied a few more entries.
                 applied = store.state.view.applied_index
                 if applied < upto:
                     entries = newest.log.entries(LogIndex(applied + 1), LogIndex(upto + 1), ENTRIES_BYTES_MAX)
@@ -304,7 +304,7 @@ class Load:
 
     @property
     def report(self) -> dict[str, Any]:
-        """As of the last story that it told."""
+        """The report after the last completed story."""
         lines = self._output.read_text().splitlines()
         try:
             return json.loads(lines[-1]) if lines else {"stories": 0}
@@ -312,7 +312,7 @@ class Load:
             raise AssertionError("\n".join(lines)) from None
 
     async def until_next_story(self) -> None:
-        """Until it has ended one more, with all nodes running."""
+        """Waits for one more story to complete. All nodes must be running."""
         enough = self.report["stories"] + 1
         with trio.fail_after(WAIT_S_MAX):
             while self.report["stories"] < enough:
@@ -321,7 +321,7 @@ class Load:
                 await trio.sleep(0.05)
 
     def finish(self) -> dict[str, Any]:
-        """It ends what it has begun."""
+        """Lets the load finish its current work, and returns the final report."""
         self._process.communicate(timeout=WAIT_S_MAX)
         assert self._process.returncode == 0, self._output.read_text()
         return self.report
@@ -333,7 +333,7 @@ class Load:
 
 @asynccontextmanager
 async def loaded(region: UpgradeRegion, released: Release) -> AsyncIterator[list[Load]]:
-    """Clients of both releases work meanwhile, and no call of theirs fails."""
+    """Runs clients of both releases during the block, and asserts that none of their calls fails."""
     releases = (released, Release.TODAYS)
     loads = [Load(region, release, region.folder / f"load-{time.monotonic_ns()}") for release in releases]
     try:
@@ -357,7 +357,7 @@ async def _serves(client: KeyClient, name: str) -> bool:
 
 
 def succeeded(done: subprocess.CompletedProcess[str]) -> str:
-    """What the command printed."""
+    """Asserts that the command succeeded, and returns its output."""
     assert done.returncode == 0, done.stderr
     return done.stdout
 

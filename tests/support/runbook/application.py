@@ -1,6 +1,6 @@
-"""Run at the desk: `application.py ENDPOINTS COUNT` makes so many more keys, and a ciphertext under each.
+"""Runs on the admin workstation: `application.py ENDPOINTS COUNT` creates COUNT keys and a ciphertext under each.
 
-Without a count it prints how many of all ciphertexts so far open.
+Without a count it prints how many of the ciphertexts so far decrypt.
 """
 
 import json

@@ -1,8 +1,8 @@
-"""A machine: namespaces for its network, its mounts and its processes. Needs root.
+"""Simulates a machine with network, mount and PID namespaces. Needs root.
 
-It has the host's programs, and its own /etc, /opt, /root, /run, /var/lib and /var/log. All machines share /srv. Their
-cables end at a bridge inside the first one, so no packet reaches the host's network. The namespaces have no names, and
-end with the test's process at the latest.
+It has the host's programs, and its own /etc, /opt, /root, /run, /var/lib and /var/log. All machines share /srv. They
+connect to a bridge inside the first machine, so no packet reaches the host's network. The namespaces are anonymous, and
+disappear at the latest when the test's process exits.
 """
 
 import os
@@ -45,11 +45,11 @@ read -r
 """
 
 Typed = Sequence[tuple[str, str]]
-"""Prompts, each with the line that is typed once it shows."""
+"""Prompts, each with the line to type when it appears."""
 
 
 def lacking() -> str | None:
-    """What this host would need for machines."""
+    """Returns a prerequisite that this host lacks for simulating machines, or None."""
     for tool in ("unshare", "nsenter", "setpriv", "ip", "useradd", "curl", "python3"):
         if shutil.which(tool, path=ENVIRONMENT["PATH"]) is None:
             return tool
@@ -87,17 +87,17 @@ class Machine:
             cable = f"ip link add {port} up master eth0 type veth peer name eth0 netns {self._process.pid}"
             at_switch = ["nsenter", "--net", f"--target={switch._process.pid}"]
             subprocess.run([*at_switch, *cable.split()], env=ENVIRONMENT, check=True)
-        # A successor gets the same hardware address, because others remember it for a minute.
+        # A replacement gets the same MAC address, because other machines cache it for a minute.
         number = HOSTS[host]
         self.run(f"ip link set eth0 address 02:00:00:00:00:{number:02x} up; ip addr add {NETWORK}.{number}/24 dev eth0")
 
     def file(self, name: str) -> Path:
-        """Where the test finds a file of this machine. Relative names start at root's home folder."""
+        """Returns the test's path to a file on this machine. Relative names start at root's home directory."""
         return Path(f"/proc/{self._process.pid}/root{Path('/root', name)}")
 
     def run(self, script: str, variables: Mapping[str, str] | None = None, typed: Typed = ()) -> str:
-        """By root's shell at a terminal. Every command has to succeed. Returns what the terminal showed."""
-        __tracebackhide__ = True  # pytest would show the arguments, and so what is typed.
+        """Runs a script in root's shell on a terminal, and returns the output. Every command must succeed."""
+        __tracebackhide__ = True  # pytest would show the arguments, including typed secrets.
         assert self._process.poll() is None
         pid = self._process.pid
         enter = ["nsenter", f"--target={pid}", "--net", "--mount", f"--pid=/proc/{pid}/ns/pid_for_children"]
@@ -116,7 +116,7 @@ class Machine:
         )
         os.close(theirs)
         shown, answered, left, deadline = b"", 0, list(typed), time.monotonic() + COMMANDS_S_MAX
-        with suppress(OSError):  # Reading fails once nobody has the terminal's other end.
+        with suppress(OSError):  # Reading fails once the other end of the terminal is closed.
             while select.select([ours], [], [], max(0, deadline - time.monotonic()))[0]:
                 shown += os.read(ours, 65_536)
                 if left and left[0][0].encode() in shown[answered:]:
@@ -131,6 +131,6 @@ class Machine:
         return text
 
     def destroy(self) -> None:
-        """The kernel kills all of its processes when the first one ends. Its data and seal were in memory."""
+        """Ends the first process, so the kernel kills the rest. The machine's data and seal were only in memory."""
         if self._process.returncode is None:
             self._process.communicate(timeout=COMMANDS_S_MAX)

@@ -1,4 +1,4 @@
-"""Somebody with the runbook, a desk and machines. Commands come from the page; what its prose asks for is done here."""
+"""Plays an operator who follows the runbook. Commands come from the page; the steps in its prose are coded here."""
 
 import json
 import os
@@ -34,8 +34,8 @@ def node_of(machine: Machine) -> str:
 
 
 def carry_out(block: str, machine: Machine, typed: Typed = (), **variables: str) -> str:
-    """Runs a block of the page where its first line says, and prints it with its output."""
-    __tracebackhide__ = True  # pytest would show the arguments, and so what is typed.
+    """Runs a block of the page on the machine that its first line names, and prints it with its output."""
+    __tracebackhide__ = True  # pytest would show the arguments, including typed secrets.
     where, _, commands = block.partition("\n")
     assert ("desk" if machine.host == "desk" else "machine") in where
     settings = "".join(f"{name}={value}\n" for name, value in variables.items())
@@ -52,7 +52,7 @@ def carry_out(block: str, machine: Machine, typed: Typed = (), **variables: str)
 
 @contextmanager
 def section(heading: str) -> Iterator[Callable[..., str]]:
-    """Gives a function that carries out the next block under this heading. None may be left over."""
+    """Yields a function that runs the next block under this heading. Every block must be run."""
     print(f"\n== {heading}")
     left = blocks("sh")[heading]
     yield lambda *where, **variables: carry_out(left.pop(0), *where, **variables)
@@ -73,7 +73,7 @@ class Reader:
         self._keys = 0
 
     def install(self) -> None:
-        """A region of three machines, with an application."""
+        """Installs a region of three machines, and an application."""
         pack_dependencies(self.wheels)
         build_release(self.wheels)
         shutil.copy(Path(__file__).parent / "application.py", self.desk.file("."))
@@ -93,7 +93,7 @@ class Reader:
             step(self.desk)
 
     def prepare(self, room: str, host: str | None = None) -> Machine:
-        """A new machine in the place of the room's. It gets a copy of what pip installed at the desk, to save time."""
+        """Creates or replaces the room's machine. To save time, it copies the workstation's pip installation."""
         host = host or next(self._unused_hosts)
         folder = self._folder / f"{len(self._made)}-{host}"
         shutil.copytree(self.desk.folder / "opt", folder / "opt", symlinks=True, copy_function=os.link)

@@ -1,4 +1,4 @@
-"""The folder `wheels`, made without a network. tests/cli/test_packaging.py collects it as docs/install.md says."""
+"""Builds the `wheels` directory offline. tests/cli/test_packaging.py builds it as docs/install.md describes."""
 
 import re
 import shutil
@@ -13,7 +13,7 @@ from tests.support.cli.packaging import ROOT, SOURCES
 
 
 def pack_dependencies(wheels: Path) -> None:
-    """Packs up again what is installed here of `runtime.lock`."""
+    """Repacks the installed packages listed in `runtime.lock` as wheels."""
     for name in re.findall(r"^([\w.-]+)==", (ROOT / "runtime.lock").read_text(), re.MULTILINE):
         package = distribution(name)
         tag = re.findall(r"^Tag: (.+)$", package.read_text("WHEEL"), re.MULTILINE)[-1]
@@ -25,7 +25,7 @@ def pack_dependencies(wheels: Path) -> None:
 
 
 def build_release(wheels: Path, suffix: str = "") -> None:
-    """This checkout, with `suffix` after its version."""
+    """Builds a wheel of this checkout, with `suffix` appended to its version."""
     with tempfile.TemporaryDirectory() as folder:
         for name in SOURCES:
             source, copy = ROOT / name, Path(folder, name)

@@ -1,4 +1,4 @@
-"""Installed beside a node, it sets the node's wall clock off by the seconds in a file, for as long as that is there."""
+"""Installed beside a node, offsets its wall clock by the seconds given in a file, for as long as the file exists."""
 
 import time
 from pathlib import Path

@@ -1,11 +1,11 @@
-"""Checks that a stored region has all that its manifest says, as its callers see it.
+"""Checks through the API that a stored region contains everything in its manifest.
 
-A region may be opened years after it was stored. What time may have changed by then:
+A region may be opened years after it was stored. The effects of that time:
 
 - A key with automatic rotation has rotated again.
-- Nothing was destroyed. A key whose deletion date has passed is still there: the region's time has leapt since it was
-  stopped, and a leap holds destruction for a day of running time (cluster/state_machine/timekeeping.py).
-- Requests are still remembered, because that is measured in running time too.
+- Nothing was destroyed. A key whose deletion date has passed still exists: the region's clock has jumped, and a jump
+  delays destruction for a day of running time (cluster/state_machine/timekeeping.py).
+- Request ids are still remembered, because their retention is also measured in running time.
 """
 
 import io
@@ -30,7 +30,7 @@ Callers = Mapping[str, KeyClient]
 
 @asynccontextmanager
 async def callers(region: StoredRegion, at: str | None = None) -> AsyncIterator[Callers]:
-    """Of the whole region or of one node. Logs in with every access key that must still be good."""
+    """Yields clients for the whole region or one node. Logs in with every access key that must still be valid."""
     clients = {}
     async with AsyncExitStack() as opened:
         for access_key in region.manifest.access_keys:
@@ -44,7 +44,7 @@ async def callers(region: StoredRegion, at: str | None = None) -> AsyncIterator[
 
 
 async def check_contents(region: StoredRegion, at: str) -> None:
-    """Everything in the manifest, as this node answers."""
+    """Checks everything in the manifest against this node's responses."""
     manifest = region.manifest
     async with callers(region, at) as clients:
         for account, client in clients.items():
@@ -67,7 +67,7 @@ async def check_contents(region: StoredRegion, at: str) -> None:
 
 
 async def check_description(client: KeyClient, key: StoredKey) -> None:
-    """All that is said of the key."""
+    """Checks all of the key's metadata."""
     found = (await client.describe_key(key_id=key.key_id)).key_metadata
     assert found.aws_account_id == key.account
     assert (found.key_state, found.description) == (key.state, key.description)
@@ -90,7 +90,7 @@ async def check_description(client: KeyClient, key: StoredKey) -> None:
 
 
 async def check_use(client: KeyClient, key: StoredKey) -> None:
-    """Everything that was encrypted under the key decrypts, or is refused as the key's state asks."""
+    """Checks that each of the key's ciphertexts decrypts, or is rejected as the key's state requires."""
     refusal = REFUSALS.get(key.state)
     for sealed in key.ciphertexts:
         if refusal is None:
@@ -117,7 +117,7 @@ async def check_message(client: KeyClient, message: Sealed) -> None:
 
 
 async def bring_back(client: KeyClient, key: StoredKey) -> None:
-    """Makes a key usable again that was disabled or pending deletion, and uses it."""
+    """Re-enables a key that was disabled or pending deletion, and uses it."""
     if key.state == "PendingDeletion":
         await client.cancel_key_deletion(key_id=key.key_id)
     if key.state != "Enabled":
@@ -127,7 +127,7 @@ async def bring_back(client: KeyClient, key: StoredKey) -> None:
 
 
 async def repeat(region: StoredRegion, request: RememberedRequest) -> None:
-    """A copy of a request that the region answered before it was stored."""
+    """Retries a request that the region served before it was stored."""
     environment = replace(REAL, new_request_id=lambda: request.request_id)
     async with KeyClient(region.endpoints(), timeout=TIMEOUT_S, environment=environment) as client:
         operation = getattr(client, request.operation)
@@ -139,7 +139,7 @@ async def repeat(region: StoredRegion, request: RememberedRequest) -> None:
 
 
 def check_aws_api(region: StoredRegion, at: str) -> None:
-    """Some of it through boto3, with an access key of each account. Blocking."""
+    """Checks some of the contents through boto3, with an access key of each account. Blocking."""
     for key in region.manifest.keys:
         access_key = next(found for found in region.manifest.access_keys if found.account == key.account)
         kms = boto3.client(

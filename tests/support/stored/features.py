@@ -1,5 +1,5 @@
-"""Checks what `tests/stored/fill_features.py` stored: key pairs, imported material, permissions, and the keys of an HSM
-cluster."""
+"""Checks the data stored by `tests/stored/fill_features.py`: key pairs, imported material, permissions, and the keys of
+an HSM cluster."""
 
 from dataclasses import replace
 from typing import Final
@@ -77,7 +77,7 @@ async def check_key_kinds(endpoints: Endpoints, features: Features) -> None:
 
 
 async def check_permissions(endpoints: Endpoints, region: StoredRegion) -> None:
-    """Policies, the grant and the role allow what they did, and no more."""
+    """Checks that the policies, the grant and the role allow the same requests as before, and no more."""
     features = features_of(region)
     async with client_of(endpoints, features.user.access_key_id, features.user.secret) as user:
         for blob in (features.shared, features.granted):

@@ -1,27 +1,27 @@
-"""The format of a stored region, and how its nodes are run.
+"""The format of a stored region, and a runner for its nodes.
 
 A stored region is one file, `NAME-RELEASE.tar.xz`:
 
-    manifest.json          what must be found in it: `Manifest`
+    manifest.json          the expected contents: `Manifest`
     region.json            the endpoints file with the first access key
-    region.ca.pem          by which clients check the nodes
-    NODE/node.toml         the node's configuration; its paths are relative, so it holds wherever it is unpacked
-    NODE/seal.key          opens the node's data; or
-    NODE/passphrase        does so, given to the node's standard input
-    NODE/data/…            what the node had stored when it was stopped
+    region.ca.pem          the CA certificate with which clients verify the nodes
+    NODE/node.toml         the node's configuration; its paths are relative, so it works wherever it is unpacked
+    NODE/seal.key          unseals the node's data; or
+    NODE/passphrase        unseals it, given on the node's standard input
+    NODE/data/…            the node's data when it was stopped
 
 From release 0.2.0 on it also has:
 
-    features.json          what else must be found: `Features` in features.py
+    features.json          further expected contents: `Features` in features.py
     trail/, head.json      the audit trail, and the output of `audit head`
     region.backup, shares/ a backup, and the shares of its recovery key
     hsm/NAME.toml, …       an HSM cluster with software tokens: members, the tenant's directory, a KMIP client's files
 
-Keys, secrets and seals in it are test data: they protect nothing else. They are packed for a second reason too: an
-access key in a readable file looks like one of AWS's that was committed by mistake.
+Its keys, secrets and seals are test data and protect nothing else. Packing them has a second benefit: an access key in
+a readable file looks like an AWS key that was committed by mistake.
 
-The nodes' addresses are part of what they stored, so they can't be chosen anew. They are loopback addresses that
-nothing else uses, and a region whose addresses are taken waits for them.
+The nodes' addresses are part of their stored state, so they can't be changed. They are loopback addresses that nothing
+else uses. If they are in use, the region waits for them.
 """
 
 import io
@@ -69,9 +69,9 @@ PORTS_FREE_S_MAX: Final = 60.0
 
 
 class Sealed(msgspec.Struct, frozen=True):
-    """Something encrypted, and what it has to decrypt to."""
+    """A ciphertext and its expected plaintext."""
 
-    made: str  # By which operation.
+    made: str  # The operation that produced it.
     sealed: bytes
     plaintext: bytes
     context: dict[str, str] = {}
@@ -98,7 +98,7 @@ class StoredKey(msgspec.Struct, frozen=True):
     next_rotation: float | None
     rotations: tuple[Rotation, ...]
     ciphertexts: tuple[Sealed, ...]
-    messages: tuple[Sealed, ...]  # Of envelope encryption: text of `encrypt_text`, or a file's bytes.
+    messages: tuple[Sealed, ...]  # Envelope encryption messages: the output of `encrypt_text`, or a file's bytes.
 
 
 class StoredAccessKey(msgspec.Struct, frozen=True):
@@ -110,17 +110,17 @@ class StoredAccessKey(msgspec.Struct, frozen=True):
 
 
 class RememberedRequest(msgspec.Struct, frozen=True):
-    """A change that a caller may repeat. It gets the first answer again, and nothing is changed."""
+    """A write that a caller may retry. The retry returns the original response and changes nothing."""
 
     request_id: bytes
     operation: str
     arguments: dict[str, Any]
-    error: str | None  # The name of the refusal.
-    key_id: str | None  # In the answer to a CreateKey.
+    error: str | None  # The error's name.
+    key_id: str | None  # The key id in a CreateKey response.
 
 
 class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What must be found in a stored region."""
+    """The expected contents of a stored region."""
 
     keys: tuple[StoredKey, ...]
     access_keys: tuple[StoredAccessKey, ...]  # The first one is in the endpoints file.
@@ -130,7 +130,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def pack(folder: Path, names: Iterable[str], archive: Path) -> None:
-    """Packs these files and folders. The same content gives the same archive. Raises FileExistsError."""
+    """Packs these files and directories. The same content gives the same archive. Raises FileExistsError."""
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w", format=tarfile.USTAR_FORMAT) as tar:
         for path in sorted({found for name in names for found in (folder / name, *(folder / name).rglob("*"))}):
@@ -148,16 +148,16 @@ def pack(folder: Path, names: Iterable[str], archive: Path) -> None:
 
 def unpack(archive: Path, folder: Path) -> "StoredRegion":
     with tarfile.open(archive) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has none.
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has no `data_filter`.
         tar.extractall(folder)
     return StoredRegion(folder)
 
 
 class StoredRegion:
-    """Nodes' folders in one folder, and the processes that run on them."""
+    """Node directories under one parent directory, and the nodes' processes."""
 
     def __init__(self, folder: Path, python: Path | str = sys.executable) -> None:
-        """`python` has the version of Keycluster that is to run."""
+        """`python` is the interpreter with the Keycluster version to run."""
         self.folder = folder
         self._python = python
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
@@ -165,7 +165,7 @@ class StoredRegion:
 
     @property
     def names(self) -> list[str]:
-        """The nodes, sorted."""
+        """The nodes' names, sorted."""
         return sorted(config.parent.name for config in self.folder.glob(f"*/{CONFIG}"))
 
     @property
@@ -183,7 +183,7 @@ class StoredRegion:
         return self.folder / name / CONFIG
 
     def endpoints(self, at: str | None = None, access_key: StoredAccessKey | None = None) -> Endpoints:
-        """For a client of the whole region or of one node, with the first access key or a given one."""
+        """Returns endpoints for the whole region or one node, by default with the first access key."""
         found = read_endpoints(self.folder / ENDPOINTS)
         credentials = found.credentials
         if access_key is not None:
@@ -192,7 +192,7 @@ class StoredRegion:
         return replace(found, nodes=nodes, credentials=credentials, ca_file=str(self.folder / CA_FILE))
 
     def run(self, *words: str | Path, for_node: str | None = None) -> str:
-        """Runs Python to its end, mostly `-m keycluster …`. Returns what it prints."""
+        """Runs Python to completion, usually with `-m keycluster …`, and returns its output."""
         with self._given_to(for_node) as given:
             done = subprocess.run(
                 [self._python, *words],
@@ -201,7 +201,7 @@ class StoredRegion:
                 text=True,
                 timeout=COMMAND_S_MAX,
                 check=False,
-                cwd=self.folder,  # Python imports from here first, so not from a checkout.
+                cwd=self.folder,  # Python imports from its working directory first, which must not be a checkout.
             )
         assert done.returncode == 0, done.stderr or done.stdout
         return done.stdout
@@ -232,7 +232,7 @@ class StoredRegion:
             time.sleep(0.05)
 
     async def serve(self) -> None:
-        """Returns once all started nodes serve, in the roles that they are to have."""
+        """Returns once all started nodes serve in their configured roles."""
         deadline = time.monotonic() + START_S_MAX
         for name, process in self._processes.items():
             role = load_config(self.config(name)).role
@@ -252,7 +252,7 @@ class StoredRegion:
             return False
 
     def stop(self) -> None:
-        """SIGTERM to all nodes, one after the other."""
+        """Sends SIGTERM to each node in turn."""
         for process in (*self._processes.values(), *self._hsms.values()):
             process.send_signal(signal.SIGTERM)
             assert process.wait(timeout=STOP_S_MAX) == 0, self.says()
@@ -260,14 +260,14 @@ class StoredRegion:
         self._hsms.clear()
 
     def end(self, *names: str) -> None:
-        """Ends these nodes' processes, or all, whatever they do."""
+        """Kills these nodes' processes, by default all of them."""
         for name in names or (*self._processes, *self._hsms):
             process = self._processes.pop(name, None) or self._hsms.pop(name)
             process.kill()
             process.wait()
 
     def says(self) -> str:
-        """The end of each node's log, for a failed assertion."""
+        """Returns the end of each node's log, for assertion messages."""
         logs = sorted(self.folder.glob("*/*.log"))
         return "\n".join(f"--- {log.relative_to(self.folder)}\n{log.read_text()[-3000:]}" for log in logs)
 

@@ -28,7 +28,7 @@ PAIRS = [
 
 
 class KnownKey:
-    """A key whose material the test has chosen. A secret is imported; a private key is what the node "draws"."""
+    """A key whose material the test chooses. A secret is imported; a private key is injected as if generated."""
 
     def __init__(self, region: KindsRegion, pair: Pair, material: bytes) -> None:
         self.region, self.pair, self.material = region, pair, material
@@ -40,7 +40,7 @@ class KnownKey:
 
     @classmethod
     def of_public(cls, region: KindsRegion, pair: Pair, public: bytes) -> "KnownKey":
-        """One that can only verify: most published signatures come without their private keys."""
+        """Returns a key that can only verify. Most published signature vectors omit the private key."""
         with patch.object(PrivateKey, "public_der", lambda self: public):
             return cls(region, pair, b"never opened")
 
@@ -92,5 +92,5 @@ class KnownKey:
 
 
 def digest_name(algorithm: str) -> str:
-    """As OpenSSL and `hashlib` say it. The product's own table is what is tested, so it isn't asked."""
+    """Returns the digest's name in OpenSSL and `hashlib`. Avoids the product's own table, which is under test."""
     return "sha" + algorithm.rpartition("_")[2]

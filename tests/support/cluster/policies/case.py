@@ -1,4 +1,4 @@
-"""One question with all that it needs to be decided, and those that AWS's documentation answers (`cases/`)."""
+"""Authorisation test cases, and the loader for those taken from AWS's documentation (`cases/`)."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -15,7 +15,7 @@ class Case:
     action: str
     resource: str = KEY
     on_resource: Any = None
-    """Statements of the resource's own policy. None: it has none."""
+    """Statements of the resource policy, or None if the resource has no policy."""
     own: list[Any] = field(default_factory=list)
     """Statements of the identity policy."""
     context: dict[str, Any] = field(default_factory=dict)
@@ -35,21 +35,21 @@ class Case:
 
 @dataclass(frozen=True)
 class Documented:
-    """A case, and what is to come out."""
+    """A case with its expected decision."""
 
     rule: str
     number: int
     case: Case
     allowed: bool
     why: str = ""
-    """The reason's name. Empty where the file has none."""
+    """Name of the expected reason. Empty if the file gives none."""
 
 
 FILES: Final = ("conditions", "variables", "evaluation", "trust")
 
 
 def documented() -> Iterator[Documented]:
-    """Each question of these files."""
+    """Yields each case in `FILES`, except those whose policy is rejected."""
     for name in FILES:
         for group in cases(name):
             for number, ask in enumerate(group["asks"], 1):

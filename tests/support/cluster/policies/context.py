@@ -1,4 +1,4 @@
-"""Policies, principals and questions for tests, from the short forms that the files in `cases/` have."""
+"""Builds policies, principals and access requests from the short forms used by the files in `cases/`."""
 
 import json
 from collections.abc import Mapping
@@ -48,7 +48,7 @@ UNIQUE_IDS = {
 
 
 def cases(name: str) -> list[dict[str, Any]]:
-    """The groups of one file."""
+    """Returns the groups of cases in one file."""
     groups = json.loads((TESTS / "cluster/policies/cases" / f"{name}.json").read_text())["groups"]
     assert isinstance(groups, list)
     return groups
@@ -64,7 +64,7 @@ def identity(*statements: Any) -> list[Policy]:
 
 
 def context(values: Mapping[str, Any]) -> Context:
-    """A request's context from the names that a policy would use."""
+    """Builds a request context from condition keys, spelled as in a policy."""
     found: dict[tuple[str, str], tuple[str, ...]] = {}
     for written, value in values.items():
         key, part = find_key(written, [fold(ISSUER)])
@@ -73,7 +73,7 @@ def context(values: Mapping[str, Any]) -> Context:
 
 
 def question(who: str, action: str, resource: str = KEY, **values: Any) -> AccessRequest:
-    """`values` has the context, with `_` for names that aren't Python's."""
+    """Builds an access request. `values` maps condition keys to their values."""
     principal = WHO[who]
     account = principal.account if resource == "*" else resource.split(":", 5)[4]
     return AccessRequest(principal, action, resource, account, context(values))

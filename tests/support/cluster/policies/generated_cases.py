@@ -1,4 +1,4 @@
-"""Questions with random policies, for comparisons: all elements and operators, on values of the operator's own type."""
+"""Generates random cases for differential tests. Covers all policy elements and operators, with well-typed values."""
 
 from random import Random
 from typing import Any, Final
@@ -54,18 +54,18 @@ OPERATORS: Final[dict[str, tuple[list[str], list[str]]]] = {
     "NotIpAddress": (ADDRESSES, ["aws:SourceIp"]),
     **{f"Arn{name}": (ARNS, [f"{PAIR}arn", "aws:PrincipalArn"]) for name in (*EQUALS, "Like", "NotLike")},
 }
-"""By operator: what a policy may have, and condition keys with values of that type."""
+"""Maps each operator to sample policy values, and to condition keys of the same type."""
 VALUES: Final = {
     "text": ["a", "A", "ab", "a-b", "", "alice", "home/alice/1", "x", "*"],
     "number": ["5", "6", "7.5"],
     "date": ["2025-01-01T00:00:00Z", "2026-12-20T00:00:00Z", "2026-12-21"],
     "arn": [WHO["alice"].arn, WHO["carol"].arn, "arn:aws:iam::1:role/app", "arn:aws:iam::1:role/x:y"],
 }
-"""By the names that an encryption context may have."""
+"""Sample values for each encryption context key."""
 
 
 def generated(seed: int) -> Case:
-    """One question. It always has the same policies and context for the same seed."""
+    """Returns a random case. The same seed always gives the same policies and context."""
     random = Random(seed)
     names = [name for name in VALUES if random.random() < 0.6]
     context: dict[str, Any] = {f"{PAIR}{name}": random.choice(VALUES[name]) for name in names}
@@ -114,7 +114,7 @@ def _condition(random: Random) -> tuple[str, dict[str, Any]]:
 
 
 def _some(random: Random, values: list[str], count_max: int) -> str | list[str]:
-    """One value, alone or in a list, or several. The first, mostly the widest, is chosen more often than others."""
+    """Picks one value, bare or in a list, or several. Favours the first, which is usually the broadest."""
     chosen = [
         values[0] if random.random() < 0.4 else random.choice(values) for _ in range(random.randint(1, count_max))
     ]

@@ -1,7 +1,7 @@
-"""Asks another IAM simulator, the npm package `@cloud-copilot/iam-simulate`, what comes of a policy.
+"""Evaluates policies with an independent IAM simulator, the npm package `@cloud-copilot/iam-simulate`.
 
-It is under the AGPL, so it is no part of this project and no dependency. Whoever wants a second opinion installs it in
-a folder of their own, and names that in `IAM_SIMULATE`. It runs as a process of its own and gets plain questions.
+The package is under the AGPL, so it is neither part of this project nor a dependency. To use it, install it in a
+separate directory and set `IAM_SIMULATE` to that path. It runs as a separate process and receives only JSON.
 """
 
 import json
@@ -31,12 +31,12 @@ for await (const line of createInterface({{ input: process.stdin }})) {{
 
 _EVERYTHING: Final = {"Effect": "Allow", "Action": "*", "Resource": "*"}
 _PAIR: Final = re.compile("kms:EncryptionContext:", re.IGNORECASE)
-"""The simulator leaves an encryption context out of requests, though it knows the condition key. So it is asked about
-tags of the same names: conditions treat them alike."""
+"""The simulator knows the encryption context's condition key but drops it from requests. It is given principal tags
+with the same names instead, which conditions treat alike."""
 
 
 def _simulation(case: Case) -> str:
-    """A question as the simulator wants it."""
+    """Encodes a case in the simulator's input format."""
     asker = WHO[case.who]
     account = asker.account if case.resource == "*" else case.resource.split(":", 5)[4]
     known = {
@@ -48,7 +48,8 @@ def _simulation(case: Case) -> str:
         "aws:username": asker.user_name,
         "kms:CallerAccount": asker.account,
     }
-    own = [*case.own, _EVERYTHING] if asker.is_root else case.own  # It doesn't know that a root may do everything.
+    # The simulator doesn't know that a root user has every permission.
+    own = [*case.own, _EVERYTHING] if asker.is_root else case.own
     simulation = {
         "request": {
             "principal": asker.arn,
@@ -74,7 +75,7 @@ def is_installed() -> bool:
 
 
 def second_opinions(cases: Sequence[Case]) -> list[bool | str]:
-    """Whether the simulator allows each, or why it gives no answer."""
+    """Returns, for each case, whether the simulator allows it, or the simulator's error."""
     done = subprocess.run(
         ["node", "--input-type=module", "--eval", _PROGRAM],
         cwd=INSTALLED,

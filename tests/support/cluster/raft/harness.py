@@ -1,7 +1,7 @@
-"""Members of a region around `RaftCore`, with disks in memory: what transcripts, section tests and the machine share.
+"""Drives `RaftCore` with in-memory disks. Shared by the transcripts, the section tests and the stateful tests.
 
-`SimMember` drives one core as a node does: it writes, applies, makes and installs snapshots, each step on demand.
-`Region` holds several of them with a network whose messages wait until somebody delivers them, all by hand.
+`SimMember` drives one core as a node does: it writes, applies, and creates and installs snapshots, each step on demand.
+`Region` connects several of them by a network that holds each message until the test delivers it.
 """
 
 import random
@@ -29,7 +29,7 @@ from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import MILLISECOND, SECOND, Instant, LogIndex, NodeId, Term
 from keycluster.cluster.versions import FIRST
 
-UPTIME_NS = 3_600 * SECOND  # Clocks of machines that have been up for an hour: nothing may depend on a small number.
+UPTIME_NS = 3_600 * SECOND  # Clocks start at an hour of uptime, so nothing can depend on small values.
 SNAPSHOT_BYTES = 700  # Several chunks with `SMALL`.
 SMALL = RaftConfig(
     append_bytes_max=400,
@@ -41,14 +41,14 @@ SMALL = RaftConfig(
     snapshot_chunk_bytes=256,
     reads_pending_max=20,
 )
-"""Limits so low that short runs reach them."""
+"""Limits low enough for short runs to reach them."""
 
 message_encoder = msgspec.msgpack.Encoder()
 message_decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 class AppliedState(msgspec.Struct, frozen=True):
-    """A state machine that remembers what it applied by a checksum over all of it."""
+    """A state machine whose state is a checksum of all applied entries."""
 
     index: LogIndex
     term: Term
@@ -83,7 +83,7 @@ class AppliedState(msgspec.Struct, frozen=True):
 
 @dataclass
 class MemoryDisk:
-    """What survives a crash: term and vote, log, applied state. It is the core's `LogReader` too."""
+    """The state that survives a crash: term and vote, log, and applied state. Also the core's `LogReader`."""
 
     state: AppliedState
     hard_state: HardState = field(default_factory=lambda: HardState(Term(0), None))
@@ -138,14 +138,14 @@ class MemoryDisk:
         self.base_index, self.base_term = meta.index, meta.term
 
     def has(self, index: int, term: int) -> bool:
-        """Durable here, be it in a snapshot."""
+        """Whether the entry is durable on this disk, in the log or in a snapshot."""
         if index <= self.base_index:
             return True
         return index <= self.last_index and self.term(LogIndex(index)) == term
 
 
 class SimMember:
-    """One node around its core. Nothing happens by itself: writes, entries to apply and snapshot work queue up."""
+    """A node that drives one core. Writes, entries to apply and snapshot work are queued until the test runs them."""
 
     def __init__(
         self,
@@ -167,17 +167,17 @@ class SimMember:
         self.reads: list[ReadAnswer] = []
         self.on_ready: Callable[[SimMember, Ready], None] = lambda member, ready: None
         self.is_up = False
-        self.installs = 0  # Snapshots, over all lives.
+        self.installs = 0  # Snapshots installed, across restarts.
         self.start()
 
     @property
     def now(self) -> Instant:
         return Instant(self._clock())
 
-    # Life
+    # Start and crash
 
     def start(self) -> None:
-        """From what the disk has. A snapshot installed just before the crash is brought to an end first."""
+        """Starts from the disk, first completing a snapshot installation that a crash interrupted."""
         state = self.disk.state
         if not self.disk.has(state.index, state.term) or state.index > self.disk.last_index:
             self.disk.reset_to(state.meta)
@@ -204,7 +204,7 @@ class SimMember:
         self.is_up = True
 
     def crash(self, *, keep_writes: int = 0) -> None:
-        """Loses all memory. The first `keep_writes` outstanding writes had reached the disk, though nobody heard."""
+        """Loses all volatile state. The first `keep_writes` pending writes reach the disk, unacknowledged."""
         for persist in list(self.writes)[:keep_writes]:
             self.disk.write(persist)
         self.is_up = False
@@ -243,7 +243,7 @@ class SimMember:
         self.pump()
 
     def pump(self) -> Ready:
-        """Takes what the core wants done into the queues, and sends its messages."""
+        """Queues the work that the core requests, and sends its messages."""
         ready = self.core.ready()
         self.on_ready(self, ready)
         if ready.persist is not None:
@@ -329,19 +329,19 @@ class SimMember:
         self.core.snapshot_installed(meta, self.now, version=FIRST)
 
     def damage_chunk(self) -> None:
-        """The chunk that is about to be stored."""
+        """Corrupts the snapshot chunk that is about to be stored."""
         assert self.chunk is not None
         self.chunk = replace(self.chunk, data=b"\xff" * len(self.chunk.data))
 
     def work(self) -> bool:
-        """All of it, until nothing is left."""
+        """Runs all queued work. Returns whether there was any."""
         did = False
         while self.write_one() or self.apply_one() or self.snapshot_step():
             did = True
         return did
 
     def log_entries(self) -> list[Entry]:
-        """The whole log as the core has it, durable or not."""
+        """Returns the core's whole log, including entries that aren't durable yet."""
         log = self.core._member.log
         first, last = log.first_index, log.last_index
         found: list[Entry] = []
@@ -358,7 +358,7 @@ class Letter:
 
 
 class Region:
-    """Members and a network in which each message waits to be delivered or dropped by hand. One clock for all."""
+    """Members that share a clock, on a network that holds each message until the test delivers or drops it."""
 
     def __init__(
         self,
@@ -374,13 +374,13 @@ class Region:
         self.seed = seed
         self.letters: list[Letter] = []
         self.members: dict[NodeId, SimMember] = {}
-        self.cut: set[NodeId] = set()  # Nothing reaches or leaves these.
+        self.cut: set[NodeId] = set()  # Nodes that can neither send nor receive.
         self.on_ready: Callable[[SimMember, Ready], None] = lambda member, ready: None
         for node in (*voters, *learners):
             self.add(node)
 
     def add(self, node: str, *, known: Membership | None = None) -> SimMember:
-        """A new node; `known` is the membership that it starts with, the region's by default."""
+        """Adds a node. `known` is its initial membership, by default the region's."""
         member = SimMember(
             NodeId(node),
             known or self.membership,
@@ -402,7 +402,7 @@ class Region:
 
     @property
     def leader(self) -> SimMember | None:
-        """Of the newest term."""
+        """The leader with the highest term, if any."""
         leaders = [member for member in self.up if member.core.role is Role.LEADER]
         return max(leaders, key=lambda member: member.core.term, default=None)
 
@@ -411,13 +411,13 @@ class Region:
             self.letters.append(Letter(sender, to, message))
 
     def take(self, *, to: str | None = None, sender: str | None = None) -> list[Letter]:
-        """Takes matching messages out of the network."""
+        """Removes the matching messages from the network and returns them."""
         taken = [letter for letter in self.letters if to in (None, letter.to) and sender in (None, letter.sender)]
         self.letters = [letter for letter in self.letters if letter not in taken]
         return taken
 
     def deliver(self, *, to: str | None = None, sender: str | None = None) -> int:
-        """Delivers the matching messages that are there now; returns how many."""
+        """Delivers the matching messages that are in flight. Returns their number."""
         letters = self.take(to=to, sender=sender)
         for letter in letters:
             self.deliver_one(letter)
@@ -435,7 +435,7 @@ class Region:
                 member.tick()
 
     def settle(self) -> None:
-        """Delivers, writes and applies until nothing is left to do, without time going by."""
+        """Delivers, writes and applies until no work is left, without advancing time."""
         busy = True
         while busy:
             busy = self.deliver() > 0
@@ -443,13 +443,13 @@ class Region:
                 busy = member.work() or busy
 
     def run(self, milliseconds: int, *, only: Iterable[str] | None = None) -> None:
-        """Lets time go by in steps of 10 ms with everything working."""
+        """Advances time in steps of 10 ms, settling after each."""
         for _ in range(milliseconds // 10):
             self.tick(10, only=only)
             self.settle()
 
     def elect(self, node: str, *, within_ms: int = 5_000) -> SimMember:
-        """Has `node` become leader, by letting time go by for it alone at first."""
+        """Makes `node` the leader by ticking only that node."""
         for _ in range(within_ms // 10):
             if self[node].core.role is Role.LEADER and self[node].core.own_term_committed:
                 return self[node]
@@ -471,5 +471,5 @@ def membership(
 
 
 def small(**changes: int) -> RaftConfig:
-    """`SMALL` with other values."""
+    """Returns `SMALL` with some values replaced."""
     return replace(SMALL, **changes)

@@ -1,4 +1,4 @@
-"""Playing the others: a single member, the messages that the rest of its region would send, and what it answers."""
+"""Helpers for testing a single member: the test sends its peers' messages and inspects its responses."""
 
 from collections.abc import Sequence
 from typing import TypeVar
@@ -20,7 +20,7 @@ E_MS = 300
 
 
 def alone(node: str = "a", voters: Sequence[str] = ("a", "b", "c"), **options: object) -> tuple[Region, SimMember]:
-    """One member of a region whose other members the test plays: what it says to them waits in `letters`."""
+    """Returns a region and its only running member. The member's outgoing messages wait in `letters`."""
     region = Region(voters, **options)  # type: ignore[arg-type]  # Passed through.
     for other in voters:
         region[other].is_up = other == node
@@ -28,7 +28,7 @@ def alone(node: str = "a", voters: Sequence[str] = ("a", "b", "c"), **options: o
 
 
 def said(region: Region, kind: type[M], *, to: str | None = None) -> list[M]:
-    """The messages of one kind that are under way, taken out."""
+    """Removes the messages in flight from the network, and returns those of one type."""
     return [letter.message for letter in region.take(to=to) if isinstance(letter.message, kind)]
 
 
@@ -51,12 +51,12 @@ def past_stickiness(region: Region) -> None:
 
 
 def role_of(member: SimMember) -> Role:
-    """Asked anew each time: a type checker takes what an attribute was found to be for what it still is."""
+    """Reads the role through a call, because a type checker keeps a narrowed attribute narrowed after it changes."""
     return member.core.role
 
 
 def make_candidate(region: Region, member: SimMember) -> None:
-    """By a pre-vote of b."""
+    """Makes the member a candidate, with a pre-vote from b."""
     region.time = max(region.time, member.core._member.election_due)
     member.tick()
     assert role_of(member) is Role.PRE_CANDIDATE

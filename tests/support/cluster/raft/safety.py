@@ -1,9 +1,11 @@
-"""What must hold after every step: Raft's five safety properties, and what the design adds to them.
+"""Invariants checked after every step: Raft's five safety properties, and those that the design adds.
 
-Election Safety, Leader Append-Only, Log Matching, Leader Completeness, State Machine Safety (dissertation, figure 3.2);
-that nothing is said before it is durable (3.8); that what is committed is durable at a quorum; that no leader is
-elected while another one's quorum lease lives (rules L4, L7); and that a read's index covers all that was committed
-when it was asked (6.4).
+- Election Safety, Leader Append-Only, Log Matching, Leader Completeness, State Machine Safety (dissertation, figure
+  3.2).
+- State is durable before a message reveals it (3.8).
+- A committed entry is durable at a quorum.
+- No leader is elected while another leader's quorum lease is valid (rules L4, L7).
+- A read's index covers every entry that was committed when the read was requested (6.4).
 """
 
 from keycluster.cluster.raft.messages import (
@@ -23,13 +25,15 @@ class Safety:
     def __init__(self, members: dict[NodeId, SimMember]) -> None:
         self._members = members
         self._leaders: dict[int, NodeId] = {}  # By term.
-        self._entries: dict[tuple[int, int], tuple[int, Entry]] = {}  # (index, term): term of the one before, entry.
+        # Maps (index, term) to the previous entry's term and the entry.
+        self._entries: dict[tuple[int, int], tuple[int, Entry]] = {}
         self._committed: dict[int, Entry] = {}
         self._first_committed_term: dict[int, int] = {}  # The term in which an index was first seen committed.
-        self._digests: dict[int, int] = {}  # Of the applied state, by index.
-        self._seen_commit: dict[NodeId, tuple[object, int]] = {}  # Per life of a member.
-        self._leader_logs: dict[NodeId, tuple[object, int, int, int]] = {}  # Life, term, last index and term.
-        self._reads: dict[tuple[NodeId, int], int] = {}  # What was committed when it was asked.
+        self._digests: dict[int, int] = {}  # Applied state's digest, by index.
+        self._seen_commit: dict[NodeId, tuple[object, int]] = {}  # Each member's core and its last commit index.
+        # Each leader's core, term, last index and last term.
+        self._leader_logs: dict[NodeId, tuple[object, int, int, int]] = {}
+        self._reads: dict[tuple[NodeId, int], int] = {}  # Commit index when each read was requested.
         self.highest_commit = 0
 
     # Hooks
@@ -49,14 +53,14 @@ class Safety:
         self._reads[(node, request)] = self.highest_commit
 
     def reads_forgotten(self, node: NodeId) -> None:
-        """It crashed: nobody waits for the answers any more."""
+        """Forgets the pending reads of a node that crashed."""
         self._reads = {key: asked for key, asked in self._reads.items() if key[0] != node}
 
     def reads_open(self, node: NodeId) -> int:
         return sum(1 for key in self._reads if key[0] == node)
 
     def _check_durable_word(self, member: SimMember, to: NodeId, message: Message) -> None:
-        """3.8: term, vote and entries are on disk before anybody hears of them."""
+        """Term, vote and entries must be on disk before a message reveals them (3.8)."""
         disk = member.disk
         if isinstance(message, VoteReply | VoteRequest) and message.pre:
             return
@@ -148,7 +152,7 @@ class Safety:
         assert known == entry, f"State Machine Safety: {known} and {entry} are both committed"
 
     def _check_durable_at_quorum(self, member: SimMember, entry: Entry) -> None:
-        """The first to know is the term's leader: a quorum of its membership must have it on disk."""
+        """The term's leader is the first to commit an entry, and a quorum of its membership must have it on disk."""
         leader = self._leaders.get(member.core.term)  # It may have stepped down in the same step.
         assert leader == member.node, f"{member.node} commits {entry} before any leader"
         membership: Membership = member.core.membership
@@ -156,7 +160,7 @@ class Safety:
         assert membership.has_quorum(having), f"{entry} is committed with {having} of {membership}"
 
     def _check_lease(self, member: SimMember) -> None:
-        """L4 and L7: while a leader's quorum lease lives, by its own clock, nobody leads a later term."""
+        """L4 and L7: a later term has no leader while a leader's quorum lease is valid by its own clock."""
         if not member.core.is_leader:
             return
         for other in self._members.values():

@@ -1,6 +1,8 @@
-"""A region on a virtual clock: messages take time, get lost, doubled and overtaken; disks are slow, stall and lose.
+"""A Raft cluster on a virtual clock. Messages are delayed, lost, duplicated and reordered; disks are slow, stall and
+lose writes.
 
-One heap of events; the seed decides everything, so a run can be repeated. `Safety` looks at each member that moved.
+All events are in one heap and the seed decides everything, so a run is reproducible. `Safety` checks a member after
+each of its steps.
 """
 
 import random
@@ -17,12 +19,12 @@ from tests.support.cluster.raft.harness import SMALL, SimMember, membership, mes
 from tests.support.cluster.raft.safety import Safety
 
 TICK_NS = 20 * MILLISECOND
-DRIFT_PPM = 900  # Clocks run apart, just within the design's bound of 1,000.
+DRIFT_PPM = 900  # Clock drift, just within the design's bound of 1,000.
 
 
 @dataclass
 class Faults:
-    """Chances between 0 and 1, times in nanoseconds."""
+    """Fault probabilities between 0 and 1, and delays in nanoseconds."""
 
     loss: float = 0.0
     repeat: float = 0.0
@@ -52,7 +54,7 @@ class SimulatedRegion:
         self.members: dict[NodeId, SimMember] = {}
         self.safety = Safety(self.members)
         self.faults = CALM
-        self.cut: set[tuple[NodeId, NodeId]] = set()  # Directed: nothing gets from the first to the second.
+        self.cut: set[tuple[NodeId, NodeId]] = set()  # Broken links, as (sender, receiver).
         self.stalled: set[NodeId] = set()  # Disks that complete no write.
         self._random = random.Random(f"{seed}")
         self._seed = seed
@@ -60,7 +62,7 @@ class SimulatedRegion:
         self._is_encoded = is_encoded
         self._events: list[tuple[int, int, Callable[[], None]]] = []
         self._event_count = 0
-        self._writing: dict[NodeId, object] = {}  # The life whose write is under way.
+        self._writing: dict[NodeId, object] = {}  # The core whose write is in flight, by node.
         self._reads = 0
         for node in voters:
             self.add(node)
@@ -104,7 +106,7 @@ class SimulatedRegion:
             self.members[node].start()
             self._moved(self.members[node])
 
-    # Inputs. They return whether the core took them.
+    # Inputs. They return whether the core accepted them.
 
     def propose(self, node: NodeId, *payloads: bytes) -> bool:
         return self._try(node, lambda member: member.propose(*payloads))
@@ -205,7 +207,7 @@ class SimulatedRegion:
 
     def _end_write(self, member: SimMember, core: object) -> None:
         if not member.is_up or member.core is not core:
-            return  # That life is over.
+            return  # The member crashed since the write began.
         if member.node in self.stalled:
             self._at(50 * MILLISECOND, lambda: self._end_write(member, core))
             return
@@ -219,7 +221,7 @@ class SimulatedRegion:
     # Quiescence
 
     def heal(self) -> None:
-        """All links and disks work, all members are up."""
+        """Repairs all links and disks, and restarts all members that are down."""
         self.faults = CALM
         self.cut.clear()
         self.stalled.clear()

@@ -1,13 +1,13 @@
-"""Scripted interactions: a file of commands, each with all that the members did because of it.
+"""Runs transcripts: files of commands, each followed by everything that the members did as a result.
 
-    # The story, in comments.
+    # Comments describe the scenario.
     propose a x y
     ----
     a writes #3: 2@1 x, 3@1 y
     a > b: append 2@1 after 1@1, ...
 
-Nothing happens unless a command says so: messages wait to be delivered, writes to complete, entries to be applied.
-`COMMANDS` lists the words. Writing: `3@2` is the entry with index 3 and term 2.
+Nothing happens without a command: messages wait to be delivered, writes to complete, and entries to be applied.
+`COMMANDS` lists the commands. `3@2` denotes the entry with index 3 and term 2.
 """
 
 import random
@@ -41,7 +41,7 @@ TICK_MS = 10
 
 @dataclass
 class Block:
-    """Comments and blank lines before a command, the command, and what it printed."""
+    """A command, with the comments and blank lines before it and its output."""
 
     before: list[str]
     command: str
@@ -52,7 +52,7 @@ class Block:
 
 
 def parse(text: str) -> tuple[list[Block], list[str]]:
-    """The blocks, and the lines after the last one."""
+    """Returns the blocks, and the lines after the last one."""
     blocks: list[Block] = []
     before: list[str] = []
     lines = iter(text.splitlines())
@@ -74,7 +74,7 @@ def parse(text: str) -> tuple[list[Block], list[str]]:
 
 
 def run(text: str) -> str:
-    """The file as it is when its commands are run now."""
+    """Runs a transcript's commands and returns the transcript with their current output."""
     blocks, after = parse(text)
     stage = Stage()
     lines: list[str] = []
@@ -89,7 +89,7 @@ def rewrite(path: Path) -> None:
 
 
 class EvenJitter(random.Random):
-    """Election time-outs that differ by node, but never by chance; numbers of forwarded reads begin with 0."""
+    """Gives each node a different, fixed election timeout, and numbers forwarded reads from 0."""
 
     def __init__(self, fraction: float) -> None:
         super().__init__(0)
@@ -123,7 +123,7 @@ class Stage:
     def say(self, line: str) -> None:
         self._lines.append(line)
 
-    # What members do
+    # Reporting the members' actions
 
     def _on_ready(self, member: SimMember, ready: Ready) -> None:
         self._say_role(member)
@@ -162,20 +162,20 @@ class Stage:
     # Commands
 
     def config(self, words: list[str]) -> None:
-        """NAME=NUMBER ...: of all members added from now on. Times in ms."""
+        """NAME=NUMBER ...: configures the members added from now on. Times are in ms."""
         for word in words:
             name, _, value = word.partition("=")
             number = int(value) * (MILLISECOND if name.endswith("_ns") else 1)
             self.region.config = replace(self.region.config, **{name: number})
 
     def add_nodes(self, words: list[str]) -> None:
-        """NODE ... [learners=NODE,...]: the first members."""
+        """NODE ... [learners=NODE,...]: adds the initial members."""
         self.region.membership, nodes = parse_membership(words)
         for node in nodes:
             self._add(node)
 
     def add_node(self, words: list[str]) -> None:
-        """NODE ...: new machines with empty logs, which know the first membership."""
+        """NODE ...: adds nodes that have an empty log and the initial membership."""
         for node in words:
             self._add(node)
 
@@ -193,29 +193,29 @@ class Stage:
         member.pump()
 
     def tick(self, words: list[str]) -> None:
-        """NODE,...|all MS: lets time go by for these in steps of 10 ms; for the others it stands still until later."""
+        """NODE,...|all MS: advances time in steps of 10 ms, ticking only these nodes."""
         only = None if words[0] == "all" else words[0].split(",")
         for _ in range(int(words[1]) // TICK_MS):
             self.region.tick(TICK_MS, only=only)
 
     def campaign(self, words: list[str]) -> None:
-        """NODE: lets time go by for this node until it starts an election."""
+        """NODE: advances time for this node until it starts an election."""
         member = self.region[words[0]]
         self.region.time = max(self.region.time, member.core._member.election_due)
         member.tick()
 
     def deliver(self, words: list[str]) -> None:
-        """[FROM>TO | FROM> | >TO]: the matching messages that are under way now."""
+        """[FROM>TO | FROM> | >TO]: delivers the matching messages in flight."""
         for letter in self._take(words):
             self.region.deliver_one(letter)
 
     def drop(self, words: list[str]) -> None:
-        """[FROM>TO ...]: they never arrive."""
+        """[FROM>TO ...]: drops the matching messages."""
         for letter in self._take(words):
             self.say(f"lost: {letter.sender} > {letter.to}: {describe(letter.message)}")
 
     def repeat(self, words: list[str]) -> None:
-        """[FROM>TO ...]: a second copy of the matching messages arrives."""
+        """[FROM>TO ...]: duplicates the matching messages."""
         letters = self._take(words)
         self.region.letters = [*letters, *letters, *self.region.letters]
 
@@ -224,34 +224,34 @@ class Stage:
         return self.region.take(sender=sender or None, to=to or None)
 
     def under_way(self, _: list[str]) -> None:
-        """Lists the messages that nobody has delivered or dropped."""
+        """Lists the messages in flight."""
         for letter in self.region.letters:
             self.say(f"{letter.sender} > {letter.to}: {describe(letter.message)}")
 
     def persist(self, words: list[str]) -> None:
-        """NODE [COUNT]: its next writes complete, all by default."""
+        """NODE [COUNT]: completes the node's pending writes, by default all of them."""
         member = self.region[words[0]]
         for _ in range(int(words[1]) if len(words) > 1 else len(member.writes)):
             member.write_one()
 
     def apply(self, words: list[str]) -> None:
-        """NODE: it applies what it may."""
+        """NODE: applies the committed entries."""
         while self.region[words[0]].apply_one():
             pass
         self.say(f"{words[0]} has applied {self.region[words[0]].disk.state.index}")
 
     def snapshot(self, words: list[str]) -> None:
-        """NODE [COUNT]: the next steps of its work on snapshots: make, read, store, install."""
+        """NODE [COUNT]: runs the next steps of the node's snapshot work: create, read, store, install."""
         for _ in range(int(words[1]) if len(words) > 1 else 1):
             if not self.region[words[0]].snapshot_step():
                 self.say("nothing to do")
 
     def damage(self, words: list[str]) -> None:
-        """NODE: the chunk of a snapshot that it is about to store."""
+        """NODE: corrupts the snapshot chunk that the node is about to store."""
         self.region[words[0]].damage_chunk()
 
     def settle(self, words: list[str]) -> None:
-        """[quiet]: delivers, writes and applies until nothing is left. Quiet: tells roles, commits and reads only."""
+        """[quiet]: delivers, writes and applies until idle. `quiet` prints only roles, commits, reads and installs."""
         busy = True
         while busy:
             busy = self.region.deliver() > 0
@@ -262,7 +262,7 @@ class Stage:
             self._lines = [line for line in self._lines if ">" not in line and any(word in line for word in telling)]
 
     def run_for(self, words: list[str]) -> None:
-        """MS: time goes by with everything working. Tells roles, commits, reads and installed snapshots only."""
+        """MS: advances time, settling after each step. Prints only roles, commits, reads and installed snapshots."""
         lines: list[str] = []
         for _ in range(int(words[0]) // TICK_MS):
             self._lines = []
@@ -279,16 +279,16 @@ class Stage:
         self.stalled.discard(words[0])
 
     def propose(self, words: list[str]) -> None:
-        """NODE PAYLOAD ...: one batch. A payload like `x*300` is 300 bytes."""
+        """NODE PAYLOAD ...: proposes one batch. The payload `x*300` has 300 bytes."""
         index = self.region[words[0]].propose(*map(payload_of, words[1:]))
         self.say(f"proposed from {index} on")
 
     def read_index(self, words: list[str]) -> None:
-        """NODE REQUEST"""
+        """NODE REQUEST: requests a read index."""
         self.region[words[0]].read(int(words[1]))
 
     def change(self, words: list[str]) -> None:
-        """NODE VOTER ... [learners=NODE,...]"""
+        """NODE VOTER ... [learners=NODE,...]: proposes a membership change."""
         target, _ = parse_membership(words[1:])
         self.region[words[0]].change(target)
 
@@ -296,11 +296,11 @@ class Stage:
         self.region[words[0]].leave_joint()
 
     def transfer(self, words: list[str]) -> None:
-        """FROM TO"""
+        """FROM TO: transfers leadership."""
         self.region[words[0]].transfer(NodeId(words[1]))
 
     def crash(self, words: list[str]) -> None:
-        """NODE [COUNT]: memory is lost; the first COUNT outstanding writes had reached the disk."""
+        """NODE [COUNT]: crashes the node. The first COUNT pending writes reach the disk."""
         self.region[words[0]].crash(keep_writes=int(words[1]) if len(words) > 1 else 0)
 
     def restart(self, words: list[str]) -> None:
@@ -311,20 +311,20 @@ class Stage:
         member.pump()
 
     def compact(self, words: list[str]) -> None:
-        """NODE INDEX: the log up to there is gone."""
+        """NODE INDEX: discards the log up to the index."""
         self.region[words[0]].disk.compact(int(words[1]))
         self.say(f"the log of {words[0]} begins with {self.region[words[0]].disk.first_index}")
 
     def cut(self, words: list[str]) -> None:
-        """NODE ...: nothing reaches or leaves these any more."""
+        """NODE ...: disconnects these nodes from all others."""
         self.region.cut |= {NodeId(node) for node in words}
 
     def mend(self, _: list[str]) -> None:
-        """All links work again."""
+        """Restores all links."""
         self.region.cut.clear()
 
     def status(self, words: list[str]) -> None:
-        """[NODE ...]"""
+        """[NODE ...]: prints the status of these nodes, by default of all."""
         for member in self.region.up:
             if not words or member.node in words:
                 core = member.core
@@ -335,11 +335,11 @@ class Stage:
                 )
 
     def log(self, words: list[str]) -> None:
-        """NODE: all of its log."""
+        """NODE: prints the node's whole log."""
         self.say(describe_entries(self.region[words[0]].log_entries()) or "empty")
 
     def progress(self, words: list[str]) -> None:
-        """NODE: what it knows of the others."""
+        """NODE: prints each peer's replication progress."""
         for peer, view in self.region[words[0]].core.progress.items():
             self.say(
                 f"{peer}: {view.state} match {view.match} next {view.next} "
@@ -347,7 +347,7 @@ class Stage:
             )
 
     def lease(self, words: list[str]) -> None:
-        """NODE: how long no other leader can exist, from now."""
+        """NODE: prints the time left on the node's quorum lease."""
         until = self.region[words[0]].core.quorum_lease_until
         left = None if until is None else max(0, Instant(until - self.region.time)) / MILLISECOND
         self.say("no quorum lease" if left is None else f"quorum lease for {left:.1f} ms")
@@ -388,7 +388,7 @@ COMMANDS: dict[str, Callable[[Stage, list[str]], None]] = {
 }
 
 
-# Describing
+# Formatting
 
 
 def describe(message: Message) -> str:
@@ -486,7 +486,7 @@ def payload_of(word: str) -> bytes:
 
 
 def parse_membership(words: list[str]) -> tuple[Membership, list[str]]:
-    """The membership, and all nodes named."""
+    """Returns the membership, and all nodes that it names."""
     voters = [word for word in words if "=" not in word]
     learners = [node for word in words if word.startswith("learners=") for node in word[9:].split(",")]
     return membership(voters, learners=learners), [*voters, *learners]

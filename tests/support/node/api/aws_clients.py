@@ -35,7 +35,7 @@ def sign(
     token: str | None = None,
     headers: dict[str, str] | None = None,
 ) -> dict[str, str]:
-    """The headers of a request, signed by botocore as of `at`."""
+    """Returns a request's headers, signed by botocore with the time `at`."""
     content = json.dumps(body).encode() if isinstance(body, dict) else body
     request = AWSRequest(
         method="POST",

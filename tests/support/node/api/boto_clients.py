@@ -31,7 +31,7 @@ def stranger(url: str) -> Any:
 
 
 def refusal(call: Callable[..., Any], **members: Any) -> tuple[str, int]:
-    """By which code boto3 knows it, and its HTTP status."""
+    """Returns the error code and HTTP status of a boto3 call that must fail."""
     with pytest.raises(ClientError) as failure:
         call(**members)
     response = failure.value.response

@@ -21,13 +21,13 @@ def model_of(operation: Operation) -> Any:
 
 
 def form_of(operation: Operation, members: dict[str, Any]) -> bytes:
-    """The body that botocore sends. Its own check of parameters is left out."""
+    """Returns the body that botocore would send, skipping its parameter validation."""
     serializer = create_serializer("query", include_validation=False)
     return urlencode(serializer.serialize_to_request(members, model_of(operation))["body"]).encode()
 
 
 def parsed(operation: Operation, status: int, body: bytes) -> dict[str, Any]:
-    """What botocore makes of an answer."""
+    """Parses a response with botocore."""
     answer = {"status_code": status, "headers": {}, "body": body}
     found: dict[str, Any] = create_parser("query").parse(answer, model_of(operation).output_shape)
     return found

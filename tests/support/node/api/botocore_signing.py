@@ -1,4 +1,4 @@
-"""Requests signed by botocore at a given time: its own `add_auth` takes the present one."""
+"""Signs requests with botocore at a chosen time. Its own `add_auth` always uses the current time."""
 
 from datetime import UTC, datetime
 

@@ -38,4 +38,4 @@ VALUES: dict[str, tuple[Any, Any]] = {
     "urlType": ("www.amazon.com", "www"),
     "userNameType": ("ann", ""),
 }
-"""A legal and an illegal value for each type that a member of an input has."""
+"""A valid and an invalid value for each type of request field."""

@@ -1,10 +1,10 @@
-"""A one-node region that applies commands at once, with a server for each API, and light clients for tests.
+"""A one-node region that applies commands immediately, with a server for each API and minimal test clients.
 
     region = Region()
     async with region.native() as stream: …          # a raw connection, logged in or not
     reply = await region.ask(stream, "Encrypt", …)
 
-Streams are trio's own in-memory ones, so time can be virtual; `serve_http` opens a real socket for boto3.
+The streams are trio's in-memory streams, so time can be virtual. `serve_http` opens a real socket for boto3.
 """
 
 from collections.abc import AsyncIterator, Sequence
@@ -67,7 +67,7 @@ PATIENCE_SECONDS = 20.0
 
 
 class ClockByHand:
-    """Stands still until it is moved."""
+    """A clock that only the test advances."""
 
     def __init__(self) -> None:
         self.at = Instant(SECOND)
@@ -86,7 +86,7 @@ class ClockByHand:
 
 
 class AppliedAtOnce(StillConsensus):
-    """Proposals are applied as a log of one node would. `before_apply` and `settling` let a test hold them."""
+    """Applies proposals like a one-node log. A test can pause them with `before_apply` and `settling`."""
 
     def __init__(self, state: MemoryState, region: "Region") -> None:
         super().__init__(state)
@@ -137,7 +137,7 @@ class KeptAtOnce:
 
 
 class KeptByHand(KeptAtOnce):
-    """Holds answers at the gate until `sync`."""
+    """A spool that holds responses at the gate until `sync`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -153,7 +153,7 @@ class KeptByHand(KeptAtOnce):
 
 
 async def pass_out(gate: Gate, answers: Sequence[CallResult], origin: RequestOrigin) -> Released:
-    """What the gate lets go of the answers, once it does."""
+    """Passes responses through the gate and returns them once it releases them."""
     send, receive = trio.open_memory_channel[Released](1)
     gate.pass_out(answers, origin, send.send_nowait)
     return await receive.receive()
@@ -178,7 +178,7 @@ class Region(ContextOnMemory):
             network=real_environment().network,
             entropy=self.entropy,
         )
-        """Whoever needs HSMs runs it."""
+        """Tests that need HSMs must run this themselves."""
         self.dispatch = Dispatch(
             self.context, clock=self.watched, helpers=RealHelpers(), sessions=self.key_stores, operators=operators
         )
@@ -208,7 +208,7 @@ class Region(ContextOnMemory):
     def waiting(
         self, operation: str, request: object, *, request_id: bytes | None = None, seconds: float = 5
     ) -> tuple[PendingRequest, RequestOptions]:
-        """The arguments with which dispatch carries out a waiting request of a logged-in caller."""
+        """Returns dispatch's arguments for running a pending request from an authenticated caller."""
         credential = self.context.credential(ACCESS_KEY)
         assert credential is not None
         waiting = PendingRequest(self.dispatch.native_routes[operation], credential.caller("192.0.2.1"), request, 7)
@@ -225,7 +225,7 @@ class Region(ContextOnMemory):
 
     @asynccontextmanager
     async def connect(self, server: NativeServer | AwsServer) -> AsyncIterator["Client"]:
-        """A connection to the server. At the end the server must have closed its side by itself."""
+        """Yields a connection to the server. On exit the server must close its side by itself."""
         here, there = memory_stream_pair()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_serve, server, MemoryStream(there))
@@ -235,7 +235,7 @@ class Region(ContextOnMemory):
 
     @asynccontextmanager
     async def native(self, *, secret: str = SECRET) -> AsyncIterator["Client"]:
-        """A connection that is logged in."""
+        """Yields a connection that is logged in."""
         async with self.connect(self.native_server) as client:
             welcome = await client.log_in(secret=secret)
             assert isinstance(welcome, Welcome), welcome
@@ -252,7 +252,7 @@ async def _serve(server: NativeServer | AwsServer, stream: "MemoryStream") -> No
 
 
 class MemoryStream:
-    """A trio stream as the network seam's."""
+    """Adapts a trio stream to the environment's stream interface."""
 
     peer_public_key: bytes | None = None
     peer_certificate: bytes | None = None
@@ -282,7 +282,7 @@ class MemoryStream:
 
 
 class Client:
-    """The other end of a connection, as dumb as can be."""
+    """A minimal client for one raw connection."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
         self.stream = stream
@@ -294,7 +294,7 @@ class Client:
         await self.stream.send_all(content)
 
     async def trickle(self, content: bytes, *, pause: float) -> None:
-        """Byte by byte."""
+        """Sends the content one byte at a time."""
         for byte in content:
             await self.send(bytes([byte]))
             await trio.sleep(pause)
@@ -303,7 +303,7 @@ class Client:
         await self.send(frame(body))
 
     async def next_frame(self) -> bytes | None:
-        """None once the other side has closed."""
+        """Returns the next frame's body, or None once the server has closed the connection."""
         with trio.fail_after(PATIENCE_SECONDS):
             while not self._bodies:
                 content = await self.stream.receive_some(65_536)
@@ -343,7 +343,7 @@ class Client:
         return Request(next(self._numbers), operation, deadline_ms, request_id, request)
 
     async def replies(self, expected: int) -> dict[int, Reply[msgspec.Raw]]:
-        """The next `expected` replies, by id."""
+        """Returns the next `expected` replies, keyed by id."""
         found: dict[int, Reply[msgspec.Raw]] = {}
         while len(found) < expected:
             body = await self.next_frame()
@@ -357,13 +357,13 @@ class Client:
         return (await self.replies(1))[sent.id]
 
     async def ask_for(self, operation: str, request: object, kind: type[Shape], **request_fields: Any) -> Any:
-        """The response, which must be one."""
+        """Sends a request that must succeed, and returns the response."""
         reply = await self.ask(operation, request, **request_fields)
         assert not reply.failed, decode_failure(reply.body)
         return msgspec.msgpack.decode(reply.body, type=kind)
 
     async def fail(self, operation: str, request: object, **request_fields: Any) -> Failure:
-        """The failure, which must be one."""
+        """Sends a request that must fail, and returns the failure."""
         reply = await self.ask(operation, request, **request_fields)
         assert reply.failed
         return decode_failure(reply.body)

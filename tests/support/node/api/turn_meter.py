@@ -1,4 +1,4 @@
-"""Measures how much work each turn of the event loop does, by a clock that only work moves."""
+"""Measures the work done in each turn of the event loop, with a clock that only work advances."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -7,7 +7,7 @@ import trio
 
 
 class TurnMeter(trio.abc.Instrument):
-    """`now` is the clock; `spend` is what work does with it."""
+    """A clock (`now`) that work advances by calling `spend`."""
 
     def __init__(self) -> None:
         self.by_turn = [0.0]

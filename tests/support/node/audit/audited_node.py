@@ -1,4 +1,4 @@
-"""A whole node in a thread, for tests of what its audit records say. Calls enter at dispatch and leave by a gate.
+"""A complete node in a thread, for testing its audit records. Calls enter at dispatch and leave through a gate.
 
 with audited_node(folder) as node:
     call = node.call(node.root(OWNER), "DescribeKey", KeyId=key)
@@ -42,7 +42,7 @@ Event = dict[str, Any]
 
 
 class ChargingSpool(KeptAtOnce):
-    """Also remembers the account that each record was charged to, and its size."""
+    """A spool that also records each record's size and the account that it was charged to."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -55,11 +55,11 @@ class ChargingSpool(KeptAtOnce):
 
 @dataclass
 class Call:
-    """A call's answer, and the records that it caused."""
+    """A call's response, and the audit records that it caused."""
 
     answer: CallResult
     records: dict[str, Event]
-    """By the account whose trail gets it."""
+    """The records, keyed by the account whose trail receives them."""
     from_journal: dict[str, Event]
     """The records that another node would write in this one's place."""
     charges: list[tuple[str, int]]
@@ -79,7 +79,7 @@ def arns(event: Event) -> list[str]:
 
 
 class AuditedNode:
-    """Its gate reports no write as recorded, so the journal keeps each for half a minute."""
+    """A node whose gate never reports a write as audited, so the journal keeps each write for half a minute."""
 
     def __init__(self, region: RegionInProcess) -> None:
         self.region = region
@@ -168,7 +168,7 @@ class AuditedNode:
         return self._known[account, name]
 
     def key(self, account: str = OWNER, *guests: str) -> str:
-        """The ARN of a new key, which the guests' accounts may use."""
+        """Creates a key that the guest accounts may use, and returns its ARN."""
         return self.ask(self.root(account), "CreateKey", Policy=key_policy(account, *guests))["KeyMetadata"]["Arn"]
 
 

@@ -29,12 +29,12 @@ ISSUER = TokenIssuer()
 class Prepared:
     request: Fields
     resources: tuple[str, ...] = ()
-    """Those that exist before the call, all of the owner's account."""
+    """The resources that exist before the call. All belong to the owner's account."""
 
 
 @dataclass
 class Scene:
-    """Creates what a request needs in the owner's account. Keys and roles are open to the accounts `guests` too."""
+    """Creates a request's prerequisites in the owner's account. The accounts in `guests` may use its keys and roles."""
 
     node: AuditedNode
     guests: tuple[str, ...] = ()
@@ -59,7 +59,7 @@ class Scene:
         return user
 
     def role(self, trust: str = "") -> tuple[Fields, str]:
-        """Its name and its ARN, which has a path."""
+        """Creates a role. Returns the field with its name, and its ARN, which includes a path."""
         role = {"RoleName": self.node.name()}
         trust = trust or trust_policy({"AWS": [OWNER, *self.guests]})
         return role, self.ask("iam:CreateRole", **role, Path="/team/", AssumeRolePolicyDocument=trust)["Role"]["Arn"]
@@ -197,7 +197,7 @@ def _with_recovery_key(scene: Scene) -> Prepared:
 
 
 def _backup(scene: Scene) -> Prepared:
-    """A node holds one backup at a time. If it refuses another, that of an earlier test is still there."""
+    """A node holds one backup at a time. If it rejects a new one, an earlier test's backup is still there."""
     _with_recovery_key(scene)
     scene.node.call(scene.node.operator, "CreateBackup")
     return Prepared({"BackupId": scene.node.last_responses["CreateBackup"].backup_id, "Number": 0})

@@ -1,4 +1,4 @@
-"""HSM nodes in this process, on loopback: real sockets, TLS, disks and software tokens.
+"""HSM nodes in this process, on loopback, with real sockets, TLS, disks and software tokens.
 
     async with hsm_cluster(tmp_path, azs=("a", "b")) as cluster:
         async with cluster.link(0) as link:                      # Logged in as kmsuser.
@@ -6,8 +6,8 @@
         await cluster.stop(0)                                    # As if its process had died.
         await cluster.start(0)
 
-What a client needs: `cluster.members` (`HsmMember`s), `cluster.tenant_ca`, `cluster.client` (a region's identity, made
-by the tenant's CA), `cluster.password` (of `kmsuser`), and `cluster.cluster_id`. Members are known by their place.
+A client needs `cluster.members` (`HsmMember`s), `cluster.tenant_ca`, `cluster.client` (a region's identity, issued by
+the tenant's CA), `cluster.password` (for `kmsuser`) and `cluster.cluster_id`. Members are addressed by index (`place`).
 """
 
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -37,11 +37,11 @@ from tests.support.ports import free_address
 
 PASSWORD = "kmsuser's password"
 UNTIL_S = 20.0
-"""Long: tests wait for what happens, and a busy machine may take its time."""
+"""Generous, because a busy machine can be slow and tests only wait until their condition holds."""
 
 
 class Running:
-    """An HSM node that runs."""
+    """A running HSM node."""
 
     def __init__(self, node: HsmNode, close: Callable[[], None]) -> None:
         self.node = node
@@ -79,7 +79,7 @@ class Partitioned:
 
 
 class HsmCluster:
-    """Made by `hsm_cluster`."""
+    """An in-process HSM cluster. Create it with `hsm_cluster`."""
 
     def __init__(
         self,
@@ -98,7 +98,7 @@ class HsmCluster:
         self.members: list[HsmMember] = []
         self.running: dict[int, HsmNode] = {}
         self.encryptions_max = ENCRYPTIONS_MAX
-        """With one key. Of members that start later."""
+        """Limit on encryptions per key, for members that start from now on."""
         self.configs: list[HsmConfig] = []
         self.cuts: list[set[NodeId]] = []
         self.dialled: list[tuple[set[NodeId], object]] = []
@@ -117,7 +117,7 @@ class HsmCluster:
         return new_client(self.tenant, name, entropy=self.environment.entropy, now=now)
 
     def config(self, az: str, name: str, *, folder: str = "", **changes: object) -> HsmConfig:
-        """That of a node which doesn't exist yet."""
+        """Returns the configuration for a new node."""
         address = free_address()
         return HsmConfig(
             node=NodeId(name),
@@ -136,7 +136,7 @@ class HsmCluster:
         return TokenConfig(TokenKind.PKCS11, name, Path(module.path), tuple(module.variables.items()))
 
     async def add(self, az: str, *, name: str = "", **changes: object) -> int:
-        """Makes another member and starts it. Returns its place."""
+        """Creates and starts another member. Returns its index."""
         config = self.config(az, name or f"hsm-{az}", **changes)
         if not self.members:
             member = await found_cluster(config, self.tenant, password=self.password, environment=self.environment)
@@ -148,13 +148,13 @@ class HsmCluster:
         return len(self.members) - 1
 
     async def start(self, place: int) -> None:
-        """Starts a member from its folder. Returns once it listens, which may be before it serves."""
+        """Starts a member from its directory. Returns once it listens, which may be before it serves."""
         running = await trio.to_thread.run_sync(self._open, self.configs[place])
         await self._nursery.start(running.run)
         self.running[place], self._scopes[place] = running.node, running
 
     async def stop(self, place: int) -> None:
-        """Ends a member where it stands."""
+        """Stops a member abruptly."""
         del self.running[place]
         running = self._scopes.pop(place)
         running.scope.cancel()
@@ -172,11 +172,11 @@ class HsmCluster:
 
     async def until(self, condition: Callable[[], bool]) -> None:
         with trio.fail_after(UNTIL_S):
-            while not condition():  # noqa: ASYNC110  # The nodes have no events for all that tests wait for.
+            while not condition():  # noqa: ASYNC110  # The nodes don't have an event for every condition.
                 await trio.sleep(0.01)
 
     async def until_all_serve(self) -> None:
-        """Returns once all that run have caught up, and reach each other."""
+        """Returns once all running members have caught up and can reach each other."""
         names = {self.members[place].node for place in self.running}
         await self.until(
             lambda: all(
@@ -219,7 +219,7 @@ async def hsm_cluster(
     encryptions_max: int = ENCRYPTIONS_MAX,
     token_kind: TokenKind = TokenKind.SOFTWARE,
 ) -> AsyncIterator[HsmCluster]:
-    """A cluster with one member in each AZ, which all serve."""
+    """Yields a cluster with one serving member in each AZ."""
     environment = real_environment()
     tenant = new_tenant(entropy=environment.entropy, now=environment.clock.wall())
     failure = None

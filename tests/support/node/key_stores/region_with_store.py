@@ -44,7 +44,7 @@ STORE = "cks-0123456789abcdef0"
 
 
 class RegionWithStore(Region):
-    """`key` is a key in the store, `own` one of the region."""
+    """A region in which `key` belongs to the custom key store and `own` is an ordinary key."""
 
     key: KeyRecord
     own: KeyRecord
@@ -54,7 +54,7 @@ class RegionWithStore(Region):
         self.cluster = cluster
         self.own = self.add_key()
         self.relays = list(relays.values())
-        """Before the HSMs, in their order."""
+        """The relay in front of each HSM, in member order."""
         self.members = [
             HsmRecord(one.node, one.az, address, one.identity_key)
             for one, address in zip(cluster.members, relays, strict=True)
@@ -68,7 +68,7 @@ class RegionWithStore(Region):
             self.key_stores.invalidate([(table, key)])
 
     def add_store(self, store: str, *, account: AccountId = ACCOUNT, password: str = "") -> None:
-        """A connected store on the cluster."""
+        """Adds a connected key store on the cluster."""
         cluster_id, owner = self.cluster.cluster_id, hsm_cluster_row(account, self.cluster.cluster_id)
         client = self.cluster.client
         self.put(
@@ -92,7 +92,7 @@ class RegionWithStore(Region):
         self.put(Table.KEY_STORES, key_store_row(store), record)
 
     def set_state(self, state: ConnectionState = ConnectionState.CONNECTED, *, store: str = STORE) -> None:
-        """Gives the store this state, as `apply` would."""
+        """Sets the store's state, as `apply` would."""
         record = self.context.key_store(store)
         assert record is not None
         self.put(Table.KEY_STORES, key_store_row(store), replace(record, state=state))
@@ -101,7 +101,7 @@ class RegionWithStore(Region):
         self.set_state(ConnectionState.DISCONNECTED)
 
     async def add_store_key(self, *, store: str = STORE, account: AccountId = ACCOUNT) -> KeyRecord:
-        """A new key whose material is in the HSMs."""
+        """Creates a key whose material is in the HSMs."""
         key_id = KeyId(str(UUID(bytes=self.entropy.random_bytes(16), version=4)))
         name = hsm_key_name(key_id)
         place = next(iter(self.cluster.running))
@@ -120,7 +120,7 @@ class RegionWithStore(Region):
         return record
 
     async def until_ready(self, count: int = 2) -> None:
-        """Returns once so many HSMs can be asked."""
+        """Returns once `count` HSMs are ready."""
         await self.until_states({LinkState.READY: count})
 
     async def until_states(self, wanted: dict[LinkState, int]) -> None:
@@ -135,7 +135,7 @@ class RegionWithStore(Region):
 
 @asynccontextmanager
 async def region_with_store(folder: Path, **fields: Any) -> AsyncIterator[RegionWithStore]:
-    """Both HSMs can be asked. They hash passwords quickly, which a busy machine takes seconds for."""
+    """Yields a region with both HSMs ready. Uses cheap password hashing: the real one takes seconds under load."""
     failure = None
     quick = patch.multiple(passwords, ARGON2_ITERATIONS=1, ARGON2_MEMORY_KIB=64)
     async with AsyncExitStack() as stack:

@@ -1,4 +1,4 @@
-"""Tells a region in this process of an HSM cluster, by the officer's own command."""
+"""Registers an HSM cluster with an in-process region, using the officer's real command."""
 
 import json
 import sys
@@ -17,7 +17,7 @@ PASSPHRASE = "the officer's pass phrase"
 
 
 def write_endpoints(folder: Path, region: RegionInProcess) -> Path:
-    """The file by which clients find the region."""
+    """Writes the region's endpoints file and returns its path."""
     [name, *_] = region.running
     authority = load_authority(region.node(name).request_server.context.view, AuthorityName.CLIENT)
     assert authority is not None
@@ -35,7 +35,7 @@ def write_endpoints(folder: Path, region: RegionInProcess) -> Path:
 
 
 async def register(cluster: HsmCluster, region: RegionInProcess, folder: Path) -> Any:
-    """Returns what `keycluster hsm register --json` prints."""
+    """Returns the output of `keycluster hsm register --json`."""
     tenant, disk = folder / "tenant", cluster.environment.disk
     if not tenant.exists():
         write_tenant(tenant, cluster.tenant, PASSPHRASE.encode(), disk=disk, entropy=cluster.environment.entropy)

@@ -1,10 +1,10 @@
-"""A relay before an HSM node, which can stall: then the HSM looks like a stopped process or a machine that is gone."""
+"""A TCP relay in front of an HSM node. Stalling it makes the HSM look like a stopped process or a lost machine."""
 
 import trio
 
 
 class Relay:
-    """Takes connections on loopback and passes their bytes on. `run` reports its address."""
+    """Accepts connections on loopback and forwards their bytes. `run` reports its address."""
 
     def __init__(self, target: str) -> None:
         self._target = target
@@ -12,7 +12,7 @@ class Relay:
         self._flows.set()
 
     def stall(self) -> None:
-        """From now on no byte comes through, in either direction. Connections are still accepted."""
+        """Stops forwarding in both directions. Connections are still accepted."""
         self._flows = trio.Event()
 
     def go_on(self) -> None:
@@ -31,7 +31,7 @@ class Relay:
                 nursery.start_soon(self._pass_on, client, server, nursery.cancel_scope)
                 nursery.start_soon(self._pass_on, server, client, nursery.cancel_scope)
         except OSError:
-            await client.aclose()  # As if nobody had listened.
+            await client.aclose()  # As if nothing were listening.
 
     async def _pass_on(self, source: trio.SocketStream, sink: trio.SocketStream, scope: trio.CancelScope) -> None:
         try:

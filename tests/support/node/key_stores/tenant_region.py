@@ -1,10 +1,10 @@
-"""A region whose commands are applied at once, with a tenant whose HSM nodes run in this process.
+"""A region that applies commands immediately, with a tenant whose HSM nodes run in this process.
 
-async with tenant_region(tmp_path) as region:
-    store = region.create_store()
-    assert await region.connect(store) == ("CONNECTED", None)
+    async with tenant_region(tmp_path) as region:
+        store = region.create_store()
+        assert await region.connect(store) == ("CONNECTED", None)
 
-Only the key store connector runs, as at the leader. Its log-ins are real.
+Only the key store connector runs, as on the leader. Its logins are real.
 """
 
 from collections.abc import AsyncIterator
@@ -47,7 +47,7 @@ class TenantRegion(ApplyingContext):
         self.connector = self._new_connector()
 
     async def _propose(self, command: bytes) -> Outcome:
-        """The leader may be lost when it proposes its last command: it has chosen a password, or would end."""
+        """Can lose the leader at a chosen command: after it chooses a password, or before it finishes connecting."""
         body = type(decode_command(command).body).__name__
         if body == self._last == "EndConnecting":
             await self._lose_leader()
@@ -64,11 +64,11 @@ class TenantRegion(ApplyingContext):
         await trio.sleep_forever()
 
     def lose_leader_at(self, last: str) -> None:
-        """`last` is the name of its last command."""
+        """Arranges to lose the leader at the command named `last`."""
         self._last = last
 
     async def next_leader(self) -> None:
-        """Begins with what is in the state."""
+        """Starts a new connector from the replicated state, as a new leader would."""
         self.connector = self._new_connector()
         await self.start()
 
@@ -92,7 +92,7 @@ class TenantRegion(ApplyingContext):
         )
 
     def new_sessions(self) -> KeyStoreSessions:
-        """A node's with connected stores. The test runs them."""
+        """Returns a node's HSM sessions for the connected stores. The test must run them."""
         environment = self.cluster.environment
         sessions = KeyStoreSessions(
             az="a",
@@ -105,7 +105,7 @@ class TenantRegion(ApplyingContext):
         return sessions
 
     def tell(self) -> None:
-        """What has changed, as a node does in the step that makes it visible."""
+        """Notifies the listeners of the changed rows, as a node does when it makes them visible."""
         touched, self.machine.state.touched = self.machine.state.touched, set()
         for listener in (self.connector, *self.sessions):
             listener.invalidate(touched)
@@ -116,7 +116,7 @@ class TenantRegion(ApplyingContext):
         return response
 
     def register(self, *, cluster_id: str = "") -> None:
-        """Both halves, as `keycluster hsm register` does it."""
+        """Performs both steps of the registration, like `keycluster hsm register`."""
         cluster, entropy = self.cluster, self.cluster.environment.entropy
         asked = hsm_clusters.RegisterHsmClusterRequest(
             cluster_id=cluster_id or cluster.cluster_id,
@@ -132,7 +132,7 @@ class TenantRegion(ApplyingContext):
         assert self.write("RegisterHsmCluster", replace(asked, client_certificate=certificate)).active
 
     def create_store(self, *, password: str = "", cluster_id: str = "") -> str:
-        """On the cluster, which is registered first."""
+        """Registers the cluster and creates a key store on it."""
         self.register(cluster_id=cluster_id)
         created = self.write(
             "CreateCustomKeyStore",
@@ -151,7 +151,7 @@ class TenantRegion(ApplyingContext):
         return store
 
     def passwords(self, store_id: str) -> tuple[str, ...]:
-        """Of which one is right."""
+        """Returns the store's candidate passwords, one of which is correct."""
         return open_access(self.machine.state, self.keyring, self.stored(store_id)).passwords
 
     def identity(self, store_id: str) -> TlsIdentity:
@@ -177,7 +177,7 @@ class TenantRegion(ApplyingContext):
 
 @asynccontextmanager
 async def tenant_region(folder: Path) -> AsyncIterator[TenantRegion]:
-    """Two HSM nodes serve, and the connector runs."""
+    """Yields a region with two serving HSM nodes and a running connector."""
     failure = None
     async with hsm_cluster(folder) as cluster, trio.open_nursery() as nursery:
         region = TenantRegion(cluster)

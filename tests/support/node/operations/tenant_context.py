@@ -17,7 +17,7 @@ PASSWORD = "topsecret topsecret"
 
 
 class TenantContext(ApplyingContext):
-    """With a tenant, whose HSMs nobody asks."""
+    """A context with a tenant whose HSMs are never contacted."""
 
     def __init__(self) -> None:
         super().__init__()

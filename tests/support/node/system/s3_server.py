@@ -1,4 +1,4 @@
-"""Servers of S3's protocol on loopback: moto's, and one that misbehaves as it is told."""
+"""S3 servers on loopback: moto's, and one with configurable misbehaviour."""
 
 import re
 import ssl
@@ -19,7 +19,7 @@ CREDENTIALS = {"AWS_ACCESS_KEY_ID": "AKIAEXAMPLE", "AWS_SECRET_ACCESS_KEY": SECR
 
 
 def without_proxies(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever this machine has, requests for loopback go there."""
+    """Removes the machine's proxy settings, so that requests go straight to loopback."""
     for name in ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"):
         monkeypatch.delenv(name, raising=False)
         monkeypatch.delenv(name.lower(), raising=False)
@@ -27,7 +27,7 @@ def without_proxies(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @contextmanager
 def moto_server(*buckets: str) -> Iterator[str]:
-    """The address of moto's server, which has these buckets. It takes any credentials."""
+    """Runs moto's server with these buckets and yields its address. It accepts any credentials."""
     server = subprocess.Popen(
         [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", "0"],
         stdout=subprocess.DEVNULL,
@@ -37,7 +37,8 @@ def moto_server(*buckets: str) -> Iterator[str]:
     try:
         assert server.stderr is not None
         address = next(found[0] for line in server.stderr if (found := re.search(r"http://127\.0\.0\.1:\d+", line)))
-        threading.Thread(target=server.stderr.read, daemon=True).start()  # Or it would wait for a reader.
+        # Drains the pipe, or the server would block on it.
+        threading.Thread(target=server.stderr.read, daemon=True).start()
         for bucket in buckets:
             s3_client(address).create_bucket(Bucket=bucket)
         yield address
@@ -57,7 +58,7 @@ def s3_client(address: str) -> Any:
 
 
 class Misbehaving(BaseHTTPRequestHandler):
-    """Ignores `If-None-Match`, and does to each request what `does` says."""
+    """An S3 handler that ignores `If-None-Match` and misbehaves as `does` specifies."""
 
     protocol_version = "HTTP/1.1"
     does = ""
@@ -90,7 +91,7 @@ class Misbehaving(BaseHTTPRequestHandler):
             self.answer(404, b"<Error><Code>NoSuchKey</Code></Error>")
 
     def misbehaves(self) -> bool:
-        """Whether the request has got its answer."""
+        """Misbehaves as configured. Returns whether that has dealt with the request."""
         if self.does == "hangs":
             time.sleep(1.5)
         elif self.does == "trickles":
@@ -124,7 +125,7 @@ class Misbehaving(BaseHTTPRequestHandler):
 
 @contextmanager
 def misbehaving(does: str = "", *, tls: ssl.SSLContext | None = None) -> Iterator[tuple[str, type[Misbehaving]]]:
-    """The server's address, and its state."""
+    """Runs a misbehaving server. Yields its address and its state."""
     state = type("State", (Misbehaving,), {"does": does, "objects": {}, "requests": [], "checksums": set()})
     with ThreadingHTTPServer(("127.0.0.1", 0), state) as server:
         server.daemon_threads = True

@@ -1,4 +1,4 @@
-"""Authorities and identities for tests of TLS, made once for each test that asks."""
+"""CAs and identities for TLS tests, created once per test."""
 
 from dataclasses import dataclass
 
@@ -20,7 +20,7 @@ DAY = 24 * 3600 * 1_000_000_000
 
 @dataclass(frozen=True)
 class Party:
-    """A node as TLS sees it."""
+    """A node's TLS credentials."""
 
     identity: TlsIdentity
     public_key: bytes
@@ -28,7 +28,7 @@ class Party:
 
 @dataclass(frozen=True)
 class Parties:
-    """A region's two authorities, and nodes of them."""
+    """A region's two CAs, which issue certificates for its nodes."""
 
     peer_ca: Authority
     client_ca: Authority

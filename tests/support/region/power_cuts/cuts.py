@@ -1,4 +1,4 @@
-"""Cuts the power at moments of a recording, and has a test judge what the disk then holds."""
+"""Simulates power cuts at points in a recording, and lets a test check the resulting disk contents."""
 
 import shutil
 from collections import Counter
@@ -21,15 +21,16 @@ LOST = (AssertionError, CommandFailed, DirectoryTaken, JoinFailed, OSError, Seal
 FAILURES_SHOWN = 10
 
 Check = Callable[[Any], Awaitable[None]]
-"""Gets the newest promise before the cut, or None. Raises one of `LOST` if it is broken or today's code can't go on."""
+"""Receives the last promise before the cut, or None. Raises one of `LOST` if it is broken or recovery fails."""
 
 
 async def survive(recording: Recording, check: Check, *, cuts: int, since: str = "", evidence: Path) -> None:
-    """Puts what a power cut leaves into the recorded folder and calls `check`, which may change it: `cuts` times.
+    """Simulates `cuts` power cuts. Each restores the recorded directory and calls `check`, which may modify it.
 
-    The moments are drawn from those just before a sync, each once before any comes again, and the end is always one.
-    Cuts between them would leave nothing that these can't leave, and fewer promises would stand. With `since`, they
-    begin with the first step in that folder. What the first broken promise was found on is left in `evidence`.
+    The cut points are drawn from those just before a sync, without repeats until all are used, and always include the
+    end. A cut between them could leave no other disk state, and would be bound by fewer promises. With `since`, the
+    points start at the first step in that directory. The disk state that broke the first promise is saved in
+    `evidence`.
     """
     steps = recording.steps()
     moments = syncs(steps, since=since)
@@ -59,7 +60,7 @@ async def survive(recording: Recording, check: Check, *, cuts: int, since: str =
 
 
 def syncs(steps: Sequence[Step | Promise], *, since: str = "") -> list[int]:
-    """Where they stand among the steps, from the first step in the folder `since` on."""
+    """Returns the indexes of the syncs, starting at the first step in the directory `since`."""
     first = next(at for at, step in enumerate(steps) if isinstance(step, Step) and str(step.path).startswith(since))
     return [at for at in range(first, len(steps)) if isinstance(steps[at], Step) and steps[at].call == "sync"]
 

@@ -1,8 +1,8 @@
-"""A folder as the kernel keeps it, and as the disk may have it after a power cut.
+"""Models a directory in the kernel's cache, and the states in which a power cut can leave it on disk.
 
-Only what was synced is sure to be there. Of a file's later writes the disk has none, all, the first ones, or any
-sectors of any of them. A name in a folder that wasn't synced stands for any of what it has stood for since, or for
-nothing if it was new: a file can be missing though its content was synced, and so can a whole folder.
+Only synced data is sure to survive. Of a file's later writes, the disk has none, all, a prefix, or any subset of their
+sectors. An unsynced directory entry can refer to any of its targets since the last sync, or be missing if it was new.
+So a file can be missing although its content was synced, and so can a whole directory.
 """
 
 from collections.abc import Iterator
@@ -14,20 +14,20 @@ from typing import Self
 
 from keycluster.simulations.memory_file import MemoryFile, Truncate, Write, cut, put, sectors
 
-SHARED_MEMORY = "-shm"  # SQLite writes it by mmap, which isn't recorded, and makes it anew after a crash.
+SHARED_MEMORY = "-shm"  # SQLite writes this file by mmap, which isn't recorded, and recreates it after a crash.
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One call that succeeded."""
+    """A successful system call."""
 
     call: str
     path: Path
-    """In the folder."""
+    """Relative to the recorded directory."""
     number: int = 0
     """The offset of a write, or the size after a truncation."""
     more: bytes = b""
-    """What was written, or the new path of a rename or link."""
+    """The bytes written, or the new path of a rename or link."""
 
     def __str__(self) -> str:
         return f"{self.call} {self.path}" + (f" to {Path(self.more.decode()).name}" if self.call == "rename" else "")
@@ -37,7 +37,7 @@ class Step:
 class Folder:
     names: dict[str, "Folder | MemoryFile"] = field(default_factory=dict)
     unsynced: dict[str, "list[Folder | MemoryFile | None]"] = field(default_factory=dict)
-    """Of each name that changed since the last sync: what it stood for, the oldest first and the present last."""
+    """The successive targets of each entry that changed since the last sync, oldest first."""
 
     def change(self, name: str, node: "Folder | MemoryFile | None") -> None:
         self.unsynced.setdefault(name, [self.names.get(name)]).append(node)
@@ -48,23 +48,23 @@ class Folder:
 
 
 class CutDisk:
-    """See the module's docstring."""
+    """A directory tree that tracks which of its changes are durable."""
 
     def __init__(self, root: Folder) -> None:
         self._root = root
         self._unnamed: dict[Path, MemoryFile] = {}
-        """Files that have no name yet. After a power cut they are gone."""
+        """Files that have no name yet. A power cut loses them."""
 
     @classmethod
     def of(cls, folder: Path) -> Self:
-        """The folder as it stands, all of it durable."""
+        """Reads a directory, treating all of its contents as durable."""
         return cls(_read(folder))
 
     def copy(self) -> Self:
         return deepcopy(self)
 
     def take(self, step: Step) -> None:
-        """Does what the process did."""
+        """Replays one recorded step."""
         parent = self._find(step.path.parent)
         assert isinstance(parent, Folder), step
         name = step.path.name
@@ -101,12 +101,12 @@ class CutDisk:
                 raise AssertionError(f"{step} doesn't go with {node}")
 
     def files(self) -> dict[Path, bytes]:
-        """As processes see them."""
+        """Returns the files' contents as processes see them."""
         files = ((path, node) for path, node in _nodes(self._root, Path()) if isinstance(node, MemoryFile))
         return {path: bytes(file.content) for path, file in files if not path.name.endswith(SHARED_MEMORY)}
 
     def put_back(self, folder: Path) -> None:
-        """Writes to an empty folder what processes see."""
+        """Writes the contents that processes see to an empty directory."""
         for path, node in _nodes(self._root, Path()):
             if isinstance(node, Folder):
                 (folder / path).mkdir()
@@ -114,7 +114,7 @@ class CutDisk:
                 (folder / path).write_bytes(node.content)
 
     def leave(self, folder: Path, chance: Random, *, loses_all: bool) -> None:
-        """Writes to an empty folder what the disk has after a power cut now: by chance, or only what is sure."""
+        """Writes the result of a power cut to an empty directory: a random one, or only synced data if `loses_all`."""
         _leave(self._root, folder, chance, loses_all=loses_all)
 
     def _find(self, path: Path) -> Folder | MemoryFile:
@@ -134,7 +134,7 @@ def _read(folder: Path) -> Folder:
 
 
 def _nodes(folder: Folder, path: Path) -> Iterator[tuple[Path, Folder | MemoryFile]]:
-    """All in the folder, each after the folder that it is in."""
+    """Yields all files and directories in the tree, parents first."""
     for name, node in folder.names.items():
         yield path / name, node
         if isinstance(node, Folder):

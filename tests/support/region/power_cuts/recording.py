@@ -1,11 +1,11 @@
-"""Records what processes ask of the kernel for the files in a folder (`recorder.c`), and when they had promised what.
+"""Records processes' system calls on the files in a directory (`recorder.c`), interleaved with durability promises.
 
     recording = Recording(folder, record=tmp_path / "record")
     subprocess.run(..., env=recording.environment)
     recording.promise("founded")
     steps = recording.steps()
 
-`cuts.py` cuts the power at some of the steps.
+`cuts.py` simulates power cuts at some of the steps.
 """
 
 import json
@@ -28,7 +28,7 @@ PROMISE = "promise"
 
 @cache
 def recorder(place: Path) -> Path:
-    """The compiled recorder, made in that folder. Skips the test where that can't be done."""
+    """Compiles the recorder in `place` and returns its path. Skips the test if it can't be compiled."""
     compiler = shutil.which("cc") or shutil.which("gcc")
     if compiler is None:
         pytest.skip("needs a C compiler, to record what a node asks of the kernel")
@@ -39,7 +39,7 @@ def recorder(place: Path) -> Path:
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """From here on this must hold, whatever happens. It takes the place of the promise before."""
+    """A condition that must survive any later power cut. It replaces the previous promise."""
 
     what: Any
 
@@ -48,10 +48,10 @@ class Promise:
 
 
 class Recording:
-    """Of all processes that are started with its environment."""
+    """Records all processes that are started with its `environment`."""
 
     def __init__(self, folder: Path, *, record: Path, disk: CutDisk | None = None) -> None:
-        """All in the folder counts as durable, unless `disk` says how much of it is."""
+        """The directory's initial contents count as durable, unless `disk` gives their state."""
         self.folder = folder
         self._record = record
         self._library = recorder(record.parent)
@@ -63,18 +63,18 @@ class Recording:
         return {**os.environ, **{name: str(path) for name, path in recorded.items()}}
 
     def promise(self, what: Any) -> None:
-        """To be called once the processes have said so: all that they did for it stands before this in the record.
+        """Records a promise. Call it after the processes acknowledge the work, so that their steps precede it.
 
-        `what` is for the test's own check, and of JSON's types.
+        `what` is passed to the test's check, and must be JSON-serialisable.
         """
         content = json.dumps(what).encode()
         with self._record.open("ab", buffering=0) as record:
             record.write(f"{PROMISE} 0 {len(content)} {self.folder}\n".encode() + content)
 
     def steps(self) -> list[Step | Promise]:
-        """All there are. Raises AssertionError if they don't lead to what stands in the folder now.
+        """Returns all steps and promises. Raises AssertionError if replaying them doesn't reproduce the directory.
 
-        To be called when the processes have ended, and before the folder is changed.
+        Call it after the processes have exited, and before the directory is modified.
         """
         steps = list(self._parsed())
         disk = self.disk_at_start()

@@ -1,4 +1,4 @@
-"""A region of two voters, whose disks are recorded. Each answered change is on both of them, and so is each vote."""
+"""A region of two voters whose disks are recorded. Every acknowledged write and every vote must be on both disks."""
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
@@ -20,7 +20,7 @@ from tests.support.region.upgrade_region import Release, UpgradeRegion
 
 @dataclass(slots=True)
 class Promised:
-    """All that the region has answered so far. It binds each voter, also for the time before it became one."""
+    """Everything that the region has acknowledged. It binds each voter, including for writes before it joined."""
 
     keys: list[str] = field(default_factory=list)
     last_index: int = 0
@@ -28,7 +28,7 @@ class Promised:
     vote: str | None = None
 
     def assert_kept(self, stores: Stores) -> None:
-        """`stores` have applied their log."""
+        """Asserts that nothing promised is lost. `stores` must have applied their log."""
         lost = [key for key in self.keys if load_key(stores.state.view, KeyId(key)) is None]
         assert not lost, f"{len(lost)} of {len(self.keys)} keys are gone"
         assert stores.log.last_index >= self.last_index
@@ -37,7 +37,7 @@ class Promised:
 
 
 class RecordedRegion(UpgradeRegion):
-    """Begins with one node, `a1`."""
+    """A recorded region that starts with one node, `a1`."""
 
     node_script = Path(__file__).parent / "small_node.py"
 
@@ -54,7 +54,7 @@ class RecordedRegion(UpgradeRegion):
         return NodeDisk.of(self.folder / name)
 
     def environment(self, name: str) -> Mapping[str, str]:
-        """Has the node's data folder recorded, as it stands when the node is started."""
+        """Returns the environment that records the node's data directory from its current state."""
         self.recordings[name] = Recording(self.disk(name).data, record=self._records / name)
         return self.recordings[name].environment
 
@@ -68,7 +68,7 @@ class RecordedRegion(UpgradeRegion):
         await self.until_serves(name)
 
     async def create_keys(self, client: KeyClient, count: int) -> None:
-        """Each answer promises the key, and every entry up to it."""
+        """Creates keys. Each response promises the key and every log entry up to it."""
         for _ in range(count):
             created = await client.create_key()
             self._promised.keys.append(created.key_metadata.key_id)
@@ -76,7 +76,7 @@ class RecordedRegion(UpgradeRegion):
             self._promise()
 
     async def elect(self, name: str) -> None:
-        """The new leader has got both votes."""
+        """Makes the node the leader, and promises both votes for it."""
         self._promised.term, self._promised.vote = await self.lead(name), name
         self._promise()
 

@@ -1,5 +1,5 @@
-"""Runs `keycluster` like `tests/support/region/short_log.py`, and with early checkpoints: a short run then has all that
-a long one has."""
+"""Runs `keycluster` like `tests/support/region/short_log.py`, and with early checkpoints, so that a short run performs
+every kind of disk operation that a long one does."""
 
 import runpy
 from pathlib import Path

@@ -1,7 +1,7 @@
-"""A simulator that takes no time, with bugs at known seeds: what campaigns, shrinking and time lines are tried on.
+"""An instant simulator with bugs at known seeds, for testing campaigns, shrinking and timelines.
 
-A run is a region of three nodes that does nothing but elect leaders; it fails by `toy` where the last pause follows a
-partition. Some seeds' runs end in other ways, as `ENDS` says.
+A run is a region of three nodes that only elects leaders. It fails the check `toy` if the last pause follows a
+partition. Some seeds end in other ways, as `ENDS` lists.
 """
 
 import os
@@ -23,8 +23,8 @@ PAUSED = Mark("toy: a node was paused", within=("core",))
 NEVER = Mark("toy: this never happens", within=("core",))
 
 DIES, HANGS, RAISES, STRAYS, SLOW = 1_013, 1_017, 1_019, 1_023, 2_000
-"""Seeds with an end of their own: killed, never, by an exception, with another trace each time; from `SLOW` on, slowly
-(and told in a file, if the environment names one)."""
+"""Seeds whose runs are killed, hang, raise an exception, or give a different trace each time. From `SLOW` on, runs are
+slow, and are logged to a file if the environment names one."""
 
 
 def run(spec: RunSpec, *, trace: Trace | None = None) -> SeedReport:

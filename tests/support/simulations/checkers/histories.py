@@ -1,4 +1,4 @@
-"""Histories written as scripts: who began and ended what, in which order."""
+"""Builds call histories from scripts that give the order in which calls begin and end."""
 
 from typing import Any
 
@@ -9,7 +9,7 @@ class Script:
     """A history to which calls are added in order; times are event numbers."""
 
     def __init__(self, *, account: str = "") -> None:
-        """`account`: that of calls which don't name another one."""
+        """`account` is the default account for calls."""
         self.history = History()
         self._account = account
 
@@ -36,10 +36,10 @@ class Script:
         return call
 
     def do(self, operation: str, arguments: Members | None = None, outcome: Outcome | None = None, **more: Any) -> Call:
-        """A call that nothing overlaps."""
+        """Adds a call that overlaps no other."""
         return self.end(self.begin(operation, arguments, **more), outcome)
 
-    # On the register.
+    # Register operations.
 
     def begin_write(self, value: int) -> Call:
         return self.begin("Write", {"Value": value}, key=REGISTER)
@@ -60,7 +60,7 @@ class Script:
         return self.end(call, unknown("DeadlineExceeded"))
 
 
-def described(key: str, *, KeyState: str = "Enabled", **members: Any) -> Members:  # noqa: N803  # AWS's name of it.
-    """A key's metadata, as far as checkers look."""
+def described(key: str, *, KeyState: str = "Enabled", **members: Any) -> Members:  # noqa: N803  # AWS's field name.
+    """Returns a key's metadata, with only the fields that checkers read."""
     deletion = {"DeletionDate": 1.0} if KeyState == "PendingDeletion" else {}
     return {"KeyId": key, "KeyState": KeyState, "Enabled": KeyState == "Enabled", **deletion, **members}

@@ -1,6 +1,6 @@
-"""A program of hundreds of tasks that notes everything whose order trio leaves to chance, addresses or real time.
+"""A program with hundreds of tasks that logs every event whose order in trio depends on chance, addresses or real time.
 
-As a program it prints the SHA-256 of its notes: `python -m tests.support.simulations.region.busy_program`.
+Run as a program, it prints the SHA-256 of its log: `python -m tests.support.simulations.region.busy_program`.
 """
 
 import hashlib
@@ -20,7 +20,7 @@ Note = Callable[..., None]
 
 
 async def wait_noting(note: Note, *what: object) -> None:
-    """Waits until it is cancelled, and notes when that reaches it."""
+    """Waits to be cancelled, and logs when the cancellation arrives."""
 
     def abort(_: object) -> trio.lowlevel.Abort:
         note("aborted", *what)
@@ -30,7 +30,7 @@ async def wait_noting(note: Note, *what: object) -> None:
 
 
 async def cancelled_tasks(note: Note) -> None:
-    """One nursery's tasks are cancelled: trio keeps them in a set."""
+    """Cancels a nursery's tasks, which trio keeps in a set."""
     async with trio.open_nursery() as nursery:
         for number in range(TASKS):
             nursery.start_soon(wait_noting, note, "task", number)
@@ -39,7 +39,7 @@ async def cancelled_tasks(note: Note) -> None:
 
 
 async def cancelled_scopes(note: Note) -> None:
-    """Tasks that wait within scopes of their own are cancelled from outside: trio keeps the scopes in a set."""
+    """Cancels tasks from outside their own cancel scopes, which trio keeps in a set."""
 
     async def within_scope(number: int) -> None:
         with trio.CancelScope():
@@ -53,7 +53,7 @@ async def cancelled_scopes(note: Note) -> None:
 
 
 async def equal_deadlines(note: Note) -> None:
-    """Scopes end at one instant: trio keeps them in a heap, by address."""
+    """Lets scopes expire at the same instant. trio keeps them in a heap, ordered by address."""
 
     async def until(deadline: float, number: int) -> None:
         with trio.move_on_at(deadline):
@@ -65,7 +65,7 @@ async def equal_deadlines(note: Note) -> None:
 
 
 async def waits_for_idleness(note: Note) -> None:
-    """Tasks wait for all others to block: trio keeps them in a dictionary, sorted by address."""
+    """Lets tasks wait for all others to block. trio keeps them in a dictionary, sorted by address."""
 
     async def until_idle(number: int) -> None:
         await trio.testing.wait_all_tasks_blocked()
@@ -77,7 +77,7 @@ async def waits_for_idleness(note: Note) -> None:
 
 
 class Cycle:
-    """Garbage that only a collection finds, and that has something to say then."""
+    """A reference cycle that logs when the garbage collector frees it."""
 
     def __init__(self, note: Note, number: int) -> None:
         self.itself = self
@@ -97,7 +97,7 @@ async def garbage(note: Note) -> None:
 
 
 async def traffic(note: Note) -> None:
-    """What programs do: channels, events, locks, time-outs, all at random times."""
+    """Uses channels, events, locks and timeouts at random times, like an ordinary program."""
     rng = random.Random("traffic")
     send, receive = trio.open_memory_channel[int](3)
     lock = trio.Lock()
@@ -132,7 +132,7 @@ async def everything(note: Note) -> None:
 
 
 def run(part: Callable[[Note], object] = everything, *, seed: int = 1, leave_out: Collection[str] = ()) -> str:
-    """The SHA-256 of the notes."""
+    """Runs a part and returns the SHA-256 of its log."""
     digest, numbers, over = hashlib.sha256(), count(), False
 
     def note(*what: object) -> None:
@@ -148,7 +148,7 @@ def run(part: Callable[[Note], object] = everything, *, seed: int = 1, leave_out
 
 
 def disturb_memory() -> list[object]:
-    """Has later objects lie at other addresses; they do as long as the result lives."""
+    """Shifts the addresses of later allocations, for as long as the result is alive."""
     rng = random.Random(os.urandom(8))
     objects: list[object] = [bytearray(rng.randrange(1, 600)) for _ in range(20_000)]
     objects += [{rng.random(): rng.random()} for _ in range(5_000)]

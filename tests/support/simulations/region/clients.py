@@ -26,7 +26,7 @@ def world_of(region: SimRegion, seed: str = "s") -> ClientWorld:
 
 
 async def used(client: SimClient, use: Callable[[Caller], Awaitable[object]]) -> object:
-    """What `use` gave in one life of the client."""
+    """Runs `use` in one lifetime of the client, and returns its result."""
     given: list[object] = []
 
     async def main(caller: Caller) -> None:

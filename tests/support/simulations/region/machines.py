@@ -1,4 +1,4 @@
-"""A simulated network with certificates, for tests of it."""
+"""A simulated network with certificates, for testing the network itself."""
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -33,7 +33,7 @@ def authority(name: AuthorityName, region: str = "test") -> Authority:
 
 @cache
 def identity(node: str, *, name: AuthorityName = AuthorityName.PEER, region: str = "test") -> TlsIdentity:
-    """Of a node whose host is `<node>.test`, at that authority's ports."""
+    """Returns the TLS identity of a node with the host name `<node>.test`, issued by the named CA."""
     entropy = SimEntropy(f"{node}{name}")
     private_key = new_private_key(entropy)
     certificate = issue_certificate(
@@ -52,7 +52,7 @@ def public_key(node: str) -> bytes:
 
 
 class Machines:
-    """A network and its wire, running."""
+    """A running simulated network."""
 
     def __init__(self, nursery: trio.Nursery, seed: int) -> None:
         self.nursery = nursery
@@ -64,7 +64,7 @@ class Machines:
         return self.network.of(name)
 
     async def serve_peers(self, node: str, handler: Callable[..., Awaitable[None]]) -> str:
-        """`node` serves its peer port; returns the address."""
+        """Starts serving the node's peer port, and returns its address."""
 
         async def serve(task_status: trio.TaskStatus[str]) -> None:
             await self.of(node).serve_peers(
@@ -89,7 +89,7 @@ class Machines:
         return stream
 
     def connect(self, dialler: str, listener: str, *, between_nodes: bool = True) -> tuple[SimStream, SimStream]:
-        """Both ends of a new connection, without the ado of dialling."""
+        """Returns both ends of a new connection, without dialling."""
         connection = Connection(
             self.links,
             dialler=(dialler, f"{dialler}:40000"),
@@ -100,7 +100,7 @@ class Machines:
 
 
 async def read_to_end(stream: ByteStream, received: bytearray | None = None) -> bytearray:
-    """All that comes; ends with the stream, in whatever way."""
+    """Reads until the stream closes or breaks, and returns the bytes."""
     received = bytearray() if received is None else received
     with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
         while content := await stream.receive_some(65_536):
@@ -109,7 +109,7 @@ async def read_to_end(stream: ByteStream, received: bytearray | None = None) -> 
 
 
 def run(main: Callable[[Machines], Awaitable[object]], *, seed: int = 1) -> None:
-    """Runs it with machines, and ends all that it left running."""
+    """Runs `main` with a network, then cancels any tasks that it left running."""
 
     async def with_machines() -> None:
         async with trio.open_nursery() as nursery:

@@ -28,7 +28,7 @@ def in_region(
     release=THIS_RELEASE,
     processes: int = 1,
 ) -> T:
-    """Runs `body` once all nodes serve, as `release`; what it returns."""
+    """Starts the nodes as `release`, runs `body` once all of them serve, and returns its result."""
 
     async def main() -> T:
         async with open_region(seed=seed, trace=trace or Trace()) as region:

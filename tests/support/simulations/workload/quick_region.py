@@ -1,4 +1,4 @@
-"""The smallest possible region: a dictionary of keys that answers at once. It isn't the product."""
+"""A minimal fake region: a dictionary of keys that responds immediately."""
 
 import random
 from collections.abc import AsyncIterator, Callable
@@ -28,7 +28,7 @@ NODES = ("n1", "n2", "n3")
 
 
 class QuickRegion:
-    """Keys, a blob's contents, and access keys. `asked` is every call, with the node it was pinned to."""
+    """Holds keys, blob contents and access keys. `asked` lists every call, with the node that it was pinned to."""
 
     def __init__(self) -> None:
         self.rng = random.Random(5)

@@ -1,4 +1,4 @@
-"""A workload's clients at a region of real nodes in this process: real sockets, TLS and disks."""
+"""Runs a workload's clients against real nodes in this process, with real sockets, TLS and disks."""
 
 import random
 import time
@@ -53,7 +53,7 @@ async def dial_plain(address: str) -> PlainStream:
 
 
 class RealClients:
-    """Makes callers for the nodes of `region`."""
+    """Creates callers for the nodes of `region`."""
 
     def __init__(self, region: RegionInProcess, folder: Path) -> None:
         self._nodes = [running.node for running in region.running.values()]

@@ -1,4 +1,4 @@
-"""A region with digests, whose commands are applied at once, and a store in memory that may fail."""
+"""A region with digests that applies commands immediately, and an in-memory object store that can fail."""
 
 import gzip
 import json
@@ -23,11 +23,11 @@ SPOOL = Path("/data/audit")
 
 
 class Killed(Exception):
-    """The node is gone."""
+    """Simulates the node's death."""
 
 
 class MemoryStore:
-    """The `ObjectStore` interface."""
+    """An in-memory `ObjectStore`."""
 
     def __init__(self) -> None:
         self.objects: dict[str, tuple[bytes, Mapping[str, str]]] = {}
@@ -46,7 +46,7 @@ class MemoryStore:
 
 
 class SignedRegion(ApplyingContext):
-    """In the version that has digests. `kill_after`: how many steps later the node dies that proposes or stores."""
+    """A region whose version has digests. The node dies after `kill_after` steps of proposing or storing."""
 
     def __init__(self, *, version: int = KNOWN.newest) -> None:
         super().__init__()
@@ -56,10 +56,10 @@ class SignedRegion(ApplyingContext):
         self.store = MemoryStore()
         self.kill_after: int | None = None
         self._propose = self.consensus.propose
-        self.consensus.propose = self._counted  # type: ignore[method-assign]  # Of this one only.
+        self.consensus.propose = self._counted  # type: ignore[method-assign]  # Affects only this instance.
 
     def maker(self, store: ObjectStore | None = None, **fields: Any) -> DigestWriter:
-        """Another life of the node that leads."""
+        """Returns a new digest writer, as after a restart of the leader."""
         fields = {"place": FOLDERS, "entropy": SimEntropy("digests"), **fields}
         return DigestWriter(
             node=self.context.node,
@@ -87,7 +87,7 @@ class SignedRegion(ApplyingContext):
                 raise Killed
 
     async def _counted(self, command: bytes) -> Outcome:
-        """The node may die before its command is carried out, and after."""
+        """Proposes the command. The node can die before or after it is applied."""
         self.steps()
         outcome = await self._propose(command)
         self.steps()
@@ -95,7 +95,7 @@ class SignedRegion(ApplyingContext):
 
 
 class CountingStore(MemoryStore):
-    """The node may die before the object is there, and after."""
+    """A store that lets the node die before or after an object is stored."""
 
     def __init__(self, region: SignedRegion) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""`aws cloudtrail validate-logs`, unmodified, and `keycluster audit serve`, which it can ask."""
+"""Runs the unmodified `aws cloudtrail validate-logs` against `keycluster audit serve`."""
 
 import json
 import os
@@ -15,7 +15,7 @@ NOWHERE_ELSE = {
     "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
     "AWS_EC2_METADATA_DISABLED": "true",
 }
-"""It asks nobody else for credentials."""
+"""Keeps the AWS CLI from looking for credentials elsewhere."""
 
 
 VALID = re.compile(r"(\d+)/(\d+) (?:digest|log) files valid")
@@ -23,7 +23,7 @@ VALID = re.compile(r"(\d+)/(\d+) (?:digest|log) files valid")
 
 @contextmanager
 def serving(*places: object) -> Iterator[tuple[dict[str, str], list[str]]]:
-    """What the server says to set, and the trails that it has."""
+    """Runs the server. Yields the environment variables that it prints, and its trails."""
     command = [sys.executable, "-m", "keycluster", "audit", "serve", *map(str, places), "--json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
         try:
@@ -40,7 +40,7 @@ def serving(*places: object) -> Iterator[tuple[dict[str, str], list[str]]]:
 
 
 def assert_valid(environment: Mapping[str, str], arn: str, *, start: str, end: str) -> None:
-    """All digests and all files with records are, and there are some."""
+    """Asserts that all digests and log files are valid, and that there are some."""
     status, said = validate_logs(environment, arn, start=start, end=end)
     assert status == 0, said
     counted = VALID.findall(said)
@@ -49,7 +49,7 @@ def assert_valid(environment: Mapping[str, str], arn: str, *, start: str, end: s
 
 
 def validate_logs(environment: Mapping[str, str], arn: str, *, start: str, end: str) -> tuple[int, str]:
-    """Its exit status, and what it says. `environment` names the endpoints and has the credentials."""
+    """Returns the command's exit status and output. `environment` has the endpoints and credentials."""
     command = [str(AWS), "cloudtrail", "validate-logs", "--verbose", "--trail-arn", arn]
     done = subprocess.run(
         [*command, "--start-time", start, "--end-time", end],

@@ -1,7 +1,7 @@
-"""A small audit trail in a folder, made by the product's own code, and what somebody may do to it.
+"""A small audit trail in a directory, written by the product's own code, and helpers that tamper with it.
 
-Three hours of one account: each hour two files with two records each, and one digest. After the last one comes a file
-that no digest names yet.
+It covers three hours of one account. Each hour has two files of two records each, and one digest. After the last digest
+comes a file that no digest lists yet.
 """
 
 import gzip
@@ -32,7 +32,7 @@ Members = dict[str, Any]
 
 
 class SmallTrail:
-    """The region that made the trail goes on beside it."""
+    """A trail, together with the region that wrote it and can extend it."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -49,7 +49,7 @@ class SmallTrail:
         self.deliver(1)
 
     def deliver(self, count: int) -> str:
-        """Delivers a file with so many records, and announces it."""
+        """Delivers a file with `count` records, and announces it."""
         time, self._segment = self.region.machine.time, self._segment + 1
         records = [msgspec.msgpack.encode(self._record(time)) for _ in range(count)]
         question = PackRequest(
@@ -86,7 +86,7 @@ class SmallTrail:
         return open_digest_key(self.region.keyring, record)
 
     def head(self) -> TrailHead:
-        """As `keycluster audit head` prints it."""
+        """Returns the head that `keycluster audit head` would print."""
         newest = load_audit_chain(self.region.machine.state, ACCOUNT).newest
         assert newest is not None
         return TrailHead(REGION, to_pem(self.key.public_key).decode(), (_noted(newest),))
@@ -98,7 +98,7 @@ def _noted(digest: DigestRecord) -> NotedDigest:
 
 
 def logs(folder: Path) -> list[Path]:
-    """Oldest first, by their records' numbers."""
+    """Returns the log files, sorted by their records' sequence numbers."""
     return sorted(
         folder.glob("AWSLogs/*/CloudTrail/**/*.json.gz"),
         key=lambda path: records_in(path)[0]["additionalEventData"]["keycluster"]["number"],
@@ -106,7 +106,7 @@ def logs(folder: Path) -> list[Path]:
 
 
 def digests(folder: Path) -> list[Path]:
-    """Oldest first."""
+    """Returns the digest files, oldest first."""
     return sorted(folder.glob("AWSLogs/*/CloudTrail-Digest/**/*.json.gz"))
 
 
@@ -137,7 +137,7 @@ def sign_anew(path: Path, key: DigestKey, change: Callable[[Members], object]) -
 
 
 def sign_all_anew(folder: Path, key: DigestKey, change: Callable[[Members], object]) -> None:
-    """Changes all digests and signs a new chain: what root on a node can do."""
+    """Changes all digests and signs a new chain, as an attacker with root on a node could."""
     before: tuple[str, str] | None = None
     for path in digests(folder):
 

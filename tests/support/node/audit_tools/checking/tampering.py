@@ -24,7 +24,7 @@ def verify(*arguments: object, capsys: pytest.CaptureFixture[str]) -> tuple[int,
 
 @cache
 def own_key() -> DigestKey:
-    """Of somebody who has no node of the region."""
+    """Returns a new digest key, for an attacker without access to a node."""
     key = rsa.generate_private_key(65537, 2048)
     return DigestKey(key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption()))
 

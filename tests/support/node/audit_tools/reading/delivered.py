@@ -1,4 +1,4 @@
-"""Records as nodes keep them, and a reporter that remembers what it heard."""
+"""Sample audit records in the nodes' format, and a reporter that records its calls."""
 
 from datetime import UTC, datetime
 from typing import Any
@@ -16,12 +16,12 @@ def arn(key_id: str, account: str = ACCOUNT) -> str:
 
 
 def moment(time: str) -> datetime:
-    """As in 2026-12-20T04:00, in UTC."""
+    """Parses a UTC time such as 2026-12-20T04:00."""
     return datetime.fromisoformat(time).replace(tzinfo=UTC)
 
 
 def record(number: int, time: str, operation: str = "Decrypt", **others: Any) -> AuditRecord:
-    """One that the account's root made. `time`: as `moment` takes it."""
+    """Returns a record of a call by the account's root. `time` has the format of `moment`."""
     facts = {
         "account": ACCOUNT,
         "request_id": "",
@@ -33,7 +33,7 @@ def record(number: int, time: str, operation: str = "Decrypt", **others: Any) ->
 
 
 class Heard:
-    """A reporter."""
+    """A reporter that records its calls."""
 
     def __init__(self) -> None:
         self.read: list[str] = []

@@ -1,4 +1,4 @@
-"""A bucket in memory that remembers what it was asked."""
+"""An in-memory bucket that records its requests."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -11,16 +11,16 @@ DEADLINE_S = 10.0
 
 
 class MemoryReader:
-    """The `ObjectReader` interface."""
+    """An in-memory `ObjectReader`."""
 
     def __init__(self, objects: dict[str, bytes]) -> None:
         self.objects = objects
         self.listed: list[tuple[str, str]] = []
-        """Prefixes, and after which name."""
+        """The prefix and the start-after name of each listing."""
         self.reads: Counter[str] = Counter()
         self.failure = ""
         self.together = 1
-        """A read is answered once so many are on their way."""
+        """Reads block until this many are in flight."""
         self._waiting = 0
         self._enough = trio.Event()
 

@@ -1,4 +1,4 @@
-"""An HSM cluster that serves KMIP, and what its clients need.
+"""An HSM cluster that serves KMIP, with client certificates and request builders.
 
 async with kmip_cluster(tmp_path) as cluster:
     files = cluster.certify("kmip/db")
@@ -46,7 +46,7 @@ ACTIVE_KEYS_OF = ("vcenter",)
 
 
 class Files(NamedTuple):
-    """What a client is configured with, as PEM."""
+    """The PEM files that configure a client."""
 
     certificate: str
     key: str
@@ -69,12 +69,12 @@ class KmipCluster:
         return int(kmip.listen.rpartition(":")[2])
 
     async def log(self, place: int) -> list[LogEntry]:
-        """What the member's own log has."""
+        """Returns the entries of the member's own log."""
         _, content, _, _ = await self.hsm.running[place].log.read("", 0)
         return [entry for frame in read_frames(content) for entry in frame.entries]
 
     def certify(self, name: str) -> Files:
-        """A certificate of the tenant's CA, in files."""
+        """Issues a client certificate from the tenant's CA and writes it to files."""
         identity = self.hsm.new_client(name)
         files = Files(*(str(self._folder / f"{name.replace('/', '-')}-{part}.pem") for part in Files._fields))
         private_key = load_der_private_key(identity.private_key, None)
@@ -105,7 +105,7 @@ async def in_thread(work: Callable[..., Any], *arguments: Any) -> Any:
 
 
 def attribute(name: str, value: Item, *, index: int | None = None) -> Item:
-    """As requests have it. `value` may have any tag."""
+    """Builds an attribute for a request. The tag of `value` is ignored."""
     return structure(
         Tag.ATTRIBUTE,
         text(Tag.ATTRIBUTE_NAME, name),
@@ -117,7 +117,7 @@ def attribute(name: str, value: Item, *, index: int | None = None) -> Item:
 def request(
     *operations: tuple[int, Sequence[Item]], version: tuple[int, int] = (1, 1), header: Sequence[Item] = ()
 ) -> bytes:
-    """Operations with the fields of their payloads, in one batch."""
+    """Encodes one batch of operations, each given with its payload's fields."""
     items = (
         structure(Tag.BATCH_ITEM, enumeration(Tag.OPERATION, operation), structure(Tag.REQUEST_PAYLOAD, *fields))
         for operation, fields in operations
@@ -136,7 +136,7 @@ AES_256 = (
 
 
 def create(*attributes: Item) -> tuple[int, tuple[Item, ...]]:
-    """The operation that makes an AES key with these attributes."""
+    """Returns an operation that creates an AES key with these attributes."""
     template = structure(Tag.TEMPLATE_ATTRIBUTE, *AES_256, *attributes)
     return Operation.CREATE, (enumeration(Tag.OBJECT_TYPE, ObjectType.SYMMETRIC_KEY), template)
 
@@ -146,7 +146,7 @@ def named(uid: str) -> Item:
 
 
 def answers(message: Item | None) -> list[tuple[ResultReason | None, tuple[Item, ...]]]:
-    """Of each operation the reason of its refusal, or None, and its payload."""
+    """Returns each operation's failure reason (None on success) and payload."""
     assert message is not None
     found = []
     for item in Fields(message).all(Tag.BATCH_ITEM):
@@ -162,14 +162,14 @@ def name(value: str) -> Item:
 
 
 async def call(node: HsmNode, operation: int, fields: Sequence[Item] = ()) -> Response:
-    """Carries out one operation of KMIP 1.4 at a member, without a socket."""
+    """Runs one KMIP 1.4 operation on a member, without a socket."""
     message = decode(request((operation, fields), version=(1, 4)))
     [answer] = await node.kmip.carry_out(KmipClient("kmip/db", "db"), read_request(message))
     return answer
 
 
 class RawClient:
-    """Sends bytes as they are. Blocking."""
+    """A blocking client that sends raw bytes."""
 
     def __init__(self, files: Files, port: int, context: ssl.SSLContext | None = None) -> None:
         plain = socket.create_connection(("127.0.0.1", port), timeout=20)
@@ -185,7 +185,7 @@ class RawClient:
         self._socket.sendall(content)
 
     def receive(self) -> Item | None:
-        """The next answer; None at the end."""
+        """Returns the next response, or None once the connection is closed."""
         header = self._exactly(8)
         return decode(header + self._exactly(item_bytes(header) - 8)) if header else None
 

@@ -31,7 +31,7 @@ def create(files: Files, port: int) -> str:
 
 
 def get(files: Files, port: int, uid: str) -> str:
-    """Why the client doesn't get the object; empty if it does."""
+    """Gets the object. Returns the failure reason, or an empty string on success."""
     with client(files, port) as kmip:
         try:
             kmip.get(uid)

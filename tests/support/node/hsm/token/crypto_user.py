@@ -1,7 +1,7 @@
-"""A token, and an attacker who has its user's PIN and every wrapped key. Each runs in a process of its own.
+"""A token, and an attacker who has its user's PIN and every wrapped key. Each runs in its own process.
 
-An attack returns what may be the tenant key in clear. The keeper is the product's own. A *weakness* changes one
-attribute that the attack has to meet, and takes away the guards that would notice.
+An attack returns candidates for the tenant key's plaintext. The token is managed by the product's own `KeyAdmin`. A
+*weakness* changes one attribute that blocks the attack, and disables the checks that would detect the change.
 """
 
 import ctypes
@@ -67,7 +67,7 @@ _keeper: KeyAdmin
 
 
 def weakened(template: Template, changes: Mapping[int, Any]) -> Template:
-    """None removes the attribute."""
+    """Returns the template with these changes. A value of None removes the attribute."""
     kept = tuple((type_, changes.get(type_, value)) for type_, value in template)
     return tuple((type_, value) for type_, value in kept if value is not None)
 
@@ -123,7 +123,7 @@ def reopen_keeper(settings: ModuleSettings, secrets: TokenSecrets, weakness: Cal
 
 
 def make_key() -> bytes:
-    """Makes a tenant key and returns it wrapped, with its proof."""
+    """Generates a tenant key and returns it wrapped, with its proof."""
     [wrapped] = _keeper.make_key(MakeKey())
     assert isinstance(wrapped, bytes)
     _keeper.take_key(TakeKey(NAME, wrapped))
@@ -134,7 +134,7 @@ def wait_for_masking_key() -> bytes:
     """Wraps the masking key for a transport pair of the same token, which then waits for it."""
     [modulus] = _keeper.make_transport_key(MakeTransportKey())
     assert isinstance(modulus, bytes)
-    pair, _keeper._transport_pair = _keeper._transport_pair, None  # Or it would be dropped.
+    pair, _keeper._transport_pair = _keeper._transport_pair, None  # Otherwise the pair would be dropped.
     [wrapped] = _keeper.wrap_masking_key(WrapMaskingKey(modulus))
     _keeper._transport_pair = pair
     assert isinstance(wrapped, bytes)
@@ -142,7 +142,7 @@ def wait_for_masking_key() -> bytes:
 
 
 def encrypt() -> bytes:
-    """With the tenant key, if there is one that the node takes for its own."""
+    """Encrypts with the tenant key, if the node finds one that it accepts as its own."""
     token = _keeper._token
     token.forget(NAME.hex())
     nonce, sealed = token.module.encrypt(token.session, token.tenant_key(NAME).handle, bytes(12), b"secret", b"")
@@ -154,7 +154,7 @@ def encrypt() -> bytes:
 
 @dataclass
 class CryptoUser:
-    """Logged in with the user's PIN."""
+    """The attacker's session, logged in with the user's PIN."""
 
     module: Module
     session: int
@@ -196,7 +196,7 @@ class CryptoUser:
         return output.raw
 
     def open_by_decrypting(self, wrapped: bytes, key: int) -> bytes:
-        """AES key unwrap (RFC 3394, 2.2.2), by a key that may only decrypt."""
+        """Implements AES key unwrap (RFC 3394, 2.2.2) with a key that only permits decryption."""
         check, parts = wrapped[:8], [wrapped[at : at + 8] for at in range(8, len(wrapped), 8)]
         for step in range(6 * len(parts), 0, -1):
             place = (step - 1) % len(parts)
@@ -220,7 +220,7 @@ def by_reading(user: CryptoUser, _wrapped: bytes, _transported: bytes) -> list[b
 
 
 def by_decrypting(user: CryptoUser, wrapped: bytes, _transported: bytes) -> list[bytes]:
-    """The wrapped key is a ciphertext like any other."""
+    """Decrypts the wrapped key as an ordinary ciphertext."""
     return _each(user.masking_keys(), lambda key: user.open_by_decrypting(wrapped, key))
 
 
@@ -232,7 +232,7 @@ def by_unwrapping_readable(user: CryptoUser, wrapped: bytes, _transported: bytes
 
 
 def by_changing_attributes(user: CryptoUser, wrapped: bytes, _transported: bytes) -> list[bytes]:
-    """Of the keys themselves, and of copies."""
+    """Changes the attributes of the keys, and of copies of them."""
     changes: list[Template] = [((CKA_DECRYPT, True),), READABLE, ((CKA_MODIFIABLE, True),), ((CKA_COPYABLE, True),)]
     copies = []
     for key in user.find((CKA_CLASS, CKO_SECRET_KEY)):
@@ -249,7 +249,7 @@ def by_changing_attributes(user: CryptoUser, wrapped: bytes, _transported: bytes
 
 
 def by_wrapping_the_masking_key(user: CryptoUser, wrapped: bytes, _transported: bytes) -> list[bytes]:
-    """Under a key that the attacker knows and tries to pass off as trusted; and under itself."""
+    """Wraps the masking key under a known key that the attacker tries to mark as trusted, and under itself."""
     known = user.create((CKA_TOKEN, False), (CKA_WRAP, True), (CKA_UNWRAP, True), (CKA_DECRYPT, True))
     with suppress(Pkcs11Error):
         user.set(known, (CKA_TRUSTED, True))
@@ -273,7 +273,7 @@ def by_a_weak_second_masking_key(user: CryptoUser, wrapped: bytes, transported: 
 
 
 Attack = Callable[[CryptoUser, bytes, bytes], list[bytes]]
-"""Gets the wrapped tenant key, and the masking key wrapped for a new member."""
+"""An attack receives the wrapped tenant key, and the masking key wrapped for a new member."""
 
 
 def play(attack: Attack, settings: ModuleSettings, pin: bytes, wrapped: bytes, transported: bytes) -> list[bytes]:
@@ -289,7 +289,7 @@ def _each(keys: list[int], attack: Callable[[int], bytes]) -> list[bytes]:
 
 
 def plant_keys(settings: ModuleSettings, pin: bytes) -> None:
-    """Puts known keys in the place of the masking key and of the tenant key, as like them as the attacker can."""
+    """Replaces the masking key and the tenant key with known keys that resemble them as closely as possible."""
     user = log_in(settings, pin)
     real = user.find((CKA_CLASS, CKO_SECRET_KEY), (CKA_TOKEN, True))
     for label, id_ in [user.module.attributes(user.session, key, (CKA_LABEL, CKA_ID)) for key in real]:

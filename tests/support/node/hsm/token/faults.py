@@ -1,4 +1,4 @@
-"""A PKCS #11 module that fails when a test says so (`faulty_module.c`)."""
+"""A PKCS #11 module with fault injection (`faulty_module.c`)."""
 
 import os
 import subprocess
@@ -23,7 +23,7 @@ def build(folder: Path) -> Path:
 
 
 class Faults:
-    """The faults of one token's module."""
+    """Injects faults into one token's module."""
 
     def __init__(self, module: Path, folder: Path) -> None:
         self._module = module
@@ -36,7 +36,7 @@ class Faults:
         return settings(token, module=str(self._module), variables=variables)
 
     def order(self, function: str, fault: str) -> None:
-        """The function's next call does this: `hang`, `crash` or the number of an error; with `always`, each call."""
+        """Makes the function's next call `hang`, `crash` or return an error number. `always` affects every call."""
         unfinished = self._folder / "order"
         unfinished.write_text(fault)
         unfinished.rename(self._folder / function)

@@ -1,4 +1,4 @@
-"""Tokens of both kinds for tests."""
+"""Software and PKCS #11 tokens for tests."""
 
 import os
 import shutil
@@ -22,7 +22,7 @@ MEMBERS = ("first", "second")
 
 
 def softhsm_or_skip() -> str:
-    """The module's path."""
+    """Returns the path of SoftHSM2's module. Without it, skips the test, or fails it in a full run."""
     library = softhsm.library()
     if library is None:
         (pytest.fail if FULL else pytest.skip)("no PKCS #11 module: run `make softhsm`")
@@ -34,7 +34,7 @@ def settings(folder: Path, *, module: str = "", variables: dict[str, str] | None
 
 
 def shown_keys(module: ModuleSettings, pin: bytes) -> dict[str, tuple[str, str]]:
-    """The token's secret keys by label, with what they may do and who may read them, as pkcs11-tool shows it."""
+    """Returns the usage and access flags of the token's secret keys, by label, as pkcs11-tool shows them."""
     shown = pkcs11_tool(module, "--list-objects", pin=pin)
     if shown is None:
         pytest.skip("no pkcs11-tool: run `make softhsm`")
@@ -46,7 +46,7 @@ def shown_keys(module: ModuleSettings, pin: bytes) -> dict[str, tuple[str, str]]
 
 
 async def new_token(kind: TokenKind, folder: Path, *, secret: bytes = SECRET, keys_max: int = 100) -> Token:
-    """A token in this folder, made if there is none. Not opened yet."""
+    """Returns an unopened token in this directory, creating it if necessary."""
     if kind is TokenKind.SOFTWARE:
         return SoftwareToken(folder, secret=secret, disk=RealDisk(), entropy=RealEntropy(), keys_max=keys_max)
     if not softhsm.has_tokens(folder):
@@ -64,7 +64,7 @@ async def opened(*tokens: Token) -> AsyncIterator[None]:
 
 
 def pkcs11_tool(module: ModuleSettings, *arguments: str, pin: bytes) -> str | None:
-    """What OpenSC's pkcs11-tool prints of the token. None: there is no such program, or it lacks a library."""
+    """Returns the output of OpenSC's pkcs11-tool, or None if the program or one of its libraries is missing."""
     program = shutil.which("pkcs11-tool", path=f"{softhsm.UNPACKED / 'usr/bin'}:{os.environ['PATH']}")
     if program is None:
         return None
@@ -76,7 +76,7 @@ def pkcs11_tool(module: ModuleSettings, *arguments: str, pin: bytes) -> str | No
 
 
 def make_first_member(kind: TokenKind, folder: Path) -> None:
-    """A token with a masking key."""
+    """Creates a token with a masking key."""
 
     async def make() -> None:
         token = await new_token(kind, folder)
@@ -87,7 +87,7 @@ def make_first_member(kind: TokenKind, folder: Path) -> None:
 
 
 def make_cluster(kind: TokenKind, folder: Path) -> None:
-    """Two tokens that have one masking key, in the folders `MEMBERS`."""
+    """Creates two tokens that share a masking key, in the directories `MEMBERS`."""
 
     async def make() -> None:
         first, second = [await new_token(kind, folder / name) for name in MEMBERS]
