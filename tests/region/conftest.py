@@ -1,4 +1,4 @@
-"""Regions of real processes."""
+"""Fixtures for regions of real processes."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""Real nodes deliver their audit trail to a bucket, and outlast its outages."""
+"""Real nodes deliver their audit trail to a bucket, and survive its outages."""
 
 import gzip
 import json
@@ -20,13 +20,13 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 
 def events(objects: dict[str, bytes]) -> set[str]:
-    """The names of all that was delivered."""
+    """Returns the event names of all delivered records."""
     files = [content for path, content in objects.items() if path.startswith("/trail/kms/AWSLogs/")]
     return {record["eventName"] for file in files for record in json.loads(gzip.decompress(file))["Records"]}
 
 
 def test_records_arrive_after_an_outage(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Calls are answered meanwhile. The log names the store once, and never the credentials."""
+    """Calls succeed during the outage. The log names the store once, and never shows the credentials."""
     without_proxies(monkeypatch)
     machines.configure("a1", az="a")
     with (machines.folder / "a1" / "node.toml").open("a") as config:

@@ -1,4 +1,4 @@
-"""The object store of a real node is out for a while, under load. `AUDIT_OUTAGE_SECONDS=600` makes it ten minutes."""
+"""A real node's object store is down for a while, under load. `AUDIT_OUTAGE_SECONDS=600` makes it ten minutes."""
 
 import json
 import os
@@ -23,16 +23,16 @@ SECONDS = float(os.environ.get("AUDIT_OUTAGE_SECONDS", "600" if FULL else "3"))
 LOOK_S = max(1.0, SECONDS / 60)
 CALLERS = 16
 PAUSE_S = 0.05
-"""After each call: the load is steady, and leaves a processor to the node."""
+"""Pause after each call, which keeps the load steady and leaves a CPU to the node."""
 CALL_BYTES_MAX = 1_000
-"""Of one call's record in the spool."""
+"""Maximum size of one call's record in the spool."""
 DELIVERED_S_MAX = 60.0 + 60.0
 """The longest pause between two attempts, and the time for the delivery itself."""
 
 
 @dataclass
 class Load:
-    """Calls to the data plane, all the time."""
+    """A continuous load on the data plane."""
 
     answered: int = 0
     failed: list[str] = field(default_factory=list)
@@ -45,7 +45,7 @@ class Load:
     async def _call(self, client: KeyClient, key: str) -> None:
         while True:
             try:
-                with trio.CancelScope(shield=True):  # Whoever counts must hear each answer.
+                with trio.CancelScope(shield=True):  # Every response must be counted, even during cancellation.
                     await client.encrypt(key_id=key, plaintext=b"x", timeout=10)
                 self.answered += 1
             except errors.KeyclusterError as error:
@@ -67,7 +67,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 
 def delivered(objects: Path) -> int:
-    """How many Encrypts are on record in files."""
+    """Returns the number of Encrypt records in the delivered files."""
     files = list_files([DirectorySource(objects)])
     found = {event.event_id for file in files for event in decode_events(file.read()) if event.event_name == "Encrypt"}
     return len(found)
@@ -85,8 +85,8 @@ async def until_delivered(objects: Path, calls: int, *, within_s: float) -> floa
 
 @pytest.mark.timeout(SECONDS + 2 * DELIVERED_S_MAX)
 async def test_answers_go_on_while_the_store_is_out(machines: Machines) -> None:
-    """No call fails. What waits to be delivered stays small, `status` shows it and names the store, and afterwards
-    every call is in the files, once."""
+    """No call fails. The backlog stays small, `status` shows it and names the store, and afterwards every call is in
+    the files exactly once."""
     objects = machines.folder / "a1" / "data" / "objects"
     away = objects.with_name("away")
     load, spooled = Load(), [0]

@@ -34,7 +34,7 @@ AWS = str(Path(sys.executable).with_name("aws"))
 
 
 def code_of(call: Callable[..., Any], **arguments: Any) -> tuple[str, int]:
-    """What a refused call is refused with."""
+    """Returns the error code and HTTP status of a call that must fail."""
     with pytest.raises(ClientError) as refused:
         call(**arguments)
     response = refused.value.response
@@ -43,7 +43,7 @@ def code_of(call: Callable[..., Any], **arguments: Any) -> tuple[str, int]:
 
 @pytest.mark.parametrize("number", NODES)
 def test_boto3_lives_a_keys_whole_life(region: DevRegion, number: int) -> None:
-    """Made at one node; seen, used and changed at all of them at once, each of the three in turn."""
+    """A key created at one node can immediately be read, used and changed at each of the three."""
     nodes = region.nodes()
     kms, *others = (region.boto3(node) for node in nodes[number:] + nodes[:number])
     alias = f"alias/boto3-{number}"
@@ -77,7 +77,7 @@ def test_boto3_lives_a_keys_whole_life(region: DevRegion, number: int) -> None:
 
 @pytest.mark.parametrize("number", NODES)
 def test_boto3_gets_awss_errors(region: DevRegion, number: int) -> None:
-    """The codes and statuses that a program written for AWS acts on."""
+    """Errors have the codes and HTTP statuses that programs written for AWS rely on."""
     kms = region.boto3(
         region.nodes()[number], config=Config(retries={"total_max_attempts": 1}, parameter_validation=False)
     )
@@ -121,7 +121,7 @@ def test_boto3_gets_awss_errors(region: DevRegion, number: int) -> None:
 
 @pytest.mark.parametrize("number", NODES)
 def test_signatures_are_verified(region: DevRegion, number: int) -> None:
-    """Another secret, an unknown access key id and a session token are refused as AWS refuses them."""
+    """A wrong secret, an unknown access key id and a session token are rejected with AWS's errors."""
     node = region.nodes()[number]
     for changes, code in (
         ({"aws_secret_access_key": "x" * 40}, "InvalidSignatureException"),
@@ -134,7 +134,7 @@ def test_signatures_are_verified(region: DevRegion, number: int) -> None:
 
 
 def test_a_retried_create_key_creates_one_key(region: DevRegion) -> None:
-    """The answer to the first attempt is lost; boto3 asks again, under the same invocation id."""
+    """The first response is lost, and boto3 retries with the same invocation id."""
     kms = region.boto3(region.nodes()[1], config=Config(retries={"mode": "standard", "total_max_attempts": 3}))
     attempts: list[tuple[bytes | str, int]] = []
 
@@ -160,7 +160,7 @@ def callers(region: DevRegion) -> Callers:
 
 @pytest.fixture
 def in_awss_variables(region: DevRegion, monkeypatch: pytest.MonkeyPatch) -> Callable[[NodeEndpoint], None]:
-    """Points AWS's tools at a node, as their users do."""
+    """Returns a function that points AWS's tools at a node through environment variables."""
 
     def point(node: NodeEndpoint) -> None:
         content = region.read()
@@ -182,7 +182,7 @@ def test_the_aws_cli_lives_a_keys_whole_life(
     tmp_path: Path,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    """The CLI's own driver, inside this process: starting it takes longer than its calls."""
+    """Runs the CLI's own driver in this process, because its startup takes longer than its calls."""
     in_awss_variables(region.nodes()[number])
     driver = create_clidriver()
 
@@ -214,7 +214,7 @@ def test_the_aws_cli_lives_a_keys_whole_life(
 def test_the_aws_cli_says_who_it_is(
     region: DevRegion, in_awss_variables: Callable[[NodeEndpoint], None], capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """`aws sts get-caller-identity`, by which people look whether all is set up."""
+    """People run `aws sts get-caller-identity` to check their setup."""
     in_awss_variables(region.nodes()[1])
     assert create_clidriver().main(["sts", "get-caller-identity", "--output", "json"]) == 0
     assert json.loads(capfd.readouterr().out)["Arn"] == ROOT
@@ -223,7 +223,7 @@ def test_the_aws_cli_says_who_it_is(
 def test_a_role_by_web_identity_may_do_what_it_says(
     callers: Callers, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """boto3 takes it by itself, with the variables that Kubernetes sets and the token that it mounts."""
+    """boto3 assumes the role by itself, from the variables that Kubernetes sets and the token that it mounts."""
     token, key = tmp_path / "token", callers.root.boto3().create_key()["KeyMetadata"]["Arn"]
     token.write_text(callers.identity_token())
     monkeypatch.delenv("AWS_ACCESS_KEY_ID", raising=False)
@@ -237,12 +237,12 @@ def test_a_role_by_web_identity_may_do_what_it_says(
 
 
 def test_terraforms_calls_for_a_key_a_policy_an_alias_and_a_grant(callers: Callers) -> None:
-    """In its order, with small rights."""
+    """The calls succeed in the provider's order, with minimal permissions."""
     create_read_change_destroy(callers)
 
 
 def test_the_aws_cli_as_a_program(region: DevRegion, in_awss_variables: Callable[[NodeEndpoint], None]) -> None:
-    """It signs and is answered; with a wrong secret it says so and fails."""
+    """Its signed requests succeed. With a wrong secret it reports the error and fails."""
     in_awss_variables(region.nodes()[2])
     command = [AWS, "kms", "list-keys", "--max-items", "1"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
@@ -258,7 +258,7 @@ def test_the_aws_cli_as_a_program(region: DevRegion, in_awss_variables: Callable
 async def test_the_encryption_sdk_and_our_client_read_each_other(
     region: DevRegion, in_awss_variables: Callable[[NodeEndpoint], None], suite: Suite
 ) -> None:
-    """Both directions, each size, with the SDK's strict key provider and nothing else told than the endpoint."""
+    """Covers both directions and each size, with the SDK's strict key provider and only the endpoint configured."""
     in_awss_variables(region.nodes()[0])
     sdk, algorithm = aws_encryption_sdk.EncryptionSDKClient(), Algorithm.get_by_id(suite)
     async with KeyClient.from_endpoints(region.endpoints_file) as client:

@@ -1,4 +1,4 @@
-"""On one machine: backup, the loss of every node, and restore, each step a process of its own."""
+"""Backup, the loss of every node, and restore, on one machine with each step as a separate process."""
 
 import json
 import os
@@ -26,7 +26,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 
 def test_a_region_comes_back_from_its_backup(machines: Machines) -> None:
-    """Old ciphertexts open on a new machine. Nobody but the new operator gets in before the restore is confirmed."""
+    """Old ciphertexts decrypt on a new machine. Only the new operator has access until the restore is confirmed."""
     machines.configure("a1", az="room-a")
     machines.run("init", *machines.config("a1"), "--endpoints", str(machines.endpoints), "--shares-to", "shares")
     machines.start("a1")
@@ -64,7 +64,7 @@ def test_a_region_comes_back_from_its_backup(machines: Machines) -> None:
     assert machines.run("decrypt", "--endpoints", application, given=sealed.encode()) == "made before the fire"
     assert key in machines.run("key", "list", "--endpoints", application)
 
-    # The region grows again, and makes backups that open with the same shares.
+    # The region grows again, and its new backups open with the same shares.
     machines.configure("a2", az="room-a")
     machines.run("join", *machines.config("a2"), given=machines.run("token", "--az", "room-a").encode() + b"\n")
     machines.start("a2")
@@ -133,7 +133,7 @@ def region_has_id(machines: Machines) -> bool:
 
 
 def test_shares_are_shown_to_people_alone(machines: Machines) -> None:
-    """`init` prints them at a terminal. A script gets what it always got, and no log has the recovery key."""
+    """`init` prints them on a terminal. Its output to a script doesn't have them, and no log has the recovery key."""
     machines.configure("a1", az="room-a")
     machines.configure("b1", az="room-b")
     assert len(machines.init("a1").splitlines()) == 3
@@ -155,7 +155,7 @@ def test_shares_are_shown_to_people_alone(machines: Machines) -> None:
 
 
 def read(terminal: int) -> bytes:
-    """Empty once nobody has the other end open."""
+    """Returns no bytes once the other end is closed."""
     try:
         return os.read(terminal, 4096)
     except OSError:

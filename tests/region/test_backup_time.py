@@ -1,4 +1,4 @@
-"""How long backup and restore take with many keys. KEYCLUSTER_BACKUP_KEYS says how many."""
+"""Times backup and restore with many keys. KEYCLUSTER_BACKUP_KEYS sets their number."""
 
 import os
 import time
@@ -27,7 +27,7 @@ def timed(what: str) -> Iterator[None]:
 
 
 async def fill(client: KeyClient) -> tuple[set[str], dict[str, bytes]]:
-    """All keys, and a ciphertext under some of them."""
+    """Creates the keys. Returns them, and a ciphertext under some of them."""
     keys, sealed, left = set(), {}, iter(range(KEYS))
 
     async def write() -> None:

@@ -1,4 +1,4 @@
-"""The command line on a real region: the everyday calls, what they print, and how they fail."""
+"""The CLI against a real region: everyday commands, their output and their errors."""
 
 import base64
 import json
@@ -29,13 +29,13 @@ def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:
 
 @pytest.fixture
 def shell(region: DevRegion, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Shell:
-    """Where KEYCLUSTER_ENDPOINTS names the region."""
+    """A shell in which KEYCLUSTER_ENDPOINTS points to the region."""
     monkeypatch.setenv("KEYCLUSTER_ENDPOINTS", str(region.endpoints_file))
     return Shell(capfd)
 
 
 def test_a_keys_everyday_life(shell: Shell) -> None:
-    """Create, describe, list, alias, tag, rotate, disable, delete: each says what it did."""
+    """Create, describe, list, alias, tag, rotate, disable and delete each report their effect."""
     key = shell.says("key", "create", "--description", "orders", "--tag", "team=shop", "--alias", "alias/orders")
     described = shell.says("key", "describe", "alias/orders")
     assert key in described
@@ -64,7 +64,7 @@ def test_a_keys_everyday_life(shell: Shell) -> None:
 
 
 def test_a_refused_alias_leaves_no_key_behind(shell: Shell) -> None:
-    """A name without its prefix, a reserved one, and one that is taken are refused first."""
+    """An alias that lacks its prefix, is reserved or is taken is rejected before the key is created."""
     shell.says("key", "create", "--alias", "alias/taken")
     before = shell.says("key", "list")
     assert "alias/" in shell.fails("key", "create", "--alias", "app")
@@ -75,7 +75,7 @@ def test_a_refused_alias_leaves_no_key_behind(shell: Shell) -> None:
 
 
 def test_awss_empty_errors_get_a_word(shell: Shell, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    """AWS sends none with some errors, and short ones with others."""
+    """AWS's errors sometimes have no message or a terse one, so the CLI adds an explanation."""
     (tmp_path / "plain").write_bytes(MESSAGE)
     key = shell.says("key", "create", "--alias", "alias/word")
     for words, hint in (
@@ -87,7 +87,6 @@ def test_awss_empty_errors_get_a_word(shell: Shell, tmp_path: Path, capfd: pytes
 
 
 def test_a_list_that_is_cut_says_so(shell: Shell, capfd: pytest.CaptureFixture[str]) -> None:
-    """What isn't shown isn't kept silent about."""
     for _ in range(2):
         shell.says("key", "create")
     assert main(["key", "list", "--limit", "1"]) == 0
@@ -95,7 +94,7 @@ def test_a_list_that_is_cut_says_so(shell: Shell, capfd: pytest.CaptureFixture[s
 
 
 def test_all_aliases_are_listed(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    """However many pages that takes."""
+    """The listing follows every page."""
     monkeypatch.setattr(key_names, "ALIASES_PER_PAGE", 2)
     names = [f"alias/page-{number}" for number in range(5)]
     key = shell.says("key", "create", "--alias", names[0])
@@ -107,7 +106,7 @@ def test_all_aliases_are_listed(shell: Shell, monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_small_data_goes_through_pipes(region: DevRegion) -> None:
-    """`encrypt | decrypt` gives back the bytes, whatever they are; another context gives an error and no output."""
+    """`encrypt | decrypt` round-trips any bytes. A different context gives an error and no output."""
 
     def run(*words: str, given: bytes) -> subprocess.CompletedProcess[bytes]:
         command = [sys.executable, "-m", "keycluster", *words, "--endpoints", str(region.endpoints_file)]
@@ -126,7 +125,7 @@ def test_small_data_goes_through_pipes(region: DevRegion) -> None:
 
 
 def test_ciphertext_is_read_as_people_save_it(shell: Shell, tmp_path: Path) -> None:
-    """With a byte order mark, in PowerShell's UTF-16, folded, and as the JSON that --json and AWS's tools print."""
+    """Accepts a byte order mark, PowerShell's UTF-16, wrapped lines, and the JSON from --json or AWS's tools."""
     key, plain = shell.says("key", "create"), tmp_path / "plain"
     plain.write_bytes(MESSAGE)
     text = shell.says("encrypt", "--key", key, "--in", plain)
@@ -170,7 +169,7 @@ def test_data_commands(shell: Shell, tmp_path: Path) -> None:
 @pytest.mark.parametrize("suite", ["signed", "unsigned"])
 @pytest.mark.parametrize("size", [0, 1, 300_000])
 def test_files_come_back(shell: Shell, tmp_path: Path, suite: str, size: int) -> None:
-    """Both suites; the output is private, and nothing else is left in the folder."""
+    """Files round-trip with both suites. The output is private, and no other file is left in the directory."""
     key = shell.says("key", "create")
     plain, sealed, opened = tmp_path / "plain", tmp_path / "sealed", tmp_path / "opened"
     plain.write_bytes(os.urandom(size))
@@ -185,7 +184,7 @@ def test_files_come_back(shell: Shell, tmp_path: Path, suite: str, size: int) ->
 
 @pytest.mark.parametrize("place", [0, 200, 150_000, -1])
 def test_a_tampered_file_leaves_no_output(shell: Shell, tmp_path: Path, place: int) -> None:
-    """In the header, at the end of it, in a frame, in the signature: an error, and what was there stays."""
+    """Tampering with the header, its end, a frame or the signature gives an error and keeps any existing output."""
     key = shell.says("key", "create")
     plain, sealed, opened = tmp_path / "plain", tmp_path / "sealed", tmp_path / "opened"
     plain.write_bytes(os.urandom(300_000))
@@ -201,7 +200,7 @@ def test_a_tampered_file_leaves_no_output(shell: Shell, tmp_path: Path, place: i
 
 
 def test_a_truncated_file_leaves_no_output(shell: Shell, tmp_path: Path) -> None:
-    """Cut off at a frame's end or before the signature: not a whole message."""
+    """A file cut at a frame boundary or before the signature is rejected as incomplete."""
     key = shell.says("key", "create")
     plain, sealed, opened = tmp_path / "plain", tmp_path / "sealed", tmp_path / "opened"
     plain.write_bytes(os.urandom(20_000))
@@ -214,7 +213,7 @@ def test_a_truncated_file_leaves_no_output(shell: Shell, tmp_path: Path) -> None
 
 
 def test_a_file_that_another_key_encrypted_is_refused(shell: Shell, tmp_path: Path) -> None:
-    """With `--key`. Without it any key of the account will do, and somebody else may have chosen it."""
+    """This needs `--key`. Without it, any key of the account is accepted, including one that an attacker chose."""
     key, another = shell.says("key", "create"), shell.says("key", "create")
     plain, sealed, opened = tmp_path / "plain", tmp_path / "sealed", tmp_path / "opened"
     plain.write_bytes(MESSAGE)
@@ -226,7 +225,7 @@ def test_a_file_that_another_key_encrypted_is_refused(shell: Shell, tmp_path: Pa
 
 
 def test_files_that_cannot_be_are_named(shell: Shell, tmp_path: Path) -> None:
-    """No source, a folder, a sink in no folder, a sink that is a device: one line each, and the device stays one."""
+    """A missing source, a directory, or an output in a missing directory or on a device each gives a one-line error."""
     key = shell.says("key", "create")
     plain = tmp_path / "plain"
     plain.write_text("x")
@@ -240,7 +239,7 @@ def test_files_that_cannot_be_are_named(shell: Shell, tmp_path: Path) -> None:
 
 
 def test_only_an_encrypted_file_is_replaced_unasked(shell: Shell, tmp_path: Path) -> None:
-    """`encrypt-file --key K *.txt`, where two files match, must not take the second one away."""
+    """If `encrypt-file --key K *.txt` matches two files, it must not overwrite the second."""
     key = shell.says("key", "create")
     first, second = tmp_path / "a.txt", tmp_path / "b.txt"
     first.write_bytes(MESSAGE)
@@ -249,14 +248,14 @@ def test_only_an_encrypted_file_is_replaced_unasked(shell: Shell, tmp_path: Path
     assert second.read_text() == "another"
     assert shell.says("encrypt-file", "--key", key, "--force", first, second)
     assert shell.says("encrypt-file", "--key", key, first, second)  # An older encrypted file.
-    second.write_bytes(b"")  # As `mktemp` leaves it.
+    second.write_bytes(b"")  # An empty file, as `mktemp` creates.
     assert shell.says("encrypt-file", "--key", key, first, second)
     assert shell.says("decrypt-file", second, second)
     assert second.read_bytes() == MESSAGE
 
 
 def test_a_file_goes_through_pipes(region: DevRegion, tmp_path: Path) -> None:
-    """The summary has the true size, and doesn't follow the content into the same file."""
+    """The summary shows the true size, and isn't written to the same file as the content."""
     notes = tmp_path / "notes"
     notes.write_bytes(b"notes, ")
     script = (
@@ -279,7 +278,7 @@ def test_a_file_goes_through_pipes(region: DevRegion, tmp_path: Path) -> None:
 
 
 def test_refusals_are_one_line(shell: Shell, tmp_path: Path) -> None:
-    """AWS's code and message; with --json the same as an object on stderr."""
+    """Prints AWS's code and message. With --json they are an object on stderr."""
     assert shell.fails("key", "describe", "alias/nobody").startswith("keycluster: NotFoundException: ")
     assert shell.fails("key", "schedule-deletion", "x", "--days", "1").startswith("keycluster: ValidationException")
     error = json.loads(shell.fails("key", "describe", "alias/nobody", "--json"))
@@ -296,7 +295,7 @@ def test_refusals_are_one_line(shell: Shell, tmp_path: Path) -> None:
 def test_a_region_that_cannot_be_reached_is_one_line(
     shell: Shell, region: DevRegion, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Wrong secret, unknown access key, stopped region, wrong CA, no file, no JSON, no such region, no permission."""
+    """Covers a wrong secret, access key, CA or region, a stopped region, and a missing, invalid or unreadable file."""
     good = region.read()
     file = tmp_path / "endpoints.json"
     monkeypatch.setenv("KEYCLUSTER_ENDPOINTS", str(file))
@@ -325,7 +324,7 @@ def test_a_region_that_cannot_be_reached_is_one_line(
 
 
 def test_status_tells_of_the_region(shell: Shell, region: DevRegion) -> None:
-    """Leader, term, nodes with AZ, role, applied index and lease."""
+    """Shows the leader, the term, and each node's AZ, role, applied index and lease."""
     told = json.loads(shell.says("status", "--dir", region.folder, "--json"))
     (node,) = told["regions"]["us-east-1"]["nodes"]
     assert told["regions"]["us-east-1"]["leader"] == node["id"] == "n1"
@@ -334,13 +333,13 @@ def test_status_tells_of_the_region(shell: Shell, region: DevRegion) -> None:
     assert node["applied_index"] > 0
     lines = shell.says("status").splitlines()
     assert lines[0] == "us-east-1 serves; n1 leads"
-    header, row = lines[-2:]  # Before them stands up to when the trail is signed, as soon as it is.
+    header, row = lines[-2:]  # Once the trail is signed, a line about that comes before these.
     assert header.startswith("REGION")
     assert "n1 (leader)" in row
 
 
 def test_status_asks_the_region_who_its_members_are(shell: Shell, region: DevRegion, tmp_path: Path) -> None:
-    """Not the file alone, which may be old."""
+    """The endpoints file alone may be out of date."""
     content = region.read()
     [node] = content["regions"]["us-east-1"]["nodes"]
     gone = {**node, "id": "gone", "native": "127.0.0.1:1"}
@@ -353,7 +352,7 @@ def test_status_asks_the_region_who_its_members_are(shell: Shell, region: DevReg
 
 
 def test_status_of_a_dead_region_fails(region: DevRegion, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    """It shows that nobody answers, and says why with status 1."""
+    """It shows that no node responds, gives the reason, and exits with status 1."""
     content = region.read()
     content["secret_access_key"] = "x" * 40
     file = tmp_path / "endpoints.json"
@@ -368,7 +367,7 @@ def test_status_of_a_dead_region_fails(region: DevRegion, tmp_path: Path, capfd:
 def test_access_keys_come_and_go(
     shell: Shell, region: DevRegion, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """A new account's key sees none of the others' keys, is no operator's, and ends at once."""
+    """A new account's access key sees no other account's keys, isn't an operator's, and is revoked immediately."""
     shell.says("key", "create")
     made = json.loads(shell.says("access-key", "create", "--account", "000000000009", "--json"))
     file = tmp_path / "endpoints.json"
@@ -413,7 +412,7 @@ def test_a_closed_pipe_is_no_traceback(region: DevRegion) -> None:
 
 
 def test_ctrl_c_is_no_traceback(region: DevRegion, tmp_path: Path) -> None:
-    """While a node says nothing: status 130, without a word."""
+    """Ctrl-C while waiting for an unresponsive node exits silently with status 130."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         node = {"id": "n1", "az": "a", "native": f"127.0.0.1:{silent.getsockname()[1]}"}
         file = tmp_path / "endpoints.json"
@@ -431,7 +430,7 @@ def test_ctrl_c_is_no_traceback(region: DevRegion, tmp_path: Path) -> None:
 
 
 def test_a_full_disk_is_one_line(region: DevRegion) -> None:
-    """What couldn't be printed is an error, said once."""
+    """A failure to write the output is an error, reported once."""
     command = [sys.executable, "-m", "keycluster", "key", "list", "--endpoints", str(region.endpoints_file)]
     with Path("/dev/full").open("w") as full:
         done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, timeout=60, check=False)
@@ -441,7 +440,7 @@ def test_a_full_disk_is_one_line(region: DevRegion) -> None:
 
 
 def test_long_lines_stay_whole(region: DevRegion, shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An ARN is never folded, and what is in a tag can't command the terminal."""
+    """An ARN is never wrapped, and a tag's content can't inject terminal control sequences."""
     monkeypatch.setenv("COLUMNS", "20")
     key = shell.says("key", "create", "--tag", "t=a\x1b[31mb")
     assert f"arn:aws:kms:us-east-1:123456789012:key/{key}" in shell.says("key", "list")
@@ -449,7 +448,7 @@ def test_long_lines_stay_whole(region: DevRegion, shell: Shell, monkeypatch: pyt
 
 
 def test_an_operator_sees_and_changes_quotas(shell: Shell) -> None:
-    """The region counts its keys by itself, soon after all nodes know how."""
+    """The region counts its keys automatically, soon after all nodes support that."""
     key = shell.says("key", "create")
     made = json.loads(shell.says("quota", "123456789012", "--json"))
     assert (made["KeysMax"], made["AliasesMax"], made["BytesMax"]) == (100_000, 50, 1 << 30)

@@ -38,14 +38,14 @@ OUTPUTS = {
     "encrypt-file TO": ("encrypt-file --key alias/aes policy.json {}", FileKind.ENCRYPTED),
     "decrypt-file TO": ("decrypt-file policy.enc {}", FileKind.OTHER),
 }
-"""For each path that a command writes: a command line, and the kind of file that it may replace."""
+"""Maps each output path argument to a command line, and the kind of file that it may replace."""
 WITH_FORCE = ("sign --out", "public-key --out", "backup [verify] FILE", "encrypt-file TO", "decrypt-file TO")
 OUTPUT_DIRECTORIES = {
     "dev --dir": ("dev --dir {}", "endpoints.json"),
     "hsm init --tenant": ("hsm init --config hsm.toml --passphrase-file passphrase --tenant {}", "ca.pem"),
     "hsm kmip-client --out": ("hsm kmip-client app {officer} --out {}", "client.key"),
 }
-"""For each directory that a command writes into: a command line, and the name of a file that it creates there."""
+"""Maps each output directory argument to a command line, and the name of a file that it creates there."""
 TEXTS = {
     "--endpoints": ("key list --endpoints {}", "alice.json"),
     "config check FILE": ("config check {}", "new.toml"),
@@ -63,7 +63,7 @@ TEXTS = {
     "iam issuer register --keys": (f"iam issuer register {URL} --keys {{}}", "jwks.json"),
     "--passphrase-file": ("hsm status --tenant {tenant} --passphrase-file {}", "passphrase"),
 }
-"""For each text file that a command reads: a command line that succeeds, and the file."""
+"""Maps each text file argument to a command line that succeeds, and the file."""
 OTHERS = {
     "the user's bytes, which are read unchanged": {
         "encrypt --in", "encrypt-file FROM", "decrypt-file FROM", "sign --in", "verify --in", "mac --in",
@@ -86,7 +86,7 @@ OTHERS = {
 }  # fmt: skip
 SHARED = {"--config", "--dir", "--endpoints", "--passphrase-file", "--password-file", "--public-key", "--shares-file"}
 SHARED |= {"--so-pin-file", "--tenant", "--user-pin-file"}
-"""Options that many commands read by the same code."""
+"""Options that many commands read with the same code."""
 
 VICTIMS = {
     "old.json": FileKind.ENDPOINTS,
@@ -128,7 +128,7 @@ def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:
 def cli(
     region: DevRegion, tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> CommandLine:
-    """In a copy of an operator's directory."""
+    """A command line that runs in a copy of an operator's directory."""
     original = region.folder.with_name("files")
     if not original.exists():
         original.mkdir()
@@ -258,7 +258,7 @@ def test_kinds_are_recognised_also_as_windows_saves_them(cli: CommandLine) -> No
 
 
 def test_scripts_may_overwrite_their_own_output(cli: CommandLine) -> None:
-    """Also if what they decrypt is a file of Keycluster's, into a file from `mktemp`, or in place."""
+    """That holds even when they decrypt a Keycluster file, into a file from `mktemp`, or in place."""
     for name in ("old.json", "old.toml", "old.key", "region.backup"):
         before = Path(name).read_bytes()
         Path("temporary").write_bytes(b"")

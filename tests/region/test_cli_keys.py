@@ -1,4 +1,4 @@
-"""Every command takes a key by its alias; what `key list` and `key describe` show; key stores and accounts."""
+"""Every command accepts a key's alias. Also covers `key list`, `key describe`, key stores and accounts."""
 
 import json
 from collections.abc import Iterator
@@ -106,7 +106,7 @@ def test_decrypt_file_refuses_the_alias_of_another_key(cli: CommandLine) -> None
 
 
 def user_who_may(cli: CommandLine, name: str, actions: str) -> str:
-    """The option by which a command runs as a new user."""
+    """Creates a user with these permissions. Returns the option that runs a command as that user."""
     cli.ok(f"iam user create {name}")
     cli.ok(f"iam policy put p --user {name} --allow {actions} --on '*'")
     cli.ok(f"iam access-key create --user {name} --save {name}.json")
@@ -154,7 +154,7 @@ def test_list_and_describe_show_what_the_caller_may_see(cli: CommandLine) -> Non
 
 
 def test_a_key_stores_life(cli: CommandLine, region: DevRegion) -> None:
-    """With a password that the HSMs have changed in between."""
+    """Includes a password that the HSMs have changed in between."""
     hsm = region.read()["hsm"]
     anchor, cluster = Path(hsm["trust_anchor_file"]), hsm["cluster_id"]
     set_password = f"hsm users set kmsuser --tenant {anchor.parent} --passphrase-file {hsm['officer_password_file']}"
@@ -181,7 +181,7 @@ def test_a_key_stores_life(cli: CommandLine, region: DevRegion) -> None:
 
 
 def test_account_list_has_every_account(cli: CommandLine) -> None:
-    """Also one whose only access key is deactivated, and which still owns a key."""
+    """That includes an account whose only access key is deactivated, and which still owns a key."""
     created = cli.json("access-key create --account 111122223333 --save other.json")
     cli.ok("key create --endpoints other.json")
     assert "AccessDenied" in cli.fails("account list --endpoints other.json")

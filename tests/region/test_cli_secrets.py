@@ -46,7 +46,7 @@ def active(cli: CommandLine) -> set[str]:
 
 
 def process(line: str, **options: Any) -> str:
-    """The error of a command that runs as a process of its own, and fails."""
+    """Runs a command that must fail in a separate process, and returns its error."""
     command = [sys.executable, "-m", "keycluster", *line.split()]
     done = subprocess.run(command, stderr=subprocess.PIPE, text=True, timeout=60, check=False, **options)
     assert done.returncode == 1, done.stderr
@@ -60,7 +60,7 @@ def full_disk(*_: object, **__: object) -> None:
 
 
 def test_no_key_is_created_without_a_place_for_it(cli: CommandLine) -> None:
-    """A disk without space, and a closed standard output."""
+    """Covers a full disk and a closed standard output."""
     before = access_keys(cli)
     said = process(f"{OPERATORS_KEY} --save new", preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0)))
     assert "new: File too large" in said
@@ -115,7 +115,7 @@ def test_a_key_that_cannot_be_revoked_is_named(cli: CommandLine) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["SIGINT", "SIGTERM"])
 def test_a_signal_waits_until_the_key_is_saved(cli: CommandLine, number: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It comes at the worst moment: the region has the key, and the command doesn't have the response yet."""
+    """The signal arrives at the worst moment: after the region creates the key, and before the response."""
     create = KeyClient.create_access_key
 
     async def interrupted(client: KeyClient, **request: Any) -> Any:

@@ -1,8 +1,8 @@
-"""Other people's programs, unmodified, each with roles that allow just what it does, over HTTP and over TLS.
+"""Unmodified third-party programs, each with least-privilege roles, over HTTP and over TLS.
 
-One role may seal with a key, the other may open. Each program is told by environment variables alone who it is, and
-which CA to trust. What isn't on this machine is installed on first use and kept in `.sdks/`; where that can't be had,
-the test is skipped.
+One role may encrypt with a key, and the other may decrypt. Each program gets its credentials and its CA from
+environment variables alone. Missing programs are installed on first use and cached in `.sdks/`. If that fails, the test
+is skipped.
 """
 
 import json
@@ -31,16 +31,16 @@ PLAIN = '{"password": "räksmörgås"}\n'
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """What it calls to seal and to open, and the commands by which it does so."""
+    """A program's KMS operations for encrypting and decrypting, and its commands for each."""
 
     seals_by: tuple[str, ...]
     opens_by: tuple[str, ...]
     command: str = ""
-    """Gets `seal` or `open` as its argument. Otherwise the next two are there."""
+    """A command that takes `seal` or `open` as its argument. If empty, the next two fields are used."""
     seal: str = ""
     open: str = ""
     install: str = ""
-    """Runs in `.sdks/`, unless `makes` is there already."""
+    """Runs in `.sdks/`, unless the file `makes` already exists."""
     makes: str = ""
 
 
@@ -96,13 +96,13 @@ def callers(region: DevRegion) -> Callers:
 
 @pytest.fixture(scope="module")
 def key(callers: Callers) -> str:
-    """A key's ARN."""
+    """Creates a key and returns its ARN."""
     arn: str = callers.root.boto3().create_key()["KeyMetadata"]["Arn"]
     return arn
 
 
 def installed(program: Program) -> None:
-    """Skips the test if the program can't be had."""
+    """Installs the program, or skips the test if it is unavailable."""
     if not program.install or (program.makes and (INSTALLED / program.makes).exists()):
         return
     INSTALLED.mkdir(exist_ok=True)
@@ -117,7 +117,7 @@ def run(command: str, variables: dict[str, str], folder: Path) -> subprocess.Com
 
 
 def shell(command: str, variables: dict[str, str], folder: Path, *, seconds: int) -> subprocess.CompletedProcess[str]:
-    """`timeout` ends all that the command has started."""
+    """Runs a command under `timeout`, which also kills its children."""
     words = ["timeout", str(seconds), "sh", "-c", command]
     return subprocess.run(words, cwd=folder, env=variables, capture_output=True, text=True, check=False)
 
@@ -129,7 +129,7 @@ def role_for(callers: Callers, name: str, operations: tuple[str, ...], key: str)
 @pytest.mark.timeout(INSTALL_S_MAX + 8 * RUN_S_MAX)
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_program_works_with_small_rights_and_no_others(callers: Callers, key: str, name: str, tmp_path: Path) -> None:
-    """Whoever may seal can't open, and the other way round."""
+    """The role that may encrypt can't decrypt, and vice versa."""
     program = PROGRAMS[name]
     installed(program)
     word = "".join(filter(str.isalnum, name))
@@ -138,7 +138,7 @@ def test_program_works_with_small_rights_and_no_others(callers: Callers, key: st
     (tmp_path / "plain").write_text(PLAIN)
 
     def does(what: str, credentials: Credentials) -> str:
-        """Its complaint."""
+        """Runs the program and returns its error output."""
         command = f"{program.command} {what}" if program.command else getattr(program, what)
         done = run(command, credentials.variables | {"KEY": key}, tmp_path)
         assert done.returncode == 0 or "AccessDeniedException" in done.stderr, done.stderr
@@ -152,7 +152,7 @@ def test_program_works_with_small_rights_and_no_others(callers: Callers, key: st
 
 
 def test_the_aws_cli_manages_users_within_its_rights(callers: Callers, tmp_path: Path) -> None:
-    """It knows who it is, and makes users of its team."""
+    """It can show its own identity, and create users for its team."""
     clerk = callers.role(
         "clerk",
         allow(["iam:CreateUser", "iam:GetUser"], Resource=f"arn:aws:iam::{ACCOUNT}:user/team/*"),
@@ -173,7 +173,7 @@ def test_the_aws_cli_manages_users_within_its_rights(callers: Callers, tmp_path:
 
 @pytest.mark.parametrize("name", ["boto3", "AWS CLI", "SOPS"])
 def test_a_pod_needs_environment_variables_alone(callers: Callers, key: str, name: str, tmp_path: Path) -> None:
-    """Those that Kubernetes sets for a service account. The SDK takes the role by itself, with the mounted token."""
+    """With the variables that Kubernetes sets, the SDK assumes the role by itself, using the mounted token."""
     program = PROGRAMS[name]
     installed(program)
     role = callers.web_role(f"pod-{len(name)}", allow("kms:Encrypt", Resource=key))
@@ -182,7 +182,7 @@ def test_a_pod_needs_environment_variables_alone(callers: Callers, key: str, nam
     (tmp_path / "plain").write_text(PLAIN)
     variables = {
         **surroundings(callers.endpoint, callers.ca_file),
-        "AWS_ENDPOINT_URL_STS": callers.endpoint,  # Without it Go's SDK takes the role at Amazon.
+        "AWS_ENDPOINT_URL_STS": callers.endpoint,  # Without it, Go's SDK sends its STS requests to Amazon.
         "AWS_ROLE_ARN": role,
         "AWS_WEB_IDENTITY_TOKEN_FILE": str(token),
         "KEY": key,

@@ -1,4 +1,4 @@
-"""Contract 4 on real processes: what was acknowledged is there, whoever was killed."""
+"""Contract 4 on real processes: acknowledged writes survive, whichever nodes are killed."""
 
 import random
 import signal
@@ -14,14 +14,14 @@ from tests.support.full import FULL
 from tests.support.region.dev_region import DevRegion, dev_region, rounds
 
 CALL_S_MAX = 15.0
-OUTAGE_AIM_S = 1.5  # What is promised where only the leader died, on a machine with nothing else to do.
-OUTAGE_BOUND_S = 6.0  # Several elections: on a busy machine it still isn't a time-out of minutes.
+OUTAGE_AIM_S = 1.5  # The target when only the leader dies, on an otherwise idle machine.
+OUTAGE_BOUND_S = 6.0  # Allows for several elections on a busy machine.
 PLAINTEXT = b"what must come back"
 
 
 @dataclass
 class Steady:
-    """A steady load: keys are created and used; what was acknowledged is remembered."""
+    """A steady load that creates and uses keys, and records the acknowledged writes."""
 
     client: KeyClient
     key: str
@@ -34,7 +34,7 @@ class Steady:
     uses: int = 0
 
     async def write(self) -> None:
-        """CreateKey after CreateKey, each described by its own number, so that a second one of it would be seen."""
+        """Creates keys in a loop, each with a unique description so that duplicates can be detected."""
         self.last_write_at = trio.current_time()
         while True:
             name = f"{self.key[:8]}-{len(self.acknowledged)}-{random.randrange(1 << 30)}"
@@ -51,7 +51,7 @@ class Steady:
                 self.wrong.append(f"asked for {name}, got {created.key_metadata.description}")
 
     async def use(self) -> None:
-        """Decrypt after Decrypt, at whichever node answers."""
+        """Decrypts in a loop, at any node that responds."""
         while True:
             try:
                 opened = await self.client.decrypt(ciphertext_blob=self.blob, timeout=CALL_S_MAX)
@@ -71,7 +71,7 @@ async def new_load(client: KeyClient) -> Steady:
 
 
 async def descriptions(client: KeyClient) -> list[str]:
-    """Of all keys there are."""
+    """Returns the descriptions of all keys."""
     found: list[str] = []
     marker = None
     while True:
@@ -110,7 +110,7 @@ def assert_each_once(load: Steady, found: list[str]) -> None:
 
 @pytest.mark.timeout(900)
 async def test_the_leader_is_killed_under_load(tmp_path: Path) -> None:
-    """SIGKILL of the leader, again and again: nothing acknowledged is lost, nothing done twice, nothing fails."""
+    """Repeated SIGKILL of the leader loses no acknowledged write, applies none twice, and fails no call."""
     kills, outages = rounds(20, 2), []
     with dev_region(tmp_path / "region") as region:
         async with KeyClient.from_endpoints(region.endpoints_file) as client:
@@ -141,7 +141,7 @@ async def test_the_leader_is_killed_under_load(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(1800)
 async def test_all_nodes_are_killed_at_once(tmp_path: Path) -> None:
-    """A power cut at a random moment under writes: every node starts again, with all that was acknowledged."""
+    """After all nodes die at a random moment under writes, each restarts with every acknowledged write."""
     cuts, acknowledged = rounds(20, 2), 0
     region = DevRegion(tmp_path / "region")
     jitter = random.Random(1)
@@ -169,7 +169,7 @@ async def test_all_nodes_are_killed_at_once(tmp_path: Path) -> None:
 
 
 async def test_a_stopping_leader_hands_over(tmp_path: Path) -> None:
-    """SIGTERM: writes go on at once, not after an election's time-out."""
+    """After SIGTERM, writes continue immediately, without waiting for an election timeout."""
     with dev_region(tmp_path / "region") as region:
         async with KeyClient.from_endpoints(region.endpoints_file) as client:
             load = await new_load(client)

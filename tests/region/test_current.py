@@ -1,4 +1,4 @@
-"""Contract 2 on real processes: when a change has returned, every node acts on it, or refuses."""
+"""Contract 2 on real processes: once a write has returned, every node either reflects it or rejects the request."""
 
 import json
 import signal
@@ -17,14 +17,14 @@ from tests.support.region.dev_region import DevRegion, dev_region, rounds
 from tests.support.region.team import ENCRYPTS, POLICY, ROLE, SERVICE, USER, Change, Team, allowing, policy, try_encrypt
 
 LEASE_S = 1.0
-KEYS_PER_PAUSE = 10  # A pause takes longer than a lease: each is used for several rounds.
-PAUSED_S = LEASE_S * 1.3  # Past the end of any lease the paused node held.
+KEYS_PER_PAUSE = 10  # A pause outlasts a lease, so each one covers several rounds.
+PAUSED_S = LEASE_S * 1.3  # Longer than any lease that the paused node held.
 CHANGES = rounds(1000, 3)
-"""How often each right is given and taken away again."""
+"""Number of times that each permission is granted and revoked."""
 
 
 async def disable_and_encrypt_everywhere(region: DevRegion, count: int) -> tuple[Counter[str], Counter[str]]:
-    """`count` rounds of: disabled, so it works nowhere; enabled, so it works everywhere."""
+    """Disables and enables a key `count` times, encrypting at every node after each. Returns the outcomes."""
     disabled, enabled = Counter[str](), Counter[str]()
     names = [node.id for node in region.nodes()]
     async with KeyClient.from_endpoints(region.endpoints_file) as client:
@@ -43,7 +43,7 @@ async def disable_and_encrypt_everywhere(region: DevRegion, count: int) -> tuple
 
 @pytest.mark.timeout(600)
 async def test_a_disabled_key_works_nowhere(region: DevRegion) -> None:
-    """DisableKey has returned: no node encrypts. EnableKey has returned: every node does."""
+    """After DisableKey returns no node encrypts, and after EnableKey returns every node does."""
     count = rounds(1000, 50)
     disabled, enabled = await disable_and_encrypt_everywhere(region, count)
     print(f"\n{count} rounds at 3 nodes: disabled {dict(disabled)}, enabled {dict(enabled)}")
@@ -66,7 +66,7 @@ async def test_a_disabled_key_works_nowhere_with_learners(tmp_path: Path) -> Non
 
 @pytest.mark.timeout(3000)
 async def test_a_node_paused_past_its_lease_serves_nothing_stale(region: DevRegion) -> None:
-    """A follower is stopped, keys are disabled; it goes on after its lease has ended, with a call on each waiting."""
+    """Keys are disabled while a follower is paused. It resumes after its lease expires, with calls waiting."""
     pauses = rounds(100, 4)
     woken, settled = Counter[str](), Counter[str]()
     async with KeyClient.from_endpoints(region.endpoints_file) as client:
@@ -99,7 +99,7 @@ async def test_a_node_paused_past_its_lease_serves_nothing_stale(region: DevRegi
 
 
 def check(what: str, given: Counter[str], ended: Counter[str], refusal: str) -> None:
-    """What came of calls at all three nodes."""
+    """Prints and checks the outcomes of the calls at all three nodes."""
     print(f"\n{CHANGES} rounds at 3 nodes, {what}: before {dict(given)}, after {dict(ended)}")
     assert given == {"success": 3 * CHANGES}
     assert ended == {refusal: 3 * CHANGES}
@@ -107,7 +107,7 @@ def check(what: str, given: Counter[str], ended: Counter[str], refusal: str) -> 
 
 @pytest.mark.timeout(1200)
 async def test_a_changed_key_policy_counts_everywhere(region: DevRegion) -> None:
-    """PutKeyPolicy has returned: every node decides by the new policy."""
+    """After PutKeyPolicy returns, every node applies the new policy."""
     async with Team.of(region) as team:
         without = default_policy(AccountId(team.user_arn.split(":")[4]), "aws")
         to_user = allowing("kms:Encrypt", Principal={"AWS": team.user_arn})
@@ -147,7 +147,7 @@ async def test_a_changed_role_policy_counts_everywhere(region: DevRegion) -> Non
 
 @pytest.mark.timeout(1200)
 async def test_a_revoked_grant_counts_nowhere(region: DevRegion) -> None:
-    """CreateGrant has returned: every node lets it count, without its token. RevokeGrant has returned: none does."""
+    """After CreateGrant returns, every node honours the grant without its token. After RevokeGrant, none does."""
     async with Team.of(region) as team:
         grants: list[str] = []
 
@@ -164,7 +164,7 @@ async def test_a_revoked_grant_counts_nowhere(region: DevRegion) -> None:
 
 @pytest.mark.timeout(1200)
 async def test_an_access_key_that_is_switched_off_works_nowhere(region: DevRegion) -> None:
-    """Switched on again it works everywhere, for a client that has stayed open."""
+    """Once reactivated it works at every node, even for a client that stayed open."""
 
     def switch(status: str) -> Change:
         return lambda root: root.iam.update_access_key(user_name=USER, access_key_id=team.access_key_id, status=status)
@@ -177,7 +177,7 @@ async def test_an_access_key_that_is_switched_off_works_nowhere(region: DevRegio
 
 @pytest.mark.timeout(1200)
 async def test_a_deleted_roles_credentials_work_nowhere(region: DevRegion) -> None:
-    """Nor do they once there is a new role of that name, with the same policy."""
+    """They stay invalid after a new role is created with the same name and policy."""
     given, ended, anew = Counter[str](), Counter[str](), Counter[str]()
     async with Team.of(region) as team:
         for _ in range(CHANGES):
@@ -199,7 +199,7 @@ KEPT_S = 2.0
 
 
 async def test_a_kept_data_key_ends_in_its_time(region: DevRegion) -> None:
-    """A client with a cache may encrypt under a disabled key until its data key is too old. It decrypts nothing."""
+    """A caching client may encrypt under a disabled key until its data key expires, but can't decrypt."""
     limits = DataKeyCacheLimits(seconds_max=KEPT_S)
     async with KeyClient.from_endpoints(region.endpoints_file, data_key_cache=limits) as client:
         key = (await client.create_key()).key_metadata.key_id
@@ -223,7 +223,7 @@ async def test_a_kept_data_key_ends_in_its_time(region: DevRegion) -> None:
 
 @pytest.mark.timeout(1200)
 async def test_a_service_that_was_thrown_out_works_nowhere(region: DevRegion) -> None:
-    """Let in, it uses the account's AWS managed key at every node. With those credentials it never does again."""
+    """A service with access uses the account's AWS managed key at every node. Revoked credentials never work again."""
     given, ended, anew = Counter[str](), Counter[str](), Counter[str]()
     let_in, key = {"aws_service_name": f"{SERVICE}.amazonaws.com"}, f"alias/aws/{SERVICE}"
     async with Team.of(region) as team, team.service() as program:

@@ -1,4 +1,4 @@
-"""`keycluster dev`: what a folder promises, on real processes."""
+"""`keycluster dev` on real processes: the guarantees about its directory."""
 
 import json
 import os
@@ -28,7 +28,7 @@ WAIT_S_MAX = 30.0
 
 
 def until(what: Callable[[], bool]) -> None:
-    """Looks at other processes until it is so."""
+    """Polls until a condition about other processes holds."""
     deadline = time.monotonic() + WAIT_S_MAX
     while not what():
         assert time.monotonic() < deadline
@@ -36,7 +36,7 @@ def until(what: Callable[[], bool]) -> None:
 
 
 def run_dev(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:
-    """A `dev` that is to end by itself."""
+    """Runs a `dev` that is expected to exit by itself."""
     return subprocess.run(
         [sys.executable, "-m", "keycluster", "dev", "--dir", str(folder), *options],
         stdin=subprocess.DEVNULL,
@@ -48,7 +48,7 @@ def run_dev(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:
 
 
 async def test_the_endpoints_file_is_what_was_promised(region: DevRegion) -> None:
-    """Its members, mode 0600, three nodes in three AZs, ports that outgoing connections never get, live processes."""
+    """It has the documented fields, mode 0600, three live nodes in three AZs, and ports below the ephemeral range."""
     content = json.loads(region.dev_endpoints_file.read_text())
     assert set(content) == {"regions", "account", "access_key_id", "secret_access_key", "ca_file"}
     assert list(content["regions"]) == ["us-east-1"]
@@ -76,7 +76,7 @@ def test_nodes_are_in_the_group_of_dev(region: DevRegion) -> None:
 
 
 def test_a_second_dev_in_the_folder_is_refused(region: DevRegion) -> None:
-    """At once, in one line, and the first one goes on."""
+    """It fails immediately with one line, and the first keeps running."""
     done = run_dev(region.folder)
     assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr == f"keycluster: {region.folder} is in use by another `keycluster dev`\n"
@@ -85,7 +85,7 @@ def test_a_second_dev_in_the_folder_is_refused(region: DevRegion) -> None:
 
 
 async def test_the_same_folder_starts_again_with_its_keys(tmp_path: Path) -> None:
-    """Stopped by SIGTERM, everything ends and endpoints.json goes; ports, credentials and keys come again."""
+    """SIGTERM stops every process and removes endpoints.json. A restart has the same ports, credentials and keys."""
     region = DevRegion(tmp_path / "region").start()
     before = region.read()
     async with KeyClient.from_endpoints(region.endpoints_file) as client:
@@ -106,20 +106,21 @@ async def test_the_same_folder_starts_again_with_its_keys(tmp_path: Path) -> Non
 
 
 def test_nodes_end_with_a_killed_dev(tmp_path: Path) -> None:
-    """SIGKILL of `dev` alone takes its nodes along, a paused one too, and leaves nothing that stops a restart."""
+    """SIGKILL of `dev` alone also ends its nodes, even a paused one, and leaves nothing that blocks a restart."""
     region = DevRegion(tmp_path / "region", "--nodes", "2").start()
     nodes = region.nodes()
     nodes[1].signal(signal.SIGSTOP)
     dev = int(Path(f"/proc/{nodes[0].pid}/stat").read_text().rpartition(") ")[2].split()[1])
     os.kill(dev, signal.SIGKILL)
     until(lambda: not any(node.is_running for node in nodes))
-    region.dev_endpoints_file.unlink()  # Nobody was left to do it; the next `dev` would, but we look for its own.
+    # The killed `dev` left this file. Remove it, so that we wait for the next one's.
+    region.dev_endpoints_file.unlink()
     with dev_region(tmp_path / "region") as again:
         assert not {node.pid for node in again.nodes()} & {node.pid for node in nodes}
 
 
 def test_ctrl_c_stops_all_of_it(tmp_path: Path) -> None:
-    """SIGINT to the whole group, as a terminal sends it: everything ends in order, without a traceback."""
+    """SIGINT to the process group, as from a terminal, stops everything cleanly and without a traceback."""
     region = DevRegion(tmp_path / "region", "--nodes", "2").start()
     nodes = region.nodes()
     os.killpg(os.getpgid(nodes[0].pid), signal.SIGINT)
@@ -133,7 +134,7 @@ def test_ctrl_c_stops_all_of_it(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(not FULL, reason="half a minute: KEYCLUSTER_TESTS=full")
 def test_a_lost_node_is_no_new_region(tmp_path: Path) -> None:
-    """The first node's folder is gone: it isn't founded anew beside the others, whose region goes on without it."""
+    """If the first node's directory is lost, the others continue without it, and no second region is founded."""
     with dev_region(tmp_path / "region") as region:
         ca = Path(region.read()["ca_file"]).read_text()
     shutil.rmtree(region.node_folder("n1") / "data")
@@ -144,7 +145,7 @@ def test_a_lost_node_is_no_new_region(tmp_path: Path) -> None:
 
 
 def test_dev_goes_on_while_any_node_lives(tmp_path: Path) -> None:
-    """A dead node is not started again; with the last one `dev` ends, status 1, and endpoints.json goes."""
+    """Dead nodes aren't restarted. When the last one dies, `dev` removes endpoints.json and exits with status 1."""
     region = DevRegion(tmp_path / "region", "--nodes", "2").start()
     try:
         first, second = region.nodes()
@@ -189,7 +190,7 @@ async def test_two_regions_with_given_credentials_and_ports(tmp_path: Path) -> N
 
 
 def test_aws_tools_speak_tls(tmp_path: Path) -> None:
-    """With the region's CA and no other: the option is remembered, and can be taken back. MongoDB insists on TLS."""
+    """TLS verifies only with the region's CA. The option persists and can be turned off. MongoDB requires TLS."""
     for options, scheme in ((["--tls"], "https"), ([], "https"), (["--no-tls"], "http")):
         with dev_region(tmp_path / "region", "--nodes", "1", *options) as region:
             [node] = region.nodes()
@@ -204,12 +205,12 @@ def test_aws_tools_speak_tls(tmp_path: Path) -> None:
 
 
 def encrypt_for_mongodb(callers: Callers) -> None:
-    """One role may make data keys, the other may use them."""
+    """One role may create data keys, and the other may use them."""
     arn = callers.root.boto3().create_key()["KeyMetadata"]["Arn"]
     master_key = {"region": REGION, "key": arn, "endpoint": callers.endpoint.removeprefix("https://")}
 
     def settings(operation: str) -> dict[str, str]:
-        """Of a role that may do this alone."""
+        """Returns provider settings for a role that may only call this operation."""
         role = callers.role(f"may-{operation}", allow(f"kms:{operation}", Resource=arn))
         names = {"accessKeyId": role.access_key_id, "secretAccessKey": role.secret_access_key}
         return {**names, "sessionToken": role.session_token}
@@ -225,14 +226,14 @@ def encrypt_for_mongodb(callers: Callers) -> None:
 
 
 def test_one_node_is_one_process(tmp_path: Path) -> None:
-    """`--nodes 1` has no children, logs into the folder, ends in order on SIGINT, and starts again."""
+    """`--nodes 1` has no children, logs to its directory, stops cleanly on SIGINT, and restarts."""
     for _ in range(2):
         region = DevRegion(tmp_path / "region", "--nodes", "1").start()
         (node,) = region.nodes()
         children = Path(f"/proc/{node.pid}/task/{node.pid}/children").read_text()
         assert children == ""
         node.signal(signal.SIGINT)
-        until(lambda node=node: not node.is_running)  # type: ignore[misc]  # mypy and a default in a lambda.
+        until(lambda node=node: not node.is_running)  # type: ignore[misc]  # mypy can't infer a lambda with a default.
         region.stop()
         assert "Traceback" not in region.says()
     log = (tmp_path / "region" / "dev.log").read_text()
@@ -240,7 +241,7 @@ def test_one_node_is_one_process(tmp_path: Path) -> None:
 
 
 def test_a_taken_port_is_named(tmp_path: Path) -> None:
-    """A folder keeps its ports: if somebody else has one, `dev` says which, and starts nothing."""
+    """A directory keeps its ports. If one is in use, `dev` names it and starts nothing."""
     region = DevRegion(tmp_path / "region", "--nodes", "1").start()
     (node,) = region.nodes()
     region.stop()
@@ -255,11 +256,12 @@ def test_a_taken_port_is_named(tmp_path: Path) -> None:
         based = run_dev(tmp_path / "other", "--port-base", str(port))
         assert based.returncode == 1
         assert f"listens on port {port}" in based.stderr
-        assert not (tmp_path / "other" / "dev.json").exists()  # The folder isn't bound to ports it can't have.
+        # The directory doesn't record ports that are unavailable.
+        assert not (tmp_path / "other" / "dev.json").exists()
 
 
 def test_a_folder_that_cannot_be_is_named(tmp_path: Path) -> None:
-    """A file where the folder should be, or somebody else's dev.json."""
+    """Covers a file in place of the directory, and another program's dev.json."""
     (tmp_path / "file").write_text("")
     done = run_dev(tmp_path / "file")
     assert done.returncode == 1
@@ -273,13 +275,13 @@ def test_a_folder_that_cannot_be_is_named(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("after_s", [0.6, 1.1, 1.7, 2.4] if FULL else [1.1])
 def test_a_first_start_that_was_killed_goes_on(tmp_path: Path, after_s: float) -> None:
-    """SIGKILL at some moment of founding and joining: the same command makes the region after all."""
+    """After SIGKILL at any point of founding and joining, the same command completes the region."""
     region = DevRegion(tmp_path / "region", "--nodes", "2")
     first = subprocess.Popen(
         [sys.executable, "-m", "keycluster", "dev", "--dir", str(region.folder), "--nodes", "2"],
         stdout=subprocess.DEVNULL,
     )
-    time.sleep(after_s)  # The moment is the test.
+    time.sleep(after_s)  # The timing of the kill is the test's parameter.
     first.kill()
     first.wait()
     try:
@@ -290,7 +292,7 @@ def test_a_first_start_that_was_killed_goes_on(tmp_path: Path, after_s: float) -
 
 @pytest.mark.skipif(not FULL, reason="two regions: KEYCLUSTER_TESTS=full")
 def test_a_removed_node_stays_away(tmp_path: Path) -> None:
-    """The folder of a region that a node was removed from starts again without it."""
+    """After a node is removed, the region restarts from its directory without that node."""
     with dev_region(tmp_path / "region", "--nodes", "2") as region:
         done = subprocess.run(
             [sys.executable, "-m", "keycluster", "remove", "n2", "--endpoints", str(region.endpoints_file)],

@@ -1,10 +1,11 @@
-"""Every member of every input of KMS, IAM and STS that is offered, sent by boto3 to a real region.
+"""Sends every field of every supported KMS, IAM and STS request to a real region with boto3.
 
-A legal value does what it says, or is refused by name where that isn't to be had. An illegal one, made from botocore's
-own model, is refused as malformed. botocore reads all answers and refusals, and loses nothing of them.
+A valid value has its documented effect, or gets a specific error if the feature is unavailable. An invalid value,
+derived from botocore's model, is rejected as malformed. botocore parses all responses and errors without dropping
+anything.
 
-For KMS the model is walked further: each operation does its work, and each of its errors is provoked or has a reason
-why it can't be. The last test prints the table. The tests of the custom key store build on each other.
+For KMS, each operation's effect is also checked, and each modelled error is provoked or has a reason why it can't
+occur. The last test prints the table. The custom key store's tests depend on each other.
 """
 
 from collections import Counter
@@ -47,7 +48,7 @@ pytestmark = pytest.mark.skipif(not FULL, reason="a region with HSMs, for a minu
 
 CALLS = {**KMS, **KINDS, **IDENTITIES}
 
-# What the tests have shown so far.
+# Results collected by the tests so far.
 members_tried: dict[str, int] = {}
 working: set[str] = set()
 at_region: set[Pair] = set()
@@ -81,14 +82,14 @@ def scene(region: DevRegion) -> Scene:
 
 
 def test_every_operation_has_its_calls() -> None:
-    """All that AWS has too."""
+    """Covers every operation that AWS also has."""
     assert set(CALLS) == {name for name, operation in OPERATIONS.items() if operation.service in MALFORMED}
     assert {*KMS, *KINDS} == set(MODEL.operation_names)
 
 
 @pytest.mark.parametrize("name", CALLS)
 def test_each_member_has_a_legal_and_an_illegal_value(scene: Scene, name: str) -> None:
-    """The illegal ones come first: they change nothing, or the legal ones would fail."""
+    """The invalid values are sent first. If they changed anything, the valid ones would fail."""
     operation = OPERATIONS[name]
     client = scene.clients[operation.service if operation.is_signed else "stranger"]
     call = getattr(client, xform_name(operation.title))
@@ -148,14 +149,14 @@ def test_time_and_many_clusters_bring_modelled_errors() -> None:
 
 
 def test_failing_node_answers_by_modelled_errors(scene: Scene) -> None:
-    """The requests are legal ones. Their keys are of another region, which nobody gets to find out."""
+    """The requests are valid. Their keys belong to another region, but the node fails before it notices."""
     requests: dict[str, Members] = {name: CALLS[name](scene)[0][0] for name in MODEL.operation_names}
     for failure in (errors_in_process.cut_off, errors_in_process.with_a_bug):
         in_process.update(modelled(failure(requests)))
 
 
 def test_nothing_is_left_out(request: pytest.FixtureRequest) -> None:
-    """As many as botocore's models have. No error has a reason why it can't be, and is provoked all the same."""
+    """The counts match botocore's models, and no error that is listed as impossible was provoked."""
     chosen = {item.originalname for item in request.session.items if item.path == request.path}
     if request.config.option.keyword or chosen != {name for name in globals() if name.startswith("test_")}:
         pytest.skip("counts what all other tests of the file have shown")

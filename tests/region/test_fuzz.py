@@ -1,6 +1,6 @@
-"""Garbage at every port of a running node: it lives, its memory stays flat, honest clients notice nothing.
+"""Fuzzes every port of a running node. It must survive with flat memory, and without affecting honest clients.
 
-An honest client uses the very node that is fuzzed: none of its calls fails, none takes a second.
+An honest client uses the fuzzed node itself. None of its calls may fail or take a second.
 """
 
 import os
@@ -65,11 +65,11 @@ WORKERS = 8
 SLOW_SENDERS = 40
 STALL_S_MAX = 1.0
 MEMORY_SLACK_BYTES = 24 << 20
-"""Allocators and caches fill up once; ten thousand leaks of a few KiB would come to more."""
-WARM_UP_SHARE = 5  # One in so many of all is sent before the memory is first looked at.
+"""Allocators and caches fill up once. Ten thousand leaks of a few KiB each would exceed this."""
+WARM_UP_SHARE = 5  # One in this many inputs is sent before memory is first measured.
 ANSWER_S_MAX = 10.0
 MAKES = "CreateKey"
-"""Makes a key of nearly anything that is a map: it gets odd members only, beside one that is refused."""
+"""Almost any map would create a key, so this operation gets odd fields only together with an invalid one."""
 
 NO_KEY = "00000000-0000-4000-8000-000000000000"
 
@@ -108,7 +108,7 @@ class Honest:
 
 @dataclass
 class Fuzzed:
-    """One node under fuzz, and what the fuzz came to."""
+    """The node being fuzzed, and the results."""
 
     region: DevRegion
     node: NodeEndpoint
@@ -131,7 +131,7 @@ class Fuzzed:
 
 @asynccontextmanager
 async def fuzzed(region: DevRegion, name: str) -> AsyncIterator[Fuzzed]:
-    """Checks afterwards that nothing was changed but by the honest client, and nothing broke."""
+    """Yields the target, then checks that nothing broke and that only the honest client changed the state."""
     node = region.node(name)
     log = region.node_folder(name) / "node.log"
     said_before = len(log.read_text())
@@ -161,7 +161,7 @@ async def state_of(client: KeyClient) -> list[tuple[str, str]]:
 
 
 async def run_fuzz(target: Fuzzed, what: str, count: int, send: Callable[[Garbage], Awaitable[None]]) -> None:
-    """A fifth first, for caches to fill; then the rest, over which memory must stay flat."""
+    """Sends a fifth of the inputs to warm the caches, then the rest, during which memory must stay flat."""
     warm_up = count // WARM_UP_SHARE
     await target.send_all(warm_up, send, seed=1)
     before = target.node.memory_bytes
@@ -173,7 +173,7 @@ async def run_fuzz(target: Fuzzed, what: str, count: int, send: Callable[[Garbag
 
 
 def requests_of(key: str, blob: bytes) -> list[tuple[str, dict[str, object]]]:
-    """Real requests to begin with. None of them, nor one with a member changed, may change anything."""
+    """Returns valid requests to mutate. None may change the state, even with a field altered."""
     return [
         ("Encrypt", {"KeyId": key, "Plaintext": b"text", "EncryptionContext": {"a": "b"}}),
         ("Decrypt", {"CiphertextBlob": blob}),
@@ -194,7 +194,7 @@ def requests_of(key: str, blob: bytes) -> list[tuple[str, dict[str, object]]]:
 
 
 def client_hello() -> bytes:
-    """A real one."""
+    """Returns a real TLS ClientHello."""
     outgoing = ssl.MemoryBIO()
     context = ssl.create_default_context()
     tls = context.wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="localhost")
@@ -204,7 +204,7 @@ def client_hello() -> bytes:
 
 
 async def send_raw(port: int, content: bytes) -> None:
-    """Bytes on a fresh connection; half the time the sender waits for what comes."""
+    """Sends bytes on a new connection, and waits for a response half the time."""
     with suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError):
         async with await trio.open_tcp_stream(HOST, port) as stream:
             await stream.send_all(content)
@@ -213,7 +213,7 @@ async def send_raw(port: int, content: bytes) -> None:
 
 
 class NativeFuzz:
-    """Garbage before the handshake, before log-in, and after it."""
+    """Sends garbage before the handshake, before login, and after login."""
 
     def __init__(self, target: Fuzzed, token: JoinToken) -> None:
         self._target = target
@@ -250,7 +250,7 @@ class NativeFuzz:
         await stream.aclose()
 
     def _join_question(self, garbage: Garbage, certificate: bytes) -> bytes:
-        """From one who has a real token: mutated, or proven with one member that must be refused."""
+        """Returns a join request with a real token: mutated, or correctly authenticated with one invalid field."""
         name, values = garbage.choice.choice(ODD_JOINS)
         question = msgspec.structs.replace(self._join, **{name: garbage.choice.choice(values)})
         proven = ask(question, secret=self._token.secret, server_certificate=certificate)
@@ -284,7 +284,7 @@ class NativeFuzz:
 
     @staticmethod
     async def _answer(stream: SecureStream, splitter: FrameSplitter) -> list[Reply[Raw]] | None:
-        """None if the node closed, or waits for more of what it took for a longer frame."""
+        """Returns the replies, or None if the node closed the connection or is waiting for the rest of a frame."""
         with trio.move_on_after(0.3):
             while content := await stream.receive():
                 if bodies := splitter.feed(content):
@@ -299,7 +299,7 @@ class NativeFuzz:
 
 
 def proper_join(token: JoinToken) -> JoinRequest:
-    """A question that would be granted. With any member of `ODD_JOINS` it must not be."""
+    """Returns a join request that would succeed. With any field from `ODD_JOINS` it must fail."""
     entropy = real_environment().entropy
     return JoinRequest(
         version=KNOWN.newest,
@@ -343,7 +343,7 @@ ODD_JOINS: tuple[tuple[str, tuple[object, ...]], ...] = (
 
 @pytest.mark.timeout(900)
 async def test_garbage_at_the_native_api(region: DevRegion) -> None:
-    """Every request that can be told from the next gets AWS's error; everything else costs its own connection."""
+    """Each request that can be delimited gets AWS's error. Other garbage only closes its own connection."""
     async with KeyClient.from_endpoints(region.endpoints_file) as client:
         token = parse_join_token((await client.issue_join_token(az=JOIN_AZ, role="learner")).token)
         async with fuzzed(region, "n1") as target, slow_senders(port_of(target.node.native)):
@@ -356,7 +356,7 @@ async def test_garbage_at_the_native_api(region: DevRegion) -> None:
 
 
 class AwsFuzz:
-    """Garbage instead of HTTP, and behind a good signature."""
+    """Sends malformed HTTP, and malformed bodies with a valid signature."""
 
     def __init__(self, target: Fuzzed) -> None:
         content = target.region.read()
@@ -414,7 +414,7 @@ def is_whole(answer: bytes) -> bool:
 
 @pytest.mark.timeout(900)
 async def test_garbage_at_the_aws_api(region: DevRegion) -> None:
-    """AWS's errors, all of them the caller's fault: never a 500."""
+    """Every response is one of AWS's client errors, never a 500."""
     async with fuzzed(region, "n1") as target, slow_senders(port_of(target.node.aws)):
         await run_fuzz(target, "the AWS API", rounds(10_000, 500), AwsFuzz(target).send)
     assert not [answer for answer in target.answers if answer.startswith("5")]
@@ -456,7 +456,7 @@ class PeerFuzz:
             await self._as_a_member(garbage)
 
     async def _without_a_certificate(self, garbage: Garbage) -> None:
-        """In TLS 1.3 the client's handshake is done before the server has refused it."""
+        """Connects without a certificate. In TLS 1.3 the client's handshake completes before the rejection."""
         self._target.answers["no certificate"] += 1
         with suppress(DialError, OSError, trio.BrokenResourceError, trio.ClosedResourceError):
             stream = await self._network.dial_native(self._address, client_ca=None)
@@ -489,7 +489,7 @@ class PeerFuzz:
         body = garbage.choice.choice((garbage.mutated(self._proper_hello()[4:]), garbage.msgpack()))
         with suppress(PeerProtocolError):
             if getattr(decode_opening(body, region=REGION, versions=KNOWN), "known_of_you", None) is not None:
-                return  # Well-formed, and a member is believed: it would say that the node was rolled back.
+                return  # Well-formed, and members are trusted: it would claim that the node was rolled back.
         self._target.answers["member: hello"] += 1
         await stream.send_all(garbage.framed(body))
         with trio.move_on_after(0.02):
@@ -506,7 +506,7 @@ class PeerFuzz:
                 pass
 
     def _malformed(self, garbage: Garbage) -> bytes:
-        """A frame that no replica sends. What decodes is left out: a member's well-formed word is believed."""
+        """Returns a frame that no replica sends. Avoids frames that decode, because members are trusted."""
         if garbage.choice.random() < 0.3:
             command = garbage.choice.choice((garbage.mutated(self._command), garbage.msgpack()))
             return garbage.framed(frame_of([encode_peer_message(Forward(2, command))])[4:])
@@ -523,7 +523,7 @@ class PeerFuzz:
 
 @pytest.mark.timeout(900)
 async def test_garbage_at_the_peer_port(region: DevRegion) -> None:
-    """From clients without a member's key, and with the stolen identity of a member that is down."""
+    """The garbage comes from clients without a member's key, and from the stolen identity of a member that is down."""
     region.kill_node("n3")
     try:
         async with KeyClient.from_endpoints(region.endpoints_file) as client:
@@ -540,7 +540,7 @@ async def test_garbage_at_the_peer_port(region: DevRegion) -> None:
 
 @asynccontextmanager
 async def slow_senders(port: int) -> AsyncIterator[None]:
-    """Connections that say a byte a second, of what might become a frame, a handshake or a request."""
+    """Holds connections that send the start of a frame, handshake or request at one byte a second."""
     beginnings = (client_hello(), b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\n", bytes(100))
 
     async def dawdle(content: bytes) -> None:

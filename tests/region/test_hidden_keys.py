@@ -1,6 +1,6 @@
-"""Other accounts' keys that aren't allowed can't be told from keys that aren't there: not by the text, nor by the time.
+"""Another account's forbidden key is indistinguishable from a missing key, by message and by timing.
 
-Real calls to a real node. With KEYCLUSTER_TESTS=full there are more of them, so that less of a difference shows.
+These are real calls to a real node. KEYCLUSTER_TESTS=full makes more of them, which detects smaller differences.
 """
 
 import json
@@ -23,10 +23,10 @@ from tests.support.region.dev_region import REGION, DevRegion, dev_region, round
 STRANGER = "222222222222"
 ROOT = f"arn:aws:iam::{STRANGER}:root"
 CALLS = rounds(1_500, 100)
-"""For each key, there or not."""
+"""Calls for each key, whether it exists or not."""
 AT_ONCE = 16
 DEVIATIONS_MAX = 4.5
-"""By so many standard deviations a guess from times may be right more often than by chance: seven runs in a million."""
+"""Limit on the test statistic, in standard deviations. Chance exceeds it in seven runs in a million."""
 ABSENT = KeyId("11111111-2222-4333-8444-555555555555")
 
 
@@ -37,7 +37,7 @@ def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:
 
 
 async def make_keys(owner: KeyClient) -> dict[str, str]:
-    """ARNs of keys that the stranger may not use: one by default, one by its policy, and one by its grants."""
+    """Returns the ARNs of keys that the other account may not use: by default, by policy, and by grants."""
     default = (await owner.create_key()).key_metadata.arn or ""
     account = default.split(":")[4]
     statements = [
@@ -46,7 +46,7 @@ async def make_keys(owner: KeyClient) -> dict[str, str]:
     ]
     policy = json.dumps({"Version": "2012-10-17", "Statement": statements})
     with trio.fail_after(30):
-        while True:  # A new region takes such policies as soon as its node has said which release it runs.
+        while True:  # A new region accepts such policies once its node has reported its release.
             try:
                 described = (await owner.create_key(policy=policy)).key_metadata.arn or ""
                 break
@@ -66,7 +66,7 @@ async def refused(call: Any, times: list[float], texts: set[str]) -> None:
 
 
 async def measure(calls: dict[str, Any]) -> tuple[dict[str, list[float]], set[str]]:
-    """How long each of these calls takes until it is refused, in an order drawn by chance, and with what texts."""
+    """Makes the calls in random order. Returns each one's latencies, and the error messages."""
     times: dict[str, list[float]] = {name: [] for name in calls}
     texts: set[str] = set()
     drawn = [name for name in calls for _ in range(CALLS)]
@@ -84,9 +84,9 @@ async def measure(calls: dict[str, Any]) -> tuple[dict[str, list[float]], set[st
 
 
 def deviations(some: list[float], others: list[float]) -> float:
-    """By how many standard deviations one kind of call takes longer than the other more often than by chance.
+    """Returns the difference between two samples of latencies, in standard deviations.
 
-    The rank-sum test of Mann and Whitney: it wants no particular distribution of times.
+    This is the Mann-Whitney rank-sum test, which assumes no particular distribution.
     """
     ranked = sorted([(time, 1) for time in some] + [(time, 0) for time in others])
     ranks = sum(rank for rank, (_, is_one) in enumerate(ranked, 1) if is_one)
@@ -100,7 +100,7 @@ def forged(key_id: KeyId) -> bytes:
 
 @pytest.mark.timeout(300)
 async def test_a_key_that_isnt_allowed_looks_like_one_that_isnt_there(region: DevRegion, tmp_path: Path) -> None:
-    """Named by ARN, by an alias's ARN, or by a blob."""
+    """That holds whether the key is named by its ARN, an alias's ARN, or a ciphertext blob."""
     file = tmp_path / "stranger.json"
     at_region = ("--endpoints", str(region.endpoints_file))
     made = region.command("access-key", "create", *at_region, "--account", STRANGER, "--save", str(file))

@@ -30,7 +30,7 @@ Aws = Callable[..., Any]
 
 @pytest.fixture(scope="module")
 def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:
-    """One KMS node and two HSM nodes. The long form has SoftHSM2 where that is."""
+    """One KMS node and two HSM nodes. A full run uses SoftHSM2 if it is installed."""
     running = DevRegion(tmp_path_factory.mktemp("hsm") / "region", "--nodes", "1", "--hsm", "2")
     if not FULL:
         running.with_software_tokens()
@@ -42,7 +42,7 @@ def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:
 
 @pytest.fixture
 def aws(region: DevRegion, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Aws:
-    """`aws kms`, inside this process. It returns what is printed, or raises AssertionError with the complaint."""
+    """Runs `aws kms` in this process. Returns its output, or raises AssertionError with its error."""
     content = region.read()
     for name, value in {
         "AWS_ENDPOINT_URL_KMS": region.node("n1").aws,
@@ -76,7 +76,7 @@ def until_state(aws: Aws, store: str, wanted: str) -> Any:
 
 
 def test_endpoints_tell_of_the_hsm_nodes(region: DevRegion) -> None:
-    """Exactly the members that were promised. What they name works for a KMIP client."""
+    """The file has exactly the documented fields, and a KMIP client can connect with them."""
     hsm = region.read()["hsm"]
     assert set(hsm) == {
         "nodes", "cluster_id", "custom_key_store_id", "trust_anchor_file", "officer_password_file", "kmip",
@@ -96,7 +96,7 @@ def test_endpoints_tell_of_the_hsm_nodes(region: DevRegion) -> None:
 
 
 def test_aws_cli_takes_a_store_through_its_life(region: DevRegion, aws: Aws) -> None:
-    """The store that `dev` has made is deleted. Another one is made with a password from the officer."""
+    """Deletes the store that `dev` created, and creates another with a password from the officer."""
     hsm = region.read()["hsm"]
     store = hsm["custom_key_store_id"]
     assert until_state(aws, store, "CONNECTED")["CloudHsmClusterId"] == hsm["cluster_id"]
@@ -121,7 +121,7 @@ def test_aws_cli_takes_a_store_through_its_life(region: DevRegion, aws: Aws) -> 
 
 
 def test_keys_come_again_with_their_hsms_and_go_with_them(region: DevRegion, tmp_path: Path) -> None:
-    """All is stopped and started, then one HSM dies, then the other. In the long form both are lost for good."""
+    """Everything restarts, then one HSM dies, then the other. In a full run both are lost permanently."""
     kms = region.boto3(region.node("n1"))
     [store] = kms.describe_custom_key_stores()["CustomKeyStores"]
     in_store = {"Origin": "AWS_CLOUDHSM", "CustomKeyStoreId": store["CustomKeyStoreId"]}
@@ -138,23 +138,24 @@ def test_keys_come_again_with_their_hsms_and_go_with_them(region: DevRegion, tmp
         assert kms.decrypt(CiphertextBlob=blob)["Plaintext"] == b"ours"
         os.kill(pid, signal.SIGKILL)
     assert refused(kms.decrypt, CiphertextBlob=blob) == "KMSInvalidStateException"
-    assert kms.describe_key(KeyId=key)["KeyMetadata"]["KeyState"] == "Enabled"  # As AWS has it.
+    assert kms.describe_key(KeyId=key)["KeyMetadata"]["KeyState"] == "Enabled"  # This matches AWS.
     if FULL:
         nothing_brings_it_back(region, kms, key, blob, tmp_path)
 
 
 @pytest.mark.parametrize("after_s", [1.5, 3.0, 4.5, 6.0, 7.5, 9.0] if FULL else [])
 def test_first_start_that_was_killed_goes_on(tmp_path: Path, after_s: float) -> None:
-    """SIGKILL at some moment of making the cluster, its members and the store."""
+    """Sends SIGKILL at some point during the creation of the cluster, its members and the store."""
     region = DevRegion(tmp_path / "region", "--nodes", "1", "--hsm", "2")
     first = subprocess.Popen(
         [sys.executable, "-m", "keycluster", "dev", "--dir", str(region.folder), "--nodes", "1", "--hsm", "2"],
         stdout=subprocess.DEVNULL,
     )
-    time.sleep(after_s)  # The moment is the test.
+    time.sleep(after_s)  # The timing of the kill is the test's parameter.
     first.kill()
     first.wait()
-    region.dev_endpoints_file.unlink(missing_ok=True)  # On a fast machine the first one was done: `start` waits for it.
+    # On a fast machine the first run finished, and `start` waits for this file.
+    region.dev_endpoints_file.unlink(missing_ok=True)
     try:
         hsm = region.start().read()["hsm"]
         in_store = {"Origin": "AWS_CLOUDHSM", "CustomKeyStoreId": hsm["custom_key_store_id"]}
@@ -170,7 +171,7 @@ def refused(call: Callable[..., Any], **members: Any) -> str:
 
 
 def nothing_brings_it_back(region: DevRegion, kms: Any, key: str, blob: bytes, tmp_path: Path) -> None:
-    """Neither a new start, nor a new cluster, nor connecting the old store."""
+    """Checks that neither a restart, a new cluster nor reconnecting the old store recovers the key."""
     lost = region.read()["hsm"]
     region.stop()
     shutil.move(region.folder / "hsm", tmp_path / "lost")

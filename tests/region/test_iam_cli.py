@@ -1,4 +1,4 @@
-"""`keycluster iam` and `grant` on a real region: what people do, what they get to read, and how it fails."""
+"""`keycluster iam` and `grant` against a real region: everyday commands, their output and their errors."""
 
 import json
 import time
@@ -32,7 +32,7 @@ def shell(region: DevRegion, capfd: pytest.CaptureFixture[str], monkeypatch: pyt
 
 
 def sts_with(variables: dict[str, str]) -> Any:
-    """boto3's client for STS, given what AWS's tools would find in the environment."""
+    """Returns a boto3 STS client configured from these environment variables."""
     return boto3.client(
         "sts",
         region_name=variables["AWS_REGION"],
@@ -48,7 +48,7 @@ def variables_in(file: Path) -> dict[str, str]:
 
 
 def test_a_users_life(shell: Shell, tmp_path: Path) -> None:
-    """Made, allowed something, given an access key that works at once, changed without a gap, and deleted."""
+    """A user is created, given a policy and a working access key, updated without a gap, and deleted."""
     key, old, new = shell.says("key", "create"), tmp_path / "old.json", tmp_path / "new.json"
     arn = shell.says("iam", "user", "create", "clerk", "--path", "/office/")
     assert arn == f"arn:aws:iam::{ACCOUNT}:user/office/clerk"
@@ -77,7 +77,7 @@ def test_a_users_life(shell: Shell, tmp_path: Path) -> None:
 
 
 def test_a_role_is_taken(shell: Shell, tmp_path: Path) -> None:
-    """By whom it trusts: the file is good for our commands, the other one for AWS's tools, until the role is gone."""
+    """A trusted user gets one file for our commands and one for AWS's tools. Both work until the role is deleted."""
     pilot, session, variables = tmp_path / "pilot.json", tmp_path / "session.json", tmp_path / "session.env"
     shell.says("iam", "user", "create", "pilot")
     shell.says("iam", "access-key", "create", "--user", "pilot", "--save", pilot)
@@ -99,7 +99,7 @@ def test_a_role_is_taken(shell: Shell, tmp_path: Path) -> None:
 
 
 def test_issuers_and_whom_their_tokens_let_in(shell: Shell, tmp_path: Path) -> None:
-    """A role for one subject: its token takes the role, another's doesn't. Without the issuer none does."""
+    """Only the trusted subject's token can assume the role, and only while the issuer is registered."""
     issuer, keys = TokenIssuer("RS256"), tmp_path / "keys.json"
     keys.write_bytes(key_set(issuer))
     assert "key-1" in shell.says("iam", "issuer", "register", URL, "--keys", keys)
@@ -128,7 +128,7 @@ def test_issuers_and_whom_their_tokens_let_in(shell: Shell, tmp_path: Path) -> N
 
 
 def test_grants_and_key_policies(shell: Shell, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    """A right that comes and goes, and a policy from a file."""
+    """A grant is created and revoked, and a policy is set from a file."""
     policy, key = tmp_path / "policy.json", shell.says("key", "create")
     shell.says("iam", "user", "create", "guest")
     grant = shell.says("grant", "create", key, "user/guest", "--allow", "Encrypt,Decrypt", "--context", "room=7")
@@ -152,7 +152,7 @@ def test_grants_and_key_policies(shell: Shell, tmp_path: Path, capfd: pytest.Cap
 
 
 def test_mistakes_are_told_in_a_line(shell: Shell, tmp_path: Path) -> None:
-    """Before anything is made or changed."""
+    """They are reported before anything is created or changed."""
     broken, there = tmp_path / "broken.json", tmp_path / "there.json"
     broken.write_text('{"Version": "2012-10-17",\n "Statement": ]}')
     there.write_text("{}")

@@ -1,4 +1,4 @@
-"""An installation on one machine: each step a process of its own, as an operator runs it."""
+"""Installs a region on one machine as an operator would, with each step as a separate process."""
 
 import base64
 import json
@@ -22,14 +22,14 @@ PASSPHRASE = b"correct horse battery staple\n"
 
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[Machines]:
-    """An empty folder for each machine to come."""
+    """An empty directory for the machines."""
     made = Machines(tmp_path)
     yield made
     made.end()
 
 
 async def test_a_region_is_installed_grown_and_shrunk(machines: Machines) -> None:
-    """init, node, token, join, status, remove: three machines, one sealed by a passphrase from a pipe."""
+    """Runs init, node, token, join, status and remove on three machines, one sealed by a piped passphrase."""
     for name, az, seal in (("a1", "room-a", "key-file"), ("b1", "room-b", "passphrase"), ("c1", "room-c", "key-file")):
         machines.configure(name, az=az, seal=seal)
     assert "is created" in machines.init("a1")
@@ -57,7 +57,7 @@ async def test_a_region_is_installed_grown_and_shrunk(machines: Machines) -> Non
         assert machines.run("endpoints", "update").endswith("on-prem-1 has a1, b1, c1")
         assert machines.stop("a1") == 0
         assert (await client.decrypt(ciphertext_blob=base64.b64decode(sealed))).plaintext == b"made with one node"
-    # Restarts: by the key file without anybody there, by the passphrase only with it.
+    # A node with a key file restarts unattended. A node with a passphrase needs it to restart.
     assert machines.stop("b1") == 0
     machines.start("a1")
     machines.until_serves("a1", "voter")
@@ -70,7 +70,7 @@ async def test_a_region_is_installed_grown_and_shrunk(machines: Machines) -> Non
         for name in ("a1", "b1", "c1"):
             opened = await client.at(name).decrypt(ciphertext_blob=base64.b64decode(sealed))
             assert opened.plaintext == b"made with one node"
-    # Out for ever: the removed node ends, and is not let in again.
+    # Removal is permanent: the node exits and is not admitted again.
     assert "is removed from the region" in machines.run("remove", "c1")
     assert machines.end_of("c1") == 1
     machines.start("c1")
@@ -83,7 +83,7 @@ async def test_a_region_is_installed_grown_and_shrunk(machines: Machines) -> Non
 def test_node_runs_as_the_systemd_unit_says(
     machines: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`systemctl start` returns when the node serves. Its limits allow all that a node does to protect itself."""
+    """`systemctl start` returns when the node serves, and the unit's limits permit all of the node's hardening."""
     machines.configure("a1", az="room-a")
     machines.init("a1")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
@@ -96,7 +96,7 @@ def test_node_runs_as_the_systemd_unit_says(
         assert status["lease"] is True
         process = Path(f"/proc/{machines.pid('a1')}")
         assert "Seccomp:\t2" in (process / "status").read_text()
-        if os.geteuid() == 0:  # Others may neither raise the limit on locked memory nor look into a node.
+        if os.geteuid() == 0:  # Only root may raise the limit on locked memory or inspect a node.
             assert "VmLck:\t       0 kB" not in (process / "status").read_text()
             assert "[aio]" in (process / "maps").read_text()  # Without io_submit threads sync files, which is slower.
         assert machines.stop("a1") == 0
@@ -105,24 +105,24 @@ def test_node_runs_as_the_systemd_unit_says(
 
 @pytest.mark.skipif(not FULL, reason="half a minute: KEYCLUSTER_TESTS=full")
 def test_init_loses_no_access_key(machines: Machines) -> None:
-    """Cut off before the region was founded or before the CA was written, the same command goes on; else it refuses."""
+    """`init` resumes if interrupted before the region is founded or the CA is written, and otherwise refuses."""
     machines.configure("a1", az="room-a")
     machines.init("a1")
     secret = json.loads(machines.endpoints.read_text())["secret_access_key"]
     complaint = machines.init("a1", status=1)
     assert "exists" in complaint
-    # The CA's certificate is what is written last.
+    # The CA's certificate is written last.
     (machines.folder / "region.ca.pem").unlink()
     machines.init("a1")
     assert "BEGIN CERTIFICATE" in (machines.folder / "region.ca.pem").read_text()
-    # Nothing founded yet: by the same access key, since that is what the operator's file has.
+    # If nothing is founded yet, it reuses the access key in the operator's file.
     (machines.folder / "region.ca.pem").unlink()
     (machines.folder / "a1" / "data").rename(machines.folder / "a1" / "lost")
     machines.init("a1")
     assert json.loads(machines.endpoints.read_text())["secret_access_key"] == secret
     machines.start("a1")
     machines.until_serves("a1", "voter")
-    # Another region's file is never taken over, and a folder with a node is never founded anew.
+    # It never overwrites another region's file, or founds a region in a directory that has a node.
     machines.configure("z1", az="room-z")
     assert "exists" in machines.init("z1", status=1)
     machines.endpoints.rename(machines.folder / "first.json")
@@ -134,7 +134,7 @@ def test_init_loses_no_access_key(machines: Machines) -> None:
 
 
 def test_mistakes_are_one_line(machines: Machines) -> None:
-    """What an operator gets wrong is said in one line with status 1, and nothing is made."""
+    """An operator's mistake gives a one-line error and status 1, and creates nothing."""
     machines.configure("a1", az="room-a", role="learner")
     path = machines.folder / "a1" / "node.toml"
 

@@ -23,14 +23,14 @@ from tests.support.region.shell import Shell
 
 LONG = os.urandom(signature_inputs.PIECE_BYTES + 1)
 PSS = padding.PSS(padding.MGF1(hashes.SHA256()), 32)
-build_once = cache(command_line.build_parser)  # It takes longer than most commands.
+build_once = cache(command_line.build_parser)  # Building the parser takes longer than most commands.
 
 
 class Desk(Shell):
-    """A shell in a folder of its own, with the file `message`."""
+    """A shell in its own directory, which contains the file `message`."""
 
     def ends(self, status: int, *words: str) -> str:
-        """All that a command says which has to end so. It prints nothing else."""
+        """Runs a command that must exit with this status, and returns its only output."""
         assert command_line.main(words) == status
         printed, complaints = self._capfd.readouterr()
         assert printed == ""
@@ -74,7 +74,7 @@ def desk(region: DevRegion, capfd: pytest.CaptureFixture[str], monkeypatch: pyte
     ],
 )
 def test_a_signature_is_that_of_the_file(desk: Desk, spec: str, algorithm: tuple[str, ...], parameters: Any) -> None:
-    """However it was hashed on the way: a library that gets the whole file accepts it, and `verify` no other file."""
+    """However the file was hashed, a library verifies the signature over it, and `verify` rejects other files."""
     key = desk.key(spec, "--usage", "sign")
     public_key = load_pem_public_key(desk.says("public-key", "--key", key).encode())
     words = ("--key", key, "--in", "message", *algorithm)
@@ -89,7 +89,7 @@ def test_a_signature_is_that_of_the_file(desk: Desk, spec: str, algorithm: tuple
 
 
 def test_verify_tells_not_valid_from_not_checked(desk: Desk) -> None:
-    """Status 1 and 2. JSON brings its algorithm along, but not its key."""
+    """The exit statuses are 1 and 2. A JSON signature supplies its algorithm, but not its key."""
     key, other = desk.key("rsa_2048", "--usage", "sign"), desk.key("rsa_2048", "--usage", "sign")
     sign = ("sign", "--key", key, "--in", "message", "--algorithm", "RSASSA_PSS_SHA_512")
     verify = ("verify", "--in", "message", "--key")
@@ -106,7 +106,7 @@ def test_verify_tells_not_valid_from_not_checked(desk: Desk) -> None:
 
 
 def test_out_replaces_nothing_unasked_and_leaves_nothing_half(desk: Desk) -> None:
-    """Nor the input, even with --force. What is public gets the umask's mode."""
+    """It never replaces the input, even with --force. Public output gets the umask's mode."""
     key = desk.key("p256")
     sign = ("sign", "--key", key, "--in", "message", "--out")
     Path("notes").write_text("notes")
@@ -137,7 +137,7 @@ def test_an_alias_that_moves_while_ml_dsa_hashes(desk: Desk, monkeypatch: pytest
 
 
 def test_keys_and_inputs_that_do_not_fit(desk: Desk) -> None:
-    """Each is one line that names the cause."""
+    """Each mismatch gives one line that names the cause."""
     edwards, for_macs, agreeing = desk.key("ed25519"), desk.key("hmac_224"), desk.key("p256", "--usage", "agree")
     Path("long").write_bytes(LONG[:4097])
     Path("empty").touch()
@@ -157,7 +157,7 @@ def test_keys_and_inputs_that_do_not_fit(desk: Desk) -> None:
 
 
 def test_the_right_to_use_a_key_is_enough(desk: Desk) -> None:
-    """With --algorithm for signatures and MACs, and without it for encryption. `key list` goes on past a refusal."""
+    """Signatures and MACs need --algorithm, and encryption doesn't. `key list` continues past a denial."""
     signing, for_macs, for_rsa = desk.key("p256"), desk.key("hmac_256"), desk.key("rsa_2048", "--usage", "encrypt")
     desk.says("iam", "user", "create", "builder")
     desk.says("iam", "access-key", "create", "--user", "builder", "--save", "builder.json")
@@ -173,7 +173,7 @@ def test_the_right_to_use_a_key_is_enough(desk: Desk) -> None:
 
 
 def test_rsa_encryption(desk: Desk) -> None:
-    """With the default algorithm or a named one, and by `re-encrypt` to a symmetric key and back."""
+    """Works with the default or a named algorithm, and with `re-encrypt` to a symmetric key and back."""
     key, symmetric = desk.key("rsa_2048", "--usage", "encrypt"), desk.says("key", "create")
     sealed = Path("sealed")
     sealed.write_text(desk.says("encrypt", "--key", key, "--in", "message", "--algorithm", "rsaes_oaep_sha_1"))
@@ -194,7 +194,7 @@ def test_rsa_encryption(desk: Desk) -> None:
 
 
 def test_an_imported_secrets_life(desk: Desk) -> None:
-    """Imported with an expiry, used, deleted, and brought back by the same material alone."""
+    """A secret is imported with an expiry, used and deleted, and only the same material restores it."""
     key, secret = desk.key("hmac_256", "--origin", "external", "--alias", "alias/imported"), os.urandom(32)
     bring = ("key", "import", "alias/imported", "secret", "--wrapping-key-spec", "rsa_2048")
     mac = ("mac", "--key", key, "--in", "message")
@@ -219,7 +219,7 @@ def test_an_imported_secrets_life(desk: Desk) -> None:
 
 
 def test_an_imported_rsa_key_signs(desk: Desk) -> None:
-    """It is longer than a wrapping key takes directly."""
+    """The key is too long for a wrapping key to encrypt directly."""
     key, own = desk.key("rsa_2048", "--usage", "sign", "--origin", "external"), material_of("RSA_2048")
     Path("own").write_bytes(own)
     desk.says("key", "import", key, "own", "--wrapping-key-spec", "rsa_2048")
@@ -228,7 +228,7 @@ def test_an_imported_rsa_key_signs(desk: Desk) -> None:
 
 
 async def test_the_client_keeps_new_secrets_out_of_reprs(region: DevRegion) -> None:
-    """Answers get printed and logged."""
+    """Responses often get printed and logged."""
     async with KeyClient.from_endpoints(region.endpoints_file) as client:
         symmetric = (await client.create_key()).key_metadata.key_id
         kem = (await client.create_key(key_spec="ML_KEM_768", key_usage="ENCAPSULATE_DECAPSULATE")).key_metadata.key_id

@@ -1,4 +1,4 @@
-"""Nodes join and leave a region of real processes while it serves: 0 calls fail, and who was removed stays out."""
+"""Nodes join and leave a serving region of real processes. No call fails, and removed nodes stay out."""
 
 import random
 from pathlib import Path
@@ -13,7 +13,7 @@ from tests.support.region.dev_region import DevRegion, dev_region, rounds
 from tests.support.region.steady_load import PLAINTEXT, SteadyLoad, steady_load, until_serves, write_many
 
 COMPACTED_AFTER = DEFAULT_RETENTION.kept + DEFAULT_RETENTION.slack + 64
-"""Commands after which the log no longer has its beginning: who joins then needs a snapshot."""
+"""After this many commands the log has been compacted, so a joining node needs a snapshot."""
 
 ENDS_WITHIN_S = 15.0
 
@@ -25,7 +25,7 @@ async def until_ended(region: DevRegion, name: str) -> None:
 
 
 async def remove_and_watch(region: DevRegion, load: SteadyLoad, name: str) -> str:
-    """Removes it, sees its process end, and that it can't come back. Returns what it said."""
+    """Removes the node, and checks that it exits and can't come back. Returns the output."""
     await load.until_more_writes()
     removed = await trio.to_thread.run_sync(region.operate, "remove", name)
     assert removed.returncode == 0, removed.stderr
@@ -41,7 +41,7 @@ async def remove_and_watch(region: DevRegion, load: SteadyLoad, name: str) -> st
 
 
 async def kill_while_it_starts(region: DevRegion, name: str, times: int) -> None:
-    """At moments from before it is up until after it has caught up."""
+    """Kills the node repeatedly, at moments from before it is up until after it has caught up."""
     choice = random.Random(6)
     for _ in range(times):
         region.restart_node(name)
@@ -52,7 +52,7 @@ async def kill_while_it_starts(region: DevRegion, name: str, times: int) -> None
 @pytest.mark.timeout(180)
 @pytest.mark.skipif(not FULL, reason="a minute: KEYCLUSTER_TESTS=full")
 async def test_a_fourth_node_joins_by_snapshot_and_votes(tmp_path: Path) -> None:
-    """It catches up by snapshot while writes go on, killed on the way; then the region needs its vote and has it."""
+    """It catches up by snapshot under writes, despite being killed. Then the region commits with its vote."""
     with dev_region(tmp_path / "region") as region:
         async with KeyClient.from_endpoints(region.endpoints_file) as client:
             key = (await client.create_key()).key_metadata.key_id
@@ -67,7 +67,7 @@ async def test_a_fourth_node_joins_by_snapshot_and_votes(tmp_path: Path) -> None
                 await until_serves(region, "n4", role="voter")
                 joined_s = trio.current_time() - began
                 assert "snapshot installed" in (region.node_folder("n4") / "node.log").read_text()
-                # Three of four are a majority: without n4's vote and its disk nothing can be decided now.
+                # The quorum is three of four, so nothing commits now without n4.
                 leader = str((await client.node_status()).leader)
                 await trio.to_thread.run_sync(region.kill_node, leader)
                 await load.until_more_writes(20)
@@ -84,7 +84,7 @@ async def test_a_fourth_node_joins_by_snapshot_and_votes(tmp_path: Path) -> None
 @pytest.mark.timeout(180)
 @pytest.mark.skipif(not FULL, reason="half a minute: KEYCLUSTER_TESTS=full")
 async def test_a_removed_voter_cannot_come_back(tmp_path: Path) -> None:
-    """A follower, then the leader: each process ends with one clear line, started again too; no call fails."""
+    """Removes a follower, then the leader. Each exits with one clear line, also when restarted, and no call fails."""
     with dev_region(tmp_path / "region", "--nodes", "4") as region:
         async with steady_load(region) as load:
             leader = str((await load.client.node_status()).leader)
@@ -98,7 +98,7 @@ async def test_a_removed_voter_cannot_come_back(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(180)
 async def test_a_learner_joins_serves_and_leaves(tmp_path: Path) -> None:
-    """It serves the data plane and reads of the control plane, never votes, and can be taken out as a voter can."""
+    """It serves the data plane and control-plane reads, never votes, and is removed like a voter."""
     with dev_region(tmp_path / "region") as region:
         async with steady_load(region) as load:
             await trio.to_thread.run_sync(region.join_node, "n4", "us-east-1a", "learner")
@@ -119,12 +119,12 @@ async def test_a_learner_joins_serves_and_leaves(tmp_path: Path) -> None:
 @pytest.mark.skipif(not FULL, reason="seven nodes: KEYCLUSTER_TESTS=full")
 @pytest.mark.timeout(180)
 async def test_a_voter_that_would_give_one_az_a_majority_is_not_promoted(tmp_path: Path) -> None:
-    """By what is wanted it isn't admitted; by what votes at the moment it stays a learner until that changes."""
+    """Admission checks the intended voters. Promotion checks the current ones, so it stays a learner until safe."""
     with dev_region(tmp_path / "region", "--nodes", "4") as region:  # AZs a, b, c, a.
         refused = await trio.to_thread.run_sync(region.admit_node, "n5", "us-east-1a")
         assert refused.returncode == 1
         assert len(refused.stderr.splitlines()) == 1
-        # Admitted but not running, n6 makes room in principle only: three of five voters would be in AZ a.
+        # n6 is admitted but not running, so three of five actual voters would be in AZ a.
         admitted = await trio.to_thread.run_sync(region.admit_node, "n6", "us-east-1b")
         assert admitted.returncode == 0, admitted.stderr
         await trio.to_thread.run_sync(region.join_node, "n7", "us-east-1a")

@@ -1,4 +1,4 @@
-"""What monitoring systems see of real nodes under load, and Prometheus itself if it is installed."""
+"""Metrics of real nodes under load, read directly and by Prometheus if it is installed."""
 
 import json
 import subprocess
@@ -24,7 +24,7 @@ def read(node: NodeEndpoint) -> str:
 
 
 def values(node: NodeEndpoint) -> dict[tuple[str, ...], float]:
-    """Of all series, by their names and the values of their labels, in the order of the labels' names."""
+    """Returns all samples, keyed by metric name and label values, which are sorted by label name."""
     return {
         (sample.name, *(sample.labels[label] for label in sorted(sample.labels))): sample.value
         for family in text_string_to_metric_families(read(node))
@@ -33,7 +33,7 @@ def values(node: NodeEndpoint) -> dict[tuple[str, ...], float]:
 
 
 async def test_nodes_tell_what_they_did_but_not_for_whom(region: DevRegion) -> None:
-    """Calls by API, operation and error code; no account, key, alias, user or access key."""
+    """Calls are counted by API, operation and error code, never by account, key, alias, user or access key."""
     node, content = region.nodes()[-1], region.read()
     before = values(node)
     async with KeyClient.from_endpoints(region.endpoints_file) as client:
@@ -85,7 +85,7 @@ def test_prometheus_takes_the_rules() -> None:
 
 
 def test_prometheus_finds_what_dashboard_and_alerts_ask_for(region: DevRegion, tmp_path: Path) -> None:
-    """It reads all nodes, and every query has an answer of the right form."""
+    """It scrapes all nodes, and every query returns a result of the right form."""
     targets = [node.metrics.removeprefix("http://").removesuffix("/metrics") for node in region.nodes()]
     with prometheus(tmp_path, targets, RULES_FILE) as running:
         assert running.values("sum(keycluster_leader)") == [1]
@@ -100,7 +100,7 @@ def test_prometheus_finds_what_dashboard_and_alerts_ask_for(region: DevRegion, t
 
 
 def test_no_alert_is_active_once_an_idle_region_is_backed_up(region: DevRegion, tmp_path: Path) -> None:
-    """Pending ones count too. Those that depend on the test's machine don't."""
+    """Pending alerts count too. Alerts that depend on the test's machine are ignored."""
     of_machine = "Keycluster(DiskFull|Elections|LeasesLapse|Slow|CallsFail)"
     query = f'ALERTS{{alertname!~"{of_machine}",about!~"swap|disk"}}'
     targets = [node.metrics.removeprefix("http://").removesuffix("/metrics") for node in region.nodes()]

@@ -1,4 +1,4 @@
-"""Power cuts under the code that ships: real processes, recorded, on disks that lose what wasn't synced."""
+"""Power cuts under the shipped code: real processes are recorded, and replayed on disks that lose unsynced data."""
 
 import json
 import shutil
@@ -43,14 +43,14 @@ ENTRIES_BYTES_MAX = 1 << 30
 
 @pytest.fixture
 def memory() -> Iterator[Path]:
-    """A folder in memory: syncs are recorded, and needn't take their time."""
+    """A directory in memory. Syncs are recorded, so they needn't be slow."""
     place = Path("/dev/shm")
     with tempfile.TemporaryDirectory(prefix="keycluster-cuts-", dir=place if place.is_dir() else None) as folder:
         yield Path(folder).resolve()
 
 
 class Machine:
-    """A node's machine, whose folders are made by the node, far from each other as in the runbook."""
+    """A node's machine. The node creates its own directories, far apart as in the runbook."""
 
     def __init__(self, folder: Path, node: str) -> None:
         self.folder = folder
@@ -75,7 +75,7 @@ class Machine:
 
 
 def apply_log(stores: Stores) -> None:
-    """As the node does once a leader tells it that these entries are committed."""
+    """Applies the log, as the node does once a leader reports these entries as committed."""
     applied, last = stores.state.view.applied_index, stores.log.last_index
     if entries := stores.log.entries(LogIndex(applied + 1), LogIndex(last + 1), ENTRIES_BYTES_MAX):
         stores.state.apply(entries, apply_entry)
@@ -83,7 +83,7 @@ def apply_log(stores: Stores) -> None:
 
 
 async def run(recording: Recording, *words: object) -> None:
-    """A recorded `keycluster` command, to its end."""
+    """Runs a recorded `keycluster` command to completion."""
     command = [sys.executable, "-m", "keycluster", *map(str, words)]
     done = await trio.run_process(
         command, env=recording.environment, capture_stderr=True, capture_stdout=True, check=False
@@ -97,7 +97,7 @@ async def found(machine: Machine, recording: Recording) -> None:
 
 
 async def check_founded(machine: Machine, promised: str | None) -> None:
-    """`init` goes on when it is called again, and the endpoints file has the key of the region that there is."""
+    """Checks that a second `init` resumes, and that the endpoints file has the resulting region's access key."""
     environment = real_environment()
     if not machine.endpoints.with_suffix(".ca.pem").exists():
         assert not promised, "the CA's certificate is gone"
@@ -110,7 +110,7 @@ async def check_founded(machine: Machine, promised: str | None) -> None:
 
 @pytest.mark.timeout(900)
 async def test_founding_a_region_survives_power_cuts(memory: Path, tmp_path: Path) -> None:
-    """Wherever `init` is cut off, and once it has ended."""
+    """Covers cuts at any point during `init`, and after it has finished."""
     machine = Machine(memory / "a1", "a1")
     recording = Recording(machine.folder, record=tmp_path / "record")
     await found(machine, recording)
@@ -120,12 +120,12 @@ async def test_founding_a_region_survives_power_cuts(memory: Path, tmp_path: Pat
 @pytest.mark.skipif(not FULL, reason="two minutes of `init`: KEYCLUSTER_TESTS=full")
 @pytest.mark.timeout(900)
 async def test_founding_a_region_at_the_second_try_survives_a_power_cut(memory: Path, tmp_path: Path) -> None:
-    """If `init` is killed between a change and its sync, the next `init` doesn't rely on what isn't durable."""
+    """If `init` is killed between a write and its sync, the next `init` doesn't rely on the unsynced data."""
     machine = Machine(memory / "a1", "a1")
     recording = Recording(machine.folder, record=tmp_path / "record")
     await found(machine, recording)
     steps = recording.steps()
-    *moments, _ = syncs(steps)  # Before the last one all is done, and `init` can't be called again.
+    *moments, _ = syncs(steps)  # By the last sync everything is done, and `init` can't be run again.
     for at in moments:
         disk = recording.disk_at_start()
         for step in steps[:at]:
@@ -140,7 +140,7 @@ async def test_founding_a_region_at_the_second_try_survives_a_power_cut(memory: 
 
 @pytest.mark.timeout(900)
 async def test_joining_a_region_survives_power_cuts(memory: Path, tmp_path: Path) -> None:
-    """Once the region has admitted the node, `join` with the same token goes on wherever it was cut off."""
+    """Once the region has admitted the node, `join` with the same token resumes from any point."""
     region = RegionOnDisk(memory)
     machine = Machine(memory / "b1", "b1")
     recording = Recording(machine.folder, record=tmp_path / "record")
@@ -159,13 +159,13 @@ async def test_joining_a_region_survives_power_cuts(memory: Path, tmp_path: Path
         with machine.disk.stores() as stores:
             assert stores.log.last_index == 0
 
-    answered = "lib/keycluster/data/log"  # The first thing that a joiner makes of the answer.
+    answered = "lib/keycluster/data/log"  # The first thing that a joining node creates from the response.
     await survive(recording, check, cuts=rounds(300, 20), since=answered, evidence=tmp_path / "left")
     region.close()
 
 
 def move_others_away(stores: Stores, node: NodeId) -> None:
-    """At the addresses that the other members have stored there may be nodes of other tests."""
+    """Changes the other members' stored addresses, because other tests' nodes may be listening there."""
     log, state = stores.log, stores.state
     time, running_ns = newest_stamp(state.view)
     entries = []
@@ -180,7 +180,7 @@ def move_others_away(stores: Stores, node: NodeId) -> None:
 
 @pytest.mark.timeout(900)
 async def test_recovering_a_region_survives_power_cuts(memory: Path, tmp_path: Path) -> None:
-    """Wherever `recover` is cut off, the node is what it was, or the region's only voter, with all keys either way.
+    """After a cut at any point of `recover`, the node is unchanged or is the only voter, and has all keys.
 
     The region was stored by the first release, so its version rises as well.
     """
@@ -211,8 +211,8 @@ async def test_recovering_a_region_survives_power_cuts(memory: Path, tmp_path: P
 
 @pytest.mark.timeout(900)
 async def test_running_nodes_survive_power_cuts(memory: Path, tmp_path: Path) -> None:
-    """Each of two voters keeps all entries, answered changes and votes, and its folder's version is never too low:
-    through checkpoints, compactions and a snapshot."""
+    """Each of two voters keeps all entries, acknowledged writes and votes, and its directory's version is never too
+    low. The run includes checkpoints, compactions and a snapshot."""
     region = RecordedRegion(memory, records=tmp_path)
     try:
         region.start("a1", Release.TODAYS)

@@ -1,4 +1,4 @@
-"""`keycluster recover` and what may go wrong around it, on one machine: each step a process of its own."""
+"""`keycluster recover` and its failure cases, on one machine with each step as a separate process."""
 
 import json
 import os
@@ -48,14 +48,14 @@ def grow(machines: Machines, name: str) -> None:
 
 
 def lose(machines: Machines, name: str) -> Path:
-    """The machine is dead, and its disk stays in a drawer. Returns where."""
+    """Kills the machine and sets its disk aside. Returns the disk's path."""
     machines.kill(name)
     data = machines.folder / name / "data"
     return data.rename(machines.folder / f"disk of {name}")
 
 
 async def create_keys(client: KeyClient, count: int) -> dict[str, bytes]:
-    """Under load, until that many are acknowledged: each with something that it has encrypted."""
+    """Creates keys concurrently until `count` are acknowledged. Returns a ciphertext for each."""
     made: dict[str, bytes] = {}
 
     async def write() -> None:
@@ -71,8 +71,8 @@ async def create_keys(client: KeyClient, count: int) -> dict[str, bytes]:
 
 @pytest.mark.timeout(600)
 async def test_one_of_three_goes_on_with_every_acknowledged_key(machines: Machines) -> None:
-    """Two machines are lost under load. After one command clients go on with the third, and new machines join; one of
-    the lost that comes back is refused."""
+    """Two machines are lost under load. After one command, clients continue with the third and new machines can join. A
+    lost machine that comes back is rejected."""
     async with KeyClient.from_endpoints(machines.endpoints, timeout=WAIT_S_MAX) as client:
         made = await create_keys(client, KEYS)
         for name in ("b1", "c1"):
@@ -105,7 +105,7 @@ async def test_one_of_three_goes_on_with_every_acknowledged_key(machines: Machin
 
 @pytest.mark.timeout(600)
 async def test_two_survivors_that_were_told_to_go_on_say_so(machines: Machines) -> None:
-    """`status` and each log have it, and neither takes anything from the other."""
+    """`status` and both logs report the split, and neither node accepts anything from the other."""
     lose(machines, "c1")
     for name in ("a1", "b1"):
         machines.stop(name)
@@ -125,7 +125,7 @@ async def test_two_survivors_that_were_told_to_go_on_say_so(machines: Machines) 
 
 @pytest.mark.timeout(600)
 def test_the_operator_is_asked_on_a_terminal(machines: Machines) -> None:
-    """Anything but `yes` changes nothing. Programs get the same facts as JSON."""
+    """Any reply but `yes` changes nothing. Scripts get the same information as JSON."""
     for name in ("b1", "c1"):
         lose(machines, name)
     machines.stop("a1")
@@ -146,7 +146,7 @@ def test_the_operator_is_asked_on_a_terminal(machines: Machines) -> None:
 
 
 def answer(machines: Machines, text: bytes) -> int:
-    """Types it at the terminal. Returns the command's exit status."""
+    """Types the reply at the terminal. Returns the command's exit status."""
     ours, theirs = pty.openpty()
     try:
         process = subprocess.Popen(

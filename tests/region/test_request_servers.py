@@ -1,4 +1,4 @@
-"""Nodes with two processes each: both serve, neither serves what is stale, and the second never outlives its member."""
+"""Nodes with two processes each: both serve, neither serves stale state, and the second never outlives its member."""
 
 import gzip
 import json
@@ -56,7 +56,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 @dataclass
 class Server:
-    """A request server, and a client whose connection to its node it has."""
+    """A request server, and a client that is connected to it."""
 
     node: str
     number: int
@@ -75,7 +75,7 @@ async def until(holds: Callable[[], Awaitable[object]]) -> None:
 
 
 async def is_idle_and_ready(at: RegionOperations) -> bool:
-    """Idle but for the connection that asks."""
+    """Whether the node serves and has no connection but the one for this request."""
     status = await at.node_status()
     servers = status.request_servers
     return status.serving and [(one.state, one.connections) for one in servers] in (
@@ -86,7 +86,7 @@ async def is_idle_and_ready(at: RegionOperations) -> bool:
 
 @asynccontextmanager
 async def servers_of(endpoints: Path, *nodes: str) -> AsyncIterator[list[Server]]:
-    """Both of each node. Its second connection goes to the process that has none."""
+    """Yields both servers of each node. A node's second connection goes to the process that has none."""
     async with AsyncExitStack() as stack:
         first = await stack.enter_async_context(KeyClient.from_endpoints(endpoints))
         for node in nodes:
@@ -126,8 +126,7 @@ def is_gone(pid: int) -> bool:
 
 @pytest.mark.timeout(900)
 async def test_a_disabled_key_works_at_no_request_server(region: DevRegion) -> None:
-    """In every tenth round one process is paused meanwhile, a member's too, and finds the call waiting when it goes
-    on."""
+    """Every tenth round pauses one process, which may be a member's, so that a call is waiting when it resumes."""
     count, rng = rounds(1000, 30), random.Random(24)
     disabled, enabled = Counter[str](), Counter[str]()
     async with all_servers(region) as servers:
@@ -194,8 +193,8 @@ async def test_all_follow_new_domain_keys_and_certificates(region: DevRegion) ->
 
 
 async def test_the_wal_starts_anew_under_the_views_of_other_processes(region: DevRegion) -> None:
-    """With two to three times as much written as a WAL shall hold. Its file's size alone wouldn't tell: that stays as
-    it was when a paused process last held it up."""
+    """Writes two to three times the WAL's target size. The file's size proves nothing, because it stays as large as it
+    grew when a paused process last blocked it."""
     async with all_servers(region) as servers:
         at = servers[1].at
         key = (await at.create_key()).key_metadata.key_id
@@ -204,7 +203,8 @@ async def test_the_wal_starts_anew_under_the_views_of_other_processes(region: De
         for number in range(WAL_PAGES_LARGE // 3):
             await at.update_key_description(key_id=key, description=str(number))
             with wal.open("rb") as file:
-                salts.add(file.read(24)[16:])  # In its header. SQLite changes them each time it starts anew.
+                # The salts in its header, which SQLite changes at each restart of the WAL.
+                salts.add(file.read(24)[16:])
             assert wal.stat().st_size <= size_max
     assert len(salts) > 1
 
@@ -244,7 +244,7 @@ async def test_a_node_joins_at_another_process(region: DevRegion) -> None:
 
 
 def delivered(machines: Machines, operation: str) -> Counter[str]:
-    """How many records there are of each incarnation."""
+    """Returns the number of delivered records for each incarnation."""
     files = (machines.folder / "a1/data/objects").glob("AWSLogs/*/CloudTrail/**/*.json.gz")
     records = [record for file in files for record in json.loads(gzip.decompress(file.read_bytes()))["Records"]]
     return Counter(
@@ -259,7 +259,7 @@ def connection(machines: Machines) -> socket.socket:
 
 
 def assert_three_more_may_connect(machines: Machines) -> None:
-    """Beside those of `servers_of`: the account has four, and the operators' reserve one."""
+    """The account may have four connections and the operators' reserve one, including those of `servers_of`."""
     with connection(machines), connection(machines), connection(machines), pytest.raises(LogInRefused, match="Throttl"):
         connection(machines)
 
@@ -293,14 +293,14 @@ async def test_one_that_hangs_is_replaced_and_its_records_are_delivered(machines
             return sorted(delivered(machines, "GenerateRandom").values()) == [3, 5, 7]
 
         await until(are_delivered)
-        assert_three_more_may_connect(machines)  # The killed one's connections don't count any more.
+        assert_three_more_may_connect(machines)  # The killed process's connections no longer count.
     assert machines.stop("a1") == 0
     assert is_gone(third.pid)
     assert machines.log("a1").count("a request server hangs, and is killed") == 1
 
 
 async def test_none_outlives_its_member_and_limits_count_over_all(machines: Machines) -> None:
-    """Not even one that is paused, and would go on with its lease."""
+    """That includes a paused process, which would otherwise resume with its lease."""
     machines.start("a1")
     async with servers_of(machines.endpoints, "a1") as (_, second):
         assert_three_more_may_connect(machines)

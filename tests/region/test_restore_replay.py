@@ -124,7 +124,7 @@ def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> 
 
 
 def check_that_only_signed_records_count(machines, writes):
-    """Whoever can write to the store could have a key deleted by a record of their own."""
+    """Otherwise, anyone who can write to the store could delete a key with a forged record."""
     copy = shutil.copytree(machines.folder / "trail", machines.folder / "copy")
     [event] = [write["EventId"] for write in writes if write["Operation"] == "ScheduleKeyDeletion"]
 

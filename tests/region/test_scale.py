@@ -1,6 +1,6 @@
-"""Many keys cost a node neither memory nor speed: with 10,000 of them it is as with 100.
+"""A node's memory and speed are about the same with 10,000 keys as with 100.
 
-Two regions side by side, measured in turns: what else the machine does slows both.
+Two regions are measured in turns, so that other load on the machine slows both.
 """
 
 import random
@@ -25,16 +25,16 @@ TURN_S = 1.0
 NODE = "n3"
 
 KEY_BYTES_MAX = 4096
-"""Resident, for each key: a node caches those in use, up to 32 MiB, and SQLite its pages."""
+"""Resident memory per key. A node caches the keys in use, up to 32 MiB, and SQLite caches its pages."""
 MEMORY_SLACK_BYTES = 16 << 20
 RATE_FACTOR_MIN = 0.6
 RESTART_S_MORE_MAX = 3.0
-"""A start verifies each row: about 30 µs."""
+"""Startup verifies each row, in about 30 µs."""
 
 
 @dataclass
 class Measured:
-    """One node of one region, and what it was seen to do."""
+    """A region's node, and its measurements."""
 
     region: DevRegion
     client: KeyClient
@@ -60,7 +60,7 @@ class Measured:
         self.created_rate = count / (trio.current_time() - began)
 
     async def restart(self) -> None:
-        """A kill, and how long until it serves again."""
+        """Kills the node, and measures the time until it serves again."""
         self.region.kill_node(NODE)
         began = trio.current_time()
         self.region.restart_node(NODE)
@@ -68,7 +68,7 @@ class Measured:
         self.restart_s = trio.current_time() - began
 
     async def use_each_key(self) -> None:
-        """First some, then all: what is in use is cached."""
+        """Uses a few keys and then all of them, which loads them into the cache."""
         node = self.client.at(NODE)
         for key in self.keys[:FEW_KEYS]:
             await node.encrypt(key_id=key, plaintext=b"x")
@@ -77,7 +77,7 @@ class Measured:
             await node.encrypt(key_id=key, plaintext=b"x")
 
     async def take_turn(self, choice: random.Random) -> None:
-        """Calls on keys chosen by chance."""
+        """Measures calls on random keys."""
         node = self.client.at(NODE)
         self.describes.append(await rate_of(lambda: node.describe_key(key_id=choice.choice(self.keys))))
         self.encrypts.append(await rate_of(lambda: node.encrypt(key_id=choice.choice(self.keys), plaintext=b"x" * 100)))
@@ -93,7 +93,7 @@ class Measured:
 
 
 async def rate_of(call: Callable[[], Awaitable[object]]) -> float:
-    """Calls a second, by several callers at once."""
+    """Returns the calls per second, with several concurrent callers."""
     done = 0
 
     async def caller() -> None:
@@ -112,7 +112,7 @@ async def rate_of(call: Callable[[], Awaitable[object]]) -> float:
 @pytest.mark.skipif(not FULL, reason="two regions for some minutes: KEYCLUSTER_TESTS=full")
 @pytest.mark.timeout(900)
 async def test_many_keys_cost_neither_memory_nor_speed(tmp_path: Path) -> None:
-    """Memory of a node, its restart, DescribeKey and Encrypt over all keys, with 100 keys and with many."""
+    """Compares memory, restart time, DescribeKey and Encrypt between 100 keys and many."""
     with dev_region(tmp_path / "few") as one, dev_region(tmp_path / "many") as other:
         clients = [KeyClient.from_endpoints(region.endpoints_file) for region in (one, other)]
         async with clients[0] as of_one, clients[1] as of_other:

@@ -1,7 +1,7 @@
-"""Contract 5 on a whole run: no key material in the clear in any file, log, process table or on any wire.
+"""Contract 5 over a whole run: no plaintext key material in any file, log, process table or network traffic.
 
-One node is `dev` itself, two more joined through proxies that record all they pass on: between the nodes, at the native
-server, at the AWS API. The run's real secrets are then dug out with the seals and looked for in all of it.
+One node is `dev` itself. Two more join through proxies that capture their peer, native API and AWS API traffic. The
+run's real secrets are then extracted with the seals, and everything is searched for them.
 """
 
 import base64
@@ -47,7 +47,7 @@ READABLE = str(SUPPORT / "region/readable.py")
 
 
 async def use_everything(region: DevRegion, secrets: Secrets, tapped_aws: int) -> None:
-    """Every operation that makes, uses or returns key material, at both APIs of a tapped node."""
+    """Calls every operation that creates, uses or returns key material, on both APIs of a tapped node."""
     async with KeyClient.from_endpoints(region.endpoints_file) as client:
         leader = str((await client.node_status()).leader)
         await client.at(leader).transfer_leadership(node_id="n2")
@@ -72,7 +72,7 @@ async def use_everything(region: DevRegion, secrets: Secrets, tapped_aws: int) -
 
 
 async def use_key_pairs(region: DevRegion, secrets: Secrets) -> list[bytes]:
-    """Makes, imports and uses private keys at a tapped node. Returns the import tokens."""
+    """Creates, imports and uses private keys at a tapped node. Returns the import tokens."""
     tokens = []
     async with KeyClient.from_endpoints(region.endpoints_file) as client:
         node = client.at("n3")
@@ -113,7 +113,7 @@ def _use_aws_api(region: DevRegion, secrets: Secrets, port: int, key: str) -> No
     kms = region.boto3(region.node("n2"), endpoint_url=f"http://127.0.0.1:{port}")
     data_key = kms.generate_data_key(KeyId=key, KeySpec="AES_256")
     assert kms.decrypt(CiphertextBlob=data_key["CiphertextBlob"])["Plaintext"] == data_key["Plaintext"]
-    # This server is plain HTTP on loopback: what exists to return it returns it there, and nothing else shows it.
+    # This server is plain HTTP on loopback, so the data key may appear in its response, but nowhere else.
     secrets.add("data key by AWS's API", data_key["Plaintext"], allowed=("AWS API answers",))
     sealed = kms.encrypt(KeyId=key, Plaintext=b"another plaintext, seen at the AWS API alone")
     secrets.add("plaintext by AWS's API", b"another plaintext, seen at the AWS API alone", allowed=(
@@ -124,7 +124,7 @@ def _use_aws_api(region: DevRegion, secrets: Secrets, port: int, key: str) -> No
 
 @dataclass(frozen=True, slots=True)
 class Tapped:
-    """Where the proxies before one joining node stand."""
+    """The ports of the proxies in front of a joining node."""
 
     ports: Ports
     aws: int
@@ -140,7 +140,7 @@ async def tapped(tap: Tap, name: str) -> Tapped:
 
 @pytest.mark.timeout(240)
 async def test_no_key_material_in_files_logs_process_tables_or_on_a_wire(tmp_path: Path) -> None:
-    """The scan finds nothing, and finds a leak that was planted, in whatever form."""
+    """The scan finds no real leak, and does find a planted one in every encoding."""
     secrets, places = Secrets(), {}
     with dev_region(tmp_path / "region", "--nodes", "1") as region:
         async with trio.open_nursery() as nursery:
@@ -154,7 +154,7 @@ async def test_no_key_material_in_files_logs_process_tables_or_on_a_wire(tmp_pat
             pids = [node.pid for node in region.nodes()]
             places.update({f"running {name}": content for name, content in files_of(region.folder).items()})
             places.update(process_tables(pids))
-            for name in JOINED:  # Their WALs as they are.
+            for name in JOINED:  # Includes their current WALs.
                 await trio.to_thread.run_sync(region.kill_node, name)
             places.update({f"killed {name}": content for name, content in files_of(region.folder).items()})
             nursery.cancel_scope.cancel()
@@ -171,7 +171,7 @@ async def test_no_key_material_in_files_logs_process_tables_or_on_a_wire(tmp_pat
     assert all(wire[f"wire: {name} {port} {side}"] for name in JOINED for port in ("peer port", "native API")
                for side in ("questions", "answers"))  # fmt: skip
     assert secrets.found_in(places) == []
-    # It can find: what the AWS API is allowed to say it did say, once for each of the two operations.
+    # The search works: it finds the permitted data keys in the AWS API's responses, once for each of two operations.
     said = wire["wire: n2 AWS API answers"]
     assert said.count(base64.b64encode(secrets.by_name["data key by AWS's API"])) == 2
     planted = plant(secrets, region.node_folder("n2") / "node.log")
@@ -186,7 +186,7 @@ def _copy(region: DevRegion, name: str, place: Path) -> NodeDisk:
 
 
 def plant(secrets: Secrets, log: Path) -> int:
-    """Writes each backing and private key into a node's log, in one form after the other; each is found there."""
+    """Writes each backing and private key to a node's log in each encoding, and checks that the scan finds it."""
     clean, planted = log.read_bytes(), 0
     backing_keys = {name: secret for name, secret in secrets.by_name.items() if name.startswith("backing key")}
     for name, secret in (backing_keys | secrets.private_keys).items():
@@ -205,9 +205,9 @@ def plant(secrets: Secrets, log: Path) -> int:
 
 @pytest.mark.timeout(240)
 async def test_a_kms_node_never_has_a_store_key(tmp_path: Path) -> None:
-    """It isn't in the node's memory, files or traffic, where the same search finds it once somebody has written it into
-    a description. And whoever has the node's disk and seal can open what the region's own keys encrypted, but not what
-    the store's key did."""
+    """The key isn't in the node's memory, files or traffic, although the same search finds it once it is put in a
+    description. The node's disk and seal can decrypt ciphertexts of the region's own keys, but not of the store's key.
+    """
     region = DevRegion(tmp_path / "region", "--nodes", "1", "--hsm", "2", program=[READABLE]).with_software_tokens()
     try:
         await trio.to_thread.run_sync(region.start)
@@ -249,7 +249,7 @@ async def test_a_kms_node_never_has_a_store_key(tmp_path: Path) -> None:
 
 
 async def _tap_hsms(region: DevRegion, tap: Tap) -> str:
-    """From now on the KMS node reaches its HSMs through proxies. Returns the store's id."""
+    """Routes the KMS node's HSM connections through proxies. Returns the store's id."""
     hsm = region.read()["hsm"]
     tenant = Path(hsm["trust_anchor_file"]).parent
     members = [
@@ -276,7 +276,7 @@ def _use_new_key(kms: Any, kind: dict[str, str]) -> tuple[str, bytes]:
 
 
 def opened_by(secrets: Secrets, whole: bytes) -> list[str]:
-    """Tries every secret as the key of this blob."""
+    """Tries every secret as this blob's key, and returns the names of those that work."""
     blob, found = parse_blob(whole), []
     for name, secret in secrets.by_name.items():
         with suppress(ValueError, InvalidTag, BlobUnverified):
@@ -295,7 +295,7 @@ ABORTS = "import os, resource; resource.setrlimit(resource.RLIMIT_CORE, (-1, -1)
 
 @pytest.mark.timeout(120)
 def test_a_node_leaves_no_core_dump(tmp_path: Path) -> None:
-    """Its limit is 0; with the limit lifted by whoever may, an aborting node still leaves none."""
+    """Its core limit is 0. Even if root lifts the limit, an aborting node leaves no dump."""
     with dev_region(tmp_path / "region") as region:
         for node in region.nodes():
             limits = Path(f"/proc/{node.pid}/limits").read_text()
@@ -317,7 +317,7 @@ def test_a_node_leaves_no_core_dump(tmp_path: Path) -> None:
 def test_the_process_that_checks_a_private_key_leaves_no_core_dump(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "keycluster.node.operations.private_key_check"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, cwd=tmp_path) as process:
-        process.stdin.write(bytes(1 << 20))  # More than a pipe holds: it has begun to read.
+        process.stdin.write(bytes(1 << 20))  # More than a pipe holds, so the process has begun to read.
         process.stdin.flush()
         assert re.search(r"Max core file size +0 +0 ", Path(f"/proc/{process.pid}/limits").read_text())
         _lift_core_limit(process.pid)
@@ -329,12 +329,12 @@ def _lift_core_limit(pid: int) -> bool:
     try:
         resource.prlimit(pid, resource.RLIMIT_CORE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
     except PermissionError:
-        return False  # Only root may: then the limit of 0 stands.
+        return False  # Only root may lift the limit, so it stays 0.
     return True
 
 
 def _end_code(process: subprocess.Popen[bytes]) -> int:
-    """How the kernel says that it ended: CLD_KILLED, or CLD_DUMPED with a core dump."""
+    """Returns the kernel's exit code: CLD_KILLED, or CLD_DUMPED after a core dump."""
     ended = os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
     process.wait()
     assert ended is not None

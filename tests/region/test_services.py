@@ -1,4 +1,4 @@
-"""A service on a real region, as boto3 sees it: the three kinds of keys, who may use them, and what is on record."""
+"""A service on a real region, through boto3: the three kinds of keys, access to them, and the audit records."""
 
 import gzip
 import json
@@ -28,7 +28,7 @@ def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:
 
 @pytest.fixture(scope="module")
 def service(region: DevRegion) -> Credentials:
-    """The service's own."""
+    """The service's own credentials."""
     file = region.folder / "objects.json"
     made = region.command(
         "service", "create", "objects", "--endpoints", str(region.endpoints_file), "--save", str(file)
@@ -45,7 +45,7 @@ def callers(region: DevRegion) -> Callers:
 
 
 def acting(service: Credentials, role: str) -> Credentials:
-    """The service, in a session for the account that has the role."""
+    """Returns the service's session in the account that has the role."""
     taken = service.boto3("sts").assume_role(RoleArn=role, RoleSessionName="objects-1")["Credentials"]
     given = taken["AccessKeyId"], taken["SecretAccessKey"], taken["SessionToken"]
     return Credentials(service.endpoint, service.ca_file, *given)
@@ -113,7 +113,7 @@ def test_three_kinds_of_keys(region: DevRegion, callers: Callers, service: Crede
     owned = service.boto3("kms").create_key()["KeyMetadata"]["Arn"]
     assert refusal(kms.describe_key, KeyId=owned) == "AccessDeniedException"
 
-    # Thrown out.
+    # Revoke the service's access.
     task = iam.delete_service_linked_role(RoleName=role["RoleName"])["DeletionTaskId"]
     assert iam.get_service_linked_role_deletion_status(DeletionTaskId=task)["Status"] == "SUCCEEDED"
     assert refusal(at_work.decrypt, CiphertextBlob=sealed) == "UnrecognizedClientException"
@@ -124,7 +124,7 @@ def test_three_kinds_of_keys(region: DevRegion, callers: Callers, service: Crede
 
 
 def recorded(region: DevRegion, key: str) -> dict[str, Any]:
-    """The Encrypt with this key that was carried out, as the customer's trail has it."""
+    """Returns the record of the successful Encrypt with this key, from the customer's trail."""
     ends = time.monotonic() + DELIVERED_S_MAX
     while time.monotonic() < ends:
         for file in Path(region.folder, "objects").rglob(f"{ACCOUNT}_CloudTrail_*.json.gz"):

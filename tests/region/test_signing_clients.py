@@ -1,4 +1,4 @@
-"""Other people's programs, unmodified, sign with keys of a region and bring their own, over TLS."""
+"""Unmodified third-party programs sign with a region's keys and import their own, over TLS."""
 
 import hmac
 import json
@@ -44,7 +44,7 @@ def role_for(callers: Callers, name: str, operations: str, **elements: Any) -> C
 
 
 def run(script: str, who: Credentials, folder: Path, **variables: str) -> str:
-    """What it prints. `timeout` ends all that it has started."""
+    """Runs a script and returns its output. `timeout` also kills its children."""
     assert who.endpoint.startswith("https://")
     path = os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"]))
     # AWS's SDK for JavaScript doesn't read AWS_CA_BUNDLE.
@@ -67,7 +67,7 @@ def releaser(callers: Callers) -> Credentials:
 def test_cosigns_library_makes_a_key_signs_and_verifies(
     releaser: Credentials, folder: Path, spec: str, digest: str
 ) -> None:
-    """The key's URI alone tells it where the region is. OpenSSL accepts the signature too."""
+    """The key's URI alone locates the region. OpenSSL accepts the signature too."""
     program = installed("cosign", GO) / "program"
     uri = f"awskms://{releaser.endpoint.removeprefix('https://')}/alias/cosign-{spec or 'default'}"
     verdicts = json.loads(run(f"unset AWS_ENDPOINT_URL; '{program}' {uri} {spec}", releaser, folder))
@@ -78,7 +78,7 @@ def test_cosigns_library_makes_a_key_signs_and_verifies(
 
 
 def test_cosigns_library_finds_its_key_again_by_a_uri_without_a_host(releaser: Credentials, folder: Path) -> None:
-    """Then AWS_ENDPOINT_URL says where the region is."""
+    """AWS_ENDPOINT_URL then locates the region."""
     command = f"'{installed('cosign', GO) / 'program'}' awskms:///alias/again > verdicts; cat public.pem"
     assert run(command, releaser, folder) == run(command, releaser, folder)
 
@@ -94,7 +94,7 @@ def test_the_javascript_sdk_signs(releaser: Credentials, folder: Path, spec: str
 
 
 def test_ethers_recovers_the_keys_address_from_what_its_signer_signed(callers: Callers, folder: Path) -> None:
-    """Of each kind there are many, so that the signer meets high and low values of s, and both parities."""
+    """Signs many of each kind, so that the signer meets high and low values of s, and both parities."""
     program, each = installed("signers", NPM) / "ethereum.js", 20
     key = callers.root.boto3().create_key(KeySpec="ECC_SECG_P256K1", KeyUsage="SIGN_VERIFY")["KeyMetadata"]["Arn"]
     wallet = role_for(callers, "wallet", "GetPublicKey Sign", Resource=key)
@@ -141,7 +141,8 @@ IMPORTS = {
         PRIVATE.format("-algorithm ec -pkeyopt ec_paramgen_curve:secp256k1"),
     ),
 }
-"""By key spec: its usage, the wrapping, and the command that makes the material. Each wrapping is here once."""
+"""Maps each key spec to its usage, wrapping algorithm, and a command that generates material. Each wrapping algorithm
+appears once."""
 
 
 @pytest.mark.parametrize("spec", IMPORTS)

@@ -1,4 +1,4 @@
-"""What an operator does about a stolen access key works while the thief does his worst."""
+"""An operator can revoke a stolen access key even while the attacker exhausts the account's connections."""
 
 import json
 from collections.abc import Iterator
@@ -21,7 +21,7 @@ SHARE = 8
 
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[Machines]:
-    """A region of three machines, whose nodes take few connections."""
+    """A region of three machines, whose nodes accept few connections."""
     region = Machines(tmp_path)
     try:
         for name in NODES:
@@ -52,7 +52,7 @@ def only_at(region: Machines, file: Path, node: str) -> Path:
 
 
 async def connections(file: Path, stack: AsyncExitStack) -> int:
-    """Opens native connections until the node refuses one. Returns how many it took."""
+    """Opens native connections until the node rejects one. Returns the number accepted."""
     for count in range(CONNECTIONS_MAX):
         client = KeyClient.from_endpoints(file, timeout=1)
         try:
@@ -64,7 +64,7 @@ async def connections(file: Path, stack: AsyncExitStack) -> int:
 
 
 def calls(file: Path, clients: list[object]) -> int:
-    """Opens kept-alive connections at the AWS API until the node refuses one. Returns how many it took."""
+    """Opens keep-alive connections to the AWS API until the node rejects one. Returns the number accepted."""
     content = json.loads(file.read_text())
     [node] = content["regions"]["on-prem-1"]["nodes"]
     for count in range(CONNECTIONS_MAX):
@@ -85,7 +85,7 @@ def calls(file: Path, clients: list[object]) -> int:
 
 
 async def test_a_stolen_key_is_withdrawn_at_once_and_holds_nothing_afterwards(machines: Machines) -> None:
-    """At each node, while its connections use up the account's share at both APIs: by an operator of that account."""
+    """The account's operator can revoke it at each node, while it uses up the connections on both APIs."""
     for node in NODES:
         stolen, new = machines.folder / f"stolen-{node}.json", machines.folder / f"new-{node}.json"
         for file in (stolen, new):

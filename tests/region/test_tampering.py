@@ -1,4 +1,4 @@
-"""A node whose disk was changed doesn't serve it: it says so in one line and ends, and the region goes on."""
+"""A node whose disk was tampered with exits with a one-line error instead of serving, and the region continues."""
 
 import random
 import re
@@ -29,7 +29,7 @@ KEYS = 6
 
 @dataclass
 class Victim:
-    """A node that is down, its disk as it was last whole, and what every node must know."""
+    """A stopped node, its last intact disk image, and the data that every node must have."""
 
     region: DevRegion
     client: KeyClient
@@ -43,8 +43,8 @@ class Victim:
         return NodeDisk.of(self.region.node_folder(VICTIM))
 
     async def fill(self) -> Self:
-        """Some keys of each kind of row, all applied at the victim, which is killed then: with something in each WAL,
-        also if these were emptied meanwhile, as they are when the region's version rises."""
+        """Writes each kind of row, waits for the victim to apply them, and kills it. Ensures that each WAL has content,
+        even if a rise of the region's version emptied them meanwhile."""
         for number in range(KEYS):
             created = await self.client.create_key(description=f"key {number}")
             self.key_ids.append(created.key_metadata.key_id)
@@ -58,18 +58,18 @@ class Victim:
         return self
 
     def stop(self) -> None:
-        """Power off. What is on the disk now is whole and newest."""
+        """Kills the node, and saves its disk as the intact image."""
         self.region.kill_node(VICTIM)
         self.disk.copy_to(self.place)
 
     def restore(self, image: Path | None = None) -> NodeDisk:
-        """The disk put back, for the next try at it; by default as it was last whole."""
+        """Restores a disk image for the next attempt, by default the intact one."""
         shutil.rmtree(self.disk.data)
         shutil.copytree(image or self.place, self.disk.data)
         return self.disk
 
     async def start(self) -> str:
-        """What comes of starting it: its one line, or `SERVES`, and then all it serves is right."""
+        """Starts the node. Returns its error line, or `SERVES` after checking that all of its responses are correct."""
         run = self.region.run_node(VICTIM)
         with trio.fail_after(DECIDES_WITHIN_S):
             while run.process.poll() is None:
@@ -107,7 +107,7 @@ class Victim:
 @pytest.mark.skipif(not FULL, reason="minutes: KEYCLUSTER_TESTS=full")
 @pytest.mark.timeout(2400)
 async def test_one_byte_flipped_anywhere_on_the_disk(tmp_path: Path) -> None:
-    """In any file: the node ends with one line, or the byte meant nothing and all its answers are right."""
+    """Either the node exits with one line, or the byte was insignificant and all responses are correct."""
     samples, choice = 15, random.Random(4)
     with dev_region(tmp_path / "region") as region:
         async with KeyClient.from_endpoints(region.endpoints_file) as client, steady_load(region) as load:
@@ -117,11 +117,12 @@ async def test_one_byte_flipped_anywhere_on_the_disk(tmp_path: Path) -> None:
             for name in names:
                 for _ in range(samples):
                     path = victim.restore().data / name
-                    if not path.exists():  # A part of the spool that was delivered meanwhile. There is a newer one.
+                    if not path.exists():  # This spool segment was delivered meanwhile. There is a newer one.
                         path = max(path.parent.glob("*.spool"), key=lambda spool: spool.stat().st_size)
                     flip_byte(path, choice.randrange(path.stat().st_size))
                     await victim.start()
-            for database in ("log/log.db", "state/state.db"):  # While a WAL has newer pages, theirs are not read.
+            # While a WAL has newer pages, the database file's pages are not read.
+            for database in ("log/log.db", "state/state.db"):
                 for _ in range(30):
                     disk = victim.restore()
                     settle(disk)
@@ -136,7 +137,7 @@ async def test_one_byte_flipped_anywhere_on_the_disk(tmp_path: Path) -> None:
 
 
 async def until_newest_version(client: KeyClient) -> None:
-    """Logs are cut when the region's version rises. A state from before that has no log that goes on from it."""
+    """Waits for the version to rise. That truncates the logs, so none would continue an earlier state."""
     with trio.fail_after(30):
         while (await client.node_status()).version < KNOWN.newest:
             await trio.sleep(0.1)
@@ -145,13 +146,13 @@ async def until_newest_version(client: KeyClient) -> None:
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(not FULL, reason="a minute: KEYCLUSTER_TESTS=full")
 async def test_rows_changed_swapped_or_put_back(tmp_path: Path) -> None:
-    """By someone who knows the schema: never served, said in one line; the node is replaced by another."""
+    """Rows altered by someone who knows the schema are never served. The node exits with one line and is replaced."""
     with dev_region(tmp_path / "region") as region:
         async with KeyClient.from_endpoints(region.endpoints_file) as client, steady_load(region) as load:
             await until_newest_version(client)
             victim = await Victim(region, client, tmp_path / "image").fill()
             old = NodeDisk.of(victim.disk.folder).copy_to(tmp_path / "old")
-            assert await victim.start() == SERVES  # And has acknowledged more since.
+            assert await victim.start() == SERVES  # It has acknowledged more writes since.
             region.restart_node(VICTIM)
             await until_serves(region, VICTIM)
             await lead(client, VICTIM)
@@ -175,7 +176,7 @@ async def test_rows_changed_swapped_or_put_back(tmp_path: Path) -> None:
                 line = await victim.start()
                 assert "is damaged" in line, line
             assert "rolled back" in await started_from(victim, old)
-            # The old state with the whole log is no lie: the log tells the rest.
+            # An old state with the complete log is valid, because the log has the rest.
             disk = victim.restore()
             settle(disk)
             shutil.copy(old.state, disk.state)
@@ -192,7 +193,7 @@ async def test_rows_changed_swapped_or_put_back(tmp_path: Path) -> None:
 
 
 async def lead(client: KeyClient, name: str) -> None:
-    """Lets it lead: what it acknowledged is then its own word."""
+    """Makes the node the leader, so that it has acknowledged the writes itself."""
     leader = str((await client.node_status()).leader)
     if leader != name:
         await client.at(leader).transfer_leadership(node_id=name)
@@ -202,20 +203,20 @@ async def lead(client: KeyClient, name: str) -> None:
 
 
 async def started_from(victim: Victim, old: NodeDisk) -> str:
-    """The last hour's copy of the whole folder put back."""
+    """Starts the node from an old copy of its whole directory."""
     victim.restore(old.data)
     return await victim.start()
 
 
 def settle(disk: NodeDisk) -> None:
-    """Everything is in the database files; there are no WALs."""
+    """Checkpoints the databases, leaving no WALs."""
     for path in (disk.log, disk.state):
         with sql(path):
             pass
 
 
 def swap_rows(disk: NodeDisk, a: bytes, b: bytes) -> None:
-    """Two keys' records, each well-formed and authentic in its own place."""
+    """Swaps two keys' records, each of which is well-formed and authentic in its original row."""
     with sql(disk.state) as state:
         records = [_key_record(state, key) for key in (a, b)]
         for key, record in ((a, records[1]), (b, records[0])):
@@ -223,7 +224,7 @@ def swap_rows(disk: NodeDisk, a: bytes, b: bytes) -> None:
 
 
 def put_back_row(disk: NodeDisk, old: NodeDisk, key: bytes) -> None:
-    """The record of a time when the key was enabled."""
+    """Restores the key's record from when it was enabled."""
     with sql(old.state) as state:
         record = _key_record(state, key)
     with sql(disk.state) as state:
@@ -249,7 +250,7 @@ def delete_last_entries(disk: NodeDisk) -> None:
 @pytest.mark.timeout(120)
 @pytest.mark.skipif(not FULL, reason="many starts of a node: KEYCLUSTER_TESTS=full")
 async def test_one_byte_flipped_in_every_row(tmp_path: Path) -> None:
-    """Of a node's log and state, each in turn: opening the stores refuses it. Without its seal a disk opens nothing."""
+    """Opening the stores detects a flip in any row of the log or the state. Without its seal a disk is unreadable."""
     choice = random.Random(5)
     with dev_region(tmp_path / "region") as region:
         async with KeyClient.from_endpoints(region.endpoints_file) as client:
@@ -275,7 +276,7 @@ async def test_one_byte_flipped_in_every_row(tmp_path: Path) -> None:
 
 
 async def check_seals(victim: Victim) -> None:
-    """Neither without a seal, nor with another one, nor with another node's file."""
+    """Checks that the disk doesn't open without a seal, with a different seal, or with another node's file."""
     seal = victim.disk.folder / "seal.key"
     own, other = seal.read_bytes(), NodeDisk.of(victim.region.node_folder("n1"))
     seal.unlink()

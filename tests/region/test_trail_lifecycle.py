@@ -1,4 +1,4 @@
-"""The audit trail of real processes through what operators do: removing nodes, restoring, and copying a bucket."""
+"""The audit trail of real processes survives removing nodes, restoring a backup, and copying the bucket."""
 
 import json
 import os
@@ -80,7 +80,7 @@ def verified(machines: Machines, *places: str) -> dict[str, Any]:
 
 
 def test_remove_asks_before_it_loses_records(machines: Machines) -> None:
-    """A script can't lose those of a running node, and can remove a dead one."""
+    """A script can't lose a running node's records, but can remove a dead node."""
     found(machines, "")
     join(machines, "b1", 'objects = "trail"', processes=2)
     blocker = machines.folder / "b1" / "trail"
@@ -138,7 +138,7 @@ def test_trail_verifies_after_a_confirmed_restore(machines: Machines) -> None:
 
 @only_full
 def test_copy_by_aws_s3_sync_verifies(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also for `aws cloudtrail validate-logs`."""
+    """The copy also passes `aws cloudtrail validate-logs`."""
     without_proxies(monkeypatch)
     with moto_server("trail") as address:
         for name, value in {**CREDENTIALS, **NOWHERE_ELSE, "AWS_ENDPOINT_URL_S3": address}.items():

@@ -48,7 +48,7 @@ def test_a_busy_port_is_a_transient_fault(machines: Machines) -> None:
 
 
 def test_process_metrics_cover_all_processes(machines: Machines) -> None:
-    """With /proc as the unit mounts it, where that is allowed. CPU time doesn't fall when a request server dies."""
+    """Mounts /proc as the unit does, if permitted. CPU time doesn't fall when a request server dies."""
     address = f"127.0.0.1:{free_port()}"
     machines.configure("a1", az="room-a", processes=2)
     with (machines.folder / "a1/node.toml").open("a") as config:

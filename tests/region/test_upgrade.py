@@ -1,4 +1,4 @@
-"""A region is upgraded node by node from each released version to today's: no call fails, and all nodes stay equal."""
+"""Rolling upgrades from each released version to the current code: no call fails, and all replicas stay identical."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,14 +19,14 @@ INSTALLED_S_MAX = 600  # Whichever test comes first installs the released versio
 
 @pytest.fixture
 def region(tmp_path: Path) -> Iterator[UpgradeRegion]:
-    """An empty folder for a region to come."""
+    """An empty directory for a region."""
     made = UpgradeRegion(tmp_path)
     yield made
     made.end()
 
 
 async def let_each_lead(region: UpgradeRegion, loads: list[Load]) -> None:
-    """Both clients tell a story under each of them."""
+    """Makes each node the leader in turn, and lets both clients complete a story under it."""
     for name in NODES:
         await region.lead(name)
         for load in loads:
@@ -34,7 +34,7 @@ async def let_each_lead(region: UpgradeRegion, loads: list[Load]) -> None:
 
 
 async def let_others_join_and_leave(region: UpgradeRegion, released: Release) -> None:
-    """A machine may have to be replaced just now: by either release, whichever leads."""
+    """Nodes of either release can join and leave during an upgrade, under a leader of either release."""
     for leader, name, release in (("a1", "d1", Release.TODAYS), ("c1", "e1", released)):
         await region.lead(leader)
         token = region.token(release, name)
@@ -47,7 +47,7 @@ async def let_others_join_and_leave(region: UpgradeRegion, released: Release) ->
 @pytest.mark.parametrize("released", VERSIONS)
 @pytest.mark.timeout(INSTALLED_S_MAX + 400)
 async def test_upgraded_under_load(region: UpgradeRegion, released: Release) -> None:
-    """In each mix every node leads, and members get snapshots from leaders of the other release."""
+    """Every node leads in each mix of releases, and members get snapshots from leaders of the other release."""
     await region.found(released, *NODES)
     async with loaded(region, released) as loads:
         await region.catch_up_by_snapshot("c1", Release.TODAYS, leader="a1")
@@ -71,8 +71,8 @@ async def test_upgraded_under_load(region: UpgradeRegion, released: Release) -> 
 @pytest.mark.parametrize("released", VERSIONS)
 @pytest.mark.timeout(INSTALLED_S_MAX + 300)
 async def test_older_releases_are_kept_out_once_the_version_rose(region: UpgradeRegion, released: Release) -> None:
-    """A region rises with its last upgraded node. No older release starts, comes back or joins after that, and each is
-    told why; today's goes on in its place."""
+    """The region's version rises when its last node is upgraded. After that an older release can't start, return or
+    join, and reports why. The current code can take its place."""
     await region.found(released, *NODES)
     old, new = VERSIONS[released], KNOWN.newest
     await region.until_status("a1", lambda status: (status.version or 1) == old)
@@ -84,7 +84,7 @@ async def test_older_releases_are_kept_out_once_the_version_rose(region: Upgrade
     assert status.version == old
     assert {member.node_id: member.version for member in status.members} == {"a1": new, "b1": old, "c1": new}
 
-    # The region rises with all nodes connected, but c1 stores nothing of it.
+    # The version rises with all nodes connected, but c1 stores nothing about it.
     region.pause("c1")
     await region.upgrade("b1")
     await region.lead("a1")
@@ -102,7 +102,7 @@ async def test_older_releases_are_kept_out_once_the_version_rose(region: Upgrade
         assert len(refused.stderr.splitlines()) == 1
         await region.join(name, Release.TODAYS, token)
 
-    # b1 has the entry of the rise in its log, e1 came by a snapshot.
+    # b1 has the version change in its log, and e1 got it in a snapshot.
     for name in ("b1", "e1"):
         region.stop(name)
         before = region.content(name)

@@ -1,4 +1,4 @@
-"""The AWS CLI, unmodified, finds the trail of real nodes sound, whichever of them was killed meanwhile."""
+"""The unmodified AWS CLI validates the trail of real nodes, whichever of them was killed meanwhile."""
 
 import json
 from collections.abc import Callable, Iterator, Mapping
@@ -31,7 +31,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 
 def found_region(machines: Machines, objects: str = "") -> None:
-    """Its nodes deliver each second and sign every two, to `objects` or to folders of their own."""
+    """Founds a region whose nodes deliver each second and sign every two, to `objects` or their own directories."""
     for name in NODES:
         machines.configure(name, az=f"room-{name[0]}")
         with (machines.folder / name / "node.toml").open("a") as config:
@@ -60,13 +60,13 @@ def use_and_kill(machines: Machines, digests: Callable[[], int]) -> None:
 
 
 def use(machines: Machines, digests: Callable[[], int]) -> None:
-    """Until a further digest was made."""
+    """Uses the region until another digest is written."""
     known = digests()
     wait_for(lambda: bool(machines.run("key", "create")) and digests() > known)
 
 
 def assert_sound(environment: Mapping[str, str], machines: Machines) -> None:
-    """By the AWS CLI, for the last hour."""
+    """Validates the last hour with the AWS CLI."""
     account = json.loads(machines.endpoints.read_text())["account"]
     now = datetime.now(UTC)
     start, end = (f"{moment:%Y-%m-%dT%H:%M:%SZ}" for moment in (now - timedelta(hours=1), now + timedelta(hours=1)))
@@ -74,7 +74,7 @@ def assert_sound(environment: Mapping[str, str], machines: Machines) -> None:
 
 
 def test_folders(machines: Machines) -> None:
-    """Each node's own. `keycluster audit serve` makes one trail of them."""
+    """Each node delivers to its own directory, and `keycluster audit serve` merges them into one trail."""
     found_region(machines)
 
     def digests() -> int:
@@ -86,7 +86,7 @@ def test_folders(machines: Machines) -> None:
 
 
 def test_bucket(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The region answers for CloudTrail, and the bucket for itself."""
+    """The region serves the CloudTrail API, and the bucket serves the files."""
     without_proxies(monkeypatch)
     with moto_server("trail") as address:
         for name, value in {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": address}.items():

@@ -1,4 +1,4 @@
-"""What a power cut may leave of a folder, and what it can't take."""
+"""The disk model: the states in which a power cut can leave a directory, and the data that it can't lose."""
 
 from pathlib import Path
 from random import Random
@@ -9,7 +9,7 @@ from tests.support.region.power_cuts.disk import CutDisk, Folder, Step
 
 
 def left_by(*calls, tmp_path):
-    """All that cuts after these calls leave: of each, the files with their content. The first cut loses all it can."""
+    """Returns the files that each of many power cuts leaves after these calls. The first cut loses the most."""
     disk = CutDisk(Folder())
     for call in calls:
         disk.take(call)
@@ -31,20 +31,20 @@ NEW = (step("create", "new"), step("write", "new", b"whole"), step("sync", "new"
 
 
 def test_synced_file_in_a_synced_folder_stays(tmp_path):
-    """Nothing is lost, and nothing torn."""
+    """Its content is neither lost nor torn."""
     assert left_by(*NEW, step("sync", "."), tmp_path=tmp_path) == [{"new": b"whole"}] * 60
 
 
 @pytest.mark.parametrize("call", [NEW, (step("folder", "new"), step("create", "new/file"), step("sync", "new"))])
 def test_name_in_an_unsynced_folder_may_be_missing(call, tmp_path):
-    """With all that stands under it, though that was synced."""
+    """A missing directory takes its contents with it, even if they were synced."""
     found = left_by(*call, tmp_path=tmp_path)
     assert found[0] == {}
     assert any(found)
 
 
 def test_renamed_file_may_have_either_content(tmp_path):
-    """Until the folder is synced, the old name may be there too."""
+    """Until the directory is synced, the old name may also still exist."""
     old = (step("create", "file"), step("write", "file", b"old"), step("sync", "file"), step("sync", "."))
     found = left_by(*old, *NEW, step("rename", "new", b"/folder/file"), tmp_path=tmp_path)
     assert found[0] == {"file": b"old"}

@@ -1,4 +1,4 @@
-"""boto3. As all programs here: seals the file `plain` to `sealed`, or opens that one to `opened`, with the key $KEY."""
+"""Uses boto3. Like all programs here, it encrypts `plain` to `sealed`, or decrypts that to `opened`, with key $KEY."""
 
 import os
 import sys

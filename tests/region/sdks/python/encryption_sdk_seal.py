@@ -1,4 +1,4 @@
-"""The AWS Encryption SDK."""
+"""Encrypts or decrypts a file with the AWS Encryption SDK."""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""Tink, with envelope encryption: the key encrypts data keys."""
+"""Encrypts or decrypts a file with Tink's envelope encryption, in which the KMS key encrypts data keys."""
 
 import os
 import sys
